@@ -84,8 +84,9 @@ soak: $(VENV)/.extra-test
 
 # make demo DEMO=cluster: three nodes, and the one that leads most is killed.
 # DEMO=region: all three are killed, and three standby nodes take over. DEMO=watch: the node stays, for a look at its console.
-demo: setup
-	@$(PYTHON) -m wheelsched.cli demo $(if $(filter cluster,$(DEMO)),--cluster) $(if $(filter region,$(DEMO)),--region) $(if $(filter watch,$(DEMO)),--watch)
+# DEMO=celery: delayed Celery tasks survive the kill of the node and the worker.
+demo: setup $(if $(filter celery,$(DEMO)),$(VENV)/.extra-celery)
+	@$(PYTHON) -m wheelsched.cli demo $(if $(filter cluster,$(DEMO)),--cluster) $(if $(filter region,$(DEMO)),--region) $(addprefix --,$(filter watch celery,$(DEMO)))
 
 # make chaos FAULTS=100 NODES=5 SEED=7
 chaos: $(VENV)/.extra-test

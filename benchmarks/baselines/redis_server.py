@@ -11,10 +11,11 @@ from tests.harness.links import free_ports
 
 
 @contextmanager
-def running_redis() -> Iterator[tuple[str, int]]:
-    """Yield the port and the process id of a durable Redis server on loopback."""
+def running_redis(*, is_durable: bool = True) -> Iterator[tuple[str, int]]:
+    """Yield the port and the process id of a Redis server on loopback. Unless `is_durable`, it writes nothing to disk."""
     port = str(free_ports(1)[0])
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", port, "--appendonly", "yes", "--appendfsync", "always", "--save", ""]
+    persistence = ["--appendonly", "yes", "--appendfsync", "always"] if is_durable else []
+    command = ["redis-server", "--bind", "127.0.0.1", "--port", port, "--save", "", *persistence]
     with temporary_directory() as folder, subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as server:
         try:
             assert server.stdout is not None

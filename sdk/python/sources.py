@@ -8,6 +8,7 @@ from pathlib import Path
 
 OWN = (
     "__init__",
+    "celery",
     "client",
     "django",
     "logformat",

@@ -36,3 +36,15 @@ def test_the_demo_accounts_for_every_job_through_a_kill(tmp_path: Path) -> None:
     assert told["outage_s"] > 0
     assert (tmp_path / "lateness.png").read_bytes().startswith(b"\x89PNG")
     assert [path.name for path in tmp_path.iterdir()] == ["lateness.png"], "data and logs go when all is well"
+
+
+@pytest.mark.timeout(TOOK_S_MAX + 30)
+def test_the_celery_demo_runs_each_delayed_task_once_through_the_kills(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "wheelsched.cli", "demo", "--celery", "--fast", "--output-dir", str(tmp_path), "--json"]
+    run = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TOOK_S_MAX)
+    assert run.returncode == 0, run.stdout + run.stderr
+    report = json.loads(run.stdout)
+    assert report["sent"] - report["revoked"] == report["ran_once"] > 0
+    assert (report["lost"], report["run_twice"], report["early"], report["revoked_but_ran"]) == (0, 0, 0, 0)
+    assert report["dead_letters"] == ["ValueError: the card is blocked"]
+    assert list(tmp_path.iterdir()) == []

@@ -13,7 +13,7 @@ PACKAGE: Final = Path(__file__).resolve().parents[2] / "wheelsched"
 
 # An HTTP schema may share the name of the row that it shows, and the SDK uses that name too.
 # The integrations use the names that their users and Django expect.
-EXEMPT: Final = ("core/schemas/", "client/", "worker/", "outbox/", "django/")
+EXEMPT: Final = ("core/schemas/", "celery/", "client/", "worker/", "outbox/", "django/")
 
 
 @pytest.mark.slow

@@ -33,7 +33,7 @@ SUBLAYERS = {
 }
 # These folders only group the files of one feature. They have no layer of their own, so only the cycle check orders their imports.
 FOLDERS = {("engine", "schedules"), ("cli", "processes")}
-SDK = ("client", "worker", "django", "outbox")
+SDK = ("client", "worker", "celery", "django", "outbox")
 # Leaves import nothing from wheelsched. Each is listed with the packages that may import it.
 LEAVES = {
     "_native": {"cli", "api", "scheduler", "cluster", "runtime", "engine"},
@@ -44,6 +44,7 @@ LEAVES = {
 # The packages beside the server, and what each may import apart from leaves. Of the server, only `cli` may import them.
 BESIDE = {
     "client": {"core"},
+    "celery": {"client", "core"},
     "outbox": {"client", "core"},
     "worker": {"client", "core", "outbox"},
     "django": {"client", "core", "outbox", "worker"},
@@ -255,6 +256,7 @@ def test_the_purity_check_finds_impure_code(code: str) -> None:
 def test_no_code_uses_wait_for() -> None:
     """In Python 3.11, `asyncio.wait_for` can swallow a cancellation that arrives as its future completes, so a node would never stop."""
     found = [module for module, file in FILES.items() if "wait_for(" in file.read_text(encoding="utf-8")]
+    found = [module for module in found if not is_within(module, "celery")]  # It has no asyncio, only `threading.Condition.wait_for`.
     assert not found, f"use asyncio.timeout: {found}"
 
 

@@ -19,7 +19,19 @@ REQUIREMENTS = tomllib.loads((ROOT / "sdk/python/pyproject.toml").read_text())["
 WITH_AIOHTTP = {"multidict", "yarl"}
 FOR_TYPE_CHECKERS = {"typing_extensions"}
 # Each of these is imported only for an application that uses it itself.
-OPTIONAL = {"asgiref", "django", "django_tasks", "opentelemetry", "psycopg", "pydantic", "sqlalchemy"}
+OPTIONAL = {
+    "amqp",
+    "asgiref",
+    "billiard",
+    "celery",
+    "django",
+    "django_tasks",
+    "kombu",
+    "opentelemetry",
+    "psycopg",
+    "pydantic",
+    "sqlalchemy",
+}
 
 
 def test_the_sdk_imports_nothing_outside_itself_and_its_dependencies() -> None:

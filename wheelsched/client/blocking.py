@@ -56,7 +56,7 @@ class BlockingTransport(Transport):
 
     async def close(self) -> None:
         self._closed = True
-        self._forget_inherited()
+        self.forget_inherited()
         for idle in self._idle.values():
             while (connection := _take(idle)) is not None:
                 connection.socket.close()
@@ -111,13 +111,16 @@ class BlockingTransport(Transport):
                 connection.socket.close()
         return response.status, response.headers, content
 
-    def _forget_inherited(self) -> None:
+    def forget_inherited(self) -> None:
         """Drop the connections inherited through a fork. Using one, or shutting it down, would break the parent's requests."""
         if self._pid != os.getpid():
+            inherited = [*self._busy, *(connection for idle in self._idle.values() for connection in idle)]
             self._pid, self._idle, self._busy = os.getpid(), {url: [] for url in self._idle}, set()
+            for connection in inherited:
+                connection.socket.close()  # This closes only this process's descriptor.
 
     def _connected(self, address: NodeEndpoint, request: Request) -> _Connection:
-        self._forget_inherited()
+        self.forget_inherited()
         while (connection := _take(self._idle[address.url])) is not None:
             if connection.is_quiet():
                 return connection

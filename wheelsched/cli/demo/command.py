@@ -8,6 +8,7 @@ import sys
 import tempfile
 import threading
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,7 @@ from wheelsched.cli.demo.cluster import ClusterDemo
 from wheelsched.cli.demo.region import RegionDemo
 from wheelsched.cli.demo.report import DemoResults, draw_lateness, print_report
 from wheelsched.cli.demo.runner import Demo
-from wheelsched.cli.errors import FAILURE, OK
+from wheelsched.cli.errors import FAILURE, OK, CommandFailed
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output, console
 
@@ -34,11 +35,12 @@ _FAST: Final = 0.3
 )
 @click.option("--cluster", "is_cluster", is_flag=True, help="Run three nodes, and kill the one that leads the most groups.")
 @click.option("--region", "is_region", is_flag=True, help="Add three standby nodes, kill all active nodes, and promote the others.")
+@click.option("--celery", "is_celery", is_flag=True, help="Run delayed Celery tasks, and kill the node and the worker. Needs Celery.")
 @click.option("--fast", is_flag=True, help="Run in about 15 seconds.")
 @click.option("--keep", is_flag=True, help="Keep the data and logs even if the demo succeeds.")
 @click.option("--watch", is_flag=True, help="Keep the node running until Ctrl-C, so you can explore its console.")
 @json_option
-def demo(output: Output, output_dir: Path, is_cluster: bool, is_region: bool, fast: bool, keep: bool, watch: bool) -> int:
+def demo(output: Output, output_dir: Path, is_cluster: bool, is_region: bool, is_celery: bool, fast: bool, keep: bool, watch: bool) -> int:
     """Run jobs, kill -9 the node midway, and check that none is lost.
 
     This takes about a minute.
@@ -52,8 +54,14 @@ def demo(output: Output, output_dir: Path, is_cluster: bool, is_region: bool, fa
     """
     if is_cluster and is_region:
         raise click.UsageError("--cluster and --region are different demos; choose one")
+    if is_celery and (is_cluster or is_region or watch):
+        raise click.UsageError("--celery cannot be combined with --cluster, --region or --watch")
+    if is_celery and find_spec("celery") is None:
+        raise CommandFailed("this demo needs Celery; run pip install 'wheelsched[celery]'")
     output_dir.mkdir(parents=True, exist_ok=True)
     data = Path(tempfile.mkdtemp(prefix="run-", dir=output_dir)).absolute()
+    if is_celery:
+        return _celery_demo(data, output, pace=_FAST if fast else 1.0, keep=keep)
     show = (RegionDemo if is_region else ClusterDemo if is_cluster else Demo)(data, output, pace=_FAST if fast else 1.0)
     try:
         with show.run() as account:
@@ -68,6 +76,20 @@ def demo(output: Output, output_dir: Path, is_cluster: bool, is_region: bool, fa
     if account.good and not keep:
         shutil.rmtree(data, ignore_errors=True)
     return OK if account.good else FAILURE
+
+
+def _celery_demo(data: Path, output: Output, *, pace: float, keep: bool) -> int:
+    from wheelsched.cli.demo.celery_broker import run_celery_demo  # It imports Celery, which is optional.
+
+    is_good = False
+    try:
+        is_good = run_celery_demo(data, output, pace=pace)
+    finally:
+        if is_good and not keep:
+            shutil.rmtree(data, ignore_errors=True)
+        else:
+            click.echo(f"logs and data are kept in {data}", err=True)
+    return OK if is_good else FAILURE
 
 
 def _report(account: DemoResults, output: Output, picture: Path) -> None:

@@ -1,0 +1,180 @@
+"""The Celery transport without a worker: what it stores, how it routes, and what it rejects."""
+
+import subprocess
+import sys
+from datetime import UTC, datetime, timedelta
+from queue import Empty
+
+import kombu
+import kombu.pools
+import pytest
+from celery import Celery
+from kombu import Exchange, Queue
+from kombu.exceptions import OperationalError
+
+from tests.harness.celery_workers import broker_url
+from tests.harness.links import free_ports
+from tests.harness.process import NodeProcess
+from wheelsched.celery import UnsupportedFeature, compatibility
+from wheelsched.celery.broker import Broker
+from wheelsched.client import Client
+from wheelsched.client.blocking import BlockingTransport
+from wheelsched.core.errors import OutcomeUnknown
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("celery-transport")]
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    node = NodeProcess(tmp_path_factory.mktemp("celery") / "node", command=("dev", "--memory", "--port", "0"))
+    node.start()
+    yield node
+    node.kill()
+
+
+@pytest.fixture
+def client(node):
+    with Client(node.url) as client:
+        yield client
+
+
+@pytest.fixture
+def app(node, request):
+    with Celery("test", broker=broker_url(node.url)) as app:
+        app.conf.task_default_queue = f"q{abs(hash(request.node.name))}"
+        yield app
+    kombu.pools.reset()  # Otherwise the next test's application would share these connections, and what they know of this one.
+
+
+def only_job(client, result):
+    [job] = client.jobs.search(result.id).jobs
+    return client.jobs.get(job.job_id)
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_a_task_is_a_job_with_its_id_name_and_eta(app, client, protocol):
+    app.conf.task_protocol = protocol
+    eta = datetime.now(UTC).replace(microsecond=0) + timedelta(days=30)
+    result = app.send_task("shop.remind", [7], {"polite": True}, eta=eta)
+    job = only_job(client, result)
+    assert (job.job_key, job.labels, job.status, job.fire_at) == (result.id, {"task": "shop.remind"}, "SCHEDULED", eta)
+    if protocol == 2:
+        assert (job.payload["args"], job.payload["kwargs"]) == ([7], {"polite": True})
+
+
+def test_an_eta_in_the_past_is_due_at_once(app, client):
+    for eta in (datetime(1960, 1, 1, tzinfo=UTC), datetime(2001, 1, 1)):
+        assert only_job(client, app.send_task("t", eta=eta)).status == "QUEUED"
+
+
+def test_a_task_whose_id_is_not_a_valid_key_can_still_be_revoked(app, client):
+    app.send_task("t", task_id="x" * 300, countdown=60).revoke()
+    assert [job.status for job in client.jobs.list(queue=app.conf.task_default_queue)] == ["CANCELLED"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, {None: "default", 0: "default", 9: "bulk"}),
+        ({"task_default_priority": 5}, {0: "critical", 5: "default", 9: "bulk"}),
+        ({"task_default_priority": 5, "task_queue_max_priority": 10}, {0: "bulk", 5: "default", 9: "critical"}),
+        ({"broker_transport_options": {"priority_order": "rabbitmq", "default_priority": 3}}, {2: "bulk", 3: "default", 4: "critical"}),
+    ],
+)
+def test_priorities_keep_the_order_of_the_old_broker(app, client, settings, expected):
+    app.conf.update(settings)
+    assert {priority: only_job(client, app.send_task("t", priority=priority)).priority for priority in expected} == expected
+
+
+def test_topic_and_fanout_exchanges_reach_every_queue_that_the_producer_knows(app, client):
+    topic, fanout = Exchange("media", type="topic"), Exchange("all", type="fanout")
+    app.conf.task_queues = [Queue("videos", topic, "video.#"), Queue("small", topic, "*.small"), Queue("a", fanout), Queue("b", fanout)]
+
+    def queues_of(result):
+        return sorted(job.queue for job in client.jobs.search(result.id).jobs)
+
+    assert queues_of(app.send_task("t", queue="videos", exchange="media", routing_key="video.small")) == ["small", "videos"]
+    assert queues_of(app.send_task("t", queue="a")) == ["a", "b"]
+    with pytest.raises(UnsupportedFeature, match=r"no queue is bound to the exchange 'media' with the routing key 'audio\.large'"):
+        app.send_task("t", queue="videos", exchange="media", routing_key="audio.large")
+
+
+@pytest.mark.parametrize(
+    ("settings", "named"),
+    [
+        ({"result_backend": "rpc://"}, "rpc://"),
+        ({"broker_use_ssl": True}, "broker_use_ssl"),
+        ({"task_queues": [Queue("q", Exchange("h", type="headers"))]}, "type headers"),
+        ({"task_queues": [Queue("q", message_ttl=5)]}, "x-message-ttl"),
+        ({"task_queues": [Queue("q", queue_arguments={"x-dead-letter-exchange": "dead"})]}, "x-dead-letter-exchange"),
+    ],
+)
+def test_an_unsupported_feature_is_named_in_an_error(app, settings, named):
+    app.conf.update(settings)
+    with pytest.raises(UnsupportedFeature, match=named), app.connection_for_write() as connection:
+        app.send_task("t", queue="q", connection=connection)
+
+
+def test_a_missing_internal_name_is_reported():
+    compatibility.check_names(compatibility.WORKER_NAMES)
+    with pytest.raises(UnsupportedFeature, match=r"does not have celery\.worker\.request:Request\._gone"):
+        compatibility.check_names(("celery.worker.request:Request._gone",))
+
+
+def test_the_import_says_how_to_install_celery():
+    code = "import sys; sys.modules['celery'] = None; import wheelsched.celery"
+    assert "pip install celery" in subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False).stderr
+
+
+def test_a_url_gives_the_nodes_token_and_tenant():
+    connection = kombu.Connection("wheelscheds://:secret@n1/acme;wheelscheds://[::1]:9000")
+    broker = connection.transport.broker
+    assert (broker.urls, broker.token, broker.tenant) == (("https://n1:8080", "https://[::1]:9000"), "secret", "acme")
+    assert "secret" not in repr(broker) + connection.as_uri()
+    with pytest.raises(UnsupportedFeature, match="same scheme"):
+        Broker.of(kombu.Connection("wheelscheds://n1;wheelsched://n2"), is_secure=True)
+
+
+def test_a_connection_fails_if_no_node_responds():
+    with pytest.raises(OperationalError, match="cannot connect"):
+        kombu.Connection(f"wheelsched://127.0.0.1:{free_ports(1)[0]}").ensure_connection(max_retries=0)
+
+
+def test_lost_responses_create_one_job_even_when_kombu_retries(app, client, monkeypatch):
+    exchange, lost = BlockingTransport.exchange, []
+
+    async def lose_responses(self, address, request):
+        response = await exchange(self, address, request)
+        if request.target == "/v1/jobs" and len(lost) < 12:  # The client gives up after nine tries.
+            lost.append(request)
+            raise OutcomeUnknown("the response was lost")
+        return response
+
+    monkeypatch.setattr(BlockingTransport, "exchange", lose_responses)
+    monkeypatch.setattr(BlockingTransport, "wait_s", lambda *_, **__: 0)
+    assert only_job(client, app.send_task("t")).status == "QUEUED"
+    assert len(lost) == 12
+
+
+def test_purge_deletes_waiting_and_delayed_tasks(app, client):
+    app.send_task("t")
+    app.send_task("t", countdown=60)
+    with app.connection_for_read() as connection:
+        assert connection.default_channel.queue_declare(app.conf.task_default_queue, passive=True).message_count == 1
+    assert app.control.purge() == 2
+    assert not client.jobs.list(queue=app.conf.task_default_queue).items
+
+
+def test_kombu_works_by_itself(node, client):
+    with kombu.Connection(broker_url(node.url)) as connection, connection.SimpleQueue("plain") as queue:
+        for number in range(3):
+            queue.put({"number": number})
+        first = queue.get_nowait()
+        first.ack()
+        second = queue.get(timeout=60)
+        second.reject()
+        third = queue.get(timeout=60)
+        assert sorted(message.payload["number"] for message in (first, second, third)) == [0, 1, 2]
+        with pytest.raises(Empty):
+            queue.get(timeout=0.05)
+    assert sorted(job.status for job in client.jobs.list(queue="plain")) == ["DEAD", "QUEUED", "SUCCEEDED"]

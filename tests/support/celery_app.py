@@ -1,0 +1,116 @@
+"""A Celery application for tests. Its tasks append a line to a file whenever they start, so that a test can count runs."""
+
+import json
+import os
+import signal
+import time
+from pathlib import Path
+
+from celery import Celery, Task, signals
+from celery.exceptions import Ignore, Reject
+from kombu import Queue
+from kombu.common import Broadcast
+
+import wheelsched.celery  # noqa: F401
+
+blocking_sleep = time.sleep
+if os.environ.get("TEST_CELERY_POOL") == "gevent":
+    from gevent.monkey import get_original
+
+    blocking_sleep = get_original("time", "sleep")
+
+
+def make_app(url, folder, **settings):
+    folder = Path(folder)
+    (folder / "results").mkdir(parents=True, exist_ok=True)
+    app = Celery("shop", broker=url, backend=f"file://{folder}/results", set_as_current=False)
+    app.conf.update(
+        accept_content=["json", "pickle"],
+        task_queues=[Queue("celery"), Queue("build:default", routing_key="build"), Broadcast("everyone")],
+        broker_transport_options={"lease_s": 10},
+        broker_connection_retry_on_startup=True,
+    )
+    app.conf.update(settings)
+
+    def note(name):
+        with open(folder / "runs", "a") as runs:
+            runs.write(json.dumps([name, time.time()]) + "\n")
+
+    def task(**options):
+        return lambda function: app.task(name=function.__name__, shared=False, **options)(function)
+
+    @task()
+    def add(x, y):
+        return x + y
+
+    @task()
+    def total(numbers):
+        return sum(numbers)
+
+    @task()
+    def show(value):
+        return repr(value)
+
+    @task(ignore_result=True)
+    def mark(name):
+        note(name)
+
+    @task()
+    def fail(order):
+        raise ValueError(f"order {order} is unknown")
+
+    def wait(name):
+        note(name)
+        while not (folder / f"open-{name}").exists():
+            time.sleep(0.02)
+        return name
+
+    app.task(name="hold", shared=False)(wait)
+    app.task(name="hold_late", shared=False, acks_late=True)(wait)
+
+    @task(acks_late=True)
+    def block(name, seconds):
+        """Sleep without yielding to other greenlets, as a database driver written in C would."""
+        note(name)
+        blocking_sleep(seconds)
+
+    @task(bind=True)
+    def flaky(self):
+        if self.request.retries < 2:
+            raise self.retry(countdown=0.05)
+        return "third time"
+
+    @task(bind=True, acks_late=True)
+    def requeue(self):
+        if not self.request.delivery_info["redelivered"]:
+            raise Reject("not yet", requeue=True)
+        return "redelivered"
+
+    @task()
+    def ignore():
+        raise Ignore
+
+    def die(name):
+        is_first = not (folder / f"died-{name}").exists()
+        (folder / f"died-{name}").touch()
+        note(name)
+        if is_first:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    app.task(name="die", shared=False)(die)
+    app.task(name="die_late", shared=False, acks_late=True, reject_on_worker_lost=True)(die)
+
+    @task(bind=True)
+    def own_id(self: Task, name):
+        note(f"{name} {self.request.id}")
+
+    if os.environ.get("TEST_CELERY_URL"):
+        signals.task_revoked.connect(lambda request, **_: note(f"revoked {request.id}"), weak=False)
+        signals.worker_ready.connect(lambda sender, **_: note(f"ready {sender.pid}"), weak=False)
+    return app
+
+
+if url := os.environ.get("TEST_CELERY_URL"):
+    app = make_app(url, os.environ["TEST_CELERY_FOLDER"], **json.loads(os.environ["TEST_CELERY_SETTINGS"]))
+    app.set_current()
+    app.set_default()

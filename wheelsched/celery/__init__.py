@@ -1,0 +1,35 @@
+"""A Celery broker. Importing this package registers the `wheelsched://` and `wheelscheds://` transports. See docs/celery.md.
+
+A task's message is a job (`messages.py`), and a message that a consumer holds is a lease (`leases.py`). Remote control, events and
+broadcast queues use the node's in-memory broadcasts instead. `transport.py` and `channel.py` implement kombu's interface, `routing.py`
+decides where a message goes, and `polling.py` has the threads that receive messages.
+
+kombu tells a broker that a message was acknowledged, but not how its task ended. A Celery worker therefore also gets a bootstep
+(`worker.py`), which follows each task through the pool (`execution.py`) and keeps cancellations and revocations in step (`revocation.py`).
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+try:
+    from celery import signals
+    from kombu.transport import TRANSPORT_ALIASES
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(f"wheelsched.celery needs Celery 5.6 or later ({error}); run pip install celery", name=error.name) from error
+
+from wheelsched.celery.compatibility import UnsupportedFeature, uses_wheelsched
+
+__all__ = ["UnsupportedFeature"]
+
+TRANSPORT_ALIASES["wheelsched"] = "wheelsched.celery.transport:Transport"
+TRANSPORT_ALIASES["wheelscheds"] = "wheelsched.celery.transport:SecureTransport"
+
+
+def _add_bootstep(sender: Any, **_: Any) -> None:
+    # Celery only logs an exception in a signal's receiver. The step is given by name, so that a failure to import it stops the worker.
+    if uses_wheelsched(sender.app.connection_for_read()):
+        sender.app.steps["consumer"].add("wheelsched.celery.worker:WheelschedStep")
+
+
+signals.worker_init.connect(_add_bootstep)

@@ -1,0 +1,267 @@
+"""kombu's channel: publishes messages as jobs or broadcasts, and connects consumers to either."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
+
+from amqp.protocol import queue_declare_ok_t
+from kombu.exceptions import OperationalError
+from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
+from kombu.utils.uuid import uuid
+from msgspec import Raw
+
+from wheelsched.celery import messages, revocation
+from wheelsched.celery.broker import TEMPORARY, Broker
+from wheelsched.celery.compatibility import UnsupportedFeature
+from wheelsched.celery.consumer import Callback, JobConsumer
+from wheelsched.celery.messages import Envelope, Message
+from wheelsched.celery.polling import Subscription, control_subscriptions
+from wheelsched.celery.routing import Routing, channel_of, is_control
+from wheelsched.core.errors import NotFound, PayloadTooLarge, WheelschedError
+from wheelsched.core.limits import PAGE_MAX
+from wheelsched.core.names import valid_name
+from wheelsched.core.placed_keys import new_key
+
+log = logging.getLogger("wheelsched.celery")
+
+_WAITING: Final = ("SCHEDULED", "QUEUED", "RETRYING")
+# After an event could not be sent, further ones are dropped for this long. Each try would block the worker's event loop.
+_EVENT_PAUSE_S: Final = 2.0
+
+
+class BrokerUnavailable(ConnectionError):
+    """No node could serve a request. kombu retries after this error, as far as the application's retry policy allows."""
+
+
+@contextmanager
+def kombu_errors() -> Iterator[None]:
+    """Turn the client's errors into those that Celery applications catch."""
+    try:
+        yield
+    except TEMPORARY as error:
+        raise BrokerUnavailable(error.detail) from error
+    except PayloadTooLarge as error:
+        raise OperationalError(f"the message is too large for wheelsched: {error.detail}") from error
+    except WheelschedError as error:
+        raise OperationalError(f"wheelsched rejected the request: {error.detail}") from error
+
+
+class Channel(virtual.Channel):
+    """Uses kombu's tables of exchanges and bindings, and replaces its polling and its bookkeeping of unacknowledged messages."""
+
+    Message = Message
+
+    def __init__(self, connection: Any, **options: Any) -> None:
+        super().__init__(connection, **options)
+        self._broker: Broker = connection.broker
+        self._routing: Routing = connection.routing
+        self._pid = os.getpid()
+        self._jobs: JobConsumer | None = None
+        self._queues: dict[str, str] = {}  # by consumer tag
+        self._subscriptions: dict[str, list[Subscription]] = {}  # by consumer tag
+        self._cursors: dict[str, dict[str, str]] = {}  # by queue and exchange: where a subscription will begin
+        self._events_paused_until_s = 0.0
+
+    @property
+    def jobs(self) -> JobConsumer:
+        """The consumer of this channel's jobs. It is made on first use, because a producer needs none of its threads."""
+        if self._jobs is None:
+            order = self.connection.client.transport_options.get("queue_order_strategy")
+            self._jobs = JobConsumer(self, self._broker, self.connection.inbox, order)
+        return self._jobs
+
+    # Declarations
+
+    def exchange_declare(self, exchange: str | None = None, type: str | None = "direct", **options: Any) -> None:
+        if (type or "direct") not in self.exchange_types:
+            raise UnsupportedFeature(f"the exchange {exchange!r} has the type {type}; only direct, topic and fanout are supported")
+        super().exchange_declare(exchange, type, **options)
+
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        """Note a queue's arguments. Only a passive declaration asks the node for the queue's length, which needs the `read` scope."""
+        queue = queue or f"amq.gen-{uuid()}"
+        if not passive:
+            self._routing.declare(queue, options.get("arguments"), is_temporary=bool(options.get("auto_delete")))
+        return queue_declare_ok_t(queue, self._size(queue) if passive else 0, 0)
+
+    def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **options: Any) -> None:
+        super().queue_bind(queue, exchange, routing_key, arguments, **options)
+        # A reply can arrive before its consumer has started, so a subscription begins at the binding.
+        if exchange and self._is_subscriber(queue, exchange) and exchange not in self._cursors.get(queue, ()):
+            self._cursors.setdefault(queue, {})[exchange] = self._cursor_now(exchange)
+
+    def _cursor_now(self, exchange: str) -> str:
+        with kombu_errors():
+            return self._broker.client.broadcasts.poll(channel_of(exchange), from_="now").next_cursor
+
+    def _is_subscriber(self, queue: str, exchange: str) -> bool:
+        """Return whether a queue gets an exchange's messages as broadcasts. A durable queue on a fanout exchange gets jobs."""
+        return self._routing.is_internal(exchange) or (queue in self._routing.temporary_queues and self.typeof(exchange).type == "fanout")
+
+    def _subscribed_exchanges(self, queue: str) -> set[str]:
+        return {binding.exchange for binding in self.state.queue_bindings(queue) if self._is_subscriber(queue, binding.exchange)}
+
+    def after_reply_message_received(self, queue: str) -> None:
+        self._cursors.pop(queue, None)
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any) -> None:
+        if not (if_empty and self._size(queue)):
+            self._purge(queue)
+            self._cursors.pop(queue, None)
+            for binding in list(self.state.queue_bindings(queue)):
+                self.queue_unbind(queue, binding.exchange, binding.routing_key)
+
+    def _size(self, queue: str) -> int:
+        with kombu_errors():
+            try:
+                return sum(self._broker.client.queues.get(valid_name(queue)).depth.get("QUEUED", {}).values())
+            except NotFound:
+                return 0
+
+    def _purge(self, queue: str) -> int:
+        """Delete a queue's waiting tasks, including delayed ones. The runs of schedules are left alone."""
+        if self._subscribed_exchanges(queue):
+            return 0
+        jobs, count, cursor = self._broker.client.jobs, 0, None
+        with kombu_errors():
+            while True:
+                page = jobs.list(queue=valid_name(queue), status=_WAITING, view="basic", limit=PAGE_MAX, cursor=cursor)
+                if job_ids := [job.job_id for job in page.items if job.schedule is None]:
+                    count += jobs.change_many("cancel", job_ids).changed
+                    jobs.change_many("discard", job_ids, finished=True)
+                if (cursor := page.next_cursor) is None:
+                    return count
+
+    # Publishing
+
+    def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **options: Any) -> None:
+        message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
+        if self._routing.is_events(exchange):
+            self._publish_event(message, exchange)
+            return
+        with kombu_errors():
+            if self._routing.is_internal(exchange):
+                self._broker.client.broadcasts.publish(channel_of(exchange), messages.to_payload(message))
+                if is_control(exchange):
+                    revocation.cancel_revoked(self._broker.client, message)
+                return
+            queues = self._route(message, exchange, routing_key)
+            stored = [queue for queue in queues if not (exchange and self._is_subscriber(queue, exchange))]
+            for queue in stored:
+                self._put(queue, message)
+            if len(stored) < len(queues) or not queues:
+                self._broker.client.broadcasts.publish(channel_of(exchange), messages.to_payload(message))
+
+    def _route(self, message: Envelope, exchange: str, routing_key: str) -> list[str]:
+        """Return the queues that a message is for. Only a fanout message that is not a task may have none."""
+        if not exchange:
+            return [routing_key]
+        self.connection.declare_application_queues(self)
+        queues = sorted(self._lookup(exchange, routing_key))
+        if not queues and (self.typeof(exchange).type != "fanout" or messages.task_of(message).name is not None):
+            raise UnsupportedFeature(
+                f"no queue is bound to the exchange {exchange!r} with the routing key {routing_key!r} in this process. Bindings that only "
+                "a consumer declares are not supported; add the queue to the producer's task_queues"
+            )
+        return queues
+
+    def _put(self, queue: str, message: Envelope, **options: Any) -> None:
+        self._routing.check_queue(queue)
+        payload, job = messages.to_job(message, self._routing.priority_of(queue, message["properties"].get("priority")))
+        # kombu passes the same properties to each of its tries, so a try with an unknown outcome cannot lead to a second job.
+        keys = message["properties"].setdefault(messages.KEY_PROPERTY, {})
+        job["idempotency_key"] = keys.setdefault(queue, new_key(""))
+        self._broker.client.jobs.create(valid_name(queue), payload, **job)
+
+    def _publish_event(self, message: Envelope, exchange: str) -> None:
+        if time.monotonic() >= self._events_paused_until_s:
+            try:
+                self._broker.quick_client.broadcasts.publish(channel_of(exchange), messages.to_payload(message))
+            except WheelschedError as error:
+                if not self._events_paused_until_s:
+                    log.warning("Celery's events are dropped until wheelsched accepts them again: %s", error.detail)
+                self._events_paused_until_s = time.monotonic() + _EVENT_PAUSE_S
+            else:
+                self._events_paused_until_s = 0.0
+
+    # Consuming
+
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
+        self.jobs.set_prefetch_count(prefetch_count)
+
+    def basic_consume(self, queue: str, no_ack: bool, callback: Callback, consumer_tag: str, **options: Any) -> None:
+        if not (exchanges := self._subscribed_exchanges(queue)):
+            self._routing.check_queue(queue)
+            self.jobs.consume(queue, callback, no_ack=no_ack)
+            self._queues[consumer_tag] = queue
+            return
+        self._subscriptions[consumer_tag] = []
+        for exchange in exchanges:
+            cursor = self._cursors.get(queue, {}).pop(exchange, None) or self._cursor_now(exchange)
+            deliver = partial(self._deliver_broadcast, consumer_tag, queue, exchange, callback)
+            subscription = Subscription(self._broker, channel_of(exchange), cursor, partial(_enqueue, self.connection.inbox, deliver))
+            self._subscriptions[consumer_tag].append(subscription)
+            if is_control(exchange):
+                control_subscriptions.add(subscription)
+            subscription.start()
+
+    def _deliver_broadcast(self, consumer_tag: str, queue: str, exchange: str, callback: Callback, payload: Raw) -> bool:
+        if consumer_tag not in self._subscriptions:
+            return False
+        try:
+            message = messages.from_payload(payload, self)
+        except ValueError as error:
+            log.warning("Ignored a broadcast on %s: %s", channel_of(exchange), error)
+            return False
+        if queue not in self._lookup(exchange, str(message.delivery_info.get("routing_key"))):
+            return False
+        callback(message)
+        return True
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        for subscription in self._subscriptions.pop(consumer_tag, ()):
+            subscription.stop()
+        if (queue := self._queues.pop(consumer_tag, None)) is not None:
+            self.jobs.cancel(queue)
+
+    def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> messages.Message | None:
+        if self._subscribed_exchanges(queue):
+            raise UnsupportedFeature(f"basic_get is not supported for the broadcast queue {queue!r}; use a consumer")
+        with kombu_errors():
+            return self.jobs.get(queue, no_ack=no_ack)
+
+    def basic_ack(self, delivery_tag: str | None, multiple: bool = False) -> None:
+        if multiple:
+            raise UnsupportedFeature("acknowledging with multiple=True is not supported; acknowledge each message")
+        if delivery_tag is not None:
+            self.jobs.acknowledge(delivery_tag)
+
+    def basic_reject(self, delivery_tag: str | None, requeue: bool = False) -> None:
+        if delivery_tag is not None:
+            self.jobs.reject(delivery_tag, requeue=requeue)
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        self.jobs.release_waiting()
+
+    def close(self) -> None:
+        # A forked process has none of the threads, and must not give away its parent's jobs.
+        if not self.closed and self._pid == os.getpid():
+            for consumer_tag in list(self._subscriptions):
+                self.basic_cancel(consumer_tag)
+            if self._jobs is not None:
+                self._jobs.close()
+        super().close()
+
+
+def _enqueue(inbox: Any, deliver: Any, payloads: list[Raw]) -> None:
+    inbox.put([partial(deliver, payload) for payload in payloads], is_broadcast=True)

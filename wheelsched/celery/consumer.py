@@ -1,0 +1,213 @@
+"""Receives the jobs of one kombu channel: limits prefetching, and turns kombu's acknowledgements and rejections into outcomes."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from wheelsched.celery import messages
+from wheelsched.celery.broker import Broker
+from wheelsched.celery.compatibility import UnsupportedFeature
+from wheelsched.celery.leases import Delivery, Leases
+from wheelsched.celery.messages import Message, describe_failure
+from wheelsched.celery.polling import Claimer, Inbox, control_subscriptions
+from wheelsched.client import ClaimedJob
+from wheelsched.core.limits import CLAIM_JOBS_MAX
+from wheelsched.core.names import valid_name
+from wheelsched.core.schemas.attempts import CLAIM_QUEUES_MAX
+
+# While tasks are waiting in the worker anyway, a claim waits this long for room for a larger batch.
+_LINGER_S: Final = 0.02
+
+Callback = Callable[[Message], object]
+
+
+class JobConsumer:
+    """The jobs that one channel has claimed.
+
+    Attributes:
+        worker: The name under which jobs are claimed.
+        before_delivery: Set by a Celery worker, and called with each delivery before its consumer gets it. A worker's acknowledgement
+            does not mean success, because outcomes come from its pool.
+    """
+
+    def __init__(self, channel: Any, broker: Broker, inbox: Inbox, order: str | None) -> None:
+        self._channel = channel
+        self._broker = broker
+        self._inbox = inbox
+        self._order = order
+        self.leases = Leases(broker)
+        self.worker = f"{socket.gethostname()}-{os.getpid()}"
+        self.before_delivery: Callable[[Delivery], None] | None = None
+        self._callbacks: dict[str, tuple[Callback, bool]] = {}  # by queue: the callback, and whether it sends no acknowledgements
+        self._unacknowledged: dict[str, Delivery] = {}  # by delivery tag
+        self._prefetch_count = 0
+        self._room_changed = threading.Condition()
+        self._claimer: Claimer | None = None
+
+    @property
+    def queues(self) -> list[str]:
+        """Celery's names for the queues that are being consumed."""
+        return list(self._callbacks)
+
+    def set_prefetch_count(self, count: int) -> None:
+        with self._room_changed:
+            self._prefetch_count = count
+            self._room_changed.notify_all()
+
+    def consume(self, queue: str, callback: Callback, *, no_ack: bool) -> None:
+        if len(self._callbacks) >= CLAIM_QUEUES_MAX and queue not in self._callbacks:
+            raise UnsupportedFeature(f"a worker can consume at most {CLAIM_QUEUES_MAX} queues; divide them between workers with --queues")
+        self._callbacks[queue] = callback, no_ack
+        self._restart_claims()
+
+    def cancel(self, queue: str) -> None:
+        self._callbacks.pop(queue, None)
+        self._restart_claims()
+
+    def _restart_claims(self) -> None:
+        if self._claimer is not None:
+            self._claimer.stop()
+            self._claimer = None
+        # Claims begin when the connection is next drained. By then it has all its queues, and is ready for their tasks.
+        self._inbox.put([self._start_claims])
+
+    def _start_claims(self) -> None:
+        if self._claimer is None and self._callbacks:
+            names = {valid_name(queue): queue for queue in (sorted(self._callbacks) if self._order == "sorted" else self._callbacks)}
+            self._claimer = Claimer(
+                self._broker,
+                list(names),
+                is_ordered=self._order in ("priority", "sorted"),
+                worker=valid_name(self.worker.replace("@", ".")),
+                wait_for_room=self._wait_for_room,
+                on_jobs=partial(self._on_jobs, names),
+            )
+            self._claimer.start()
+
+    def _room(self) -> int:
+        return min(self._prefetch_count - len(self._unacknowledged), CLAIM_JOBS_MAX) if self._prefetch_count else CLAIM_JOBS_MAX
+
+    def _wait_for_room(self) -> int:
+        with self._room_changed:
+            if not self._room_changed.wait_for(lambda: self._room() > 0, 1.0):
+                return 0
+            batch = min(self._prefetch_count // 2, CLAIM_JOBS_MAX)
+            self._room_changed.wait_for(
+                lambda: self._room() >= batch or all(each.may_be_running for each in self._unacknowledged.values()), _LINGER_S
+            )
+            return max(self._room(), 0)
+
+    def _on_jobs(self, names: dict[str, str], jobs: Sequence[ClaimedJob]) -> None:
+        deliveries = [delivery for job in jobs if (delivery := self._receive(job, names[job.queue])) is not None]
+        if any(delivery.message.headers.get("stamped_headers") for delivery in deliveries):
+            # A revocation by header is only a broadcast. It must not be overtaken by a task that was sent after it.
+            for subscription in list(control_subscriptions):
+                subscription.catch_up()
+        self._inbox.put([partial(self._deliver, delivery) for delivery in deliveries])
+
+    def _receive(self, job: ClaimedJob, queue: str) -> Delivery | None:
+        """Take charge of a claimed job. Return its delivery, or None if it is not to be delivered now."""
+        delivery = Delivery(job, queue, Message())
+        self.leases.add(delivery)
+        try:
+            delivery.message = message = messages.from_job(job, queue, self._channel)
+        except Exception as error:  # kombu's JSON decoder runs the application's code for custom types.
+            if job.payload_ref is not None and bytes(job.payload_raw) == b"null":
+                self.leases.release(delivery, delay_s=5.0)  # The blob could not be downloaded.
+            else:
+                self.leases.complete(delivery, "fatal_failure", error=describe_failure("InvalidMessage", str(error)))
+            return None
+        if message.staged_until is not None and not job.labels.get("revoked"):
+            # The node's clock decides, as it does for every other delay.
+            left_s = (message.staged_until - job.lease_expires_at).total_seconds() + self._broker.lease_s
+            if left_s > 0:
+                self.leases.release(delivery, delay_s=min(left_s + 0.001, messages.STAGE_S))
+                return None
+        message.delivery_tag = message.properties["delivery_tag"] = f"{job.job_id}.{job.fencing_token}"
+        message.delivery = delivery
+        message.delivery_info["redelivered"] = job.redelivered
+        with self._room_changed:
+            self._unacknowledged[message.delivery_tag] = delivery
+        if self._channel.closed:
+            self.release(delivery)
+        return delivery
+
+    def _deliver(self, delivery: Delivery) -> bool:
+        if delivery.is_settled or delivery.queue not in self._callbacks:
+            self.release(delivery)
+            return False
+        callback, no_ack = self._callbacks[delivery.queue]
+        if self.before_delivery is not None:
+            self.before_delivery(delivery)
+        elif no_ack:
+            self.acknowledge(delivery.message.delivery_tag)
+        callback(delivery.message)
+        return True
+
+    def get(self, queue: str, *, no_ack: bool) -> Message | None:
+        """Claim one message without waiting."""
+        while jobs := self._broker.client.claim(valid_name(queue), lease_s=self._broker.lease_s):
+            if (delivery := self._receive(jobs[0], queue)) is not None:
+                if no_ack:
+                    self.acknowledge(delivery.message.delivery_tag)
+                return delivery.message
+        return None
+
+    def make_room(self, delivery_tag: str) -> Delivery | None:
+        """Stop counting a message against the prefetch limit. Return its delivery, or None if it was no longer counted."""
+        with self._room_changed:
+            self._room_changed.notify_all()
+            return self._unacknowledged.pop(delivery_tag, None)
+
+    def acknowledge(self, delivery_tag: str) -> None:
+        if (delivery := self.make_room(delivery_tag)) is None or delivery.is_dispatched:
+            return
+        if self.before_delivery is None:
+            self.leases.complete(delivery, "succeeded")
+            return
+        # A worker acknowledges a task without running it if the task cannot be decoded, has expired or was revoked.
+        try:
+            if delivery.message.errors:
+                raise delivery.message.errors[0][1]
+            delivery.message.decode()
+        except Exception as error:
+            self.leases.complete(delivery, "fatal_failure", error=describe_failure(type(error).__name__, str(error)))
+        else:
+            self.leases.complete(delivery, "succeeded" if delivery.job.labels.get("revoked") else "cancelled")
+
+    def reject(self, delivery_tag: str, *, requeue: bool) -> None:
+        if (delivery := self.make_room(delivery_tag)) is None or delivery.is_dispatched:
+            return
+        error = describe_failure("Rejected", "the consumer rejected the message")
+        # A worker rejects a message while it handles the exception that says why.
+        if (cause := sys.exception()) is not None:
+            name = delivery.job.labels.get("task", delivery.message.headers.get("task"))
+            if isinstance(cause, KeyError) and cause.args == (name,):
+                error = describe_failure("NotRegistered", f"the worker does not know the task {name}")
+            else:
+                error = describe_failure(type(cause).__name__, str(cause), "".join(traceback.format_exception(cause)))
+        self.leases.complete(delivery, "retryable_failure" if requeue else "fatal_failure", error=error)
+
+    def release(self, delivery: Delivery) -> None:
+        self.make_room(delivery.message.delivery_tag)
+        self.leases.release(delivery)
+
+    def release_waiting(self) -> None:
+        """Return every job whose task has not started. The others keep their leases until they end."""
+        for delivery in self.leases.deliveries():
+            self.leases.release_unless_running(delivery)
+            if delivery.is_settled:
+                self.make_room(delivery.message.delivery_tag)
+
+    def close(self) -> None:
+        self._callbacks.clear()
+        self._restart_claims()
+        self.release_waiting()
+        self.leases.close()

@@ -1,0 +1,105 @@
+"""kombu's transport: one connection's broker, routing tables and inbox, and its place in Celery's event loop."""
+
+from __future__ import annotations
+
+import os
+import time
+from functools import cached_property
+from typing import Any, Final
+
+from kombu.common import Broadcast
+from kombu.transport import virtual
+
+from wheelsched import __version__
+from wheelsched.celery.broker import DEFAULT_PORT, Broker
+from wheelsched.celery.channel import BrokerUnavailable, Channel, kombu_errors
+from wheelsched.celery.compatibility import DRIVER, TRANSPORT_NAMES, check_names, find_application
+from wheelsched.celery.polling import Inbox
+from wheelsched.celery.routing import Routing
+
+# The event loop delivers messages for this long before it attends to anything else. The solo pool runs a task during its delivery.
+_DELIVERY_S: Final = 0.005
+
+
+class Transport(virtual.Transport):
+    """The transport for `wheelsched://`. The SDK's client fails over between nodes, so a consumer never loses its connection."""
+
+    Channel = Channel
+    driver_type = driver_name = DRIVER
+    default_port = DEFAULT_PORT
+    implements = virtual.Transport.implements.extend(asynchronous=True, exchange_type=frozenset({"direct", "topic", "fanout"}))
+    connection_errors = recoverable_connection_errors = (*virtual.Transport.connection_errors, BrokerUnavailable)
+    is_secure = False
+
+    def __init__(self, client: Any, **options: Any) -> None:
+        check_names(TRANSPORT_NAMES)
+        super().__init__(client, **options)
+        self.inbox = Inbox()
+        self._pid = os.getpid()
+        self._hub: Any = None
+        self._has_application_queues = False
+
+    def driver_version(self) -> str:
+        return __version__
+
+    @cached_property
+    def broker(self) -> Broker:
+        return Broker.of(self.client, is_secure=self.is_secure)
+
+    @cached_property
+    def app(self) -> Any:
+        return find_application(self.client)
+
+    @cached_property
+    def routing(self) -> Routing:
+        return Routing(self.app, self.client.transport_options)
+
+    def establish_connection(self) -> Any:
+        """Check that a node responds and accepts the token, which is what health checks expect of a connection."""
+        with kombu_errors():
+            self.broker.quick_client.request("GET", "/v1/session")
+        return super().establish_connection()
+
+    def declare_application_queues(self, channel: Any) -> None:
+        """Add the application's `task_queues` to the routing tables. Celery's producer declares at most the queue that it expects."""
+        if self.app is not None and not self._has_application_queues:
+            for queue in list(self.app.amqp.queues.values()):
+                if isinstance(queue, Broadcast) and queue.exchange.type == "fanout":
+                    # Publishing needs the binding, but not the subscription that `Channel.queue_bind` would prepare.
+                    queue.exchange.declare(channel=channel)
+                    self.routing.temporary_queues.add(queue.name)
+                    virtual.Channel.queue_bind(channel, queue.name, queue.exchange.name, queue.routing_key)
+                else:
+                    queue(channel).declare()
+            self._has_application_queues = True
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        """Deliver one message to its consumer. Raise TimeoutError if none arrives in `timeout` seconds."""
+        until_s = None if timeout is None else time.monotonic() + timeout
+        while call := self.inbox.take(None if until_s is None else max(until_s - time.monotonic(), 0)):
+            if call():
+                return
+        raise TimeoutError("timed out")
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        self._hub = loop
+        loop.add_reader(self.inbox.readable_socket(), self._on_readable)
+
+    def _on_readable(self) -> None:
+        until_s = time.monotonic() + _DELIVERY_S
+        while time.monotonic() < until_s and (call := self.inbox.take(0)):
+            call()
+
+    def close_connection(self, connection: Any) -> None:
+        super().close_connection(connection)
+        if self._hub is not None and self._pid == os.getpid():
+            hub, self._hub = self._hub, None
+            if self.inbox.readable_socket().fileno() in hub.readers:
+                hub.remove(self.inbox.readable_socket())
+            self.inbox.close()
+
+
+class SecureTransport(Transport):
+    """The transport for `wheelscheds://`, which uses TLS."""
+
+    is_secure = True
