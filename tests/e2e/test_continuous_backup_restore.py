@@ -27,7 +27,7 @@ BLOB = bytes(range(256)) * 1_000
 def backup(tmp_path_factory):
     """A directory with the backup of a single node that was stopped right after its last write, the ids of its jobs, and its blob."""
     folder = tmp_path_factory.mktemp("continuous")
-    settings = {"backups.url": (folder / "backup").as_uri(), "cluster.group_count": 2}
+    settings = {"backups.url": (folder / "backup").as_uri(), "scheduler.loop_lag_max_ms": 60_000}
     node = NodeProcess(folder / "data", settings=settings, command=("serve", "-c", str(config(folder, 2))))
     try:
         with Http(node.start()) as http, Client(node.url) as client:
