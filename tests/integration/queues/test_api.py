@@ -122,7 +122,7 @@ async def test_pause_and_resume() -> None:
         assert await api.claim() == []
         assert (await api.call("POST", "/v1/queues/mail:resume")).json["paused"] is False
         assert len(await api.claim()) == 1
-        assert (await api.call("POST", "/v1/queues/mail:pause", {"for_s": 5})).status == 400
+        assert (await api.call("POST", "/v1/queues/mail:pause", {"until": 5})).status == 400
 
 
 async def test_queues_are_listed_in_pages() -> None:
