@@ -24,6 +24,7 @@ from wheelsched.core.ids import group_of, parse_job_id
 CHILD_COUNT = size("E2E_CHILDREN", 1_500)
 KILL_COUNT = size("E2E_CHILDREN_KILLS", 2)
 TIMEOUT_S = 300 + CHILD_COUNT // 50
+_QUIET = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}  # a worker logs every child
 
 
 def check_fan_out_with_kills(program: Sequence[str], cwd: Path, folder: Path) -> None:
@@ -40,7 +41,7 @@ def check_fan_out_with_kills(program: Sequence[str], cwd: Path, folder: Path) ->
         stack.callback(cluster.kill)
         cluster.start()
         client = stack.enter_context(Client(urls, retries=100))
-        workers = [start("work", stdout=subprocess.DEVNULL) for _ in range(2)]
+        workers = [start("work", **_QUIET) for _ in range(2)]
         producer = start("produce", str(CHILD_COUNT), stdout=subprocess.PIPE, text=True)
         parent = producer.stdout.readline().strip()
         group, unfinished_at_kills = group_of(parse_job_id(parent), cluster.group_count), []
@@ -56,7 +57,7 @@ def check_fan_out_with_kills(program: Sequence[str], cwd: Path, folder: Path) ->
             victim = cluster.nodes[cluster.leaders().get(group, "n1")]
             victim.kill()
             workers.pop(0).kill()
-            workers.append(start("work", stdout=subprocess.DEVNULL))
+            workers.append(start("work", **_QUIET))
             victim.start()
             cluster.wait_ready()
         assert producer.wait(TIMEOUT_S) == 0

@@ -18,7 +18,7 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.schemas.base import check_labels, check_name, given
 from wheelsched.core.schemas.callbacks import check_payload_allowed, store_target
 from wheelsched.core.schemas.flows import FlowTask, RawFlowTasksSchema
-from wheelsched.core.schemas.jobs import CommonJobRequestFields, HttpTarget, JobCreate, Retry, check_max_delay, check_retry
+from wheelsched.core.schemas.jobs import CommonJobRequestFields, HttpTarget, JobCreate, Retry, check_fan_out, check_max_delay, check_retry
 from wheelsched.core.schemas.problem import Fault, inside, refuse
 from wheelsched.core.schemas.strict_json import decode, decode_part, shown
 
@@ -34,6 +34,7 @@ def check_job(body: bytes, now: datetime) -> None:
     if job.run_at is not UNSET:
         _check_time(job.run_at, now)
     check_max_delay(job)
+    check_fan_out(job)
     if job.job_key is UNSET:
         if job.on_conflict is not UNSET:
             raise InvalidRequest("on_conflict needs job_key, which says which jobs conflict")

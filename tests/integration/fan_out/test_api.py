@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from tests.harness.callers import open_callers
 from tests.harness.checks import all_rows
 from tests.integration.fan_out.conftest import FanOutApi, open_api
 from wheelsched.core import limits
+from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import parse_instant
 from wheelsched.model import keys
+from wheelsched.outbox.job_checks import check_job
 
 UNKNOWN = "job_" + "0" * 32
 DAY_S = 86_400
@@ -222,6 +226,9 @@ async def test_bad_input_is_rejected_with_its_cause_and_stores_nothing(api, monk
         single = await api.call("POST", "/v1/jobs", {"queue": "children"} | fields)
         (item,) = (await api.ok("POST", "/v1/jobs:batch", {"jobs": [{"queue": "children"} | fields]}))["results"]
         assert single.status == item["status"] == status and words in single.json["detail"] == item["problem"]["detail"], single
+        if status == 400:
+            with pytest.raises(InvalidRequest, match=words):  # an outbox rejects it before the transaction commits
+                check_job(json.dumps({"queue": "children"} | fields).encode(), api.node.now)
     assert await api.outcome("POST", f"/v1/jobs/{plain}:close") == "parent-not-waiting"
     assert await api.outcome("POST", f"/v1/jobs/{UNKNOWN}:close") == "not-found"
     assert all_rows(api.node.store)[keys.STATE] == before

@@ -9,26 +9,19 @@ from wheelsched.api.codec.job_spec import ValidatedJobCreate
 from wheelsched.api.context.request import Request
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import NotFound, WheelschedError
-from wheelsched.core.schemas.base import ms_of
-from wheelsched.core.schemas.jobs import JobCreate
-from wheelsched.core.schemas.problem import invalid
-from wheelsched.core.schemas.strict_json import shown
+from wheelsched.core.schemas.base import given, ms_of
+from wheelsched.core.schemas.jobs import JobCreate, check_fan_out, check_parent_id
 from wheelsched.model.commands import Create, CreateInFanOut
 from wheelsched.node import Node
 
 
-def checked_parent(node: Node, parent: str, pointer: str) -> bytes:
-    """Return the job id in a `parent` field. Raise `InvalidRequest` if it is none, and `Unavailable` before data format 3."""
-    parent_id = ids.parse_job_id(parent)
-    if parent_id is None:
-        raise invalid(pointer, f"parent {shown(parent)} is not a job id; use the job_id of a job that has wait_for_children")
-    node.upgrade.require(3, "parent")
-    return parent_id
-
-
 def checked_filter(node: Node, parent: str | UnsetType, pointer: str) -> str:
     """Validate the `parent` of a job filter and return it, or an empty string if it is unset."""
-    return "" if isinstance(parent, UnsetType) else ids.format_job_id(checked_parent(node, parent, pointer))
+    if isinstance(parent, UnsetType):
+        return ""
+    check_parent_id(parent, pointer)
+    node.upgrade.require(3, "parent")
+    return parent
 
 
 def with_fan_out(node: Node, model: JobCreate, command: Create, idempotency_key: str) -> Create:
@@ -36,22 +29,15 @@ def with_fan_out(node: Node, model: JobCreate, command: Create, idempotency_key:
 
     A child also gets a new id in its parent's partition, so its idempotency key is scoped to the parent.
     """
-    if model.wait_for_children is not True:
-        if model.close_within_s is not UNSET:
-            raise invalid("/close_within_s", "close_within_s applies only to a parent; add wait_for_children, or remove it")
-        if model.parent is UNSET:
-            return command
-    extended = CreateInFanOut(*astuple(command))
-    if model.wait_for_children is True:
-        if model.tasks is not UNSET:
-            raise invalid("/wait_for_children", "a flow cannot wait for children; let a parent without tasks create the flow when it runs")
-        node.upgrade.require(3, "wait_for_children")
-        extended = replace(extended, close_within_ms=ms_of(model.close_within_s, limits.CLOSE_WITHIN_S_DEFAULT * 1_000))
-    if isinstance(model.parent, UnsetType):
+    check_fan_out(model)
+    is_parent = model.wait_for_children is True
+    if not is_parent and model.parent is UNSET:
+        return command
+    node.upgrade.require(3, "wait_for_children" if is_parent else "parent")
+    close_within_ms = ms_of(model.close_within_s, limits.CLOSE_WITHIN_S_DEFAULT * 1_000) if is_parent else 0
+    extended = replace(CreateInFanOut(*astuple(command)), close_within_ms=close_within_ms)
+    if (parent_id := ids.parse_job_id(given(model.parent, ""))) is None:
         return extended
-    if model.job_key is not UNSET:
-        raise invalid("/job_key", "a child cannot have a job_key, because it is stored with its parent; use an idempotency key instead")
-    parent_id = checked_parent(node, model.parent, "/parent")
     return replace(extended, parent=parent_id, job_id=ids.job_id_for_key(parent_id, idempotency_key, command.job_id))
 
 

@@ -165,9 +165,12 @@ async def _create_in_chunks(
     """Create a batch that contains flows, job keys, parents or children, and return the response."""
     replies = iter(await _propose(node, request, creates, in_chunks=True))
     results, budget = [], _ExistingJobBudget()
-    for draft in drafts:
-        results.append(encode(await _result(node, request, draft, next(replies) if type(draft) is ValidatedJobCreate else None, budget)))
-        await asyncio.sleep(0)
+    for index, draft in enumerate(drafts, 1):
+        reply = next(replies) if type(draft) is ValidatedJobCreate else None
+        results.append(encode(await _result(node, request, draft, reply, budget)))
+        # Only a flow or an existing job is slow to render. On a busy node, yielding after every child would take longer than running it.
+        if index % ITEMS_AT_ONCE == 0 or (reply is not None and (reply.states or reply.others or reply.replayed)):
+            await asyncio.sleep(0)
     return Response(200, results_json(results), headers=node.place_headers(request.tenant, len(creates) + _task_count(creates)))
 
 

@@ -10,7 +10,7 @@ from msgspec import UNSET, Meta, UnsetType
 from wheelsched.core.limits import BATCH_ITEMS_MAX, WINDOW_S_MAX
 from wheelsched.core.schemas.base import Instant, Labels, Name, RequestModel, ResponseModel
 from wheelsched.core.schemas.enums import StatusName, TroubleCode, WaitCode
-from wheelsched.core.schemas.jobs import Job, JobKey
+from wheelsched.core.schemas.jobs import Job, JobId, JobKey
 from wheelsched.core.schemas.queues import LatenessInfo
 
 
@@ -169,7 +169,7 @@ class BulkFilter(RequestModel, kw_only=True):
         Annotated[str, Meta(min_length=1, max_length=64, description="An `error_group` from `GET /v1/dead-letters`.")] | UnsetType
     ) = UNSET
     job_key: JobKey | UnsetType = UNSET
-    parent: Annotated[str, Meta(description="Selects the children of the job with this id.")] | UnsetType = UNSET
+    parent: Annotated[JobId, Meta(description="Selects the children of the job with this id.")] | UnsetType = UNSET
 
 
 class BulkRequest(RequestModel, kw_only=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal
 
 import msgspec
@@ -26,6 +27,7 @@ from wheelsched.core.schemas.base import (
 )
 from wheelsched.core.schemas.enums import MethodName, OnConflictName, PriorityName, StatusName, TaskStatusName, TriggerName, WhenName
 from wheelsched.core.schemas.problem import Fault, invalid
+from wheelsched.core.schemas.strict_json import shown
 
 
 class Precise(RequestModel, tag_field="class", tag="precise", kw_only=True):
@@ -177,6 +179,10 @@ JobKey = Annotated[
 ]
 
 
+JOB_ID_PATTERN = "^job_[0-9a-f]{32}$"
+JobId = Annotated[str, Meta(extra_json_schema={"pattern": JOB_ID_PATTERN})]
+
+
 class JobCreate(JobTemplate, kw_only=True):
     run_at: Instant | UnsetType = UNSET
     delay_s: DelayS | UnsetType = UNSET
@@ -197,7 +203,7 @@ class JobCreate(JobTemplate, kw_only=True):
         | UnsetType
     ) = UNSET
     parent: (
-        Annotated[str, Meta(description="Makes the job a child of the job with this id, which must be waiting for children.")] | UnsetType
+        Annotated[JobId, Meta(description="Makes the job a child of the job with this id, which must be waiting for children.")] | UnsetType
     ) = UNSET
     wait_for_children: (
         Annotated[bool, Meta(description="Makes the job a parent, which is due once it is closed and none of its children is unfinished.")]
@@ -216,6 +222,23 @@ def check_max_delay(job: JobCreate) -> None:
     """Raise `InvalidRequest` if a job has `max_delay_s` but is not debounced."""
     if job.max_delay_s is not UNSET and job.on_conflict != "replace":
         raise invalid("/max_delay_s", 'max_delay_s limits debouncing, so it needs job_key and on_conflict "replace"')
+
+
+def check_fan_out(job: JobCreate) -> None:
+    """Raise `InvalidRequest` if a parent or a child has fields that cannot be combined, or its `parent` is not a job id."""
+    if job.wait_for_children is not True and job.close_within_s is not UNSET:
+        raise invalid("/close_within_s", "close_within_s applies only to a parent; add wait_for_children, or remove it")
+    if job.wait_for_children is True and job.tasks is not UNSET:
+        raise invalid("/wait_for_children", "a flow cannot wait for children; let a parent without tasks create the flow when it runs")
+    if job.parent is not UNSET:
+        if job.job_key is not UNSET:
+            raise invalid("/job_key", "a child cannot have a job_key, because it is stored with its parent; use an idempotency key instead")
+        check_parent_id(job.parent, "/parent")
+
+
+def check_parent_id(parent: str, pointer: str) -> None:
+    if re.fullmatch(JOB_ID_PATTERN, parent) is None:
+        raise invalid(pointer, f"parent {shown(parent)} is not a job id; use the job_id of a job that has wait_for_children")
 
 
 class BatchJob(JobCreate, kw_only=True):
