@@ -8,7 +8,7 @@ read it. Leases, retries and held jobs can be looked up directly.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 
 import structlog
 
@@ -21,6 +21,7 @@ from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import LEASED, Status, TimingLane
 from wheelsched.scheduler.callback_targets import CallbackTargetLimiter
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry
+from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogParker
 from wheelsched.scheduler.leases import LeaseTracker
 from wheelsched.scheduler.occurrences import OccurrenceLoop
@@ -59,7 +60,7 @@ class MemoryConsistencyCheck:
         led: Sequence[int],
         interval_s: float,
         repair: Callable[[int, JobState], None],
-        yield_to_due_jobs: Callable[[], Awaitable[None]],
+        firing: FireLoop,
     ) -> None:
         """Create the check. It calls `repair(group, state)` for each job that is missing from memory."""
         self._store = store
@@ -76,7 +77,7 @@ class MemoryConsistencyCheck:
         self._led = led
         self._interval_s = interval_s
         self.repair = repair
-        self._yield_to_due_jobs = yield_to_due_jobs
+        self._firing = firing
         self.sweep_count = 0
 
     async def run(self) -> None:
@@ -93,7 +94,7 @@ class MemoryConsistencyCheck:
         repairs = 0
         for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
             for group in list(self._led):
-                await self._yield_to_due_jobs()
+                await self._firing.yield_to_due_jobs()
                 repairs += await self._sweep_group(group, lane, pause_s)
         self.sweep_count += 1
         return repairs
@@ -111,7 +112,7 @@ class MemoryConsistencyCheck:
                 return repairs
             start = rows[-1][0] + b"\0"
             await asyncio.sleep(pause_s)
-            await self._yield_to_due_jobs()
+            await self._firing.yield_to_due_jobs()
         return repairs  # the group was lost, or is being reloaded
 
     def _settled_ms(self, group: int) -> int:
@@ -135,7 +136,7 @@ class MemoryConsistencyCheck:
         if status_of(state, watermark_ms) == Status.QUEUED:
             if self._caps.has_parked(state) or self._large_keys.has_unsorted(group):
                 return False  # parked behind its cap, or about to be
-            return due_at_ms(state) < self._settled_ms(group) and self._was_passed_over(state)
+            return due_at_ms(state) < self._settled_ms(group) and self._was_passed_over(state) and not self._firing.may_hold(group, state)
         is_buffered = state.run is not None and state.run.phase == ScheduleRunPhase.BUFFERED
         if state.held and (is_buffered or is_running_flow(state) or state.job_id in self._occurrences):
             return False  # it needs no timer, or `OccurrenceLoop` is already handling it

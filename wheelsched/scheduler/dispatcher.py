@@ -234,7 +234,7 @@ class Dispatcher:
             led=self.led,
             interval_s=settings.audit_interval_s,
             repair=self._repair,
-            yield_to_due_jobs=self.firing.yield_to_due_jobs,
+            firing=self.firing,
         )
         self.purger = (
             JobPurger(self.queues, store, replicas, clock, led=self.led, interval_s=settings.purge_interval_s)

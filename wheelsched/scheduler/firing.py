@@ -14,7 +14,7 @@ from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.core.limits import FLOW_TASKS_MAX
 from wheelsched.model.commands import Fire
-from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY
+from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY, JobState, due_at_ms
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.precise_timer import alarm
 from wheelsched.scheduler.flexible_budget import FlexibleBudget
@@ -134,6 +134,13 @@ class FireLoop:
                 left = batch.records[:position] + batch.records[position + TIMER_BYTES :]
                 pending[index] = batch._replace(records=left)
                 return
+
+    def may_hold(self, group: int, state: JobState) -> bool:
+        """Return whether a due job may still be on its way to its ready queue: in a timing wheel, or waiting for its `Fire`."""
+        if (deadline_ms := self._timers.next_deadline_ms()) is not None and deadline_ms <= due_at_ms(state):
+            return True
+        start = TIMER_KEY.pack(state.fire_at_ms, state.serial, state.version)
+        return any(start in batch.records for batch in self._pending.get(group, ()))
 
     async def yield_to_due_jobs(self) -> None:
         """Wait until background work can run without delaying a precise job, or until a time limit passes.

@@ -8,8 +8,9 @@ import pytest
 
 from tests.harness.checks import check_audit, check_depth
 from tests.harness.node import DirectNode, open_test_node
+from wheelsched.core.ids import group_of_serial
 from wheelsched.model.commands import Create
-from wheelsched.model.rows import JobSpec, encode_spec
+from wheelsched.model.rows import TIMER, JobSpec, encode_spec
 
 HORIZON_S = 10.0
 
@@ -224,3 +225,21 @@ async def test_a_new_leader_reads_backlogs_and_timers_of_all_groups_in_turns(mon
             await asyncio.sleep(0)
         assert all(dispatcher.loader.is_rebuilding(group) for group in groups)
         assert 8 * len(groups) <= dispatcher.statistics().ready <= 16 * len(groups)
+
+
+@pytest.mark.parametrize("is_swept", [False, True])
+async def test_the_audit_leaves_an_overdue_job_that_is_on_its_way_to_its_ready_queue(is_swept) -> None:
+    """A new leader sets timers for overdue jobs, and another command may move the watermark past them before their `Fire` does."""
+    async with open_test_node(settings=small()) as node:
+        await node.create()
+        await node.advance(s=60)
+        dispatcher = node.node.dispatcher
+        queue = dispatcher.queues.ensure(node.tenant, "default")
+        ((lane, _, ready),) = queue.ready_queues()
+        record = ready.take(1)
+        group = group_of_serial(TIMER.unpack(record)[1], node.node.group_count)
+        if is_swept:
+            dispatcher.firing._await_watermark(group, lane, record, node.now_ms + 1)
+        else:
+            dispatcher.timers.add_records(group, lane, record)
+        assert await dispatcher.audit.sweep() == 0
