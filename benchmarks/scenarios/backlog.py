@@ -268,6 +268,7 @@ def main() -> int:
     setup = Setup(tree_of(arguments.commit) if arguments.commit else ROOT, arguments.jobs or jobs, arguments.groups, arguments.settings)
     figures = part(setup)
     if arguments.beside:
+        report(f"{arguments.part}, before measuring {arguments.beside}", figures, check=False)
         others = {figure.name: figure.value for figure in part(replace(setup, tree=tree_of(arguments.beside)))}
         figures = [replace(figure, note=f"{arguments.beside}: {others[figure.name]:,.2f}") for figure in figures]
         if WRITTEN in others:
