@@ -23,7 +23,8 @@ from wheelsched.store.views import SortedFile, ViewFailed
 
 CHECKPOINT_NAME: Final = "checkpoint"
 FILE_NAME: Final = "file.sst"
-_NICENESS: Final = 10
+# On a core that the node keeps busy, this leaves the child a quarter. Less would prolong the time in which a group lacks a copy.
+_NICENESS: Final = 5
 _OPEN_FILES_MAX: Final = 256
 
 
