@@ -40,7 +40,7 @@ DAY_MS: Final = 86_400_000
 DISK_BYTES_PER_JOB: Final = 1_200
 PROBE_RATE, PROBE_ALONE_S = 20, 20
 WRITTEN: Final = "bytes written per job"
-_SETTINGS: Final = {"logging.level": "warning", "scheduler.loop_lag_max_ms": 60_000, "store.check_interval_s": 0}
+_SETTINGS: Final = {"logging.level": "warning", "scheduler.loop_lag_max_ms": 60_000}
 _WORDS: Final = ["invoice", "reminder", "payment", "seat", "hold", "release", "merchant", "settlement", "report", "order", "amount"]
 
 
@@ -58,7 +58,10 @@ class Setup:
             needed, free = copies * self.jobs * DISK_BYTES_PER_JOB + 4 * 1024**3, shutil.disk_usage(folder).free
             if free < needed:
                 raise BenchmarkFailed(f"{folder.parent} has {free / 1e9:.0f} GB free, but needs {needed / 1e9:.0f} GB; set BENCH_DIR")
-            cluster = ClusterProcesses(folder, 1, group_count=self.groups, settings={**_SETTINGS, **(settings or {}), **self.settings})
+            # The background check would fill the caches and add its CPU time. Release 0.2 has neither the check nor its setting.
+            unchecked = {"store.check_interval_s": 0} if (self.tree / "wheelsched/node/damage_check.py").exists() else {}
+            given = {**_SETTINGS, **unchecked, **(settings or {}), **self.settings}
+            cluster = ClusterProcesses(folder, 1, group_count=self.groups, settings=given)
             cluster.nodes["n1"].release = self.tree
             try:
                 cluster.start()
