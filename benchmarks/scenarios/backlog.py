@@ -236,7 +236,8 @@ def cold(setup: Setup) -> list[Figure]:
         await load.must("GET", "/v1/jobs?status=SCHEDULED", 1, None)
         return now_ms() - start_ms, (disk_io_bytes(cluster, "read_bytes", of_loop=True) - before) / 1024
 
-    with setup.node(settings={"scheduler.horizon_s": horizon_s}) as cluster:
+    # Events are kept for a week, because moving the clock would otherwise make the node trim all of them during the first burst.
+    with setup.node(settings={"scheduler.horizon_s": horizon_s, "feed.keep_s": 604_800}) as cluster:
         with_load(cluster, create)
         (with_ms, burst_kib), (alone_ms, _) = (with_cold_node(partial(run_burst, due_ms=at_ms, count=n)) for at_ms, n in bursts.items())
         page_ms, page_kib = with_cold_node(list_jobs)
