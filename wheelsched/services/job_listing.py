@@ -37,7 +37,7 @@ _SEEK_ROWS: Final = 8
 _ROWS_AT_ONCE: Final = 400
 _QUEUES_AT_ONCE: Final = 250
 # A smaller database is almost certainly cached, so reading ahead would only delay the listing.
-READ_AHEAD_FROM_BYTES: Final = 256 * 1024 * 1024
+READ_AHEAD_FROM_BYTES: Final = 64 * 1024 * 1024
 _RANGES_AHEAD: Final = 64
 _UNFINISHED: Final = frozenset(Status) - FINAL - {Status.DISCARDED}
 _UNFINISHED_CELLS: Final = slice(0, 3 * Status.SUCCEEDED)
