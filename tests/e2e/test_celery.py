@@ -270,6 +270,14 @@ def test_a_warm_shutdown_returns_prefetched_tasks_at_once_and_finishes_running_o
     assert not shop.runs()["prefetched"]
 
 
+def test_a_terminated_greenlet_is_cancelled(shop, client):
+    shop.start_worker(pool="gevent")
+    result = shop.send("hold", "terminated")
+    shop.wait_for_runs("terminated")
+    result.revoke(terminate=True)
+    wait_for_job(client, result, "CANCELLED")
+
+
 def test_a_cold_shutdown_returns_only_tasks_that_may_run_again(shop, client):
     worker = shop.start_worker()
     ordinary, late = shop.send("hold", "ordinary"), shop.send("hold_late", "late")

@@ -112,7 +112,7 @@ class Channel(virtual.Channel):
         return {binding.exchange for binding in self.state.queue_bindings(queue) if self._is_subscriber(queue, binding.exchange)}
 
     def after_reply_message_received(self, queue: str) -> None:
-        self._cursors.pop(queue, None)
+        self.queue_delete(queue)
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any) -> None:
         if not (if_empty and self._size(queue)):
@@ -120,6 +120,9 @@ class Channel(virtual.Channel):
             self._cursors.pop(queue, None)
             for binding in list(self.state.queue_bindings(queue)):
                 self.queue_unbind(queue, binding.exchange, binding.routing_key)
+            self.state.queue_bindings_delete(queue)
+            self._routing.forget(queue)
+            self.connection.client.declared_entities.clear()  # kombu would not declare the queue again otherwise.
 
     def _size(self, queue: str) -> int:
         with kombu_errors():

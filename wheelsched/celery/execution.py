@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.concurrency import solo, thread
-from celery.exceptions import Ignore, Retry, TimeLimitExceeded
+from celery.exceptions import Ignore, Reject, Retry, TimeLimitExceeded
 from celery.worker import state
 
 from wheelsched.celery.broker import Broker
@@ -73,6 +73,7 @@ class Execution:
         self._options = options
         self._is_accepted = False
         self._is_requeued = False
+        self._is_killed = False
         # Celery sends a rejection to kombu later, from its event loop. The outcome needs to know of it at once.
         self._reject, request.on_reject = request.on_reject, self._on_reject
 
@@ -99,6 +100,7 @@ class Execution:
             try:
                 return target(*args, **kwargs)
             except (Exception, SystemExit) as error:  # These pools call no callback for an exception that Celery's tracer lets through.
+                self._is_requeued = isinstance(error, Reject) and error.requeue and self.request.task.acks_late
                 self._finish(error, ExceptionInfo().traceback)
                 raise
 
@@ -129,6 +131,8 @@ class Execution:
             return
         # The thread and green pools pass a bare description if the task raised something like SystemExit.
         failure = result if isinstance(result, ExceptionInfo) else result[1] if result[0] else None
+        # A green pool returns this for a greenlet that was killed, which may be before the request has noted why.
+        self._is_killed = failure is None and result[0] is False
         try:
             self._options["callback"](result, **kwargs)
         finally:
@@ -159,9 +163,10 @@ class Execution:
         """Report the task's outcome. `error` is None if it returned."""
         request, delivery = self.request, self.delivery
         self._jobs.make_room(delivery.message.delivery_tag)
-        if request._already_revoked:
+        request.on_reject = self._reject  # Without this cycle, the task's arguments are freed at once.
+        if request._already_revoked or (self._is_killed and not state.should_terminate):
             self._leases.complete(delivery, "cancelled")
-        elif request._already_cancelled:
+        elif request._already_cancelled or self._is_killed:
             self.interrupt()
         elif error is None:
             self._leases.complete(delivery, "succeeded")

@@ -68,6 +68,10 @@ class Routing:
         if arguments:
             self._arguments[queue] = arguments
 
+    def forget(self, queue: str) -> None:
+        self.temporary_queues.discard(queue)
+        self._arguments.pop(queue, None)
+
     def check_queue(self, queue: str) -> None:
         """Raise `UnsupportedFeature` if a queue of jobs was declared with an argument that would have no effect."""
         for name in self._arguments.get(queue, ()):
