@@ -203,7 +203,7 @@ def test_debounces_key_rates_pauses_and_retry_periods_from_both_sdks_outlast_a_k
     queues = [f"{sdk}-{name}" for sdk in ("py", "ts") for name in ("paced", "paused", "debounced", "retried")]
     try:
         cluster.start()
-        cluster.wait("format 3", lambda: all(cluster.ask(name, "/v1/cluster")["format"] >= 3 for name in cluster.names))
+        cluster.wait("format 3", lambda: all((cluster.ask(name, "/v1/cluster", 30) or {}).get("format", 0) >= 3 for name in cluster.names))
         with Client([node.url for node in cluster.nodes.values()], retries=20) as client:
 
             def work() -> bool:

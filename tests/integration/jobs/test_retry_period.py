@@ -44,6 +44,7 @@ async def test_the_period_starts_with_the_first_attempt_and_again_after_a_redriv
         await node.client.jobs.redrive(job.job_id)
 
 
+@pytest.mark.slow
 async def test_a_job_may_have_more_than_100_attempts_and_its_history_keeps_the_newest(node):
     job = await node.client.jobs.create("q", retry=MINUTE)
     for _ in range(110):
