@@ -258,6 +258,7 @@ class Debounce(Feature):
     async def request(self) -> None:
         story = self.story
         waiting = story.select(lambda job: job["queue"] == "debounced" and job["status"] in ("SCHEDULED", "QUEUED") and not job["attempt"])
+        waiting = [job for job in waiting if not job["started_at"]]  # a snoozed job has run, although its attempt was not counted
         body = story.new_body("debounced", job_key="k", on_conflict="replace", delay_s=self.DELAY_S, max_delay_s=self.MAX_DELAY_S)
         if story.has_format(3) and (job := await story.create(body)):
             first_ms = min(self.newest[1] if each["job_id"] == self.newest[0] else each.ms("created_at") for each in (job, *waiting))
