@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import re
+import runpy
 import tomllib
 from pathlib import Path
 from types import ModuleType
@@ -12,6 +13,7 @@ import click
 import pytest
 
 from wheelsched import __version__
+from wheelsched.api.routes import ROUTES
 from wheelsched.cli.main import cli
 from wheelsched.model.states import LEGAL, MOVES, Status
 from wheelsched.runtime.config import KEYS
@@ -46,6 +48,12 @@ def test_settings_named_in_pages_exist(page: Path) -> None:
     sections = "|".join(sorted({name.split(".")[0] for name in KEYS}))
     named = set(re.findall(rf"`((?:{sections})\.[a-z_]+)`", text)) - {"model.rows.status_of", "node.client", "node.pem", "node.key"}
     assert named <= {*KEYS, *(name.rpartition(".")[0] for name in KEYS)}
+
+
+def test_the_references_of_the_site_can_be_generated() -> None:
+    """Building the whole site is too slow for CI. This step of it fails if a request model lacks an example."""
+    pages = runpy.run_path(str(ROOT / "docs/draw_reference.py"))["pages"]()
+    assert not [route.path for route in ROUTES if route.path.startswith("/v1/") and f"`{route.method} {route.path}`" not in pages["calls"]]
 
 
 def test_commands_in_pages_exist() -> None:
