@@ -8,7 +8,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
-Kind = Literal["claim", "heartbeat", "complete", "release", "blob", "other"]
+Kind = Literal["claim", "heartbeat", "acknowledge", "checkpoint", "complete", "release", "blob", "other"]
 
 
 @dataclass
@@ -70,9 +70,11 @@ def calls_of(url: str, path: str, body: bytes) -> list[Call]:
 
     if path == "/v1/claims" or re.fullmatch(r"/v1/queues/[^/]+:claim", path):
         return [Call("claim", url, fields), *items("completions", "complete")]
-    if single := re.fullmatch(r"/v1/attempts/([^/]+):(heartbeat|complete|release)", path):
+    if single := re.fullmatch(r"/v1/attempts/([^/]+):(heartbeat|acknowledge|checkpoint|complete|release)", path):
         return [Call(cast(Kind, single[2]), url, fields, single[1])]
     if path == "/v1/attempts:heartbeat" and (calls := items("heartbeats", "heartbeat")):
+        return calls
+    if path == "/v1/attempts:acknowledge" and (calls := items("acknowledgements", "acknowledge")):
         return calls
     if path == "/v1/attempts:complete" and (calls := items("completions", "complete")):
         return calls

@@ -342,3 +342,56 @@ async def unknown_fields(trial: Trial) -> None:
     await trial.wait_heartbeat(rule, job, "the job to outlast its lease", lambda call: call.received_at_s > lease_end_s)
     await trial.finish(rule, job)
     await trial.echo(rule)
+
+
+@scenario()
+async def acknowledge(trial: Trial) -> None:
+    rule = Rule.ACKNOWLEDGE_FIRST
+    await trial.connect()
+    await trial.start_worker(slots=1)
+    trial.proxy.inject("acknowledge", Effect.REJECT_503)
+    trial.proxy.inject("acknowledge", Effect.LOSE_RESPONSE)
+    job = await trial.start_held_job(rule, acknowledge=True)
+    statuses = [call.status for call in trial.proxy.find("acknowledge", job.token)]
+    require(200 in statuses, rule, f"the handler went on although its acknowledgements got only {statuses}")
+    trial.send_sigterm()
+    await trial.wait_final(rule, job.job_id, "DEAD")
+
+
+@scenario(SHORT_TIMEOUT)
+async def acknowledged_timeout(trial: Trial) -> None:
+    rule = Rule.NO_RETRY_AFTER_ACKNOWLEDGING
+    await trial.connect()
+    await trial.start_worker(slots=1)
+    job = await trial.start_held_job(rule, acknowledge=True, max_attempts=2, timeout_s=trial.timing.job_timeout_s)
+    await trial.wait_stopped(rule, job, f"its timeout_s of {trial.timing.job_timeout_s}")
+    await trial.wait_final(rule, job.job_id, "DEAD")
+    # The node usually ends the attempt first and rejects the report, so what counts is what the worker has sent before its next one.
+    await trial.echo(Rule.KEEP_CLAIMING)
+    outcomes = [call.fields.get("outcome") for call in trial.proxy.find("complete", job.token)]
+    require("retryable_failure" not in outcomes, rule, "an acknowledged attempt timed out, and the worker asked for a retry")
+
+
+@scenario()
+async def checkpoint(trial: Trial) -> None:
+    await trial.connect()
+    await trial.start_worker()
+    for effect in (Effect.LOSE_REQUEST, Effect.LOSE_RESPONSE, Effect.REJECT_503):
+        trial.proxy.inject("checkpoint", effect)
+    job_id = await trial.enqueue({"action": "count", "to": 3}, max_attempts=3)
+    await trial.wait_result(Rule.SAVE_CHECKPOINTS, job_id, {"count": 3, "redelivered": True})
+
+
+@scenario()
+async def log(trial: Trial) -> None:
+    rule, line_count = Rule.SEND_LOGS, 2_000
+    await trial.connect()
+    await trial.start_worker()
+    trial.proxy.inject("complete", Effect.LOSE_RESPONSE)
+    job_id = await trial.enqueue({"action": "log", "lines": line_count, "length": 10_000})
+    await trial.wait_final(rule, job_id, "DEAD")
+    lines = [line for attempt in await trial.client.jobs.logs(job_id) for line in attempt.lines]
+    numbers = [line.message.split()[0] for line in lines]
+    observed = f"a handler logged {line_count} lines and failed, and the node has the lines {numbers!r:.200}"
+    require(numbers[:1] + numbers[-1:] == ["1", str(line_count)], rule, observed)
+    require(numbers == [str(line.number) for line in lines], rule, f"{observed}, under other numbers")

@@ -129,10 +129,10 @@ class Trial:
         retry = RetryPolicy(max_attempts=max_attempts, initial_backoff_s=0.1, max_backoff_s=0.1)
         return (await self.client.jobs.create(self._queue, payload, retry=retry, **options)).job_id
 
-    async def enqueue_held_job(self, **options: Any) -> tuple[str, Hold]:
+    async def enqueue_held_job(self, *, acknowledge: bool = False, **options: Any) -> tuple[str, Hold]:
         """Enqueue a `hold` job, and return its id and its hold."""
         hold = self._holds.add()
-        return await self.enqueue({"action": "hold", "url": hold.url}, **options), hold
+        return await self.enqueue({"action": "hold", "url": hold.url, "acknowledge": acknowledge}, **options), hold
 
     async def start_held_job(self, rule: Rule, **options: Any) -> HeldJob:
         """Enqueue a `hold` job, and wait until its handler runs."""

@@ -13,6 +13,7 @@ from tests.harness.node import DirectNode
 from wheelsched.core.ids import group_of, occurrence_id
 from wheelsched.model import keys
 from wheelsched.model.flows import flow_key, is_flow, is_parked_flow, is_running_flow
+from wheelsched.model.job_logs import LOG_LETTER, attempt_log_key
 from wheelsched.model.rows import (
     JobState,
     decode_counts,
@@ -22,6 +23,7 @@ from wheelsched.model.rows import (
     decode_header,
     decode_index,
     decode_skip,
+    decode_spec,
     decode_state,
     done_key_of,
     index_key_of,
@@ -86,10 +88,14 @@ def check_stored_bytes(rows: Mapping[str, Mapping[bytes, bytes]]) -> None:
     """Assert that the byte totals in the counts rows match the sizes of the stored jobs."""
     jobs = [(key, row, 0) for key, row in rows[keys.JOBS].items()]
     jobs += [(key, done.job, len(done.error + done.result)) for key, row in rows[keys.DONE].items() if (done := decode_done(row)).job]
+    logs = {key: row for key, row in rows.get(keys.META, {}).items() if key[2:3] == LOG_LETTER and key[:2] != b"\xff\xff"}
     summed: Counter[bytes] = Counter()
     for key, row, outcome_bytes in jobs:
         header = decode_header(row)
-        summed[keys.counts_key(int.from_bytes(key[:2]), header.tenant, header.queue)] += sum(map(len, split_job(row))) + outcome_bytes
+        group, (spec, payload) = int.from_bytes(key[:2]), split_job(row)
+        log_bytes = sum(len(logs.pop(attempt_log_key(group, key[-16:], fencing))) for fencing in decode_spec(spec).attempt_data.logs)
+        summed[keys.counts_key(group, header.tenant, header.queue)] += len(spec) + len(payload) + outcome_bytes + log_bytes
+    assert not logs, "a log has outlived its job"
     assert {key: decode_counts(row).stored_bytes for key, row in rows[keys.COUNTS].items()} == summed
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from wheelsched.api import Api, HttpServer, serve
 from wheelsched.api.codec.job_history import archive_line
-from wheelsched.client import AsyncClient, ClaimedJob
+from wheelsched.client import AsyncClient, ClaimedJob, Completion
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import format_instant as instant_of
 from wheelsched.core.errors import PayloadTooLarge, StaleLease
@@ -30,7 +30,8 @@ from wheelsched.testing.direct import DirectTransport, Gone
 from wheelsched.testing.earlier import EarlierAdvanceOptions, EarlierNodeOptions, EarlierStepOptions, EarlierTestNode, check_options
 from wheelsched.testing.perform import Ended, run_attempt
 from wheelsched.worker import App
-from wheelsched.worker.outcomes import without_result
+from wheelsched.worker.links import ClientLink
+from wheelsched.worker.outcomes import is_failure, without_result
 from wheelsched.worker.queue_settings import sync_settings
 from wheelsched.worker.schedules import SchedulePolicy, sync_schedules
 
@@ -293,15 +294,17 @@ async def work_off(client: AsyncClient, app: App, *, schedules: bool, done: int 
 
 
 async def _work_on(client: AsyncClient, app: App, claimed: ClaimedJob) -> Ended:
-    token = claimed.lease_token
+    token, job_logs = claimed.lease_token, app._settings.job_logs
     try:
-        end = await run_attempt(app.tasks[claimed.queue], claimed, hooks=app._hooks)
+        end = await run_attempt(app.tasks[claimed.queue], claimed, hooks=app._hooks, link=ClientLink(client, job_logs))
     except asyncio.CancelledError:
         await client.release(token)
         raise
     try:
+        if end.log and (job_logs == "always" or is_failure(Completion(token, end.outcome, end.error))):
+            await client.heartbeat(token, log=end.log)
         if not end.uses_attempt:
-            await client.release(token, delay_s=end.retry_after_s)
+            await client.release(token, delay_s=end.retry_after_s or (0.001 if end.job._signs.is_acknowledged else None))
             return replace(end, status=(await client.jobs.get(claimed.job_id)).status)
         try:
             done = await client.complete(token, end.outcome, error=end.error, result=end.result, retry_after_s=end.retry_after_s)

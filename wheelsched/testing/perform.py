@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from wheelsched.client import Children, ClaimedJob, Completion, DataInterval
+from wheelsched.client import Children, ClaimedJob, Completion, DataInterval, LogLine
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
@@ -21,6 +21,7 @@ from wheelsched.worker.function import Function
 from wheelsched.worker.handlers import Coroutines, Starter
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job, Signs, mono_ms
+from wheelsched.worker.links import LocalLink
 from wheelsched.worker.outcomes import Postponement, StopReason, end_of
 from wheelsched.worker.task import Kind, Task, kind_of
 
@@ -40,6 +41,7 @@ class Ended:
         uses_attempt: False after `Snooze(count=False)`.
         exception: What the handler raised.
         progress: The last progress that the handler reported.
+        log: The lines that the handler logged.
         status: The job's new status, such as `RETRYING`. Only `TestNode.work_off` sets it.
     """
 
@@ -52,6 +54,7 @@ class Ended:
     exception: BaseException | None = None
     progress: Any = None
     status: str | None = None
+    log: tuple[LogLine, ...] = ()
 
 
 async def perform(
@@ -74,6 +77,7 @@ async def perform(
     job_key: str | None = None,
     parent: str | None = None,
     children: Children | None = None,
+    checkpoint: Any = None,
 ) -> Ended:
     """Run one handler on a made-up job, without a node, and return the outcome. Exceptions become outcomes, as in a worker.
 
@@ -85,6 +89,7 @@ async def perform(
         handler: A `Task`, any function that takes a `Job`, or a `Function`, whose payload is `{"args": [...], "kwargs": {...}}`.
         payload: The job's payload.
         blob: A payload as bytes that need not be JSON, instead of `payload`.
+        checkpoint: What an earlier attempt has saved.
         timeout_s: The attempt's time limit, in real time.
     """
     if isinstance(handler, Function):
@@ -115,16 +120,20 @@ async def perform(
         job_key=job_key,
         parent=parent,
         children=children,
+        checkpoint_raw=msgspec.Raw(encode_json(checkpoint)),
+        redelivered=attempt > 1,
     )
     return await run_attempt(task, claimed, cancel_requested=cancel_requested)
 
 
-async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested: bool = False, hooks: Hooks | None = None) -> Ended:
+async def run_attempt(
+    task: Task[Any], claimed: ClaimedJob, *, cancel_requested: bool = False, hooks: Hooks | None = None, link: LocalLink | None = None
+) -> Ended:
     """Run the handler of a claimed job, and leave it to the caller to report that."""
     task = task._for_job(claimed)
     timeout_s = timeout_of(claimed, task)
     shown: list[bytes] = []
-    signs = Signs(None if timeout_s is None else mono_ms() + round(timeout_s * 1000), shown.append)
+    signs = Signs(None if timeout_s is None else mono_ms() + round(timeout_s * 1000), shown.append, link := link or LocalLink("always"))
     signs.cancel_requested = cancel_requested
     if task.soft_timeout_s is not None:
         signs.soft_deadline_ms = mono_ms() + round(task.soft_timeout_s * 1000)
@@ -159,4 +168,5 @@ async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested:
         uses_attempt=not isinstance(end, Postponement),
         exception=raised,
         progress=decode_json(shown[-1]) if shown else None,
+        log=link.final_log(signs, has_failed=True),
     )

@@ -34,6 +34,7 @@ from wheelsched.worker.eager import Eager
 from wheelsched.worker.function import Function, default_name, handler_for
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job
+from wheelsched.worker.links import JOB_LOGS, JobLogs
 from wheelsched.worker.loading import LoadableApp, load
 from wheelsched.worker.registration import FunctionOptions, Registration, RetryOn, check_task, read_handler_types
 from wheelsched.worker.router import check_vacant, joined, members_of
@@ -80,6 +81,7 @@ class App(LoadableApp):
         max_abandoned: Restart the worker when more than this many handlers that could not be stopped are still running.
         retry: The retry policy of tasks that have none of their own.
         time_zone: The time zone of tasks that have a `cron` and no zone of their own. The default is UTC.
+        job_logs: Which attempts send what their handler has logged to the node: `failed`, `always` or `never`.
         eager: Run each new job in place, as `running_eagerly` does. This is for test settings.
     """
 
@@ -101,6 +103,7 @@ class App(LoadableApp):
         max_abandoned: int = 20,
         retry: RetryPolicy | Mapping[str, Any] | None = None,
         time_zone: str | None = None,
+        job_logs: JobLogs = "failed",
         eager: bool = False,
         **access: Unpack[AccessOptions],
     ) -> None:
@@ -113,6 +116,8 @@ class App(LoadableApp):
             raise ValueError(f"wait_s {wait_s:g} is not between 0 and {WAIT_S_MAX}")
         if grace_s < 0:
             raise ValueError(f"grace_s must be at least 0, not {grace_s:g}")
+        if job_logs not in JOB_LOGS:
+            raise ValueError(f"unknown job_logs {job_logs!r}; expected one of {', '.join(JOB_LOGS)}")
         self._settings = WorkerSettings(
             base_urls=tuple(urls_of(base_url)),
             worker=worker or _default_worker(),
@@ -124,6 +129,7 @@ class App(LoadableApp):
             timeout_s=max(1.0, min(30.0, lease_s / 3)),
             access=access,
             strict_order=strict_order,
+            job_logs=job_logs,
             limits=Limits(
                 max_jobs_per_process=max_jobs_per_process,
                 max_memory_mb_per_process=max_memory_mb_per_process,
@@ -341,9 +347,12 @@ class App(LoadableApp):
         """The queues that have a handler, in the order of registration."""
         return tuple(self._tasks)
 
-    def _configure(self, *, slots: int | None, grace_s: float | None, schedules: SchedulePolicy) -> WorkerSettings:
+    def _configure(
+        self, *, slots: int | None, grace_s: float | None, schedules: SchedulePolicy, job_logs: str | None = None
+    ) -> WorkerSettings:
         """Apply the worker command's options to later runs, which leave out `schedules.other_queues`. Return the resulting settings."""
-        given: dict[str, Any] = {name: value for name, value in (("slots", slots), ("grace_s", grace_s)) if value is not None}
+        options = {"slots": slots, "grace_s": grace_s, "job_logs": job_logs}
+        given: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
         self._settings = replace(self._settings, schedules=schedules, **given)
         return self._settings
 

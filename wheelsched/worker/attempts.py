@@ -15,11 +15,13 @@ from functools import partial
 from typing import Any, Final
 
 import structlog
+from msgspec.structs import replace
 
 from wheelsched import tracing
 from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
 from wheelsched.client.access import Access
 from wheelsched.client.blobs import holding
+from wheelsched.client.durations import seconds
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.worker import logs
 from wheelsched.worker.failures import FailureLog
@@ -28,7 +30,8 @@ from wheelsched.worker.heartbeats import Heartbeats
 from wheelsched.worker.job import Job, Signs, mono_ms
 from wheelsched.worker.lanes import Lane
 from wheelsched.worker.leftovers import Leftovers
-from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, end_of, timed_out
+from wheelsched.worker.links import LOG_INTERVAL_S, ClientLink
+from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, end_of, is_failure, timed_out
 from wheelsched.worker.reporter import Answer, Reporter
 from wheelsched.worker.settings import WorkerSettings
 from wheelsched.worker.task import SERVER_TIMEOUT_S, Kind, Task
@@ -41,6 +44,9 @@ ABANDON_S: Final = 10.0
 REPORTS_PENDING_MAX: Final = 100
 # How much sooner than the worker the server may time an attempt out.
 TIMEOUT_LEAD_MS: Final = 1_000
+
+# The delay of a snooze that asks for none. Without one, releasing an acknowledged attempt would make its job DEAD.
+_SNOOZE_S_MIN: Final = 0.001
 
 _COUNTER_BY_OUTCOME: Final = {
     "succeeded": "succeeded",
@@ -136,6 +142,7 @@ class Attempts:
         self.reports_pending_max = max(REPORTS_PENDING_MAX, settings.slots)
         self.heartbeats = Heartbeats(settings.base_urls, lease_ms=self._lease_ms, owner=self, access=Access(**settings.access))
         self.reporter = Reporter(client.complete_many, self)
+        self._link = ClientLink(client, settings.job_logs)
         self.failures = FailureLog(client)
         self.leftovers = Leftovers()
         self.unreleased: list[str] = []
@@ -158,7 +165,8 @@ class Attempts:
         for claimed, context in zip(jobs, logs.contexts_for(jobs), strict=True):
             task = self.tasks[claimed.queue]._for_job(claimed)
             timeout_s = timeout_of(claimed, task)
-            signs = Signs(None if timeout_s is None else now_ms + round(timeout_s * 1000), partial(report_progress, claimed.lease_token))
+            deadline_ms = None if timeout_s is None else now_ms + round(timeout_s * 1000)
+            signs = Signs(deadline_ms, partial(report_progress, claimed.lease_token), self._link)
             if task.soft_timeout_s is not None:
                 signs.soft_deadline_ms = now_ms + round(task.soft_timeout_s * 1000)
             attempts[claimed.lease_token] = _Attempt(claimed, task, lane, timeout_s, signs, context)
@@ -229,6 +237,13 @@ class Attempts:
                 self._mark_ended(attempt)
                 if attempt.span is not None and not attempt.is_ending:
                     attempt.context.run(attempt.span.close)
+
+    async def stream_logs(self) -> None:
+        """If the worker sends every log, keep sending the new lines of running attempts until cancelled."""
+        while self._link.job_logs == "always":
+            await asyncio.sleep(LOG_INTERVAL_S)
+            logs = [(attempt.claimed.lease_token, attempt.signs.log) for attempt in self._at_work() if not attempt.signs.lease_lost]
+            await self._link.send_logs([(token, lines) for token, lines in logs if lines is not None])
 
     def _look_at_changed(self) -> None:
         changed, self._changed, now_ms = self._changed, [], mono_ms()
@@ -324,7 +339,7 @@ class Attempts:
 
     async def _settle(self, attempt: _Attempt, future: asyncio.Future[Any], end: Completion | GiveBack | None, *, is_left: bool) -> None:
         claimed = attempt.claimed
-        if isinstance(end, Postponement) and await self._postpone(claimed, end):
+        if isinstance(end, Postponement) and await self._postpone(attempt, end):
             tracing.processed("released")
             self.forget(claimed.lease_token)
             return
@@ -336,6 +351,12 @@ class Attempts:
         else:
             self.failures.on_ended(claimed, future, end)
         tracing.processed("lease_lost" if end is None else "released")
+        # The job of an acknowledged attempt dies with its release. A node takes the log of an attempt that it has just timed out.
+        has_failed = (end is None or attempt.signs.is_acknowledged) and not attempt.signs.cancel_requested
+        if attempt.signs.log is not None and self._link.final_log(attempt.signs, has_failed=has_failed):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOG_INTERVAL_S * 2):
+                    await self._link.send_logs([(claimed.lease_token, attempt.signs.log)])
         if end is GiveBack.RELEASE and is_left:
             self.unreleased.append(claimed.lease_token)
             return
@@ -349,12 +370,18 @@ class Attempts:
             self.failures.on_ended(attempt.claimed, future, end)
         if attempt.span is not None:
             tracing.processed(end.outcome, end.error)
+        if attempt.signs.log is not None:
+            end = replace(end, log=self._link.final_log(attempt.signs, has_failed=is_failure(end)))
         self.reporter.submit(end)
 
-    async def _postpone(self, claimed: ClaimedJob, end: Postponement) -> bool:
+    async def _postpone(self, attempt: _Attempt, end: Postponement) -> bool:
         """Snooze the job without using an attempt. Return False if the snooze must be reported as an ordinary one instead."""
+        claimed, signs = attempt.claimed, attempt.signs
+        delay_s = max(seconds(end.retry_after_s or 0), _SNOOZE_S_MIN) if signs.is_acknowledged else end.retry_after_s
+        if signs.log is not None and self._link.job_logs == "always":
+            await self._link.send_logs([(claimed.lease_token, signs.log)])
         try:
-            await self._client.release(claimed.lease_token, delay_s=end.retry_after_s)
+            await self._client.release(claimed.lease_token, delay_s=delay_s)
         except StaleLease:
             return True
         except WheelschedError as error:
@@ -483,7 +510,8 @@ class Attempts:
             log.warning("outcome_unreported", **attempt.facts(), outcome=outcome)
         elif isinstance(answer, WheelschedError):
             self._counts["stale" if isinstance(answer, StaleLease) else "unreported"] += 1
-            if not (isinstance(answer, StaleLease) and outcome == "retryable_failure" and attempt.timeout_error()):
+            may_be_timeout = outcome == "retryable_failure" or (outcome == "fatal_failure" and attempt.signs.is_acknowledged)
+            if not (isinstance(answer, StaleLease) and may_be_timeout and attempt.timeout_error()):
                 log.warning("outcome_refused", **attempt.facts(), outcome=outcome, code=answer.code, error=answer.detail)
         else:
             self._counts[_COUNTER_BY_OUTCOME[outcome]] += 1

@@ -81,7 +81,7 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
     policy = SchedulePolicy(
         app_name=options.app_name or spec, store=options.schedules != "skip", other_queues=frozenset(app.queues) - set(queues)
     )
-    settings = app._configure(slots=options.slots, grace_s=options.grace_s, schedules=policy)
+    settings = app._configure(slots=options.slots, grace_s=options.grace_s, job_logs=options.job_logs, schedules=policy)
     try:
         if is_deploy_step:
             return Summary(schedules=asyncio.run(_sync(app, settings, options, say)))

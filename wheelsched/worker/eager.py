@@ -20,6 +20,7 @@ from wheelsched.client.encoding import encode_json
 from wheelsched.core.errors import NotFound
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job, Signs
+from wheelsched.worker.links import LocalLink
 from wheelsched.worker.outcomes import succeeded
 from wheelsched.worker.pool_process import _event_loop
 from wheelsched.worker.task import Kind, Task
@@ -85,7 +86,7 @@ class _EagerClient:
         return client.Page(items=tuple(children), next_cursor=None)
 
     async def _finish(self, claimed: ClaimedJob) -> client.Job:
-        task, job = self._eager.tasks[claimed.queue]._for_job(claimed), Job(claimed, Signs(on_progress=lambda _: None))
+        task, job = self._eager.tasks[claimed.queue]._for_job(claimed), Job(claimed, Signs(None, lambda _: None, LocalLink()))
         end = succeeded(claimed.lease_token, await self._run(task, job))
         finished = self._eager.finished
         finished[job.job_id] = done = client.Job(

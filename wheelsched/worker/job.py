@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import inspect
 import multiprocessing.pool
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Mapping
 from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, Generic, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, get_args, overload
 
 from msgspec import Raw
 from msgspec.structs import replace
 
 from wheelsched import client
 from wheelsched.client import Children, ClaimedJob, DataInterval
-from wheelsched.client.encoding import encode_json
+from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.limits import PAGE_MAX, PROGRESS_BYTES_MAX
-from wheelsched.worker.outcomes import SoftTimeout, Stopped
+from wheelsched.core.schemas.enums import LogLevelName
+from wheelsched.worker.checkpoints import Checkpoints
+from wheelsched.worker.outcomes import SoftTimeout, Stopped, encode_result
 from wheelsched.worker.producer import Call, Producer
 from wheelsched.worker.results import upstream_result
 from wheelsched.worker.schema import Schema
@@ -27,6 +30,8 @@ from wheelsched.worker.waits import PROGRAMS
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
+
+    from wheelsched.worker.job_log import JobLog
 
     P_co = TypeVar("P_co", covariant=True, default=Any)
 else:  # Before Python 3.13, a type variable cannot have a default at run time.
@@ -38,6 +43,8 @@ T = TypeVar("T")
 
 _OWNABLE: Final = (asyncio.Future, concurrent.futures.Future, threading.Thread, multiprocessing.pool.Pool, *PROGRAMS)
 _OWNING: Final = threading.Lock()
+_CREATING_CHECKPOINTS: Final = threading.Lock()
+_LOG_LEVELS: Final = get_args(LogLevelName)
 
 # Counts suspend, where the system can say so: a lease does not wait for a laptop lid.
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -48,12 +55,42 @@ def mono_ms() -> int:
     return time.clock_gettime_ns(_CLOCK) // 1_000_000
 
 
+class Link(Protocol):
+    """A job's way to its node. Any thread may use it."""
+
+    def send(self, job: Job, checkpoint: bytes | None) -> concurrent.futures.Future[None]:
+        """Start to store a checkpoint, or with None to acknowledge the attempt. The future raises `Stopped` if the handler must stop."""
+        ...
+
+    def would_deadlock(self) -> bool:
+        """Return whether the calling thread is the one that has to complete such a future."""
+        ...
+
+    def log(self, job: Job, level: str, message: str) -> None: ...
+
+
 class Signs:
     """What the worker tells a handler. Written from the loop and the heartbeat thread, read anywhere; each turns true once."""
 
-    __slots__ = ("cancel_requested", "deadline_ms", "lease_lost", "on_progress", "owned", "shutting_down", "soft_deadline_ms")
+    __slots__ = (
+        "cancel_requested",
+        "deadline_ms",
+        "is_acknowledged",
+        "lease_lost",
+        "link",
+        "log",
+        "on_progress",
+        "owned",
+        "shutting_down",
+        "soft_deadline_ms",
+    )
 
-    def __init__(self, deadline_ms: int | None = None, on_progress: Callable[[bytes], None] | None = None) -> None:
+    def __init__(
+        self, deadline_ms: int | None = None, on_progress: Callable[[bytes], None] | None = None, link: Link | None = None
+    ) -> None:
+        self.link = link
+        self.log: JobLog | None = None
+        self.is_acknowledged = False
         self.cancel_requested = False
         self.lease_lost = False
         self.shutting_down = False
@@ -91,13 +128,14 @@ class Job(Generic[P_co]):
     instead.
     """
 
-    __slots__ = ("_claimed", "_payload", "_producer", "_signs", "_state")
+    __slots__ = ("_checkpoints", "_claimed", "_payload", "_producer", "_signs", "_state")
 
     def __init__(self, claimed: ClaimedJob, signs: Signs) -> None:
         self._claimed = claimed
         self._signs = signs
         self._payload: tuple[Any, ...] = ()  # the decoded payload, once it is needed
         self._producer: Producer | None = None
+        self._checkpoints: Checkpoints | None = None
         self._state: SimpleNamespace | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -152,6 +190,11 @@ class Job(Generic[P_co]):
     def attempt(self) -> int:
         """The number of this attempt, starting at 1."""
         return self._claimed.attempt
+
+    @property
+    def redelivered(self) -> bool:
+        """True if a worker has received this job before, even in an attempt that was released and did not count."""
+        return self._claimed.redelivered
 
     @property
     def max_attempts(self) -> int | None:
@@ -326,6 +369,106 @@ class Job(Generic[P_co]):
         self._signs.on_progress(raw)
         return _Told()
 
+    def log(self, message: str, *, level: LogLevelName = "info") -> None:
+        """Add a line to the job's log, and nowhere else. Records of standard `logging` are added without this.
+
+        Args:
+            message: The text. If it is longer than 8 KiB, its middle is cut out.
+            level: `debug`, `info`, `warning`, `error` or `critical`.
+        """
+        if level not in _LOG_LEVELS:
+            raise ValueError(f"unknown level {level!r}; expected one of {', '.join(_LOG_LEVELS)}")
+        if self._signs.link is not None:
+            self._signs.link.log(self, level, str(message))
+
+    def acknowledge(self) -> Coroutine[Any, Any, None]:
+        """Keep the job from running again if this attempt is cut short. Await this before work that must not be repeated.
+
+        Afterwards a crash, a timeout or a shutdown makes the job DEAD with the error type `worker_lost`. An exception is still retried.
+        Raises `Stopped` if the lease is lost or the job has been cancelled.
+        """
+        self._require_loop("acknowledge")
+        return _wait(self._send(None))
+
+    def acknowledge_blocking(self) -> None:
+        """Keep the job from running again if this attempt is cut short, like `acknowledge`, in a plain function."""
+        self._require_thread("acknowledge")
+        self._send(None).result()
+
+    @property
+    def checkpoint(self) -> Any:
+        """What this or an earlier attempt has last saved with `save_checkpoint` or `step`, or None."""
+        return self._own_checkpoints().value()
+
+    def save_checkpoint(self, state: Any) -> Coroutine[Any, Any, None]:
+        """Durably store `state`, any JSON up to the payload limit, as the `checkpoint` of this and later attempts. Await the result.
+
+        It replaces the whole checkpoint, including any steps. Raises `Stopped` if the lease is lost.
+        """
+        self._require_loop("save_checkpoint")
+        return _wait(self._own_checkpoints().save(state, self._send))
+
+    def save_checkpoint_blocking(self, state: Any) -> None:
+        """Durably store `state`, like `save_checkpoint`, in a plain function."""
+        self._require_thread("save_checkpoint")
+        self._own_checkpoints().save(state, self._send).result()
+
+    def step(self, name: str, function: Callable[[], Any | Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
+        """Call `function` and save its result in the checkpoint, unless an earlier attempt has done so. Await this to get the result.
+
+        The result is always returned as plain JSON values, so that every attempt sees the same. A step runs again if the worker dies
+        before it is saved. Instead of starting a step, this raises `Stopped` if `should_stop` is True.
+
+        Args:
+            name: Identifies the step in every attempt. Using it twice in one attempt raises ValueError.
+            function: Takes no arguments, and may return an awaitable. All results together must fit the payload limit.
+        """
+        self._require_loop("step")
+        return self._step(name, function)
+
+    async def _step(self, name: str, function: Callable[[], Any]) -> Any:
+        checkpoints = self._own_checkpoints()
+        with checkpoints.step(name) as results:
+            if name in results:
+                return results[name]
+            self.raise_if_stopped()
+            returned = function()
+            result = encode_result(await returned if inspect.isawaitable(returned) else returned)
+            await _wait(checkpoints.save_step(name, result, self._send))
+            return decode_json(result)
+
+    def step_blocking(self, name: str, function: Callable[[], Any]) -> Any:
+        """Call `function` unless the step `name` is already saved, and return its result, like `step`, in a plain function."""
+        self._require_thread("step")
+        checkpoints = self._own_checkpoints()
+        with checkpoints.step(name) as results:
+            if name in results:
+                return results[name]
+            self.raise_if_stopped()
+            result = encode_result(function())
+            checkpoints.save_step(name, result, self._send).result()
+            return decode_json(result)
+
+    def _own_checkpoints(self) -> Checkpoints:
+        with _CREATING_CHECKPOINTS:
+            if self._checkpoints is None:
+                self._checkpoints = Checkpoints(bytes(self._claimed.checkpoint_raw))
+            return self._checkpoints
+
+    def _send(self, checkpoint: bytes | None) -> concurrent.futures.Future[None]:
+        if self._signs.link is None:
+            raise RuntimeError("a copy of a job cannot reach the node; use the job that the handler received")
+        return self._signs.link.send(self, checkpoint)
+
+    def _require_loop(self, method: str) -> None:
+        """Fail a plain function that calls the async form. It would otherwise go on without having waited for anything."""
+        if asyncio._get_running_loop() is None:
+            raise RuntimeError(f"job.{method} must be awaited; in a plain function, call job.{method}_blocking")
+
+    def _require_thread(self, method: str) -> None:
+        if self._signs.link is not None and self._signs.link.would_deadlock():
+            raise RuntimeError(f"job.{method}_blocking would deadlock the event loop; await job.{method}, or call it in a thread")
+
     @overload
     async def upstream(self, task: str) -> Any: ...
     @overload
@@ -387,6 +530,10 @@ class Job(Generic[P_co]):
             raise RuntimeError(f"{self.job_id} is not running as a task of a flow, so it has no upstream task {task!r}")
         schema = Schema(kind)
         return self._producer, lambda client: upstream_result(client, flow_run, task, schema)
+
+
+async def _wait(future: concurrent.futures.Future[None]) -> None:
+    await asyncio.wrap_future(future)
 
 
 def _copy(claimed: ClaimedJob, deadline_ms: int | None, soft_deadline_ms: int | None = None) -> Job:

@@ -20,6 +20,7 @@ from structlog.typing import EventDict, WrappedLogger
 from wheelsched.client import ClaimedJob
 from wheelsched.logformat import LEVELS, configure_structlog, formatter, lasting
 from wheelsched.worker.job import Job
+from wheelsched.worker.log_capture import capture_event
 
 # Holds "LEVEL:FORMAT", which is how pool processes learn the command's options. Without it, logging is left alone.
 _VARIABLE: Final = "_WHEELSCHED_WORKER_LOGS"
@@ -71,7 +72,7 @@ def before_import() -> None:
     level, _, format = os.environ[_VARIABLE].partition(":")
     _add_job_to_records()
     if not structlog.is_configured():
-        configure_structlog(LEVELS[level or "info"], format, lasting(sys.stderr))
+        configure_structlog(LEVELS[level or "info"], format, lasting(sys.stderr), adding=[capture_event])
     if level or (logging.root.level == logging.WARNING and not logging.root.handlers):
         logging.root.setLevel(LEVELS[level or "info"])
     logging.lastResort = _handler(format)

@@ -41,6 +41,7 @@ class WorkerOptions:
     blocked_after_s: float = 10.0
     log_level: str | None = None
     log_format: str = "text"
+    job_logs: str | None = None
 
     @classmethod
     def of(cls, parsed: Mapping[str, Any]) -> WorkerOptions:
@@ -139,6 +140,12 @@ OPTIONS: Final = (
     ),
     Option("log_level", ("--log-level",), "The minimum level to log.  [default: the application's, or info]", choices=tuple(LEVELS)),
     Option("log_format", ("--log-format",), "The log format (stderr).  [default: text]", choices=FORMATS),
+    Option(
+        "job_logs",
+        ("--job-logs",),
+        "Which attempts send their handler's log to the node. Overrides job_logs.  [default: failed]",
+        choices=("failed", "always", "never"),
+    ),
 )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import traceback
 from asyncio import CancelledError, Future
 from collections.abc import Mapping
@@ -19,6 +20,7 @@ from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
 # Of the 4 KiB the server keeps of an error; the traceback gets what is left.
 _MESSAGE_LENGTH_MAX: Final = 1_000
 _TRACEBACK_FRAMES_MAX: Final = 20
+_SDK_FOLDER: Final = os.path.dirname(__file__) + os.sep
 RESULT_REFUSED: Final = "ResultRefused"
 
 
@@ -142,6 +144,18 @@ def end_of(token: str, future: Future[Any], reason: StopReason | None, *, timeou
     return failed(token, error)
 
 
+def is_failure(completion: Completion) -> bool:
+    """Return whether an attempt has failed. A snooze is reported as a failure, but is none."""
+    return completion.outcome in ("retryable_failure", "fatal_failure") and completion.error != {"type": "Snooze"}
+
+
+def worker_lost(completion: Completion) -> Completion:
+    """Return the outcome of an acknowledged attempt that was cut short. The retry in `completion` would repeat its work."""
+    cause = completion.error.get("message") if isinstance(completion.error, Mapping) else completion.error
+    message = f"{cause or 'the handler was stopped'}. The attempt was acknowledged, so the job runs again only if it is redriven"
+    return Completion(completion.token, "fatal_failure", error={"type": "worker_lost", "message": message})
+
+
 def timed_out(timeout_s: float | None) -> dict[str, str]:
     """Return the error of an attempt that has exceeded its timeout."""
     return {"type": "TimedOut", "message": f"the handler was stopped after its timeout_s of {timeout_s:g}"}
@@ -164,12 +178,12 @@ def succeeded(token: str, result: Any) -> Completion:
         message = f"the handler returned a {type(result).__name__} object, so its code has not run"
         return Completion(token, "fatal_failure", error={"type": RESULT_REFUSED, "message": message})
     try:
-        return Completion(token, "succeeded", result=_encode_result(result))
+        return Completion(token, "succeeded", result=encode_result(result))
     except Exception as error:  # also a dictionary that another thread changes meanwhile
         return without_result(token, f"the handler's result is not JSON: {message_of(error)}")
 
 
-def _encode_result(result: Any) -> bytes:
+def encode_result(result: Any) -> bytes:
     try:
         return encode_json(result)
     except TypeError:
@@ -237,13 +251,25 @@ def describe(error: BaseException) -> dict[str, str]:
     name = kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
     described = {"type": name[:200], "message": _clean(message_of(error), _MESSAGE_LENGTH_MAX), "traceback": ""}
     try:
-        lines = traceback.format_exception(error, limit=-_TRACEBACK_FRAMES_MAX)
+        lines = _format_without_sdk_frames(error)
     except Exception:  # it reads attributes that a subclass may have changed, as those of a SyntaxError
         lines = []
     trace = _clean("".join(lines)[-ERROR_BYTES_MAX:], ERROR_BYTES_MAX)
     while trace and len(encode_json(described | {"traceback": trace})) > ERROR_BYTES_MAX:
         trace = trace[len(trace) // 8 + 1 :]
     return described | {"traceback": trace}
+
+
+def _format_without_sdk_frames(error: BaseException) -> list[str]:
+    """Format a traceback without the worker's own frames, which would push the application's out of sight, unless it has no others."""
+    whole = traceback.TracebackException.from_exception(error, limit=-_TRACEBACK_FRAMES_MAX, compact=True)
+    pending = [whole]
+    while pending:
+        part = pending.pop()
+        if frames := [frame for frame in part.stack if not frame.filename.startswith(_SDK_FOLDER)]:
+            part.stack[:] = frames
+        pending += filter(None, (part.__cause__, part.__context__, *(part.exceptions or ())))
+    return list(whole.format())
 
 
 def _clean(text: str, length_max: int) -> str:

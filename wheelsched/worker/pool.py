@@ -20,11 +20,12 @@ from typing import Any, Final
 import structlog
 
 from wheelsched import tracing
+from wheelsched.core.errors import WheelschedError
 from wheelsched.worker import pool_process, system
 from wheelsched.worker.handlers import Handler, Running
 from wheelsched.worker.job import Job, mono_ms
-from wheelsched.worker.outcomes import Snooze, WorkerProcessDied
-from wheelsched.worker.pool_process import HEADER, Call, Finished, Progress, Setup, frame
+from wheelsched.worker.outcomes import Snooze, Stopped, WorkerProcessDied
+from wheelsched.worker.pool_process import HEADER, Call, Finished, Logged, Progress, Request, Setup, frame
 
 log = structlog.get_logger("wheelsched.worker")
 
@@ -207,13 +208,27 @@ class _Process:
         self.jobs += 1
         try:
             await self._loop.sock_sendall(self._socket, call)
-            while isinstance(message := await self._receive(), Progress):
-                if job._signs.on_progress is not None:
-                    job._signs.on_progress(message.value)
+            while not isinstance(message := await self._receive(), Finished):
+                await self._on_message(message, job)
         except (EOFError, OSError):
             raise WorkerProcessDied(f"the handler's process {await self._describe_exit()}") from None
-        assert isinstance(message, Finished)
         return message
+
+    async def _on_message(self, message: Progress | Logged | Request, job: Job) -> None:
+        signs = job._signs
+        if isinstance(message, Request):
+            response = Finished()
+            try:
+                await asyncio.wrap_future(job._send(message.checkpoint))
+            except (Stopped, WheelschedError) as error:
+                response = Finished(error=error)
+            await self._loop.sock_sendall(self._socket, frame(response))
+            return
+        if isinstance(message, Logged) and signs.link is not None:
+            signs.link.log(job, message.level, message.message)
+        elif isinstance(message, Progress) and signs.on_progress is not None:
+            signs.on_progress(message.value)
+        await asyncio.sleep(0)  # reading a socket that always has data would never yield
 
     async def exit(self) -> None:
         """Ask the process to run its stop hooks and exit, and wait a limited time for that."""

@@ -7,12 +7,14 @@ import contextvars
 import multiprocessing
 import os
 import pickle
+import queue
 import signal
 import socket
 import struct
 import sys
 import threading
 import time
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -22,7 +24,7 @@ from msgspec.structs import replace
 
 from wheelsched import tracing
 from wheelsched.client.access import AccessOptions
-from wheelsched.worker import logs, soft_timeout, system
+from wheelsched.worker import job_log, log_capture, logs, soft_timeout, system
 from wheelsched.worker.failures import with_origin
 from wheelsched.worker.hooks import HookReference, Hooks
 from wheelsched.worker.job import Job
@@ -43,6 +45,7 @@ class Setup:
     hooks: list[HookReference]
     base_urls: tuple[str, ...]
     access: AccessOptions = field(repr=False)
+    job_logs: str = "never"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,8 +64,21 @@ class Progress:
 
 
 @dataclass(frozen=True, slots=True)
+class Logged:
+    level: str
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A checkpoint to store, or None to acknowledge the attempt. The worker responds with `Finished`."""
+
+    checkpoint: bytes | None
+
+
+@dataclass(frozen=True, slots=True)
 class Finished:
-    """The response to `Setup` or `Call`.
+    """The response to `Setup`, `Call` or `Request`.
 
     Many exceptions cannot be unpickled and many results cannot be pickled, so both are first reduced to what the server would get.
     """
@@ -90,11 +106,26 @@ class _Connection:
     def receive(self) -> Any:
         """Return the next message, or None once the worker has no more."""
         with suppress(OSError):
-            if len(header := self._reader.read(HEADER.size)) == HEADER.size:
-                message = pickle.loads(self._reader.read(HEADER.unpack(header)[0]))
-                self._running = message.job if isinstance(message, Call) else None
-                return message
+            message = self._read()
+            self._running = message.job if isinstance(message, Call) else None
+            return message
         return None
+
+    def _read(self) -> Any:
+        header = self._reader.read(HEADER.size)
+        return pickle.loads(self._reader.read(HEADER.unpack(header)[0])) if len(header) == HEADER.size else None
+
+    def exchange(self, job: Job, message: Logged | Request) -> None:
+        """Send a message for the running job. Wait for the response to a `Request`, and raise its error."""
+        with self._sending:
+            if self._running is not job:
+                raise Stopped
+            self._socket.sendall(frame(message))
+            response = self._read() if isinstance(message, Request) else Finished()
+        if response is None:
+            raise Stopped
+        if response.error is not None:
+            raise response.error
 
     def send_progress(self, job: Job, value: bytes) -> None:
         if os.getpid() == self._pid:
@@ -109,6 +140,51 @@ class _Connection:
         with self._sending, suppress(OSError):
             self._running = None
             self._socket.sendall(frame(finished))
+
+
+class _WorkerLink:
+    """Passes a handler's requests and log to the worker. A thread does that, because a soft timeout could interrupt half a message."""
+
+    def __init__(self, connection: _Connection, *, keeps_logs: bool) -> None:
+        self._connection = connection
+        self._keeps_logs = keeps_logs
+        self._messages: queue.SimpleQueue[tuple[Job, Logged | Request, Future[None]]] = queue.SimpleQueue()
+        self._pid = os.getpid()
+        self._thread = threading.Thread(target=self._run, name="wheelsched link", daemon=True)
+        self._thread.start()
+        if keeps_logs:
+            log_capture.capture_logging()
+
+    def send(self, job: Job, checkpoint: bytes | None) -> Future[None]:
+        if os.getpid() != self._pid:
+            raise RuntimeError("a forked process cannot reach the node; use the job in the handler's own process")
+        return self._submit(job, Request(checkpoint))
+
+    def would_deadlock(self) -> bool:
+        return False
+
+    def log(self, job: Job, level: str, message: str) -> None:
+        if self._keeps_logs and os.getpid() == self._pid and threading.current_thread() is not self._thread:
+            # Waiting bounds the memory, and the last lines before a crash are not lost.
+            self._submit(job, Logged(level, job_log.fitted(message))).exception()
+
+    def _submit(self, job: Job, message: Logged | Request) -> Future[None]:
+        future: Future[None] = Future()
+        future.set_running_or_notify_cancel()
+        self._messages.put((job, message, future))
+        return future
+
+    def _run(self) -> None:
+        while True:
+            self._exchange(*self._messages.get())
+
+    def _exchange(self, job: Job, message: Logged | Request, future: Future[None]) -> None:
+        try:
+            self._connection.exchange(job, message)
+        except Exception as error:
+            future.set_exception(error)
+        else:
+            future.set_result(None)
 
 
 def main(connected: socket.socket) -> None:
@@ -126,8 +202,10 @@ def main(connected: socket.socket) -> None:
             connection.finish(Finished(error=with_origin(Retry(None, failed("", contain(error)).error), error)))
             return
         connection.finish(Finished())
+        link = _WorkerLink(connection, keeps_logs=setup.job_logs != "never")
         while (call := connection.receive()) is not None:
             job = call.job
+            job._signs.link = link
             job._signs.on_progress = lambda value, job=job: connection.send_progress(job, value)
             result, raised = contextvars.copy_context().run(_run, call, hooks)
             connection.finish(Finished(result, raised, system.memory_mb()))
@@ -161,6 +239,7 @@ def _run(call: Call, hooks: Hooks) -> tuple[Any, BaseException | None]:
     if call.exports_traces and not tracing.is_exporting():
         tracing.start_export("wheelsched-worker")
     logs.bind(job)
+    log_capture.POOL_JOB.set(job)
     raised: BaseException | None = None
     handler: Any = None
     try:

@@ -167,6 +167,10 @@ class Reporter:
             # One of them made the whole request unacceptable; alone they show which.
             report.alone = True
             self._again.put(report)
+        elif report.completion.log:
+            # A node of an earlier release knows no logs, and a proxy may allow only smaller requests.
+            report.completion = msgspec.structs.replace(report.completion, log=())
+            self._again.put(report)
         elif not report.reduced:
             # The server will never take it. The attempt is to end, and to say why.
             report.completion = reduced(report.completion, f"the server rejected the outcome: {answer.detail}")

@@ -13,13 +13,14 @@ from msgspec.structs import replace
 from wheelsched.client import ClaimedJob, Completion
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
 from wheelsched.worker.job import Job
-from wheelsched.worker.outcomes import Postponement, Retry, Snooze, Stopped, WorkerProcessDied
+from wheelsched.worker.outcomes import Postponement, Retry, Snooze, Stopped, WorkerProcessDied, worker_lost
 
 # Marks a job whose own policy would otherwise be taken for a default.
 OWN_POLICY_LABEL: Final = "wheelsched.retry"
 SERVER_POLICY: Final = {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 600}
-# These ask for a retry, or say that the worker has ended the attempt.
-_ALWAYS_RETRIED: Final = (Retry, Snooze, Stopped, WorkerProcessDied, CancelledError)
+# These say that the worker has ended the attempt.
+_CUT_SHORT: Final = (Stopped, WorkerProcessDied, CancelledError)
+_ALWAYS_RETRIED: Final = (Retry, Snooze, *_CUT_SHORT)
 
 
 def attempts_of(policy: Mapping[str, Any]) -> int:
@@ -62,6 +63,8 @@ class RetryRules:
         """Return the outcome to report in place of `end`. `error` is what the handler raised."""
         if end.outcome != "retryable_failure" or isinstance(end, Postponement):
             return end
+        if job._signs.is_acknowledged and (error is None or job.timed_out or isinstance(error, _CUT_SHORT)):
+            return worker_lost(end)
         if error is not None and not self.retries(error, job):
             return replace(end, outcome="fatal_failure")
         if not self._replaces(claimed):

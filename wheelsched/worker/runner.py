@@ -91,7 +91,7 @@ class Runner:
         self._claimers = [claimer for lane in lanes for claimer in claimers_of(lane, strict_order=settings.strict_order)]
         self._loop = asyncio.get_running_loop()
         self._pool = Processes(
-            cache(lambda: Setup(settings.application, hooks.references(), settings.base_urls, settings.access)),
+            cache(lambda: Setup(settings.application, hooks.references(), settings.base_urls, settings.access, settings.job_logs)),
             jobs_max=settings.limits.max_jobs_per_process,
             memory_mb_max=settings.limits.max_memory_mb_per_process,
         )
@@ -163,6 +163,7 @@ class Runner:
             async with self._client, asyncio.TaskGroup() as work:
                 reporting = work.create_task(self._attempts.reporter.run(), name="reporter")
                 ending = work.create_task(self._attempts.run(), name="attempts")
+                streaming = work.create_task(self._attempts.stream_logs(), name="job logs")
                 async with asyncio.TaskGroup() as claiming:
                     claiming.create_task(
                         self._store(keep_schedules(self._client, self._tasks.values(), self._settings.schedules)), name="schedules"
@@ -180,6 +181,7 @@ class Runner:
                 await self._extend_unreleased()
                 reporting.cancel()
                 ending.cancel()
+                streaming.cancel()
             await self._pool.shut_down()
             if self._stop.rejection is not None:
                 raise self._stop.rejection

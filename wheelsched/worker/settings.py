@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 
 from wheelsched.client.access import AccessOptions
+from wheelsched.worker.links import JobLogs
 from wheelsched.worker.schedules import SchedulePolicy
 
 
@@ -38,4 +39,5 @@ class WorkerSettings:
     schedules: SchedulePolicy = field(default_factory=SchedulePolicy)
     application: str | None = None
     strict_order: bool = False
+    job_logs: JobLogs = "failed"
     limits: Limits = field(default_factory=Limits)

@@ -124,6 +124,28 @@ class NoRelease(Worker):
         pass
 
 
+class AcknowledgesOnce(Worker):
+    async def acknowledge(self, job: Json) -> None:
+        await http("POST", f"{self.urls[0]}/v1/attempts/{job['lease_token']}:acknowledge", b"{}")
+
+
+class RetriesAcknowledgedTimeouts(Worker):
+    async def wait_timeout(self, job: Json) -> Json:
+        return await super().wait_timeout({"timeout_s": job["timeout_s"]})
+
+
+class CheckpointsOnce(Worker):
+    async def save_checkpoint(self, job: Json, state: Any) -> None:
+        with suppress(OSError, EOFError):
+            await http("POST", f"{self.urls[0]}/v1/attempts/{job['lease_token']}:checkpoint", json.dumps({"state": state}).encode())
+
+
+class KeepsOnlyTheFirstLines(Worker):
+    def log(self, job: Json, message: str) -> None:
+        if len(job.get("log", ())) < 10:
+            super().log(job, message)
+
+
 if __name__ == "__main__":
     faults = {fault.__name__: fault for fault in Worker.__subclasses__()}
     if len(sys.argv) != 2 or sys.argv[1] not in faults:

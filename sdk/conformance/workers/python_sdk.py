@@ -27,7 +27,18 @@ async def handle(job: Job) -> Any:
             raise Fatal(message)
         case {"action": "large", "length": length}:
             return "x" * length
+        case {"action": "count", "to": to}:
+            await job.save_checkpoint(count := (job.checkpoint or 0) + 1)
+            if count < to:
+                raise RuntimeError("not yet")
+            return {"count": count, "redelivered": job.redelivered}
+        case {"action": "log", "lines": lines, "length": length}:
+            for number in range(1, lines + 1):
+                job.log(str(number).ljust(length))
+            raise Fatal("logged")
         case {"action": "hold", "url": url}:
+            if job.payload.get("acknowledge"):
+                await job.acknowledge()
             async with aiohttp.request("GET", url, timeout=aiohttp.ClientTimeout()):
                 return None
     raise Fatal(f"unknown payload: {job.payload!r}")

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 Json = dict[str, Any]
 WAIT_S = 20
 RETRY_S = 0.2
+LOG_LINES_MAX, LOG_LENGTH_MAX = 50, 1_000
 
 
 class Fatal(Exception):
@@ -45,8 +46,9 @@ async def http(method: str, url: str, body: bytes = b"") -> tuple[int, dict[str,
         writer.close()
 
 
-async def handle(payload: Any, attempt: int) -> Any:
+async def handle(payload: Any, job: Json, worker: Worker) -> Any:
     """The handler that the conformance suite expects."""
+    attempt = job["attempt"]
     match payload:
         case {"action": "echo", "value": value}:
             return value
@@ -58,7 +60,18 @@ async def handle(payload: Any, attempt: int) -> Any:
             raise Fatal(message)
         case {"action": "large", "length": length}:
             return "x" * length
+        case {"action": "count", "to": to}:
+            await worker.save_checkpoint(job, count := job.get("checkpoint", 0) + 1)
+            if count < to:
+                raise RuntimeError("not yet")
+            return {"count": count, "redelivered": job.get("redelivered", False)}
+        case {"action": "log", "lines": lines, "length": length}:
+            for number in range(1, lines + 1):
+                worker.log(job, str(number).ljust(length))
+            raise Fatal("logged")
         case {"action": "hold", "url": url}:
+            if payload.get("acknowledge"):
+                await worker.acknowledge(job)
             await http("GET", url)
             return None
     raise Fatal(f"unknown payload: {payload!r}")
@@ -108,9 +121,24 @@ class Worker:
 
     async def run_handler(self, job: Json) -> Json:
         try:
-            return {"outcome": "succeeded", "result": await handle(await self.payload_of(job), job["attempt"])}
+            return {"outcome": "succeeded", "result": await handle(await self.payload_of(job), job, self)}
         except Exception as error:
-            return {"outcome": "fatal_failure" if isinstance(error, Fatal) else "retryable_failure", "error": str(error)}
+            outcome = "fatal_failure" if isinstance(error, Fatal) else "retryable_failure"
+            return {"outcome": outcome, "error": str(error), "log": job.get("log", [])}
+
+    async def acknowledge(self, job: Json) -> None:
+        await self.call(f"/v1/attempts/{job['lease_token']}:acknowledge", {})
+        job["is_acknowledged"] = True
+
+    async def save_checkpoint(self, job: Json, state: Any) -> None:
+        await self.call(f"/v1/attempts/{job['lease_token']}:checkpoint", {"state": state})
+
+    def log(self, job: Json, message: str) -> None:
+        """Keep the first and the last lines, few and short enough for one request."""
+        lines = job.setdefault("log", [])
+        lines.append({"number": lines[-1]["number"] + 1 if lines else 1, "message": message[:LOG_LENGTH_MAX]})
+        if len(lines) > LOG_LINES_MAX:
+            del lines[LOG_LINES_MAX // 2]
 
     async def payload_of(self, job: Json) -> Any:
         return await self.call(f"/v1/blobs/{job['payload_ref']}") if "payload_ref" in job else job["payload"]
@@ -138,7 +166,7 @@ class Worker:
 
     async def wait_timeout(self, job: Json) -> Json:
         await asyncio.sleep(job["timeout_s"])
-        return {"outcome": "retryable_failure", "error": "timed out"}
+        return {"outcome": "fatal_failure" if job.get("is_acknowledged") else "retryable_failure", "error": "timed out"}
 
     async def wait_grace_period(self) -> str:
         await self.stopping.wait()

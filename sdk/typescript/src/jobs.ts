@@ -292,6 +292,11 @@ export class Jobs<Payloads = AnyPayloads> {
     return (await this.#transport.json<api.Attempts>("GET", `${pathOf(job)}/attempts`)).attempts;
   }
 
+  /** Returns the logs of a job's newest 10 attempts that have one, oldest first. */
+  async logs(job: JobRef): Promise<api.AttemptLog[]> {
+    return (await this.#transport.json<api.JobLogs>("GET", `${pathOf(job)}/logs`)).attempts;
+  }
+
   /** Explains why a job is not running. */
   async waiting(job: JobRef): Promise<api.Waiting> {
     return this.#transport.json("GET", `${pathOf(job)}/waiting`);

@@ -7,9 +7,12 @@ type Action =
   | { action: "fail"; message: string; times: number }
   | { action: "fatal"; message: string }
   | { action: "large"; length: number }
-  | { action: "hold"; url: string };
+  | { action: "hold"; url: string; acknowledge?: boolean }
+  | { action: "count"; to: number }
+  | { action: "log"; lines: number; length: number };
 
-const handle: Handler<Action> = async ({ payload, attempt }, signal) => {
+const handle: Handler<Action> = async (job, signal) => {
+  const { payload, attempt } = job;
   switch (payload.action) {
     case "echo":
       return payload.value;
@@ -20,7 +23,17 @@ const handle: Handler<Action> = async ({ payload, attempt }, signal) => {
       throw new FatalError(payload.message);
     case "large":
       return "x".repeat(payload.length);
+    case "count": {
+      const count = Number(job.checkpoint ?? 0) + 1;
+      await job.saveCheckpoint(count);
+      if (count < payload.to) throw new Error("not yet");
+      return { count, redelivered: job.redelivered ?? false };
+    }
+    case "log":
+      for (let number = 1; number <= payload.lines; number++) job.log(String(number).padEnd(payload.length));
+      throw new FatalError("logged");
     case "hold":
+      if (payload.acknowledge) await job.acknowledge();
       await (await fetch(payload.url, { signal })).arrayBuffer();
       return null;
   }

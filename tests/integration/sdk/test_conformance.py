@@ -44,6 +44,10 @@ PLANTED = {
     "NoFailover": ("heartbeat-failover", "fail-over", "a heartbeat at the other URL"),
     "NoGracePeriod": ("drain", "drain-on-shutdown", ""),
     "NoRelease": ("release", "release-on-shutdown", "running instead of released"),
+    "AcknowledgesOnce": ("acknowledge", "acknowledge-first", "got only [503]"),
+    "RetriesAcknowledgedTimeouts": ("acknowledged-timeout", "no-retry-after-acknowledging", "asked for a retry"),
+    "CheckpointsOnce": ("checkpoint", "save-checkpoints", "it is DEAD after attempt 3"),
+    "KeepsOnlyTheFirstLines": ("log", "send-logs", "'9', '10']"),
 }
 
 

@@ -114,6 +114,54 @@ class Attempts(Feature):
         await (self.finish_some() if self.leases else self.claim())
 
 
+class AttemptRecords(Feature):
+    """Acknowledgements, checkpoints and logs, from the shared worker and from the workers of earlier attempts."""
+
+    async def set_up(self) -> None:
+        self.tokens: dict[str, str] = {}  # of each job's latest claim, by job name
+        self.checkpoints: dict[str, str] = {}
+        self.logs: dict[str, list[str]] = {}
+        self.acknowledged: set[str] = set()
+
+    async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
+        story, name = self.story, job.name
+        if next(iter(story.cluster.up())).face_now.upgrade.format < 3:
+            return
+        story.expect("a claim says whether it is a redelivery", claimed.get("redelivered", False) == (name in self.tokens), name)
+        story.expect("a claim has the last checkpoint", claimed.get("checkpoint") == self.checkpoints.get(name), name)
+        if name in self.acknowledged:
+            self.acknowledged.remove(name)
+            details = [event["detail"] for event in (await story.call("GET", job.path + "/events"))["events"]]
+            between = {*details[[index for index, detail in enumerate(details) if detail == "claim"][-2] :]}
+            story.expect("an acknowledged job runs again only on request", between & {"retryable_failure", "snoozed", "redrive"}, name)
+        if stale := self.tokens.get(name):
+            for verb, body in (("checkpoint", {"state": "stale"}), ("heartbeat", {"log": [{"message": "stale"}]}), ("acknowledge", {})):
+                response = await story.call("POST", f"/v1/attempts/{stale}:{verb}", body, may_fail=(409,))
+                story.expect("a stale worker is rejected", "error" in response, f"{verb} of {name}")
+        token = self.tokens[name] = claimed["lease_token"]
+        mark = f"{name} in step {story.step}"
+        if self.rng.random() < 0.4:
+            await story.call("POST", f"/v1/attempts/{token}:checkpoint", {"state": mark})
+            self.checkpoints[name] = mark
+        if self.rng.random() < 0.4:
+            await story.call("POST", f"/v1/attempts/{token}:heartbeat", {"log": [{"message": mark}]})
+            self.logs.setdefault(name, []).append(mark)
+        if self.rng.random() < 0.3:
+            await story.call("POST", f"/v1/attempts/{token}:acknowledge", {})
+            self.acknowledged.add(name)
+            story.note(f"acknowledge {name}")
+
+    def on_change(self, job: Job) -> None:
+        self.story.expect("a job keeps its checkpoint", job["checkpoint"] == self.checkpoints.get(job.name), job.name)
+
+    async def on_step(self) -> None:
+        for job in self.story.select(lambda job: job.name in self.logs) if self.story.step % 10 == 0 else ():
+            response = await self.story.call("GET", job.path + "/logs", may_fail=(404,) if job.is_finished else ())
+            if "error" not in response:
+                messages = [line["message"] for attempt in response["attempts"] for line in attempt["lines"]]
+                self.story.expect("a job keeps its log", messages == self.logs[job.name][-10:], job.name)
+
+
 class Cancels(Feature):
     """Cancellation by id and by key."""
 
@@ -623,6 +671,7 @@ class QueueDeletion(Feature):
 FEATURES: Final = (
     PlainJobs,
     Attempts,
+    AttemptRecords,
     Cancels,
     Deadlines,
     DeadLetters,

@@ -255,7 +255,7 @@ def claim_fragments(spec: JobSpec) -> tuple[bytes, bytes]:
 
 
 def _claim_fields(spec: JobSpec) -> dict[str, Any]:
-    fields = {"timeout_s": to_seconds(spec.timeout_ms), "max_attempts": spec.max_attempts, "labels": spec.labels}
+    fields: dict[str, Any] = {"timeout_s": to_seconds(spec.timeout_ms), "max_attempts": spec.max_attempts, "labels": spec.labels}
     if spec.traceparent:
         fields["traceparent"] = spec.traceparent
     if spec.attempt_data.checkpoint:

@@ -4,6 +4,8 @@ import { PROGRESS_BYTES_MAX } from "../generated/limits.js";
 import type { ClaimedJobInfo } from "../generated/models.js";
 import { type AnyPayloads, type Job, type JobFilter, NAME_LABEL } from "../jobs.js";
 import { stringify } from "../json.js";
+import { Checkpoints } from "./checkpoints.js";
+import { checkLevel, type LogLevel } from "./job-log.js";
 
 /** One attempt of a job. */
 export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobInfo, "payload" | "leaseToken" | "leaseExpiresAt">> {
@@ -15,6 +17,23 @@ export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobIn
   readonly name: string | undefined;
   /** Shows any JSON value of up to 4 KiB on the job while it runs. It is sent with the next heartbeat, within about half a second. */
   updateProgress(progress: unknown): void;
+  /** Adds a line to the job's log. If it is longer than 8 KiB, its middle is cut out. The default level is `info`. */
+  log(message: string, level?: LogLevel): void;
+  /**
+   * Keeps the job from running again if this attempt is cut short. Await it before work that must not be repeated.
+   *
+   * Afterwards a crash, a timeout or a shutdown makes the job DEAD with the error type `worker_lost`. An error is still retried.
+   */
+  acknowledge(): Promise<void>;
+  /** Durably stores any JSON value up to the payload limit, as the `checkpoint` of this and later attempts. It replaces any steps. */
+  saveCheckpoint(state: unknown): Promise<void>;
+  /**
+   * Calls `run` and saves its result in the checkpoint, unless an earlier attempt has done so. An attempt may use each `name` once.
+   *
+   * The result always makes the trip through JSON, so that every attempt sees the same. A step runs again if the worker dies before it
+   * is saved, and does not start once the handler's signal is aborted.
+   */
+  step<Result>(name: string, run: () => Result): Promise<Awaited<Result>>;
   /** In a flow, returns the result of another task, or `undefined` unless that task has succeeded. It needs the `read` scope. */
   upstream<Result = unknown>(task: string): Promise<Result | undefined>;
   /** For a parent, iterates over its children in order of creation, with their results. It needs the `read` scope. */
@@ -34,6 +53,10 @@ export type Handlers<Payloads = AnyPayloads> = { [Queue in keyof Payloads]?: Han
 /** What a job needs from its worker. */
 export interface JobServices {
   reportProgress(token: string, json: string): void;
+  log(token: string, level: LogLevel, message: string): void;
+  /** Stores a checkpoint, given as JSON, or acknowledges the attempt if there is none. */
+  store(token: string, checkpoint?: string): Promise<void>;
+  throwIfStopped(token: string): void;
   taskResult(flowRun: string, task: string): Promise<unknown>;
   iterate(filter: JobFilter): AsyncIterable<Job>;
 }
@@ -41,6 +64,14 @@ export interface JobServices {
 export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): ActiveJob {
   // The lease token stays out of the job, because handlers log their jobs and the token lets anybody end the attempt.
   const { leaseToken, leaseExpiresAt: _, payload, ...fields } = claimed;
+  let checkpoints: Checkpoints | undefined;
+  /** Runs `action`, and then shows the checkpoint that it has saved. */
+  async function withCheckpoints<Result>(action: (own: Checkpoints) => Promise<Result>): Promise<Result> {
+    checkpoints ??= new Checkpoints(claimed.checkpoint, (json) => services.store(leaseToken, json));
+    const result = await action(checkpoints);
+    fields.checkpoint = checkpoints.value;
+    return result;
+  }
   return Object.assign(fields, {
     payload,
     name: claimed.labels[NAME_LABEL],
@@ -49,6 +80,19 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
       const size = Buffer.byteLength(json);
       if (size > PROGRESS_BYTES_MAX) throw new RangeError(`the progress has ${size} bytes, but the limit is ${PROGRESS_BYTES_MAX}`);
       services.reportProgress(leaseToken, json);
+    },
+    log(message: string, level: LogLevel = "info") {
+      checkLevel(level);
+      services.log(leaseToken, level, String(message));
+    },
+    acknowledge: () => services.store(leaseToken),
+    saveCheckpoint: (state: unknown) => withCheckpoints((own) => own.save(state)),
+    step<Result>(name: string, run: () => Result) {
+      const runUnlessStopped = () => {
+        services.throwIfStopped(leaseToken);
+        return run();
+      };
+      return withCheckpoints((own) => own.step(name, runUnlessStopped)) as Promise<Awaited<Result>>;
     },
     async upstream<Result>(task: string) {
       if (claimed.flowRun === undefined) throw new TypeError(`${claimed.jobId} is not part of a flow, so it has no upstream tasks`);

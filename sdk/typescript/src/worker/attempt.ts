@@ -4,6 +4,7 @@ import type { Blobs } from "../blobs.js";
 import type { ClaimedJobInfo } from "../generated/models.js";
 import { parse } from "../json.js";
 import type { ActiveJob, Handler } from "./active-job.js";
+import type { JobLog } from "./job-log.js";
 import { StoppedError, type StopReason } from "./outcomes.js";
 
 // How long a handler may run on after it was stopped, before the worker stops waiting for it. After a cancellation there is no such
@@ -17,6 +18,9 @@ export class Attempt {
   readonly job: ActiveJob;
   /** Why the handler was asked to stop, if it was. A lost lease overrides any earlier reason. */
   stopReason: StopReason | undefined;
+  isAcknowledged = false;
+  /** Present once the handler has logged something. */
+  log: JobLog | undefined;
   readonly #abort = new AbortController();
   readonly #timers: NodeJS.Timeout[] = [];
   #resume: (() => void) | undefined;
@@ -51,6 +55,10 @@ export class Attempt {
       ending = { type: "threw", error };
     }
     this.#end(ending);
+  }
+
+  get hasEnded(): boolean {
+    return !this.#onEnded;
   }
 
   confirm(): void {

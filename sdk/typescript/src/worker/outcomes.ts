@@ -64,6 +64,8 @@ export interface Outcome {
   readonly json: string;
   /** Why the job will have no result although it succeeded. */
   readonly resultRefused?: string;
+  /** If this has a log, the same outcome without it. */
+  readonly withoutLog?: Outcome;
 }
 
 function outcome(completion: BatchCompletion): Outcome {
@@ -96,6 +98,17 @@ export function failed(token: string, error: unknown, stopReason: StopReason | u
   if (error instanceof Snooze) return outcome({ ...retry, error: { type: "Snooze" }, retryAfterS: error.afterS });
   if (error instanceof RetryError) return outcome({ ...retry, error: describe(error), retryAfterS: error.afterS });
   return outcome({ ...retry, error: stopReason === "timeout" ? { type: "TimedOut", message: STOP_MESSAGES.timeout } : describe(error) });
+}
+
+/** Returns the outcome of an acknowledged attempt that has timed out. A retry would repeat its work. */
+export function workerLost(token: string): Outcome {
+  const message = `${STOP_MESSAGES.timeout}. The attempt was acknowledged, so the job runs again only if it is redriven`;
+  return outcome({ token, outcome: "fatal_failure", error: { type: "worker_lost", message } });
+}
+
+/** Returns an outcome that also carries the lines in `logJson`. */
+export function withLog(plain: Outcome, logJson: string): Outcome {
+  return { ...plain, json: `${plain.json.slice(0, -1)},"log":${logJson}}`, withoutLog: plain };
 }
 
 /** Returns whether the handler chose how the attempt ends. Any other error after an abort is taken for a consequence of the abort. */

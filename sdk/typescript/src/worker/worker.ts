@@ -10,16 +10,33 @@ import type { AnyPayloads } from "../jobs.js";
 import { checkRange, segment, type Transport } from "../transport.js";
 import { type ActiveJob, activeJobOf, type Handler, type Handlers, type JobServices } from "./active-job.js";
 import { Attempt, type Ending } from "./attempt.js";
+import { sendLogs, store } from "./attempt-requests.js";
 import { Claimer, type ClaimSettings } from "./claimer.js";
 import { type HeartbeatSender, startHeartbeats } from "./heartbeat-thread.js";
 import { type HeartbeatNews, nowMs } from "./heartbeats.js";
-import { failed, isDeliberate, type Outcome, Snooze, StoppedError, stackOf, succeeded } from "./outcomes.js";
+import { JobLog } from "./job-log.js";
+import {
+  FatalError,
+  failed,
+  isDeliberate,
+  type Outcome,
+  Snooze,
+  StoppedError,
+  stackOf,
+  succeeded,
+  withLog,
+  workerLost,
+} from "./outcomes.js";
 import { Reporter } from "./reporter.js";
 
 const CONCURRENCY_MAX = 100_000;
 const GRACE_S_MAX = 86_400;
 // Claims pause while this many outcomes, or twice the concurrency if that is more, are undelivered: the server is behind.
 const REPORTS_PENDING_MAX = 100;
+const JOB_LOGS = ["failed", "always", "never"] as const;
+const LOG_INTERVAL_MS = 1_000;
+// The delay of a snooze that asks for none. Without one, releasing an acknowledged attempt would make its job DEAD.
+const SNOOZE_S_MIN = 0.001;
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;
 // A signal to a process group arrives twice if a launcher such as `npm run` also forwards it. A repeat this soon is the same request.
 const SAME_SIGNAL_MS = 500;
@@ -37,6 +54,8 @@ export interface WorkerOptions {
   graceS?: number | undefined;
   /** Whether SIGTERM and SIGINT close the worker. The default is true. Turn it off if the program handles these signals itself. */
   handleSignals?: boolean | undefined;
+  /** Which attempts send the lines of `job.log` to the node. The default is "failed". */
+  jobLogs?: (typeof JOB_LOGS)[number] | undefined;
 }
 
 export interface WorkerEvents {
@@ -53,13 +72,14 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   readonly #client: Client<Payloads>;
   readonly #transport: Transport;
   readonly #handlers: ReadonlyMap<string, Handler>;
-  readonly #settings: ClaimSettings & { graceS: number; handleSignals: boolean };
+  readonly #settings: ClaimSettings & { graceS: number; handleSignals: boolean; jobLogs: (typeof JOB_LOGS)[number] };
   readonly #reporter: Reporter;
   readonly #claimer: Claimer;
   readonly #services: JobServices;
   /** The attempts whose handlers are running, by lease token. */
   readonly #running = new Map<string, Attempt>();
   #releasing = 0;
+  #logTimer: NodeJS.Timeout | undefined;
   #endedLeases: string[] = [];
   #heartbeats: HeartbeatSender | undefined;
   #finished: Promise<void> | undefined;
@@ -85,7 +105,11 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
       waitS: checkRange("waitS", options.waitS ?? 20, 0, WAIT_S_MAX),
       graceS: checkRange("graceS", options.graceS ?? 30, 0, GRACE_S_MAX),
       handleSignals: options.handleSignals ?? true,
+      jobLogs: options.jobLogs ?? "failed",
     };
+    if (!JOB_LOGS.includes(this.#settings.jobLogs)) {
+      throw new RangeError(`unknown jobLogs ${JSON.stringify(options.jobLogs)}; expected one of ${JOB_LOGS.join(", ")}`);
+    }
     this.#reporter = new Reporter(this.#transport);
     this.#claimer = new Claimer(this.#transport, this.#reporter, this.#settings, {
       freeSlots: () => this.#freeSlots(),
@@ -95,6 +119,18 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     });
     this.#services = {
       reportProgress: (token, json) => this.#heartbeats?.handle({ type: "progress", token, json }),
+      log: (token, level, message) => {
+        const attempt = this.#running.get(token);
+        if (!attempt || this.#settings.jobLogs === "never") return;
+        attempt.log ??= new JobLog();
+        attempt.log.add(level, message);
+        if (this.#settings.jobLogs === "always") this.#sendLogsSoon();
+      },
+      store: async (token, checkpoint) => store(this.#transport, this.#attemptOf(token), checkpoint),
+      throwIfStopped: (token) => {
+        const { stopReason } = this.#attemptOf(token);
+        if (stopReason) throw new StoppedError(stopReason);
+      },
       taskResult: (flowRun, task) => client.jobs.taskResult(flowRun, task),
       iterate: (filter) => client.jobs.iterate(filter),
     };
@@ -199,6 +235,35 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     }
   }
 
+  #attemptOf(token: string): Attempt {
+    const attempt = this.#running.get(token);
+    if (!attempt) throw new StoppedError("lease-lost");
+    return attempt;
+  }
+
+  /** Sends the new lines of running attempts after a pause, and again for as long as some of them have a log. */
+  #sendLogsSoon(): void {
+    this.#logTimer ??= setTimeout(async () => {
+      const logging = [...this.#running.values()].filter((attempt) => attempt.log && attempt.stopReason !== "lease-lost");
+      if (logging.length > 0) await this.#sendLogs(logging);
+      this.#logTimer = undefined;
+      if (logging.length > 0) this.#sendLogsSoon();
+    }, LOG_INTERVAL_MS).unref();
+  }
+
+  /** Sends logs. A worker that is closing waits for that, as it does for a release. */
+  async #sendLogs(attempts: readonly Attempt[]): Promise<void> {
+    this.#releasing++;
+    await sendLogs(this.#transport, attempts).catch((error) => this.#warn("a log could not be sent", error));
+    this.#releasing--;
+    this.#claimer.wake();
+    this.#onChange?.();
+  }
+
+  #sendsLog(attempt: Attempt, hasFailed: boolean): boolean {
+    return attempt.log !== undefined && (hasFailed || this.#settings.jobLogs === "always");
+  }
+
   #onHeartbeatNews(news: HeartbeatNews): void {
     if (news.type === "error") this.#warn("a heartbeat failed", new WheelschedError(news.message));
     else if (news.type === "confirmed") this.#running.get(news.token)?.confirm();
@@ -208,6 +273,8 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   #onEnded(attempt: Attempt, ending: Ending): void {
     const { token, job, stopReason } = attempt;
     this.#running.delete(token);
+    // Such an attempt has no outcome to carry its log. A node takes the log of an attempt that it has just timed out.
+    if ((ending.type === "abandoned" || stopReason === "lease-lost") && attempt.log) void this.#sendLogs([attempt]);
     if (ending.type === "abandoned") {
       // The job is not released while its code still runs. Its lease expires instead.
       this.#warn(`${titleOf(job)} was abandoned, because its handler ignores the signal`, new StoppedError(stopReason ?? "timeout"));
@@ -217,7 +284,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
       this.#forget(token);
     } else if (ending.type === "returned") {
       // A result counts even if the handler was asked to stop, because the work is done.
-      this.#report(job, succeeded(token, ending.result), ending.result);
+      this.#report(attempt, succeeded(token, ending.result), false, ending.result);
     } else {
       this.#onThrown(attempt, ending.error);
     }
@@ -225,20 +292,27 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     this.#onChange?.();
   }
 
-  #onThrown({ token, job, stopReason }: Attempt, error: unknown): void {
+  #onThrown(attempt: Attempt, error: unknown): void {
+    const { token, job, stopReason, isAcknowledged } = attempt;
+    const finalLog = (hasFailed: boolean) => (this.#sendsLog(attempt, hasFailed) ? attempt : undefined);
     if (stopReason === "shutdown" && !isDeliberate(error)) {
-      void this.#release(token);
+      void this.#release(token, { logOf: finalLog(isAcknowledged) });
     } else if (error instanceof Snooze && !error.count && stopReason !== "cancelled") {
-      void this.#release(token, error.afterS, () => this.#report(job, failed(token, error, stopReason)));
+      const delayS = Math.max(error.afterS, isAcknowledged ? SNOOZE_S_MIN : 0);
+      const fallback = () => this.#report(attempt, failed(token, error, stopReason), false);
+      void this.#release(token, { delayS, fallback, logOf: finalLog(false) });
     } else {
-      this.#report(job, failed(token, error, stopReason));
-      if (stopReason === "cancelled" || error instanceof Snooze) return;
-      if (!this.#emit("failed", job, error)) log(`${titleOf(job)} failed: ${stackOf(error)}`);
+      const isLost = isAcknowledged && stopReason === "timeout" && !(error instanceof FatalError);
+      const hasFailed = stopReason !== "cancelled" && !(error instanceof Snooze);
+      this.#report(attempt, isLost ? workerLost(token) : failed(token, error, stopReason), hasFailed);
+      if (hasFailed && !this.#emit("failed", job, error)) log(`${titleOf(job)} failed: ${stackOf(error)}`);
     }
   }
 
-  #report(job: ActiveJob, outcome: Outcome, result?: unknown): void {
-    this.#reporter.submit(outcome, (sent, response) => {
+  #report(attempt: Attempt, outcome: Outcome, hasFailed: boolean, result?: unknown): void {
+    const { job } = attempt;
+    const lines = this.#sendsLog(attempt, hasFailed) ? attempt.log?.unsent() : undefined;
+    this.#reporter.submit(lines ? withLog(outcome, lines.json) : outcome, (sent, response) => {
       this.#forget(sent.token);
       if (!(response instanceof WheelschedError)) {
         if (sent.resultRefused) this.#warn(`${titleOf(job)} succeeded without a result`, new Error(sent.resultRefused));
@@ -250,9 +324,11 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   }
 
   /** Returns a job to its queue without using up an attempt. `fallback` ends the attempt in another way if that fails. */
-  async #release(token: string, delayS?: number, fallback = () => this.#forget(token)): Promise<void> {
+  async #release(token: string, options: { delayS?: number; fallback?: () => void; logOf?: Attempt | undefined } = {}): Promise<void> {
+    const { delayS, fallback = () => this.#forget(token), logOf } = options;
     this.#releasing++;
     try {
+      if (logOf) await this.#sendLogs([logOf]);
       const body = delayS ? encode({ delayS }) : undefined;
       await this.#transport.call("POST", `/v1/attempts/${segment(token)}:release`, { body });
       this.#forget(token);

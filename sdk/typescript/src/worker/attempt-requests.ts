@@ -1,0 +1,61 @@
+/** Sends what a running handler stores on the node: its acknowledgement, its checkpoints and its log. */
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { WheelschedError } from "../error.js";
+import { OutcomeUnknownError, StaleLeaseError, UnavailableError } from "../generated/errors.js";
+import type { AttemptInfo, HeartbeatResults } from "../generated/models.js";
+import { bodyOf, segment, type Transport } from "../transport.js";
+import type { Attempt } from "./attempt.js";
+import { StoppedError } from "./outcomes.js";
+
+// How long an acknowledgement or a checkpoint is retried. That outlasts a failover, but not a cluster that lacks the format for it.
+const RETRY_FOR_MS = 60_000;
+const RETRY_INTERVAL_MS = 250;
+// Full logs of this many attempts fit into the 1 MiB that proxies commonly allow.
+const LOGS_PER_REQUEST = 10;
+const LOG_TIMEOUT_S = 2;
+
+/** Stores a checkpoint, given as JSON, or acknowledges the attempt if there is none. Throws `StoppedError` if the handler must stop. */
+export async function store(transport: Transport, attempt: Attempt, checkpoint?: string): Promise<void> {
+  const path = `/v1/attempts/${segment(attempt.token)}:${checkpoint === undefined ? "acknowledge" : "checkpoint"}`;
+  const body = checkpoint === undefined ? undefined : `{"state":${checkpoint}}`;
+  const untilMs = performance.now() + RETRY_FOR_MS;
+  while (attempt.stopReason !== "lease-lost" && !attempt.hasEnded) {
+    try {
+      const { cancelRequested } = bodyOf<AttemptInfo>(await transport.call("POST", path, { body }));
+      attempt.isAcknowledged ||= checkpoint === undefined;
+      if (cancelRequested) attempt.stop("cancelled");
+      if (cancelRequested && checkpoint === undefined) throw new StoppedError("cancelled");
+      return;
+    } catch (error) {
+      const isTemporary = error instanceof UnavailableError || error instanceof OutcomeUnknownError;
+      if (error instanceof StaleLeaseError) attempt.stop("lease-lost");
+      else if (isTemporary && performance.now() < untilMs) await sleep(RETRY_INTERVAL_MS);
+      else throw error;
+    }
+  }
+  throw new StoppedError("lease-lost");
+}
+
+/**
+ * Sends the new lines of these attempts' logs. Lines that do not arrive are kept for the next time.
+ *
+ * They travel in heartbeats of their own, so that a large log cannot delay those that keep the leases.
+ */
+export async function sendLogs(transport: Transport, attempts: readonly Attempt[]): Promise<void> {
+  for (let first = 0; first < attempts.length; first += LOGS_PER_REQUEST) {
+    const logs = attempts.slice(first, first + LOGS_PER_REQUEST).flatMap(({ token, log }) => {
+      const unsent = log?.unsent();
+      return unsent ? [{ token, ...unsent }] : [];
+    });
+    if (logs.length === 0) continue;
+    const body = `{"heartbeats":[${logs.map(({ token, json }) => `{"token":${JSON.stringify(token)},"log":${json}}`)}]}`;
+    try {
+      const response = await transport.call("POST", "/v1/attempts:heartbeat", { body, retries: 1, timeoutS: LOG_TIMEOUT_S });
+      const { results } = bodyOf<HeartbeatResults>(response);
+      for (const [index, log] of logs.entries()) if (results[index]?.status === 200) log.markSent();
+    } catch (error) {
+      if (!(error instanceof WheelschedError)) throw error;
+    }
+  }
+}

@@ -1,0 +1,72 @@
+/** The checkpoint of a running attempt, and the steps that are recorded in it as `{"steps": {name: result}}`, as in the Python SDK. */
+
+import { parse, stringify } from "../json.js";
+
+type Steps = Record<string, unknown>;
+
+export class Checkpoints {
+  /** The checkpoint's JSON, as the node has it. */
+  #saved: string;
+  readonly #send: (json: string) => Promise<void>;
+  readonly #stepNames = new Set<string>();
+  #lastSave: Promise<unknown> = Promise.resolve();
+
+  constructor(checkpoint: unknown, send: (json: string) => Promise<void>) {
+    this.#saved = stringify(checkpoint ?? null);
+    this.#send = send;
+  }
+
+  get value(): unknown {
+    return parse(this.#saved) ?? undefined;
+  }
+
+  async save(state: unknown): Promise<void> {
+    const json = stringify(state ?? null);
+    await this.#saveInOrder(() => json);
+  }
+
+  async step(name: string, run: () => unknown): Promise<unknown> {
+    if (typeof name !== "string") throw new TypeError(`a step's name must be a string, not ${typeof name}`);
+    if (this.#stepNames.has(name)) {
+      throw new RangeError(`this attempt already has a step named ${JSON.stringify(name)}; in a loop, add the item's id to the name`);
+    }
+    this.#stepNames.add(name);
+    try {
+      const { steps } = this.#stateWithSteps();
+      if (Object.hasOwn(steps, name)) return steps[name];
+      const result = stringify((await run()) ?? null);
+      await this.#saveInOrder(() => {
+        const state = this.#stateWithSteps();
+        return stringify({ ...state, steps: { ...state.steps, [name]: parse(result) } });
+      });
+      return parse(result);
+    } catch (error) {
+      this.#stepNames.delete(name);
+      throw error;
+    }
+  }
+
+  /** Saves what `build` returns once the earlier saves have ended, so that an older checkpoint never replaces a newer one. */
+  #saveInOrder(build: () => string): Promise<void> {
+    const saving = this.#lastSave.then(async () => {
+      const json = build();
+      await this.#send(json);
+      this.#saved = json;
+    });
+    this.#lastSave = saving.catch(() => {});
+    return saving;
+  }
+
+  #stateWithSteps(): { steps: Steps } {
+    const state = this.value ?? {};
+    const steps = isObject(state) ? (state.steps ?? {}) : undefined;
+    if (!isObject(state) || !isObject(steps)) {
+      throw new TypeError('job.step needs a checkpoint that is an object with an object in "steps", and saveCheckpoint has stored another');
+    }
+    return { ...state, steps };
+  }
+}
+
+function isObject(value: unknown): value is Record<string, unknown> {
+  return typeof value === "object" && value !== null && !Array.isArray(value);
+}
