@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 from collections.abc import AsyncIterator
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 import pytest_asyncio
 from playwright.async_api import Page, Route, expect
 
 from tests.harness.browser import CHROMIUM, NINE_O_ONE, User, ask_now, axe_faults, open_browser, open_page, visit, work
+from tests.harness.celery_workers import Shop, broker_url
 from tests.harness.console_scenes import long_jobs, named_tasks
 from wheelsched.client import LogLine
 from wheelsched.testing import TestNode, open_test_node
@@ -127,6 +131,46 @@ async def test_a_job_is_enqueued_once_and_with_its_payload_as_typed(node: TestNo
     (job,) = (await node.client.jobs.list(queue="mail")).items
     assert (job.labels, job.fire_at - node.now) == ({"task": "welcome"}, timedelta(minutes=90))
     assert await (await page.request.get(f"{node.url}/v1/jobs/{job.job_id}/payload")).text() == EXACT_PAYLOAD
+
+
+@pytest.mark.blocking_allowed
+async def test_a_failed_celery_task_shows_its_name_arguments_and_traceback(node: TestNode, page: Page, tmp_path: Path) -> None:
+    with Shop(broker_url(node.url), tmp_path) as shop:
+        await asyncio.to_thread(shop.start_worker, pool="solo")
+        await asyncio.to_thread(shop.send, "fail", 4711)
+        user = await visit(page, node, "jobs?task=fail&status=DEAD", "ValueError: order 4711 is unknown")
+        await page.locator("a.id").click()
+        await expect(page.get_by_role("heading", level=1)).to_contain_text("fail DEAD")
+        await user.sees('"args": [ 4711 ]')
+        await expect(page.get_by_role("group", name="Traceback")).to_contain_text("raise ValueError")
+
+        await visit(page, node, "tasks", "fail celery 0 0 1 (100%) 1")
+        await user.press("Enqueue a job…")
+        await fill(page, Queue="celery", Task="add", Payload='{"args": [20, 22]}')
+        await user.press("Enqueue")
+        await user.sees("add SUCCEEDED")
+
+
+async def test_a_job_is_debounced_from_the_form(node: TestNode, page: Page) -> None:
+    await node.client.jobs.create("mail", job_key="k", delay_s=60)
+    user = await visit(page, node, "jobs?queue=mail")
+    await user.press("Enqueue a job…")
+    await fill(page, Run_after="1h", Job_key="k")
+    await page.get_by_label("If an unfinished job has this key").select_option(label="Replace the existing job")
+    await fill(page, Longest_total_delay="5m")
+    await user.press("Enqueue")
+    await user.sees("Enqueued the job in place of 1 other.", "Due in 5 min")
+
+
+async def test_the_cluster_page_shows_the_state_of_backups(node: TestNode, page: Page, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("wheelsched.services.backup.continuous.service._INTERVAL_SHARE", 0.0005)
+    await visit(page, node, "cluster", "Continuous backups are off")
+    async with open_test_node(serve=True, settings={"backups": {"url": tmp_path.as_uri()}}) as backed_up:
+        while not json.loads(await backed_up.client.request("GET", "/v1/backups/continuous"))["restorable_from"]:
+            await backed_up.advance(s=1)
+            await asyncio.sleep(0.05)
+        await visit(page, backed_up, "cluster", "Backups current", "Can restore any time from", tmp_path.name)
+        assert await axe_faults(page) == []
 
 
 async def test_a_schedule_is_created_by_keyboard_with_a_preview_and_then_deleted(node: TestNode, page: Page) -> None:

@@ -2,9 +2,9 @@
 
 import { href, openDialog, post, usePoll } from "./api.js";
 import { Confirm } from "./dialogs.js";
-import { count, number, relative } from "./format.js";
+import { count, number } from "./format.js";
 import { jobColumns } from "./pages/jobs.js";
-import { Button, Card, Facts, Loaded, Table, Time, html } from "./parts.js";
+import { Button, Card, Facts, Loaded, Table, html } from "./parts.js";
 
 const SHOWN = 10;
 const STATUSES = {
@@ -29,10 +29,7 @@ export function Children({ parent: { job_id: parent, children, close_by } }) {
     <${Card} title="Children" actions=${actions}>
       <div>
         <progress aria-label="Finished children" max=${total || 1} value=${total - unfinished} />
-        <p>
-          ${number(total - unfinished)} of ${count(total, "child has", "children have")} finished.
-          ${close_by && html` The parent is still open, and dies unless it is closed by <${Time} at=${close_by} /> (${relative(close_by)}).`}
-        </p>
+        <p>${number(total - unfinished)} of ${count(total, "child has", "children have")} finished.${close_by && " The parent is still open."}</p>
       </div>
       <${Facts} look="figures modest" of=${Object.fromEntries(Object.entries(STATUSES).map(figure))} />
       <div>${poll.error?.status !== 403 && html`<${Loaded} poll=${poll}>${table}<//>`}</div>

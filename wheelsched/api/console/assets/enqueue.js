@@ -3,9 +3,16 @@
 import { useEffect, useState } from "./vendor/hooks.js";
 import { get, href, openDialog, send } from "./api.js";
 import { Confirm } from "./dialogs.js";
-import { inputError, parseDuration } from "./format.js";
+import { count, inputError, parseDuration } from "./format.js";
 import { objectText } from "./json-text.js";
 import { Button, Field, html } from "./parts.js";
+
+const CONFLICTS = {
+  allow: "Enqueue another job",
+  keep: "Keep the existing job",
+  replace: "Replace the existing job",
+  replace_payload: "Replace only its payload",
+};
 
 export function EnqueueButton({ queue, task }) {
   const open = () => openDialog(html`<${Enqueue} queue=${queue} task=${task} />`);
@@ -17,24 +24,33 @@ export const useIdempotencyKey = () => useState(() => `console-${crypto.getRando
 
 function Enqueue(initial) {
   const key = useIdempotencyKey();
-  async function create({ queue, task, priority, payload, delay, job_key }) {
+  const [{ job_key, on_conflict }, setInputs] = useState({});
+  const onInput = ({ target }) => setInputs(Object.fromEntries(new FormData(target.form)));
+  async function create({ queue, task, priority, payload, delay, job_key, on_conflict, max_delay = "" }) {
     const values = {
       queue: queue.trim(),
       priority,
       labels: withTask({}, task),
       delay_s: parseDuration(delay, "Run after") ?? undefined,
       job_key: job_key || undefined,
+      on_conflict,
+      max_delay_s: parseDuration(max_delay, "Longest total delay") ?? undefined,
     };
-    const { job_id } = await send("POST", "jobs", objectText({ payload: payloadText(payload, task) }, values), { "Idempotency-Key": key });
+    const { job_id, conflict, replaced } = await send("POST", "jobs", objectText({ payload: payloadText(payload, task) }, values), { "Idempotency-Key": key });
     location.assign(href(`jobs/${job_id}`));
-    return "Enqueued the job.";
+    if (conflict) return "The job key was in use, so this is the existing job.";
+    return replaced?.length ? `Enqueued the job in place of ${count(replaced.length, "other")}.` : "Enqueued the job.";
   }
   return html`
     <${Confirm} title="Enqueue a job" verb="Enqueue" action=${create}>
       <${JobFields} ...${initial}>
         <${Field} label="Run after" name="delay" placeholder="Now" hint="A delay such as 90s, 10m or 2d." />
       <//>
-      <${Field} label="Job key" name="job_key" placeholder="None" hint="Names what the job is about, such as invoice-7." />
+      <div class="fields" onInput=${onInput}>
+        <${Field} label="Job key" name="job_key" placeholder="None" hint="What it is about, such as invoice-7." />
+        ${job_key && html`<${Field} label="If an unfinished job has this key" name="on_conflict" value="allow" options=${CONFLICTS} />`}
+        ${job_key && on_conflict === "replace" && html`<${Field} label="Longest total delay" name="max_delay" placeholder="No limit" />`}
+      </div>
     <//>
   `;
 }

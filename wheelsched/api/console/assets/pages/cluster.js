@@ -2,6 +2,7 @@
 
 import { useRef } from "../vendor/hooks.js";
 import { openDialog, post, state, usePoll } from "../api.js";
+import { Backups } from "../backups.js";
 import { Confirm, act } from "../dialogs.js";
 import { NONE, count, duration, number } from "../format.js";
 import { Badge, Button, Loaded, Page, Table, Time, html } from "../parts.js";
@@ -49,6 +50,7 @@ function Body({ nodes: all, groups, promoting, warnings = [] }) {
       <summary>${summary(groups)}</summary>
       <${Table} label="Groups" columns=${groupColumns(hasStandby)} rows=${groups} rowKey="group" />
     </details>
+    <${Backups} />
   `;
 }
 

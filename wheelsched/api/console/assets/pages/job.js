@@ -12,6 +12,7 @@ import { JobLog } from "../job-log.js";
 import { indented } from "../json-text.js";
 import { Button, Card, Copy, Facts, Field, JobLink, Labels, Loaded, Page, Problem, QueueLink } from "../parts.js";
 import { ScheduleLink, STATUS_TONES, Status, Table, TaskLink, Time, html } from "../parts.js";
+import { waitsForChildren } from "./jobs.js";
 
 const AHEAD_MAX = 1000;
 const OUTCOMES = { retryable_failure: "failed", fatal_failure: "failed fatally", lease_expired: "lease expired" };
@@ -53,15 +54,14 @@ function age(job, { since }) {
 function Actions({ job }) {
   const { job_id, queue, status } = job;
   const finished = ["SUCCEEDED", "CANCELLED", "SKIPPED"].includes(status);
-  const waitsForChildren = status === "SCHEDULED" && (job.close_by || job.children?.unfinished > 0);
-  const applies = (verb) => VERBS[verb].statuses.includes(status) && !(verb === "run" && waitsForChildren);
+  const applies = (verb) => VERBS[verb].statuses.includes(status) && !(verb === "run" && waitsForChildren(job));
   const verbs = finished ? ["discard"] : Object.keys(VERBS).filter(applies);
   const what = (verb) => `…${job_id.slice(-8)} of ${queue}${verb === "cancel" && job.children ? ", and its unfinished children" : ""}`;
   const selection = { job_ids: [job_id], ...(finished && { finished }) };
   const reschedule = () => openDialog(html`<${Reschedule} job=${job} />`);
   return html`
     ${job.close_by && html`<${CloseButton} id=${job_id} />`}
-    ${status === "SCHEDULED" && !waitsForChildren && html`<${Button} needs="produce" onClick=${reschedule}>Reschedule…<//>`}
+    ${status === "SCHEDULED" && !waitsForChildren(job) && html`<${Button} needs="produce" onClick=${reschedule}>Reschedule…<//>`}
     ${verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${selection} what=${what(verb)} />`)}
   `;
 }
@@ -264,13 +264,13 @@ function Details({ job, events }) {
     Flow: job.flow_run && html`<${JobLink} id=${job.flow_run} />, task ${job.flow_task}`,
     Parent: job.parent && html`<${JobLink} id=${job.parent} />`,
     "Job key": job.job_key && html`<a href=${href("search", { for: job.job_key, queue: job.queue })}><code>${job.job_key}</code></a>`,
-    Due: !job.close_by && !(job.status === "SCHEDULED" && job.children?.unfinished) && html`<${Time} at=${job.fire_at} />, ${timing.class}${timing.window_s && ` within ${duration(timing.window_s)}`}`,
+    Due: !waitsForChildren(job) && html`<${Time} at=${job.fire_at} />, ${timing.class}${timing.window_s && ` within ${duration(timing.window_s)}`}`,
     Covers: interval && html`<${Time} at=${interval.from} /> to <${Time} at=${interval.to} />`,
     Priority: job.priority,
     Calls: target?.url && html`<code>${target.method} ${target.url}</code>`,
     Limits: !tasks && limitsOf(job),
     Labels: Object.keys(labels).length && html`<${Labels} of=${labels} all />`,
-    "Idempotency key": !tasks && html`<code>${job_id}@${firstDue}</code>`,
+    "Idempotency key": !tasks && !waitsForChildren(job) && html`<code>${job_id}@${firstDue}</code>`,
     Trace: job.traceparent && html`<code>${job.traceparent.split("-")[1]}</code>`,
   };
   const copy = html`<${Copy} text=${curl(`jobs/${job_id}`)} what="command">Copy as curl<//>`;

@@ -49,8 +49,12 @@ function attemptOf({ attempt, retry }) {
   return retry.for_s == null ? `${attempt} of ${Math.max(attempt, retry.max_attempts)}` : attempt;
 }
 
-function when({ status, fire_at, next_attempt_at, started_at, finished_at, children, close_by }) {
-  if (status === "SCHEDULED" && (close_by || children?.unfinished)) return "after its children";
+/** Returns whether a job is a parent whose due time is not known yet. */
+export const waitsForChildren = ({ status, close_by, children }) => status === "SCHEDULED" && Boolean(close_by || children?.unfinished);
+
+function when(job) {
+  if (waitsForChildren(job)) return "after its children";
+  const { status, fire_at, next_attempt_at, started_at, finished_at } = job;
   const unfinished = { RETRYING: ["next", next_attempt_at], RUNNING: ["started", started_at ?? fire_at] }[status] ?? ["due", fire_at];
   const [word, at] = finished_at ? ["ended", finished_at] : unfinished;
   return html`${word} <${Time} at=${at} /> <span class="muted">(${relative(at)})</span>`;
