@@ -120,6 +120,7 @@ class TasksApi(WithNode, TestCase):
     def test_run_after_and_priority_reach_the_job(self):
         result = divide.using(run_after=timezone.now() + timedelta(hours=1), priority=-3).enqueue(1)
         self.node.assert_created("default", priority="bulk", status="SCHEDULED")
+        self.node.assert_created("default", labels=dict.fromkeys(("task", "django.task"), divide.module_path))
         self.node.advance(s=3600)
         self.assertEqual((self.finish(result).status, divide.get_result(result.id).task.priority), ("SUCCESSFUL", -3))
 

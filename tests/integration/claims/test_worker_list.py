@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from datetime import timedelta
 
@@ -11,6 +12,7 @@ from tests.harness.callers import open_callers
 from tests.harness.cluster import open_test_cluster
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.testing import open_test_node
+from wheelsched.worker import App
 
 
 def rows(page):
@@ -61,6 +63,22 @@ async def test_a_worker_has_the_slots_that_its_latest_claim_gave():
         assert [each.slots for each in (await node.client.workers.list()).items] == [6, None]
         with pytest.raises(InvalidRequest, match="Wheelsched-Worker-Slots must be a whole number"):
             await node.client.claim("sms", worker="a", slots=-1)
+
+
+async def test_the_sdks_worker_reports_its_slots():
+    async with open_test_node(serve=True) as node:
+        app, ran = App(node.url, slots=6), asyncio.Event()
+
+        @app.task("mail")
+        async def send(job):
+            ran.set()
+
+        await node.client.jobs.create("mail")
+        serving = asyncio.create_task(app.serve())
+        await ran.wait()
+        app.stop()
+        await serving
+        assert [each.slots for each in (await node.client.workers.list()).items] == [6]
 
 
 async def test_the_workers_that_were_seen_longest_ago_make_room(monkeypatch):
