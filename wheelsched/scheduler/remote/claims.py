@@ -380,12 +380,12 @@ class RemoteClaims:
         except asyncio.CancelledError:
             asking.add_done_callback(self._release_forwarded)
             raise
-        response: ForwardedClaimResponse | Exception
-        if asking.done():
-            response = OutcomeUnknown("the node stopped") if asking.cancelled() else asking.result()
-        else:
+        if not asking.done():
             asking.add_done_callback(self._release_forwarded)
-            response = OutcomeUnknown("another node did not respond to a claim in time")
+        has_result = asking.done() and not asking.cancelled()
+        response: ForwardedClaimResponse | Exception = (
+            asking.result() if has_result else OutcomeUnknown("the other node did not respond in time, or this one is stopping")
+        )
         if isinstance(response, Exception):
             if source is not None:
                 source.ready += wanted.jobs_max
