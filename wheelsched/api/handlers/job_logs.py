@@ -29,7 +29,7 @@ def parse(node: Node, token: tuple[bytes, int, int], log: list[LogLine] | UnsetT
 
     Before format 3 the lines are ignored. Rejecting them would hold up the outcome that they come with.
     """
-    if not log or isinstance(log, UnsetType):
+    if isinstance(log, UnsetType) or not log:
         return None
     if len(log) > limits.LOG_LINES_MAX:
         raise _too_large("/log", f"log has {len(log)} lines, but the limit is {limits.LOG_LINES_MAX}; send the first and the last ones")
