@@ -193,3 +193,15 @@ test("heartbeats continue while a handler blocks the event loop", async (t) => {
   });
   await client.jobs.wait(await client.jobs.create("blocking", null, { retry: { maxAttempts: 1 } }));
 });
+
+test("a named job appears in the list of tasks, and its worker reports its slots", async (t) => {
+  start(t, { viewed: sdk.byName({ greet: () => "hello" }) }, { name: "viewer", concurrency: 6 });
+  await client.jobs.wait(await client.jobs.create("viewed", null, { name: "greet" }));
+  const { tasks } = await client.tasks.list({ queue: "viewed" });
+  assert.deepEqual(
+    tasks.map(({ task, succeeded, duration }) => [task, succeeded, typeof duration?.p95S]),
+    [["greet", 1, "number"]],
+  );
+  const { workers } = await client.request<sdk.api.WorkerPage>("GET", "/v1/workers");
+  assert.equal(workers.find(({ worker }) => worker === "viewer")?.slots, 6);
+});
