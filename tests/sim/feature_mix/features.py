@@ -668,6 +668,29 @@ class QueueDeletion(Feature):
         await story.call("PUT", "/v1/queues/last", {})
 
 
+class NamedTasks(Feature):
+    """The list of tasks, for jobs of every other feature that have a `task` label."""
+
+    def vary(self, body: dict[str, Any]) -> None:
+        body["labels"] = body.get("labels", {}) | {"task": f"task-{sum(body['payload'].encode()) % 3}"}
+
+    async def on_step(self) -> None:
+        if self.story.step % 5:
+            return
+        # Callbacks run between two requests, and deleting a queue also deletes its statistics.
+        queues = set(self.story.worked_queues) - {"last"}
+        flows = {job["flow_run"] for job in self.story.jobs.values()}  # a flow has no attempts of its own
+        figure_of = {"RUNNING": "running", "CANCEL_REQUESTED": "running", "SUCCEEDED": "succeeded"}
+        expected = Counter(
+            (job["queue"], job["labels"]["task"], figure_of[job["status"]])
+            for job in self.story.jobs.values()
+            if job["queue"] in queues and job["status"] in figure_of and "task" in job["labels"] and job["job_id"] not in flows
+        )
+        tasks = [task for task in (await self.story.call("GET", "/v1/tasks"))["tasks"] if task["queue"] in queues]
+        listed = Counter({(task["queue"], task["task"], figure): task[figure] for task in tasks for figure in ("running", "succeeded")})
+        self.story.expect("a task's counts match its jobs", listed == expected, f"listed {listed - expected}, missed {expected - listed}")
+
+
 FEATURES: Final = (
     PlainJobs,
     Attempts,
@@ -686,4 +709,5 @@ FEATURES: Final = (
     Callbacks,
     Limits,
     QueueDeletion,
+    NamedTasks,
 )
