@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from operator import attrgetter
 from typing import TypeVar
 
 from wheelsched.model.flows import is_flow
@@ -22,6 +23,7 @@ T = TypeVar("T")
 _CANCEL_REQUESTED, _DEAD, _LEASE_EXPIRED = int(Status.CANCEL_REQUESTED), int(Status.DEAD), int(Outcome.LEASE_EXPIRED)
 _LEASED = (int(Status.RUNNING), int(Status.CANCEL_REQUESTED))
 _FAILURES = frozenset({Outcome.RETRYABLE_FAILURE, Outcome.FATAL_FAILURE, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT})
+_state_of, _labels_of = attrgetter("state"), attrgetter("spec.labels")
 
 
 class JobMetrics:
@@ -48,11 +50,10 @@ class JobMetrics:
         """Record attempts that were just handed out. Only a job's first attempt counts towards lateness."""
         if not jobs:
             return
-        states = []
-        for job in jobs:
-            states.append(job.state)
+        states: list[JobState] = [*map(_state_of, jobs)]
+        for job in filter(_labels_of, jobs):
             # The lease is gone if this node has lost the group since the claim.
-            if job.spec.labels and (task := task_of(job.spec)) and self._leases.get(job.state.job_id) is not None:
+            if (task := task_of(job.spec)) and self._leases.get(job.state.job_id) is not None:
                 self._tasks.on_leased(job.state, task)
         if queue.limits.strict_burst:
             queue.limits.note_started(len(states))
