@@ -111,7 +111,7 @@ def measure(url: str, broker_pid: int, options: argparse.Namespace) -> dict[str,
     return figures | {"latency p50, ms": percentile(latencies_ms, 0.5), "latency p99, ms": percentile(latencies_ms, 0.99)}
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tasks", type=int, default=5_000)
     parser.add_argument("--probes", type=int, default=200, help="the number of tasks whose latency is measured")
@@ -119,6 +119,7 @@ def main() -> None:
     parser.add_argument("--concurrency", type=int, default=4)
     parser.add_argument("--pool", default="prefork")
     parser.add_argument("--acks-late", action="store_true")
+    parser.add_argument("--check", action="store_true", help="exit with 1 if publishing or running is slower than on durable Redis")
     options = parser.parse_args()
     if shutil.which("redis-server") is None:
         raise SystemExit("this benchmark needs redis-server")
@@ -138,7 +139,9 @@ def main() -> None:
     title = f"{options.tasks:,} tasks, {options.pool} pool of {options.concurrency}{', acks_late' * options.acks_late}"
     print(machine_line())
     print_table(title, ["", *BROKERS, "ratio to durable Redis"], rows, right=(1, 2, 3, 4))
+    rates = (rounds["published per s"], rounds["run per s"])
+    return int(options.check and any(median(rate["wheelsched"]) < median(rate[DURABLE_REDIS]) for rate in rates))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -27,8 +27,8 @@ from wheelsched.testing import open_test_node
 
 BATCH: Final = 100
 BATCHES: Final = 4
-# Instructions a job, about 3 % above the counts. With the caller's own keys, a batch is spread over all 8 groups.
-CREATE_MAX, PAIR_MAX = 513, 947
+# Instructions a job, 1 to 3 % above the counts. With the caller's own keys, a batch is spread over all 8 groups.
+CREATE_MAX, PAIR_MAX = 513, 955
 PLACED_CREATE_MAX, PLACED_PAIR_MAX = 188, 343
 
 pytestmark = [

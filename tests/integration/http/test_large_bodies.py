@@ -11,7 +11,8 @@ from wheelsched.api.routes import ROUTES
 from wheelsched.core import limits
 
 FIELDS = ("jobs", "schedules", "heartbeats", "completions")
-BATCH_ROUTES = [route for route in ROUTES if route.body is not bytes and route.body_bytes_max > limits.REQUEST_BYTES_MAX]
+LARGE_ROUTES = [route for route in ROUTES if route.body is not bytes and route.body_bytes_max > limits.REQUEST_BYTES_MAX]
+BATCH_ROUTES = [route for route in LARGE_ROUTES if route.path != "/v1/broadcasts"]  # that takes all of its messages or none
 MANY = b",".join([b"{}"] * 700_000)
 PADDING = b" " * 70_000
 
@@ -72,3 +73,21 @@ async def test_a_claim_that_names_countless_queues_is_rejected_undecoded():
     async with serving() as api:
         answer = await api.call("POST", "/v1/claims", b'{"queues":[%b]}' % MANY.replace(b"{}", b'"a"'))
     assert answer.status == 413
+
+
+@pytest.mark.parametrize(
+    "template",
+    [b'"messages":[MANY]', b'"unknown":[MANY]', b'"messages":[{"unknown":[MANY]}]', b'"messages":[{"channel":"c","payload":[MANY]}]'],
+)
+async def test_a_broadcast_of_countless_values_is_not_decoded(template):
+    body = b"{" + template.replace(b"MANY", MANY) + b"}"
+    async with serving() as api:
+        await api.call("POST", "/v1/broadcasts", b'{"messages":[]' + PADDING + b"}")  # builds the decoder
+        tracemalloc.start()
+        try:
+            answer = await api.call("POST", "/v1/broadcasts", body)
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert answer.status in (400, 413), answer.body
+    assert peak_bytes < 10 * len(body)

@@ -31,9 +31,13 @@ def name_of(route):
 
 def request_to(route, token, item_count=1):
     """Return (method, path, body) of a valid request to an urgent route."""
-    body = {"outcome": "succeeded"} if route.path.endswith(":complete") else {}
+    action = route.path.rpartition(":")[2]
+    body = {"complete": {"outcome": "succeeded"}, "checkpoint": {"state": 1}}.get(action, {})
     if route.item:
-        body = {"completions" if body else "heartbeats": [{"token": token, **body}] * item_count}
+        body = {
+            {"complete": "completions", "heartbeat": "heartbeats", "acknowledge": "acknowledgements"}[action]: [{"token": token, **body}]
+            * item_count
+        }
     return route.method, route.path.replace("{lease_token}", token), json.dumps(body).encode() if route.body else b""
 
 
@@ -99,7 +103,9 @@ async def test_a_small_urgent_request_is_answered_while_every_other_route_hangs(
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("route", [route for route in URGENT if route.item], ids=name_of)
 async def test_a_full_urgent_batch_waits_only_for_its_own_kind(monkeypatch, route):
-    others = [other for other in ROUTES if other is not route and (other.item or other in OTHERS)]
+    durable = [other for other in URGENT if other.path in ("/v1/attempts:complete", "/v1/attempts:acknowledge")]
+    own_kind = durable if route in durable else [route]
+    others = [other for other in ROUTES if other not in own_kind and (other.item or other in OTHERS)]
     async with node_with_a_running_job() as (api, job), hanging(monkeypatch, api, others, 3), asyncio.timeout(HOLD_S_MAX / 4):
         assert await status_of(api, *request_to(route, job["lease_token"], ITEMS_MAX)) == 200
 

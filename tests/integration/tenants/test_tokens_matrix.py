@@ -72,7 +72,7 @@ async def test_every_call_by_everybody(tmp_path: Path, capsys: pytest.CaptureFix
             for route in ROUTES:
                 body = None if route.body is None else b"[]"  # no call takes that, and none looks at it before the token
                 called = await callers.call(route.method, path_of(route), body, token=token)
-                either = {"work"} if route.tag == "broadcasts" else set()
+                either = {"work"} if route.tag == "broadcasts" or route.path == "/v1/demand" else set()
                 is_let_in = route.scope is None or (
                     {scope_name(route.scope), *either} & scopes
                     and (is_cluster or route.level in (RouteAccessLevel.TENANT, RouteAccessLevel.EITHER))

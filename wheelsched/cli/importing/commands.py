@@ -156,7 +156,7 @@ def k8s_cronjob(session: CommandContext, file: Path, wanted: _ImportOptions) -> 
 @click.option("--app", "-A", metavar="MODULE", help="Load this Celery application, as `celery -A` does. This runs the application's code.")
 @functools.partial(_plan_options, needs_file=False)
 def celery_beat(session: CommandContext, file: Path | None, wanted: _ImportOptions, app: str | None) -> int:
-    """Import a Celery beat schedule, from an application or from FILE.
+    """Import a Celery beat schedule from an app or FILE.
 
     --app runs the application's code, with your permissions, and reads the schedule that beat would use. That includes computed entries,
     add_periodic_task and routers. Use it only with code that you trust, in the application's directory and environment.
