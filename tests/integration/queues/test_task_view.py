@@ -10,6 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.harness.callers import open_callers
 from tests.harness.cluster import open_test_cluster
+from tests.support.backups import back_up, restored_node
 from wheelsched.testing import open_test_node
 
 ODD_NAME = '<b>"a\\b"\n\x1b[31m\u202e'
@@ -199,6 +200,19 @@ async def test_dead_letters_are_grouped_and_redriven_by_task():
         assert [(group.task, group.jobs) for group in groups] == [("send", 3), ("resize", 2), (None, 1)]
         assert [trouble.detail for trouble in (await node.client.overview()).trouble] == ["6 jobs died; resize: KeyError: #"]
         assert [(await node.client.jobs.change_many("redrive", error_group=group.error_group)).changed for group in groups] == [3, 2, 1]
+
+
+async def test_after_a_restore_dead_letters_keep_their_tasks_and_the_counts_begin_again(tmp_path):
+    async with open_test_node() as node:
+        await run(node, "send", "fatal_failure", count=2, error="KeyError: 7")
+        await node.client.jobs.create("q", labels={"task": "resize"})
+        await back_up(node, tmp_path / "backup")
+        now_ms = node.now_ms
+    async with restored_node(tmp_path / "backup", now_ms=now_ms) as node:
+        assert [(group.task, group.jobs) for group in (await node.client.dead_letters.errors()).groups] == [("send", 2)]
+        (job,) = await node.client.claim("q")
+        await node.client.complete(job.lease_token, "succeeded")
+        assert await counts(node) == {"resize": (0, 1, 0, 0)}
 
 
 async def test_a_flow_that_died_of_a_step_is_one_problem_and_one_dead_letter():

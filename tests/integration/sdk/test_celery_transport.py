@@ -12,7 +12,7 @@ from celery import Celery
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
-from tests.harness.celery_workers import broker_url
+from tests.harness.celery_workers import broker_url, wait_for
 from tests.harness.links import free_ports
 from tests.harness.process import NodeProcess
 from wheelsched.celery import UnsupportedFeature, compatibility
@@ -177,4 +177,5 @@ def test_kombu_works_by_itself(node, client):
         assert sorted(message.payload["number"] for message in (first, second, third)) == [0, 1, 2]
         with pytest.raises(Empty):
             queue.get(timeout=0.05)
-    assert sorted(job.status for job in client.jobs.list(queue="plain")) == ["DEAD", "QUEUED", "SUCCEEDED"]
+    # The consumer's last long poll may hold the released job for a moment, until the node sees that the poll was interrupted.
+    wait_for(lambda: sorted(job.status for job in client.jobs.list(queue="plain")) == ["DEAD", "QUEUED", "SUCCEEDED"])
