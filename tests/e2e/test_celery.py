@@ -342,7 +342,9 @@ def test_delayed_tasks_take_no_memory_in_a_worker_and_survive_kills(make_node, t
 
         def run_until(moment, total):
             """Check that nothing runs until just before `moment`, and that `total` tasks have run afterwards."""
+            client.queues.pause("celery")  # a worker must not hold the far task while the clock jumps by a year
             client.advance_clock(to=moment - timedelta(seconds=1))
+            client.queues.resume("celery")
             marked = set(shop.runs())
             wait_for_job(client, shop.send("add", 1, 2), "SUCCEEDED")
             wait_for(lambda: not client.jobs.list(status=["QUEUED", "RUNNING"]).items)
