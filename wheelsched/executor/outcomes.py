@@ -74,6 +74,7 @@ class CallbackOutcomeReport(Completion, frozen=True):
         This overrides the base class, which encodes each value separately. That would take a tenth of a callback's CPU time.
         """
         fields = {name: value for name, value in asdict(self).items() if value is not None}
+        fields.pop("log", None)  # a callback has no log
         if fields.pop("has_timed_out"):
             fields["outcome"] = "timed_out"  # only the executor may report this outcome
         return fields
