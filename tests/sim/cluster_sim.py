@@ -523,12 +523,14 @@ class Simulation(World[SimNode]):
 
     def _is_refused(self, replicas: MultiRaft, group: int) -> None:
         try:
-            replicas.propose(group, Fire(0))
+            batch = replicas.propose(group, Fire(0))
         except NotLeader as error:
             leads = replicas._replicas[group].raft.leadership is not None  # without a lease
             ensure(error.leader != replicas.node_id or leads, "hint_is_another", leader=error.leader)
         else:
-            raise ClusterBroken("fires_by_lease_only", node=replicas.node_id, group=group)
+            # In a grace period, the command waits outside the log for the lease to be renewed.
+            ensure(replicas.replicas[group].grace_until_ms > 0, "fires_by_lease_only", node=replicas.node_id, group=group)
+            self._follow_up(batch, lambda _reply: None, lambda _how: None)
 
     async def claim(self) -> None:
         choices = [job_id for job_id, job in self.jobs.items() if job.acked and job.held is None and not job.is_over]
