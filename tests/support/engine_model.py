@@ -35,7 +35,7 @@ from wheelsched.model.commands import (
     decode_entry,
     encode_entry,
 )
-from wheelsched.model.effects import Effect
+from wheelsched.model.effects import RESIZE, Effect
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import status_of
 from wheelsched.model.states import LEGAL, MOVES, Outcome, Status
@@ -453,7 +453,7 @@ class Story:
             if was is not None and now is not None and was is not now and was is not S.DISCARDED:
                 assert (was, now) in LEGAL, (name, was, now)
         for cause, old, new in self.group.changes():
-            if old is not None and new is not None:
+            if old is not None and new is not None and cause != RESIZE:  # a new size is no transition
                 assert old != new
                 pair = status_of(old, watermark_before), status_of(new, self.group.state.watermark_ms)
                 self.moves.add((pair[0], cause, pair[1]))
