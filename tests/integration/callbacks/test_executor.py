@@ -189,7 +189,7 @@ async def test_no_value_of_any_field_affects_another_callback_or_batch(tmp_path:
     "step",
     [
         "wheelsched.executor.runner.claim_callbacks",
-        "wheelsched.executor.runner.parse_instant",
+        "wheelsched.executor.runner._parse_expiry",
         "wheelsched.executor.runner.end_of",
         "wheelsched.executor.sender.CallbackSender.call",
         "wheelsched.executor.outcomes.CallbackOutcomeReport.body",
