@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -10,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.harness.world import ClusterBroken
+from tests.sim import promotion_sim
 from tests.sim.promotion_sim import STEPS, History, run_history
 from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.promotion import coordinator
@@ -48,7 +50,16 @@ def _chooses_the_shortest_copy(patch: pytest.MonkeyPatch) -> None:
         right = plan_group(group, copies, seal)
         return right if right.is_promoted else replace(right, node=node, index=copies[node].index)
 
+    async def check_at_once(regions, watcher, *rest):
+        """Look for the divergence first, because replicas that have diverged exchange messages without end."""
+        for _ in range(100):
+            watcher.check_applied(["s1", "s2", "s3"])
+            await asyncio.sleep(0.01)
+        await check_outcome(regions, watcher, *rest)
+
+    check_outcome = promotion_sim._check_outcome
     patch.setattr(coordinator, "plan_group", plan)
+    patch.setattr(promotion_sim, "_check_outcome", check_at_once)
 
 
 def _forgets_the_seal_at_a_restart(patch: pytest.MonkeyPatch) -> None:
