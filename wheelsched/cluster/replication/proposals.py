@@ -256,9 +256,9 @@ def command_bytes(command: AnyCommand) -> int:
         return 128 + len(command.definition)
     if isinstance(command, StartManualRun):
         return 128 + len(command.payload or b"")
-    if isinstance(command, SaveCheckpoint):
+    if type(command) is SaveCheckpoint:
         return 96 + len(command.state)
-    if isinstance(command, AppendLog):
+    if type(command) is AppendLog:
         return 96 + sum(line.size_bytes for line in command.lines)
     return 96
 
