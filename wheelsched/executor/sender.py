@@ -22,7 +22,7 @@ from yarl import URL
 
 from wheelsched import tracing
 from wheelsched.client.plain_requests import PLAIN_BODY_BYTES_MAX, PlainRequests
-from wheelsched.core.instants import format_instant, to_ms
+from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingWebhookRequest, origin_of
 from wheelsched.core.schemas.executor import ClaimedCallback
 from wheelsched.core.schemas.jobs import SecretHeader
@@ -238,7 +238,8 @@ class CallbackSender:
                 headers[name] = host.value(value.secret)
             else:
                 headers[name] = value
-        own = {"Idempotency-Key": job.idempotency_key, "Wheelsched-Deadline": format_instant(to_ms(now_s + job.timeout_s))}
+        deadline_ms = int((now_s + job.timeout_s) * 1000)  # rounded down, so that the receiver is never promised time that it lacks
+        own = {"Idempotency-Key": job.idempotency_key, "Wheelsched-Deadline": format_instant(deadline_ms)}
         if isinstance(job, ClaimedCallback):
             own |= _job_headers(job)
         headers.update(own)

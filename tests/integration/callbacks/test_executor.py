@@ -268,9 +268,7 @@ async def test_the_process_ends_with_its_node(tmp_path: Path, monkeypatch: pytes
         await node.until(lambda: not node.due)
         assert executor.stdin is not None
         executor.stdin.close()
-        begun_s = time.monotonic()
-        await asyncio.wait_for(executor.wait(), 10)
-        assert time.monotonic() - begun_s < 1
+        await asyncio.wait_for(executor.wait(), 10)  # the lookup would take ten minutes
 
 
 async def test_a_process_that_was_just_being_started_when_the_node_stops_ends_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -125,7 +125,14 @@ async def test_the_length_of_the_body_is_stated_for_every_method_but_get(caller:
     assert (request.method, request.path, request.headers.get("Content-Length")) == (method, "/", length)
 
 
+async def test_the_deadline_header_is_never_later_than_the_timeout() -> None:
+    async with Receiver() as receiver, a_caller(wall_s=lambda: 1_800_000_000.0009) as caller:
+        assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded"
+    assert receiver.received[0].headers["Wheelsched-Deadline"].replace(".000", "") == "2027-01-15T08:00:10Z"
+
+
 async def test_a_receiver_gets_the_payload_as_it_came_signed_and_with_its_headers(caller: CallbackSender) -> None:
+    before_s = time.time()
     async with Receiver() as receiver:
         job = a_callback(
             f"{receiver.url}/a%2Fb/../c?x=%2f&y=a+b",
@@ -142,7 +149,7 @@ async def test_a_receiver_gets_the_payload_as_it_came_signed_and_with_its_header
     headers = request.headers
     call = verify(request.body, headers, SECRET)
     assert (call.idempotency_key, call.attempt, call.fencing_token) == (job.idempotency_key, 3, 7)
-    assert call.deadline is not None and 9 < call.deadline.timestamp() - time.time() <= 10
+    assert call.deadline is not None and before_s + 9.99 < call.deadline.timestamp() < time.time() + 10.01
     assert {name: value for name, value in headers.items() if not name.startswith("webhook-") and name != "Wheelsched-Deadline"} == {
         "Host": f"127.0.0.1:{receiver.port}",
         "content-type": "text/json",
