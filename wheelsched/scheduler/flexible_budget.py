@@ -141,7 +141,7 @@ class FlexibleBudget:
         """Return whether `user` may reserve flexible jobs now."""
         if self.waiting or self._turn is not None:
             return user is self._turn
-        return self._has_room() or len(self.charges) <= (user in self.charges)  # the latter: it has the node to itself
+        return len(self.charges) <= (user in self.charges) or self._has_room()  # the former: it has the node to itself
 
     def _has_room(self) -> bool:
         return not self.is_paused and self._flexible < self.size

@@ -150,7 +150,7 @@ async def complete_all(complete_many: Callable[..., Awaitable[list[Reply]]], ten
 
     Each item of `ends` is a parsed completion, or the error that made it invalid.
     """
-    good = [end for end in ends if type(end) is tuple]
+    good = ends if {tuple}.issuperset(map(type, ends)) else [end for end in ends if type(end) is tuple]
     replies: Results = await complete_many(good, tenant=tenant) if good else []
     if len(good) < len(ends):
         given = iter(replies)

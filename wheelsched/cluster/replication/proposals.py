@@ -15,6 +15,7 @@ from wheelsched.model.command_traits import may_be_due
 from wheelsched.model.commands import (
     AnyCommand,
     AppendLog,
+    Claim,
     Complete,
     Create,
     Fire,
@@ -250,6 +251,8 @@ def command_bytes(command: AnyCommand) -> int:
         return 160 + len(command.payload) + len(command.spec)
     if type(command) is Complete:
         return 64 + len(command.error) + len(command.result)
+    if type(command) is Claim:
+        return 96
     if isinstance(command, UpdateJob):
         return 128 + len(command.payload or b"")
     if isinstance(command, PutSchedule):
