@@ -93,8 +93,8 @@ def burst(setup: Setup, kinds: list[str], rounds: int) -> list[Figure]:
 
     async def measure(cluster: ClusterProcesses, load: TenantLoad, *, tenants: int, jobs: int, is_callback: bool) -> tuple[float, float]:
         """Return precise p99 in milliseconds, and the CPU time per job in microseconds."""
-        due_ms = now_ms() + 7_000 + setup.nodes * (0.15 * jobs + tenants * (2 + jobs / 5_000))
-        if is_callback:
+        due_ms, earlier_count = now_ms() + 7_000 + setup.nodes * (0.15 * jobs + tenants * (2 + jobs / 5_000)), load.started_count
+        if is_callback and not earlier_count:
             await for_each(range(tenants), load.add_receiver)
 
         async def create(batch: tuple[int, range]) -> None:
@@ -110,9 +110,14 @@ def burst(setup: Setup, kinds: list[str], rounds: int) -> list[Figure]:
             load.add_worker(number % tenants, after_s=random.random() * (due_ms - now_ms() - 1_500) / 1000)
         await sleep_until(due_ms - 300)
         before_s = cpu_s(cluster)
-        await load.wait_started(jobs)
+        await load.wait_started(earlier_count + jobs)
         await asyncio.sleep(RECEIVER_DELAY_S + 0.4)  # the last completions count too
-        return percentile(load.late_ms[PRECISE], 0.99), (cpu_s(cluster) - before_s) * 1e6 / jobs
+        return percentile(load.take_lateness()[PRECISE], 0.99), (cpu_s(cluster) - before_s) * 1e6 / jobs
+
+    async def measure_known_host(cluster: ClusterProcesses, load: TenantLoad) -> float:
+        """Return precise p99 of one tenant's callbacks to a host that has already handled as many."""
+        await measure(cluster, load, tenants=1, jobs=precise_count, is_callback=True)
+        return (await measure(cluster, load, tenants=1, jobs=setup.scaled(BURST_JOBS), is_callback=True))[0]
 
     figures, cpu_of_one = [], {}
     for kind in kinds:
@@ -131,6 +136,8 @@ def burst(setup: Setup, kinds: list[str], rounds: int) -> list[Figure]:
             Figure(f"{kind}: CPU per job, {tenants:,} tenants", many_us, "us"),
             Figure(f"{kind}: CPU per job, many tenants to one", many_us / cpu_of_one[kind], "x", 1.5),
         ]
+    if "callbacks" in kinds:
+        figures.append(Figure("callbacks: precise p99, one tenant with a known host", setup.run(1, measure_known_host), "ms"))
     if len(cpu_of_one) == 2:
         ratio = cpu_of_one["callbacks"] / cpu_of_one["workers"]
         figures.append(Figure("CPU per callback, to that per worker's job", ratio, "x", 3 if setup.nodes == 1 else None))
