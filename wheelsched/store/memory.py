@@ -110,10 +110,19 @@ class MemoryStore(WriteBufferedStore):
         return MemoryView({family: partial(MemoryCursor, self, rows) for family, rows in self._image().items()})
 
     def _adopt(self, family: str, rows: Rows) -> None:
-        """Add the rows of a sorted file. As in RocksDB, they are durable at once, even if earlier writes are not."""
+        """Add the rows of a sorted file. As in RocksDB, they are durable at once, even if earlier writes are not.
+
+        RocksDB accepts a file only after the deletions in its range have been flushed, so a crash never replays them over its rows.
+        """
         if rows:
             first, last = rows[0][0], rows[-1][0]
             invariant(not self.scan(family, first, last + b"\0", 1), "file_fills_an_empty_range", family=family, first=first.hex())
+            for position, (_, ranges) in reversed(list(enumerate(self._unsynced))):
+                if any(name == family and start <= last and (not end or first < end) for name, start, end in ranges):
+                    for batch in self._unsynced[: position + 1]:
+                        _apply(self._synced, batch)
+                    del self._unsynced[: position + 1]
+                    break
             for families in (self._families, self._synced):
                 _apply(families, ({family: dict(rows)}, ()))
 
