@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
+from wheelsched.client.responses import Response
 from wheelsched.client.transport import (
     PROBE,
     QUIET_S,
@@ -153,6 +154,7 @@ class _Connection:
 
     def __init__(self, connected: http.client.HTTPConnection) -> None:
         self.http = connected
+        self.http.response_class = Response
         self.socket: socket.socket = connected.sock
 
     def begin(self, request: Request, is_silent: Callable[[], bool] | None) -> _WatchedSocket:
