@@ -27,7 +27,7 @@ from tests.harness.process import NodeProcess, size
 from wheelsched.client import Client
 from wheelsched.core.tokens import new_token
 
-POOLS = ["prefork", "threads", "solo", "gevent"]
+POOLS = ["prefork", "threads", "solo", "gevent", "eventlet"]
 SHORT_LEASE = {"broker_transport_options": {"lease_s": 2}}
 
 
@@ -270,8 +270,9 @@ def test_a_warm_shutdown_returns_prefetched_tasks_at_once_and_finishes_running_o
     assert not shop.runs()["prefetched"]
 
 
-def test_a_terminated_greenlet_is_cancelled(shop, client):
-    shop.start_worker(pool="gevent")
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_a_terminated_greenlet_is_cancelled(shop, client, pool):
+    shop.start_worker(pool=pool)
     result = shop.send("hold", "terminated")
     shop.wait_for_runs("terminated")
     result.revoke(terminate=True)

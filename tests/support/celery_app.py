@@ -18,6 +18,10 @@ if os.environ.get("TEST_CELERY_POOL") == "gevent":
     from gevent.monkey import get_original
 
     blocking_sleep = get_original("time", "sleep")
+elif os.environ.get("TEST_CELERY_POOL") == "eventlet":
+    from eventlet.patcher import original
+
+    blocking_sleep = original("time").sleep
 
 
 def make_app(url, folder, **settings):
