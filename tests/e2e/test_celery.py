@@ -129,13 +129,18 @@ class TestOneWorker:
         assert wait_for_job(client, hard, "DEAD").last_error["type"].endswith(".TimeLimitExceeded")
 
     def test_a_delayed_task_waits_on_the_node_where_inspect_and_run_now_find_it(self, shop, client):
-        result = shop.send("add", 20, 22, countdown=86_400)
+        eta = (datetime.now(UTC) + timedelta(days=1)).replace(microsecond=123_456)
+        result = shop.send("add", 20, 22, eta=eta)
         [job] = jobs_of(client, result)
         [entry] = shop.app.control.inspect([shop.worker.name], timeout=WAIT_S).scheduled()[shop.worker.name]
         assert (entry["request"]["id"], entry["request"]["name"], entry["request"]["args"]) == (result.id, "add", [20, 22])
-        assert (job.status, datetime.fromisoformat(entry["eta"])) == ("SCHEDULED", job.fire_at)
+        assert (job.status, datetime.fromisoformat(entry["eta"])) == ("SCHEDULED", eta)
         client.jobs.run(job.job_id)
         assert get(result) == 42
+
+    def test_a_task_with_its_own_strategy_succeeds_when_it_acknowledges_its_message(self, shop, client):
+        wait_for_job(client, shop.send("batched", "in a batch"), "SUCCEEDED")
+        assert shop.runs()["in a batch"] == 1
 
     def test_a_running_task_is_terminated_by_request_or_by_a_cancellation_but_not_by_a_plain_revocation(self, shop, client):
         spared, terminated = shop.send("hold", "spared"), shop.send("hold", "terminated")

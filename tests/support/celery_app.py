@@ -55,6 +55,17 @@ def make_app(url, folder, **settings):
     def show(value):
         return repr(value)
 
+    def run_in_consumer(task, app, consumer):
+        def handle(message, body, ack, reject, callbacks, **options):
+            note(*message.decode()[0])
+            message.ack()
+
+        return handle
+
+    @task(Strategy=staticmethod(run_in_consumer))
+    def batched(name):
+        raise AssertionError("its strategy handles the message")
+
     @task(ignore_result=True)
     def mark(name):
         note(name)

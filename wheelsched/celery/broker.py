@@ -45,6 +45,9 @@ class Broker:
     def of(cls, connection: Any, *, is_secure: bool) -> Broker:
         """Read a kombu connection's URLs and transport options. A URL's password is the token, and its path is the tenant."""
         options = connection.transport_options
+        for name in ("global_keyprefix", "queue_name_prefix"):
+            if options.get(name):  # Ignoring it would mix up the queues of applications that it keeps apart.
+                raise UnsupportedFeature(f"the transport option {name} is not supported; give each application its own tenant instead")
         if connection.ssl and not is_secure:
             raise UnsupportedFeature("broker_use_ssl is not supported; use a wheelscheds:// URL, and the transport option ca_file")
         scheme = "wheelscheds" if is_secure else "wheelsched"

@@ -45,6 +45,7 @@ class JobConsumer:
         self.leases = Leases(broker)
         self.worker = f"{socket.gethostname()}-{os.getpid()}"
         self.before_delivery: Callable[[Delivery], None] | None = None
+        self.own_strategies: set[str] = set()  # tasks that run and acknowledge their messages themselves, as in celery-batches
         self._callbacks: dict[str, tuple[Callback, bool]] = {}  # by queue: the callback, and whether it sends no acknowledgements
         self._unacknowledged: dict[str, Delivery] = {}  # by delivery tag
         self._prefetch_count = 0
@@ -180,7 +181,8 @@ class JobConsumer:
         except Exception as error:
             self.leases.complete(delivery, "fatal_failure", error=describe_failure(type(error).__name__, str(error)))
         else:
-            self.leases.complete(delivery, "succeeded" if delivery.job.labels.get("revoked") else "cancelled")
+            is_handled = delivery.job.labels.get("revoked") or delivery.job.labels.get("task") in self.own_strategies
+            self.leases.complete(delivery, "succeeded" if is_handled else "cancelled")
 
     def reject(self, delivery_tag: str, *, requeue: bool) -> None:
         if (delivery := self.make_room(delivery_tag)) is None or delivery.is_dispatched:

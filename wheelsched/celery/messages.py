@@ -76,6 +76,10 @@ class Message(kombu.Message):
     def task_id(self) -> str | None:
         return _task_fields(self.headers, self.body, self.content_type, self.content_encoding, (_JSON,)).id
 
+    @property
+    def eta(self) -> datetime | None:
+        return _parse_eta(_task_fields(self.headers, self.body, self.content_type, self.content_encoding, (_JSON,)).eta)
+
 
 @dataclass(frozen=True, slots=True)
 class TaskFields:

@@ -6,10 +6,11 @@ import logging
 import time
 import weakref
 from contextlib import suppress
+from datetime import timedelta
 from itertools import islice
 from typing import Any, Final
 
-from celery import bootsteps, signals
+from celery import Task, bootsteps, signals
 from celery.backends.rpc import RPCBackend
 from celery.worker import state
 from celery.worker.consumer.mingle import Mingle
@@ -58,6 +59,7 @@ class WheelschedStep(bootsteps.StartStopStep):
     def start(self, consumer: Any) -> None:
         jobs: JobConsumer = consumer.task_consumer.channel.jobs
         jobs.worker, jobs.before_delivery = consumer.hostname, _note_revocation
+        jobs.own_strategies = {name for name, task in consumer.app.tasks.items() if task.Strategy != Task.Strategy}
         self._consumers = [*(earlier for earlier in self._consumers if earlier is not jobs and earlier.leases.deliveries()), jobs]
         self._watcher = CancellationWatcher(self._broker, lambda: jobs.queues)
         self._watcher.start()
@@ -133,6 +135,8 @@ class WheelschedStep(bootsteps.StartStopStep):
             except ValueError:
                 return None
             message.accept, task_id, eta = accept, message.task_id or task_id, message.staged_until or eta
+            if (own_eta := message.eta) is not None and abs(own_eta - eta) < timedelta(milliseconds=1):
+                eta = own_eta  # The node has rounded it up.
             delivery_info = message.delivery_info | {"priority": message.properties.get("priority"), "redelivered": False}
             with suppress(Exception):  # The task is listed even if this worker cannot decode its arguments.
                 body = message.decode()

@@ -104,6 +104,8 @@ def test_topic_and_fanout_exchanges_reach_every_queue_that_the_producer_knows(ap
     [
         ({"result_backend": "rpc://"}, "rpc://"),
         ({"broker_use_ssl": True}, "broker_use_ssl"),
+        ({"broker_transport_options": {"global_keyprefix": "shop"}}, "global_keyprefix"),
+        ({"broker_transport_options": {"queue_name_prefix": "shop-"}}, "queue_name_prefix"),
         ({"task_queues": [Queue("q", Exchange("h", type="headers"))]}, "type headers"),
         ({"task_queues": [Queue("q", message_ttl=5)]}, "x-message-ttl"),
         ({"task_queues": [Queue("q", queue_arguments={"x-dead-letter-exchange": "dead"})]}, "x-dead-letter-exchange"),
