@@ -31,13 +31,14 @@ class LatenessSamples:
     __slots__ = ("_samples",)
 
     def __init__(self) -> None:
-        self._samples: deque[tuple[int, int]] = deque(maxlen=_LATENESS_SAMPLES_MAX)
+        self._samples: deque[tuple[int, int]] | tuple[()] = ()  # even an empty deque takes 760 bytes, and most queues are idle
 
     def __len__(self) -> int:
         return len(self._samples)
 
     def add(self, started_at_ms: int, late_ms: int, count: int) -> None:
-        samples = self._samples
+        if isinstance(samples := self._samples, tuple):
+            samples = self._samples = deque(maxlen=_LATENESS_SAMPLES_MAX)
         while samples and samples[0][0] < started_at_ms - LATENESS_WINDOW_MS:
             samples.popleft()
         samples.extend(repeat((started_at_ms, late_ms), count))
