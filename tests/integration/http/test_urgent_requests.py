@@ -113,15 +113,28 @@ async def test_a_full_urgent_batch_waits_only_for_its_own_kind(monkeypatch, rout
 @pytest.mark.virtual_time
 async def test_completions_in_a_claim_are_applied_while_the_claim_waits_for_its_turn():
     async with node_with_a_running_job() as (api, job):
-        assert api.shared.work_queue.enter("other", 2 * ITEMS_MAX)
+        assert api.shared.work_queue.enter("other", 2 * ITEMS_MAX) and api.shared.claim_queue.enter("other", 2 * ITEMS_MAX)
         body = {"completions": [{"token": job["lease_token"], "outcome": "succeeded"}]}
         claim = asyncio.create_task(call(api.node, "POST", "/v1/queues/mail:claim", body))
         await asyncio.sleep(0.5)
         assert not claim.done()
         (ended,) = (await call(api.node, "GET", "/v1/jobs"))["jobs"]
         assert ended["status"] == "SUCCEEDED"
-        api.shared.work_queue.leave(2 * ITEMS_MAX)
+        api.shared.claim_queue.leave(2 * ITEMS_MAX)
         assert await claim == {"jobs": [], "results": [{"status": 200, "job_id": job["job_id"], "job_status": "SUCCEEDED"}]}
+
+
+@pytest.mark.virtual_time
+async def test_a_small_claim_does_not_wait_behind_an_excess_of_creates():
+    async with node_with_a_running_job() as (api, _):
+        waiting = await call(api.node, "POST", "/v1/jobs", {"queue": "mail"})
+        assert api.shared.work_queue.enter("other", 2 * ITEMS_MAX)
+        create = asyncio.create_task(call(api.node, "POST", "/v1/jobs", {"queue": "mail"}))
+        async with asyncio.timeout(1):
+            (job,) = (await call(api.node, "POST", "/v1/queues/mail:claim", {"max": 100}))["jobs"]
+        assert job["job_id"] == waiting["job_id"] and not create.done()
+        api.shared.work_queue.leave(2 * ITEMS_MAX)
+        await create
 
 
 @pytest.mark.virtual_time

@@ -30,6 +30,7 @@ class SharedHttpHandlerState:
         "_access",
         "blob_queue",
         "cache",
+        "claim_queue",
         "counters",
         "document",
         "draining",
@@ -59,6 +60,8 @@ class SharedHttpHandlerState:
         ]
         # Requests that may wait for the object store have their own queue, so that a hung store holds up no other request.
         self.blob_queue = FairRequestQueue(access.weight_of)
+        # Small claims wait here when `work_queue` is full. Behind an excess of creates, workers would stand idle while the backlog grows.
+        self.claim_queue = FairRequestQueue(access.weight_of, on_waited_s=on_waited_s)
         self.cache = HttpResponseTtlCache()
         self.counters = counters
         self.rejections = RejectionMetrics()

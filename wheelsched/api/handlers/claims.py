@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import UNSET
 
 from wheelsched.api.codec import fast_path
-from wheelsched.api.context.fair_queue import FairQueueSlot, RequestCategory
+from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, FairQueueSlot, RequestCategory
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import attempts
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unauthenticated
@@ -68,7 +68,7 @@ async def _claim(
             node.access.check_valid(request.caller, tenant)
             completed = await node.claims.complete(tenant, ends, request.request_id, RENDERER)
         size = node.claims.expected_jobs(wanted)
-    slot = slot or await work_queue.take(tenant, size)
+    slot = slot or await (request.shared.claim_queue if size <= URGENT_ITEMS_MAX else work_queue).take(tenant, size)
     with slot:
         node.access.check_valid(request.caller, tenant)  # the token may have been revoked during the wait
         jobs, jobs_json, results_json = await node.claims.claim(wanted, RENDERER, partial(_poll, node, request, slot), completed)
