@@ -81,6 +81,8 @@ GATHER_PASSES_MAX = 8
 # waits, for at most `WAVE_MS`, until fewer than `WAVE_REST` entries of the last are left. An entry costs every replica as much as several
 # commands, and with many queues each group would otherwise get an entry for every command or two.
 SATURATED_MS, WAVE_MS, WAVE_REST = 500, 50, 4
+# At least this many entries must be waiting. A few large batches gain nothing from waves, which would only hold their claims back.
+SATURATED_ENTRIES = 12
 # With this many writes waiting for an fsync, the node stops processing all input, heartbeats included.
 WRITES_UNSYNCED_MAX = 8
 INBOUND_MESSAGES_MAX = 20_000
@@ -640,7 +642,7 @@ class MultiRaft:
                 self._writer.copy_snapshots()
         if self._committed.entries:
             self._committed.apply_some()
-            if self._committed.entries:
+            if len(self._committed.entries) >= SATURATED_ENTRIES:
                 self._saturated_until_ms = self._clock.mono_ms() + SATURATED_MS
             elif self._wave_until_ms and self._inboxes.busy:
                 self._wake.set()
