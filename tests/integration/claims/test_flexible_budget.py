@@ -360,8 +360,10 @@ async def test_a_saturated_node_collects_commands_while_its_last_entries_are_pen
         await asyncio.gather(*(batch.future for batch in batches))
 
 
-@pytest.mark.parametrize("apply_ms", [0, APPLY_BUDGET_MS])
-async def test_a_node_is_saturated_if_entries_have_to_wait_to_be_applied(monkeypatch, apply_ms):
+@pytest.mark.parametrize(("apply_ms", "enough", "is_saturated"), [(0, 1, False), (APPLY_BUDGET_MS, 1, True), (APPLY_BUDGET_MS, 5, False)])
+async def test_a_node_is_saturated_if_enough_entries_have_to_wait_to_be_applied(monkeypatch, apply_ms, enough, is_saturated):
+    monkeypatch.setattr("wheelsched.cluster.replication.multi_raft.SATURATED_ENTRIES", enough)  # the node has only two groups
+
     def slow_apply(self, item):
         asyncio.get_running_loop()._now_us += 1_000 * apply_ms
         apply(self, item)
@@ -371,4 +373,4 @@ async def test_a_node_is_saturated_if_entries_have_to_wait_to_be_applied(monkeyp
         node = calling.node
         monkeypatch.setattr(LogEntryApplier, "apply", slow_apply)
         await create(node, ["t"], 100, at_ms=node.clock.wall_ms() + 60_000)
-        assert (node.replicas._saturated_until_ms > node.clock.mono_ms()) == bool(apply_ms)
+        assert (node.replicas._saturated_until_ms > node.clock.mono_ms()) == is_saturated
