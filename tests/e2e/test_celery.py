@@ -24,6 +24,7 @@ from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.links import free_ports
 from tests.harness.process import NodeProcess, size
+from wheelsched.celery.consumer import JobConsumer
 from wheelsched.client import Client
 from wheelsched.core.tokens import new_token
 
@@ -273,6 +274,29 @@ def test_a_warm_shutdown_returns_prefetched_tasks_at_once_and_finishes_running_o
     assert [job.status for job in jobs_of(client, running)] == ["SUCCEEDED"]
     assert {attempt.outcome for attempt in client.jobs.attempts(job.job_id)} == {"released"}
     assert not shop.runs()["prefetched"]
+
+
+def test_a_task_that_arrives_after_its_consumer_was_cancelled_is_returned_at_once(shop, client, monkeypatch):
+    """A worker that is shutting down no longer drains its connection, but keeps it open until its running tasks end."""
+    is_claimed, is_cancelled, on_jobs = threading.Event(), threading.Event(), JobConsumer._on_jobs
+
+    def arrive_late(self, names, jobs):
+        is_claimed.set()
+        is_cancelled.wait(WAIT_S)
+        on_jobs(self, names, jobs)
+
+    monkeypatch.setattr(JobConsumer, "_on_jobs", arrive_late)
+    result = shop.send("mark", "late")
+    with shop.app.connection_for_read() as connection:
+        channel = connection.channel()
+        channel.basic_consume("celery", no_ack=False, callback=lambda message: None, consumer_tag="tag")
+        with pytest.raises(TimeoutError):
+            connection.drain_events(timeout=0.1)  # starts the claim
+        assert is_claimed.wait(WAIT_S)
+        channel.basic_cancel("tag")
+        is_cancelled.set()
+        job = wait_for_job(client, result, "QUEUED")
+        assert [attempt.outcome for attempt in client.jobs.attempts(job.job_id)] == ["released"]
 
 
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])

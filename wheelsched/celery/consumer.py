@@ -107,6 +107,10 @@ class JobConsumer:
 
     def _on_jobs(self, names: dict[str, str], jobs: Sequence[ClaimedJob]) -> None:
         deliveries = [delivery for job in jobs if (delivery := self._receive(job, names[job.queue])) is not None]
+        for delivery in deliveries:
+            # `_deliver` would do this too, but a worker that is shutting down no longer drains its inbox.
+            if delivery.queue not in self._callbacks:
+                self.release(delivery)
         if any(delivery.message.headers.get("stamped_headers") for delivery in deliveries):
             # A revocation by header is only a broadcast. It must not be overtaken by a task that was sent after it.
             for subscription in list(control_subscriptions):
