@@ -13,7 +13,7 @@ from wheelsched.cluster.routing.paging import PageByteBudget, merged
 from wheelsched.cluster.routing.router import NO_LEADER, LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
-from wheelsched.core.errors import NotLeader, Unavailable
+from wheelsched.core.errors import NotFound, NotLeader, Unavailable
 from wheelsched.core.ids import format_job_id, group_of, key_digest
 from wheelsched.core.invariants import invariant
 from wheelsched.core.limits import PAYLOAD_PREVIEW_BYTES
@@ -257,13 +257,25 @@ class JobService:
         await self._leaders.propose_led(group_of(job_id, self._group_count), Fire(0))  # this command changes nothing
         return self.read_here(tenant, job_id)
 
-    def as_left_by(self, reply: Reply, record: JobRecord) -> JobRecord:
-        """Return a job as the command with this reply left it. `record` was read afterwards, and may show later changes."""
+    def as_left_by(self, reply: Reply, record: JobRecord | None) -> JobRecord:
+        """Return a job as the command with this reply left it. `record` was read afterwards, and may show later changes.
+
+        A change to a schedule may even have deleted its next occurrence, or replaced it with one that has the same id and other tasks.
+        Raise `NotFound` if the job is gone and the reply does not have its content.
+        """
         state = reply.state
         assert state is not None
-        if state.version == record.state.version:
+        if record is not None and state.version == record.state.version:
             return record
-        spec, payload = (record.spec, record.payload) if reply.content is None else (decode_spec(reply.content[0]), reply.content[1])
+        if reply.content is not None:
+            spec, payload = decode_spec(reply.content[0]), reply.content[1]
+        elif record is not None:
+            spec, payload = record.spec, record.payload
+        else:
+            raise NotFound(f"job {format_job_id(state.job_id)} not found")
+        if record is None or record.spec.graph != spec.graph:
+            tasks = flow_row(state, decode_graph(spec.graph), None).tasks if spec.graph else ()
+            return JobRecord(state, self.status_here(state), spec, payload, b"", tasks=tuple(tasks))
         errors = [row.error for version, row in self.transitions(state.job_id) if row.error and version <= state.version]
         return JobRecord(
             state, self.status_here(state), spec, payload, errors[-1] if errors else b"", tasks=record.tasks, children=record.children

@@ -75,7 +75,7 @@ async def record_of(node: Node, request: Request, job_id: bytes) -> JobRecord:
 async def _record_after(node: Node, request: Request, job_id: bytes, reply: Reply) -> JobRecord:
     """Return a job as this request has just left it. Report a failure as 504, because 503 or 404 would imply that nothing was changed."""
     try:
-        return node.jobs.as_left_by(reply, await record_of(node, request, job_id))
+        return node.jobs.as_left_by(reply, await node.jobs.read(request.tenant, job_id))
     except (Unavailable, NotFound) as error:
         raise OutcomeUnknown(f"{ids.format_job_id(job_id)} was changed, but cannot be read back right now: {error.detail}") from error
 
