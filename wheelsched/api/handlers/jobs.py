@@ -77,6 +77,8 @@ async def _record_after(node: Node, request: Request, job_id: bytes, reply: Repl
     try:
         return node.jobs.as_left_by(reply, await node.jobs.read(request.tenant, job_id))
     except (Unavailable, NotFound) as error:
+        if reply.replayed and isinstance(error, NotFound):
+            raise  # This request changed nothing, and another has deleted the job since.
         raise OutcomeUnknown(f"{ids.format_job_id(job_id)} was changed, but cannot be read back right now: {error.detail}") from error
 
 

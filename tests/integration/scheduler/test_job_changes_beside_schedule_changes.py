@@ -1,4 +1,4 @@
-"""A schedule is changed or deleted after a PATCH of its next occurrence has been applied, but before the response is built."""
+"""A schedule is changed or deleted after a request for its next occurrence has been applied, but before the response is built."""
 
 import pytest
 
@@ -34,3 +34,19 @@ async def test_the_response_shows_the_job_as_the_patch_left_it(monkeypatch, task
         patched = await call("PATCH", f"/v1/jobs/{job['job_id']}", {"payload": 7})
     assert (patched["status"], patched["payload"], patched["version"]) == ("SCHEDULED", 7, job["version"] + 1)
     assert {name: task["status"] for name, task in patched.get("tasks", {}).items()} == dict.fromkeys(tasks_before, "BLOCKED")
+
+
+async def test_a_request_that_changed_nothing_gets_404_if_the_job_is_gone(monkeypatch):
+    async def propose_then_delete_schedule(self, command):
+        monkeypatch.undo()
+        reply = await self.propose(command)
+        assert (await call("DELETE", SCHEDULE, None, token=None)).status == 204
+        return reply
+
+    async with open_test_node() as node:
+        call = Callers(node).call
+        await call("PUT", SCHEDULE, schedule_with("ab"), token=None)
+        (job,) = (await call("GET", "/v1/jobs?schedule=s", None, token=None)).json["jobs"]
+        monkeypatch.setattr(type(node.node), "propose", propose_then_delete_schedule)
+        response = await call("POST", f"/v1/jobs/{job['job_id']}:clear", {}, token=None)
+    assert response.status == 404, response
