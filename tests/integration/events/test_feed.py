@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,9 @@ from wheelsched.api.handlers.events import feed as api_events
 from wheelsched.core.instants import format_instant
 from wheelsched.model import keys
 from wheelsched.model.commands import Create
+from wheelsched.model.events import position_in
 from wheelsched.model.rows import JobSpec, encode_spec
+from wheelsched.services.events.maintenance import EventFeedMaintenance
 
 DAY_S = 86_400
 
@@ -150,6 +153,26 @@ async def test_only_a_cursor_that_lost_something_is_expired_and_old_events_leave
     await create(callers)
     for query in (f"cursor={caught_up}", f"cursor={again}", "", "from=2000-01-01T00:00:00Z"):
         assert types((await read(callers, query))[0]) == "created"
+
+
+async def test_the_feed_is_searched_for_expired_events_only_when_it_can_have_some(callers: Callers, monkeypatch) -> None:
+    """Each search costs a seek for every tenant in every group."""
+    searched, trim = [], EventFeedMaintenance._trim
+    monkeypatch.setattr(EventFeedMaintenance, "_trim", lambda self, group, at_ms: searched.append(group) or trim(self, group, at_ms))
+
+    async def most_searches_in_an_hour():
+        searched.clear()
+        for _ in range(60):
+            await create(callers, 20)
+            await callers.node.advance(s=60)
+        return max(Counter(searched).values())
+
+    assert await most_searches_in_an_hour() == 1
+    await callers.node.advance(s=DAY_S - 3_600)
+    assert 3 <= await most_searches_in_an_hour() <= 5
+    await callers.node.advance(s=16 * 60)
+    times = [position_in(key)[0] for key, _ in callers.node.store.scan(keys.META, b"", b"", 10_000) if key[2:3] == b"e"]
+    assert max(times) - min(times) < 3_600_000
 
 
 async def test_a_reader_that_was_away_too_long_closes_the_gap_with_a_listing(callers: Callers) -> None:

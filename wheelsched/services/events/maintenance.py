@@ -18,6 +18,8 @@ from wheelsched.services.events.alerts import QueueProblemMonitor
 from wheelsched.store import Store
 
 _CHECK_EVERY_MS, _TRIM_EVERY_MS = 15_000, 60_000
+# A trim costs a seek and a deletion for each tenant, so a group is trimmed at most this many times within `feed.keep_s`.
+_TRIMS_PER_RETENTION: Final = 100
 _POLL_S: Final = 0.5
 _TRIMMED_AT_ONCE: Final = 50  # tenants
 # A virtual clock stops only for the first hour's checks and then at its target, so that advancing by a year takes seconds.
@@ -40,6 +42,7 @@ class EventFeedMaintenance:
         self._alerts = alerts
         self._clock = clock
         self._keep_ms = keep_s * 1000
+        self._spared_ms: dict[int, int] = {}  # by group: the result of its last `_trim`
         self._check_at_ms = self._trim_at_ms = clock.mono_ms() + _CHECK_EVERY_MS
 
     async def run(self) -> None:
@@ -63,12 +66,20 @@ class EventFeedMaintenance:
         if now_ms >= self._trim_at_ms:
             self._trim_at_ms = now_ms + _TRIM_EVERY_MS
             for group in list(self._dispatcher.led):
-                with suppress(WheelschedError):  # left to the next trim or the group's next leader
-                    await self._trim(group, self._clock.wall_ms() - self._keep_ms)
+                before_ms = self._clock.wall_ms() - self._keep_ms
+                # The upper bound fails only if the clock has been set back.
+                if not before_ms <= self._spared_ms.get(group, 0) <= before_ms + self._keep_ms:
+                    with suppress(WheelschedError):  # left to the next trim or the group's next leader
+                        self._spared_ms[group] = await self._trim(group, before_ms)
 
-    async def _trim(self, group: int, before_ms: int) -> None:
+    async def _trim(self, group: int, before_ms: int) -> int:
+        """Delete a group's events from before `before_ms`. Return the time that must expire before the group is trimmed again."""
+        # Each tenant's oldest event lies in a block of its own, which nothing else keeps in the caches.
+        await self._dispatcher.budget.wait_out_burst()
+        await self._store.read_ahead(keys.META, list({key_of(group, EVENTS, queue.tenant) for queue in self._dispatcher.queues}))
         start = key_of(group, EVENTS)
         end = keys.prefix_end(start)
+        oldest_ms = self._clock.wall_ms()
         while True:
             await self._dispatcher.budget.wait_out_burst()
             oldest: dict[str, int] = {}  # time of each tenant's oldest event; one seek per tenant
@@ -76,9 +87,10 @@ class EventFeedMaintenance:
                 tenant = events.name_in(rows[0][0], 0)
                 oldest[tenant] = events.position_in(rows[0][0])[0]
                 start = keys.prefix_end(key_of(group, EVENTS, tenant))
+                await asyncio.sleep(0)  # a seek takes about 0.1 ms, and a job's start takes several turns of the loop
             if not oldest:
-                return
+                return oldest_ms if oldest_ms >= before_ms else before_ms + self._keep_ms // _TRIMS_PER_RETENTION
+            oldest_ms = min(oldest_ms, *oldest.values())
             if tenants := [tenant for tenant, at_ms in oldest.items() if at_ms < before_ms]:
                 self._leaders.require(group)
                 await self._leaders.propose([(group, TrimFeed(tenants, before_ms))])
-            await asyncio.sleep(0)
