@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import shutil
 from zlib import crc32
 
@@ -10,9 +11,12 @@ import pytest
 
 from tests.contract.test_store import SMALL, everything, make_store, store  # noqa: F401
 from wheelsched.core.invariants import InvariantBroken
+from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import DONE, JOBS, STATE, group_prefix
+from wheelsched.store.checkpoints import take_checkpoint
 from wheelsched.store.rocks import RocksStore
 from wheelsched.store.sorted_loader import SortedLoader
+from wheelsched.store.view_process import CheckpointReader
 from wheelsched.store.views import ViewFailed
 
 # ruff: noqa: F811
@@ -149,3 +153,87 @@ async def test_a_view_whose_process_dies_fails_alone_and_leaves_no_files(tmp_pat
     await store.sync()
     store.close()
     assert not (tmp_path / "db" / "scratch").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", [(read_rows, JOBS, b"", b""), (write_file, JOBS, b"", b"", 1 << 30)], ids=["rows", "file"])
+async def test_a_view_fails_at_a_damaged_block_instead_of_ending_there(tmp_path, call):
+    store = RocksStore(tmp_path, SMALL)
+    store.write({JOBS: {key: os.urandom(200) for key in rows_of(1, 2_000)}})
+    store._columns[JOBS].flush()
+    view = store.open_view()
+    table = max((tmp_path / "db").glob("*.sst"), key=lambda path: path.stat().st_size)
+    with table.open("r+b") as file:
+        file.seek(table.stat().st_size // 2)
+        file.write(bytes(64))
+    with pytest.raises(ViewFailed, match="checksum"):
+        await view.call(*call)
+    store.close()
+
+
+@pytest.mark.slow
+async def test_views_are_exact_while_flushes_and_compactions_replace_the_files(tmp_path):
+    store, rng, rows, views = RocksStore(tmp_path, SMALL), random.Random(1), {}, []
+    for number in range(240):
+        changes = {key: rng.randbytes(300) for key in rng.sample(sorted(rows_of(1, 500)), 50)}
+        store.write({JOBS: changes, STATE: changes})
+        rows |= changes
+        store._columns[rng.choice([JOBS, STATE])].flush(wait=False)
+        view = store.open_view()
+        if number % 20:
+            view.close()
+        else:
+            views.append((view, dict(rows)))
+    for view, expected in views:
+        assert await view.call(read_rows, JOBS, b"", b"") == await view.call(read_rows, STATE, b"", b"") == expected
+    store.close()
+    reopened = RocksStore(tmp_path, SMALL)
+    assert dict(reopened.scan(JOBS, b"", b"", 1_000)) == rows
+    reopened.close()
+
+
+def test_a_checkpoint_has_the_file_of_a_flush_that_ends_while_it_is_taken(tmp_path, monkeypatch):
+    store, link, rows = RocksStore(tmp_path, SMALL), os.link, rows_of(1, 100)
+    store.write({JOBS: rows})
+    monkeypatch.setattr(os, "link", lambda *paths: store._columns[JOBS].flush() or link(*paths))
+    checkpoint = take_checkpoint(tmp_path / "db", tmp_path / "checkpoint", store._db.latest_sequence_number())
+    store.write({JOBS: rows_of(2, 100)})
+    assert dict(CheckpointReader(checkpoint, tmp_path / "file").rows(JOBS, b"", b"")) == rows
+    store.close()
+
+
+async def test_a_view_writes_no_table_files_unless_the_log_is_long(tmp_path):
+    """Small files would bring large compactions forward, and enough of them make the node reject new jobs."""
+    store = RocksStore(tmp_path, StoreSettings())
+    for value_bytes, is_flushed in ((10, False), (200_000, True)):
+        before = store._db.live_files()
+        store.write({JOBS: rows_of(1, 100, bytes(value_bytes))})
+        await store.prepare_view()
+        store.open_view().close()
+        assert (store._db.live_files() != before) == is_flushed
+    store.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("damage", [lambda log: log[:-1], lambda log: b""], ids=["torn", "empty"])
+async def test_a_view_fails_if_its_log_is_incomplete(tmp_path, damage):
+    store = RocksStore(tmp_path, SMALL)
+    store.write({JOBS: rows_of(1, 100)})
+    view = store.open_view()
+    log = max(view.scratch.rglob("*.log"))
+    content = log.read_bytes()
+    log.unlink()
+    log.write_bytes(damage(content))
+    with pytest.raises(ViewFailed, match="cannot be opened"):
+        await view.call(read_rows, JOBS, b"", b"")
+    store.close()
+
+
+@pytest.mark.slow
+async def test_groups_are_sent_on_a_system_without_files_in_memory(make_store, monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    source, target, rows = make_store(), make_store(), rows_of(1, 1_000)
+    source.write({JOBS: rows})
+    for number, file in enumerate(await send_group(source, target, JOBS, 1)):
+        await target.files.ingest(1, str(number), file)
+    assert dict(target.scan(JOBS, b"", b"", 2_000)) == rows

@@ -48,8 +48,7 @@ class DiskSpaceMonitor:
     def check(self) -> None:
         """Measure the free space, and update `writable` and `must_stop`."""
         self.free_bytes, total_bytes = self._measure(self._path)
-        free_bytes_min = min(self._settings.free_bytes_min, total_bytes // 10)
-        free_bytes_stop = min(self._settings.free_bytes_stop, total_bytes // 40)
+        free_bytes_min, free_bytes_stop = _thresholds(self._settings, total_bytes)
         was_writable = self.writable
         if self.free_bytes < free_bytes_min:
             self.writable = False
@@ -78,8 +77,9 @@ class DiskSpaceMonitor:
         free_bytes, total_bytes = self._measure(self._path)
         size_bytes = _ballast_bytes(total_bytes)
         # If the disk is nearly full, an operator has probably just deleted the file to free space, so leave it free.
-        required_bytes = 2 * min(self._settings.free_bytes_min, total_bytes // 10) + size_bytes
-        self._uses_reserve = not ballast.exists() and free_bytes < min(self._settings.free_bytes_stop, total_bytes // 40) + size_bytes
+        free_bytes_min, free_bytes_stop = _thresholds(self._settings, total_bytes)
+        required_bytes = 2 * free_bytes_min + size_bytes
+        self._uses_reserve = not ballast.exists() and free_bytes < free_bytes_stop + size_bytes
         if ballast.exists() or size_bytes == 0 or free_bytes < required_bytes:
             return
         try:
@@ -92,6 +92,17 @@ class DiskSpaceMonitor:
         except OSError as error:
             log.warning("ballast_not_made", file=str(ballast), error=str(error))
             ballast.unlink(missing_ok=True)
+
+
+def spare_bytes(settings: StoreSettings, total_bytes: int) -> int:
+    """Return how much more of a disk a node can fill after it has begun to reject new jobs, and before it must stop."""
+    free_bytes_min, free_bytes_stop = _thresholds(settings, total_bytes)
+    return free_bytes_min - free_bytes_stop
+
+
+def _thresholds(settings: StoreSettings, total_bytes: int) -> tuple[int, int]:
+    """Return the free space below which new jobs are rejected, and that below which the node stops."""
+    return min(settings.free_bytes_min, total_bytes // 10), min(settings.free_bytes_stop, total_bytes // 40)
 
 
 def _ballast_bytes(total_bytes: int) -> int:

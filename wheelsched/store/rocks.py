@@ -12,7 +12,7 @@ This module works around four surprises in rocksdict 0.3.29, which `tests/unit/s
 - A range deletion whose end is below its start is rejected only after it has reached the WAL. Recovery treats it as a damaged record and
   drops all later writes. We check each range before adding it to a batch.
 - `close()` leaves the database open and locked while any iterator or column family object is alive. `RocksStore.close` drops them all.
-- `items()` cannot tell a read error from the end of the data. We use only `RdictIter`, whose `status()` can.
+- `items()` cannot tell a read error from the end of the data. This module uses only `RdictIter`, whose `status()` can.
 """
 
 from __future__ import annotations
@@ -35,15 +35,16 @@ import structlog
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, RAFT_LOG, RAFT_META
 from wheelsched.store import Rows, StoreStatistics, wal_check
+from wheelsched.store.checkpoints import wal_bytes
 from wheelsched.store.damage import REMEDY, check_not_damaged, is_corruption, record_damage
 from wheelsched.store.data_directory import DB_NAME, IDENTITY_KEY, DataDirectory, DirectoryIdentity
-from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk
+from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk, spare_bytes
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.group_commit import GroupCommitSyncer
 from wheelsched.store.read_ahead import ReadAheadPool
 from wheelsched.store.rocks_files import RocksFileArea
-from wheelsched.store.rocks_options import MIB, below, database_options, family_options, is_near_throttling
+from wheelsched.store.rocks_options import MIB, below, database_options, family_options, is_level_0_busy, is_near_throttling
 from wheelsched.store.rocks_views import RocksView
 from wheelsched.store.scratch import ScratchSpace
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, DeletedKeyRanges, attempt_keys_in
@@ -61,8 +62,7 @@ _NEAR_BYTES = 10
 _FLUSH_AFTER_CHECKS = 12
 DEFAULT_IDENTITY = DirectoryIdentity()
 _CHECK_ROWS_PER_CLOCK_READ = 16
-# Each flush before a checkpoint only has to write what arrived during the previous one. They end once little is left.
-_VIEW_FLUSHES, _VIEW_UNFLUSHED_BYTES = 4, 2 * MIB
+_VIEW_WAL_BYTES = 16 * MIB  # about 0.1 s of replay
 
 
 class RocksStore(WriteBufferedStore):
@@ -104,6 +104,7 @@ class RocksStore(WriteBufferedStore):
         self._range_counts = dict.fromkeys(FAMILIES, 0)  # range deletions since each family was last flushed for them
         self._directory = DataDirectory(Path(data_dir))
         try:
+            self._spare_bytes = spare_bytes(settings, disk(self._directory.path)[1])
             self._directory.create_database(lambda path: self._create(path, settings, identity or DEFAULT_IDENTITY))
             check_not_damaged(self._directory.db_path)
             self._mark = WalSyncMarker(self._directory.db_path)
@@ -347,13 +348,12 @@ class RocksStore(WriteBufferedStore):
     # ---- views and sorted files
 
     async def prepare_view(self) -> None:
-        """Flush the memtables on a thread, because `open_view` would otherwise do that while it holds the GIL."""
-        for _ in range(_VIEW_FLUSHES):
-            self.flush()
-            await asyncio.to_thread(self._flush_memtables)
-            sizes = [self._columns[family].property_int_value("rocksdb.cur-size-all-mem-tables") for family in FAMILIES]
-            if sum(sizes) < _VIEW_UNFLUSHED_BYTES:
-                return
+        """Flush the memtables on a thread if the WAL is long, because a view has to copy and replay it."""
+        with suppress(OSError):  # `open_view` reports it
+            is_long = wal_bytes(self._directory.db_path) > _VIEW_WAL_BYTES
+            if is_long and not any(is_level_0_busy(self._columns[family]) for family in FAMILIES):
+                self.flush()
+                await asyncio.to_thread(self._flush_memtables)
 
     def _flush_memtables(self) -> None:
         for family in FAMILIES:
@@ -370,7 +370,7 @@ class RocksStore(WriteBufferedStore):
         if self._closed:
             raise StoreFailed("the store is closed")
         self.flush()
-        view = RocksView(self._db, self._scratch, self._views.discard)
+        view = RocksView(self._directory.db_path, self._db.latest_sequence_number(), self._scratch, self._views.discard)
         self._views.add(view)
         return view
 
@@ -497,7 +497,7 @@ class RocksStore(WriteBufferedStore):
 
     def _open(self, path: Path, settings: StoreSettings, *, create: bool) -> Any:
         options = database_options(settings, self._buffers, create=create)
-        families = {family: family_options(family, settings, self._cache) for family in FAMILIES}
+        families = {family: family_options(family, settings, self._cache, spare_bytes=self._spare_bytes) for family in FAMILIES}
         try:
             return rocksdict.Rdict(str(path), options, families)
         except Exception as error:

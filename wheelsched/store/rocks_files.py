@@ -23,7 +23,7 @@ import rocksdict
 from wheelsched.core.invariants import invariant
 from wheelsched.store.data_directory import sync_directory
 from wheelsched.store.fail_stop import DiskErrorHandler
-from wheelsched.store.rocks_options import LEVEL_0_FILES_BUSY, table_options
+from wheelsched.store.rocks_options import is_level_0_busy, table_options
 from wheelsched.store.scratch import ScratchSpace
 from wheelsched.store.views import SortedFile
 
@@ -32,7 +32,7 @@ _PAUSE_S: Final = 0.05
 _TRIES_PER_COMPACTION: Final = 20
 _OVERLAP_ERRORS: Final = ("Global seqno is required", "External file requires flush")
 # Writing back in steps keeps the log's fsyncs from waiting behind a whole file.
-_SYNC_BYTES: Final = 8 * 1024 * 1024
+_SYNC_BYTES: Final = 2 * 1024 * 1024
 
 Step = Callable[[], None]
 
@@ -123,7 +123,7 @@ class RocksFileArea:
         pause = partial(time.sleep, _PAUSE_S)
         for attempt in count():
             # A file that fits no lower level lands in level 0, where too many files would throttle all writes.
-            while self._column(family).property_int_value("rocksdb.num-files-at-level0") >= LEVEL_0_FILES_BUSY:
+            while is_level_0_busy(self._column(family)):
                 yield pause
             if self._try_ingest(path, family):
                 self._on_ingested(family)

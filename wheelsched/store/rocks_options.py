@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from wheelsched.core.settings import StoreSettings
 
 MIB: Final = 1024 * 1024
-# With this many files in a family's level 0, work that can wait adds no more.
+_WINDOW_BITS: Final = -14  # RocksDB's default, which only zlib uses
 LEVEL_0_FILES_BUSY: Final = 18
 # A write that RocksDB throttles holds the GIL while it waits, and so stops the whole node. For each property that it watches, this has
 # the value at which new jobs are rejected instead, and the value below which they are accepted again. It throttles at 5, 40 and 64 GiB.
@@ -24,20 +24,28 @@ _CONGESTION_LIMITS: Final = {
 
 
 class _LevelShape(NamedTuple):
+    """How many files level 0 collects before they are merged into the next level, and that level's size in write buffers."""
+
     level_0_files: int
-    base_divisor: int
+    base_buffers: float
 
 
 # New jobs are spread over the whole key range of these families, so each compaction rewrites the rows that it merges them into. It
-# writes least if level 0 is merged in large batches, into a level of about a batch's size, and if the levels below grow slowly. Each
-# file in level 0 adds to every seek, though, so the index, in which listings seek most, keeps fewer.
+# writes least if level 0 is merged in large batches, into a level of a little more than a batch's size, and if the levels below grow
+# slowly. Each file in level 0 adds to every seek and lookup, though, so `index` and `state`, which are read most, keep fewer.
 _LEVEL_SHAPES: Final = {
-    JOBS: _LevelShape(12, 1),
-    STATE: _LevelShape(12, 2),
-    INDEX: _LevelShape(8, 4),
-    META: _LevelShape(12, 4),
-    RAFT_LOG: _LevelShape(8, 1),
+    JOBS: _LevelShape(16, 5),
+    STATE: _LevelShape(12, 1),
+    INDEX: _LevelShape(8, 0.5),
+    META: _LevelShape(16, 1),
+    RAFT_LOG: _LevelShape(8, 2),
 }
+# The largest of those merges needs this many write buffers of free disk space.
+_MERGE_BUFFERS: Final = 10
+# A file with a run of this many deletions is compacted without waiting for its level to fill, because a seek takes 0.2 µs for each. The
+# compactions continue down to the lowest level, for every group. With a number that ordinary traffic reaches in each flush, they would
+# rewrite most of a backlog every time.
+DELETIONS_TO_COMPACT: Final = 100_000
 
 
 def below(end: bytes) -> Any:
@@ -65,7 +73,8 @@ def database_options(settings: StoreSettings, buffers: Any, *, create: bool) -> 
     # Rarely written families would otherwise keep old WAL files alive forever. A restart after a crash reads all of them, at about a second
     # per 128 MiB, while precise jobs wait.
     options.set_max_total_wal_size(settings.write_buffer_mib * MIB)
-    options.set_max_background_jobs(2)
+    # One thread flushes and one compacts. A second one compacts if a family falls behind, so that it need not wait for another's turn.
+    options.set_max_background_jobs(3)
     options.set_bytes_per_sync(MIB)  # write back gradually, so that our fsync never waits behind one large burst
     options.set_allow_concurrent_memtable_write(False)  # only one thread writes, and this is 6 % cheaper
     options.set_avoid_unnecessary_blocking_io(True)
@@ -104,23 +113,33 @@ def table_options(family: str, cache: Any) -> Any:
     options.set_block_based_table_factory(table)
     compressed = family in (JOBS, STATE, DONE, ATTEMPTS, INDEX, META, RAFT_LOG)
     options.set_compression_type(rocksdict.DBCompressionType.lz4() if compressed else rocksdict.DBCompressionType.none())
+    if family == JOBS:
+        # Payloads pass through the upper levels several times, so those use a faster LZ4. The lowest level holds most of them, and
+        # Zstandard makes it a third smaller. Sorted files are compressed like the lowest level.
+        options.set_compression_options(_WINDOW_BITS, -8, 0, 0)
+        options.set_bottommost_compression_type(rocksdict.DBCompressionType.zstd())
+        options.set_bottommost_compression_options(_WINDOW_BITS, 1, 0, 0, True)
     return options
 
 
-def family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
-    """Return all options for one family: those of its tables, and when they are flushed and compacted."""
+def family_options(family: str, settings: StoreSettings, cache: Any, *, spare_bytes: int) -> Any:
+    """Return all options for one family: those of its tables, and when they are flushed and compacted.
+
+    `spare_bytes` is the disk space that compactions can count on even when the disk is nearly full.
+    """
     options = table_options(family, cache)
     if family in (JOBS, INDEX, RAFT_LOG):
-        # Files full of deleted rows are compacted without waiting for a level to fill: a seek over 1M of them took 200 ms.
-        options.add_compact_on_deletion_collector_factory(1_000, 500, 0.5)
-    # Each memtable gets a quarter of the budget, so jobs, state, raft_log and one more family can fill up before the buffer manager flushes
-    # the largest.
-    options.set_write_buffer_size(max(settings.write_buffer_mib // 4, 1) * MIB)
-    base_bytes = min(2 * settings.write_buffer_mib, 256) * MIB  # RocksDB's default, or less on a small node
-    options.set_max_bytes_for_level_base(base_bytes)
+        # The trigger by ratio is off, because it also marks a file of a few rows, whose compaction can rewrite a whole level.
+        options.add_compact_on_deletion_collector_factory(2 * DELETIONS_TO_COMPACT, DELETIONS_TO_COMPACT, 0.0)
+    # A full WAL flushes all families. `jobs` has room for its rows until then, which keeps its files large. The log makes way for it,
+    # because its blob files cost the same at any size.
+    buffer_bytes = settings.write_buffer_mib * MIB
+    options.set_write_buffer_size(max(buffer_bytes // {JOBS: 2, RAFT_LOG: 8}.get(family, 4), MIB))
+    options.set_max_bytes_for_level_base(min(2 * buffer_bytes, 256 * MIB))  # RocksDB's default, or less on a small node
     if (shape := _LEVEL_SHAPES.get(family)) is not None:
-        options.set_level_zero_file_num_compaction_trigger(shape.level_0_files)
-        options.set_max_bytes_for_level_base(base_bytes // shape.base_divisor)
+        share = min(max(spare_bytes / (_MERGE_BUFFERS * buffer_bytes), 0.25), 1) if family == JOBS else 1
+        options.set_level_zero_file_num_compaction_trigger(round(shape.level_0_files * share))
+        options.set_max_bytes_for_level_base(round(shape.base_buffers * buffer_bytes * share))
         options.set_max_bytes_for_level_multiplier(4)
     if family == RAFT_LOG:
         _keep_values_in_blob_files(options)
@@ -143,6 +162,11 @@ def _keep_values_in_blob_files(options: Any) -> None:
     # The entries of a quiet group live long, so compactions move them out of the oldest files, which can then be deleted.
     options.set_enable_blob_gc(True)
     options.set_blob_gc_age_cutoff(0.05)
+
+
+def is_level_0_busy(column: Any) -> bool:
+    """Return whether work that can wait should add no more files to this column family, so that new jobs are not rejected for it."""
+    return bool(column.property_int_value("rocksdb.num-files-at-level0") >= LEVEL_0_FILES_BUSY)
 
 
 def is_near_throttling(column: Any, *, was_near: bool) -> bool:

@@ -10,23 +10,19 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Concatenate
+from pathlib import Path
+from typing import Any, BinaryIO, Concatenate
 
-import rocksdict
-
+from wheelsched.store.checkpoints import take_checkpoint
 from wheelsched.store.daemon_pool import DaemonThreadPool
 from wheelsched.store.scratch import ScratchSpace
-from wheelsched.store.view_process import CHECKPOINT_NAME, FILE_NAME
 from wheelsched.store.views import P, T, ViewFailed, ViewReader
 
 
 class RocksView:
-    """A `StoreView` of the database `db` as it is now.
+    """A `StoreView` of the database in `db_path` as it is now. `sequence` is the number of its last write."""
 
-    A checkpoint flushes the memtables while it holds the GIL, so they should be nearly empty (`RocksStore.prepare_view`).
-    """
-
-    def __init__(self, db: Any, space: ScratchSpace, on_close: Callable[[RocksView], None]) -> None:
+    def __init__(self, db_path: Path, sequence: int, space: ScratchSpace, on_close: Callable[[RocksView], None]) -> None:
         self._space = space
         self._on_close = on_close
         self._thread = DaemonThreadPool(1, "store view")
@@ -38,8 +34,9 @@ class RocksView:
         except OSError as error:
             raise ViewFailed(f"no folder can be created for a checkpoint: {error}") from error
         try:
-            rocksdict.Checkpoint(db).create_checkpoint(str(self.scratch / CHECKPOINT_NAME))
-        except Exception as error:
+            self._checkpoint = take_checkpoint(db_path, self.scratch / "checkpoint", sequence)
+            self._file, self._file_path = _new_file(self.scratch)
+        except OSError as error:
             space.delete(self.scratch)
             raise ViewFailed(f"no checkpoint can be created in {self.scratch}: {error}") from error
 
@@ -68,6 +65,7 @@ class RocksView:
         if self._process is not None:
             with suppress(OSError), self._process:  # closes the pipes and waits
                 pass
+        self._file.close()
 
     def _exchange(self, request: bytes) -> Any:
         try:
@@ -84,18 +82,33 @@ class RocksView:
             if self._is_closed:
                 raise ViewFailed("the view is closed")
             if self._process is None:
-                command = [sys.executable, "-P", "-m", "wheelsched.store.view_process", str(self.scratch)]
+                command = [sys.executable, "-P", "-m", "wheelsched.store.view_process"]
                 # The child must find the same modules as this process, wherever those were installed.
                 environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
-                self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
+                self._process = subprocess.Popen(
+                    command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, pass_fds=[self._file.fileno()]
+                )
+                assert self._process.stdin is not None
+                pickle.dump((self._checkpoint, self._file_path), self._process.stdin)
             return self._process
 
     def _read_file(self, offset: int, size: int) -> bytes:
         if self._is_closed:
             raise ViewFailed("the view is closed")
         try:
-            with (self.scratch / FILE_NAME).open("rb") as file:
-                file.seek(offset)
-                return file.read(size)
-        except OSError as error:
+            self._file.seek(offset)
+            return self._file.read(size)
+        except (OSError, ValueError) as error:
             raise ViewFailed(f"the view's file cannot be read: {error}") from error
+
+
+def _new_file(folder: Path) -> tuple[BinaryIO, Path]:
+    """Return an open file for the view's sorted files, and the path by which the child process reaches it.
+
+    It is in memory if possible. RocksDB syncs each file that it finishes, and the node's own fsyncs would have to wait behind that.
+    """
+    if hasattr(os, "memfd_create") and Path("/proc/self/fd").is_dir():
+        descriptor = os.memfd_create("sorted file")
+        return os.fdopen(descriptor, "rb", buffering=0), Path(f"/proc/self/fd/{descriptor}")
+    path = folder / "file.sst"
+    return path.open("w+b", buffering=0), path

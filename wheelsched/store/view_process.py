@@ -11,44 +11,48 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
 
 import rocksdict
 
-from wheelsched.model.keys import FAMILIES
+from wheelsched.model.keys import STATE_FAMILIES
+from wheelsched.store.checkpoints import Checkpoint, complete_checkpoint
 from wheelsched.store.rocks_options import MIB, below, table_options
 from wheelsched.store.views import SortedFile, ViewFailed
 
-CHECKPOINT_NAME: Final = "checkpoint"
-FILE_NAME: Final = "file.sst"
 # On a core that the node keeps busy, this leaves the child a quarter. Less would prolong the time in which a group lacks a copy.
 _NICENESS: Final = 5
+# The kernel may let the child finish its time slice while the node waits for a core, so it yields about twice a millisecond.
+_YIELD_BYTES: Final = 64 * 1024
 _OPEN_FILES_MAX: Final = 256
 
 
 class CheckpointReader:
-    """The `ViewReader` of the checkpoint in a view's folder."""
+    """The `ViewReader` of a checkpoint. It writes its sorted files to `file_path`."""
 
-    def __init__(self, folder: Path) -> None:
-        self._file_path = folder / FILE_NAME
+    def __init__(self, checkpoint: Checkpoint, file_path: Path) -> None:
+        complete_checkpoint(checkpoint)
+        self._file_path = file_path
         self._cache = rocksdict.Cache(8 * MIB)
         options = rocksdict.Options(raw_mode=True)
         # One group is a small part of the database, so table files are opened only when they are read.
         options.set_max_open_files(_OPEN_FILES_MAX)
         options.set_skip_stats_update_on_db_open(True)
         options.set_advise_random_on_open(False)
-        families = {family: table_options(family, self._cache) for family in FAMILIES}
-        self._db = rocksdict.Rdict(str(folder / CHECKPOINT_NAME), options, families, rocksdict.AccessType.read_only(False))
+        options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.absolute_consistency())
+        families = {family: table_options(family, self._cache) for family in STATE_FAMILIES}
+        self._db = rocksdict.Rdict(str(checkpoint.folder), options, families, rocksdict.AccessType.read_only(False))
+        if (reached := self._db.latest_sequence_number()) != checkpoint.sequence:
+            raise ViewFailed(f"its log ends at sequence number {reached} instead of {checkpoint.sequence}")
 
     def rows(self, family: str, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        iterator = self._seek(family, start, end)
-        key_of, value_of, step = iterator.key, iterator.value, iterator.next
-        while (key := key_of()) is not None:
-            yield key, value_of()
-            step()
-        _check_status(iterator)
+        row = None
+        for row in self._items(family, start, end):
+            yield row
+        self._check_is_end(family, start if row is None else row[0] + b"\0", end)
 
     def write_file(self, family: str, start: bytes, end: bytes, row_bytes_max: int) -> SortedFile | None:
         try:
@@ -57,46 +61,55 @@ class CheckpointReader:
             raise ViewFailed(f"rows of {family} cannot be copied to a file: {error}") from error
 
     def _write_file(self, family: str, start: bytes, end: bytes, row_bytes_max: int) -> SortedFile | None:
-        iterator = self._seek(family, start, end)
-        key_of, value_of, step = iterator.key, iterator.value, iterator.next
-        first = last = key_of()
-        if first is None:
-            _check_status(iterator)
+        rows = self._items(family, start, end)
+        if (first := next(rows, None)) is None:
+            self._check_is_end(family, start, end)
             return None
         writer = rocksdict.SstFileWriter(table_options(family, self._cache))
         writer.open(str(self._file_path))
-        row_bytes = 0
-        while row_bytes < row_bytes_max and (key := key_of()) is not None:
-            writer[key] = value = value_of()
+        row_bytes = pause_bytes = 0
+        for key, value in chain([first], rows):
+            writer[key] = value
             row_bytes += len(key) + len(value)
-            last = key
-            step()
-        _check_status(iterator)
+            if row_bytes >= pause_bytes:
+                if row_bytes >= row_bytes_max:
+                    break
+                pause_bytes = min(row_bytes + _YIELD_BYTES, row_bytes_max)
+                os.sched_yield()
+        else:
+            self._check_is_end(family, key + b"\0", end)
         writer.finish()
         crc = size = 0
         with self._file_path.open("rb") as file:
             while part := file.read(MIB):
                 crc, size = crc32(part, crc), size + len(part)
-        return SortedFile(family, first, last, size, crc, row_bytes)
+        return SortedFile(family, first[0], key, size, crc, row_bytes)
 
-    def _seek(self, family: str, start: bytes, end: bytes) -> Any:
-        options: Any = below(end) or rocksdict.ReadOptions()
-        options.fill_cache(False)
-        iterator = self._db.get_column_family(family).iter(options)
+    def _items(self, family: str, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Return the rows of a range. This is faster than a `RdictIter`, but also ends at an unreadable block: see `_check_is_end`."""
+        rows: Iterator[Any] = self._db.get_column_family(family).items(from_key=start, read_opt=_read_options(end))
+        return rows
+
+    def _check_is_end(self, family: str, start: bytes, end: bytes) -> None:
+        """Raise `ViewFailed` unless the range is readable and empty."""
+        iterator = self._db.get_column_family(family).iter(_read_options(end))
         iterator.seek(start)
-        return iterator
+        try:
+            iterator.status()
+        except Exception as error:
+            raise ViewFailed(f"the view cannot be read: {error}") from error
+        if iterator.valid():
+            raise ViewFailed(f"the view cannot be read: a scan of {family} stopped before its last row")
 
 
-def _check_status(iterator: Any) -> None:
-    """Raise `ViewFailed` if an iterator stopped at an unreadable block, which would otherwise look like the end."""
-    try:
-        iterator.status()
-    except Exception as error:
-        raise ViewFailed(f"the view cannot be read: {error}") from error
+def _read_options(end: bytes) -> Any:
+    options: Any = below(end) or rocksdict.ReadOptions()
+    options.fill_cache(False)
+    return options
 
 
-def serve(folder: Path) -> None:
-    """Answer each pickled (function, args, kwargs) with a pickled (is_error, result or exception)."""
+def serve() -> None:
+    """Read the pickled arguments of `CheckpointReader`. Then answer each (function, args, kwargs) with (is_error, result or exception)."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches every process of the terminal, but the node decides when this one stops
     with suppress(OSError):
         os.nice(_NICENESS)
@@ -104,10 +117,11 @@ def serve(folder: Path) -> None:
     os.dup2(2, 1)  # a function that prints must not disturb the responses
     reader = None
     with suppress(EOFError, BrokenPipeError):
+        checkpoint, file_path = pickle.load(sys.stdin.buffer)
         while True:
             function, args, kwargs = pickle.load(sys.stdin.buffer)
             try:
-                reader = reader or _open(folder)
+                reader = reader or _open(checkpoint, file_path)
                 response = pickle.dumps((False, function(reader, *args, **kwargs)))
             except Exception as error:
                 response = pickle.dumps((True, error))
@@ -115,13 +129,13 @@ def serve(folder: Path) -> None:
             responses.flush()
 
 
-def _open(folder: Path) -> CheckpointReader:
+def _open(checkpoint: Checkpoint, file_path: Path) -> CheckpointReader:
     try:
-        return CheckpointReader(folder)
+        return CheckpointReader(checkpoint, file_path)
     except Exception as error:
-        raise ViewFailed(f"the checkpoint in {folder} cannot be opened: {error}") from error
+        raise ViewFailed(f"the checkpoint in {checkpoint.folder} cannot be opened: {error}") from error
 
 
 if __name__ == "__main__":
-    serve(Path(sys.argv[1]))
+    serve()
     os._exit(0)
