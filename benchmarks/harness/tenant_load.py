@@ -90,12 +90,13 @@ class TenantLoad:
         self.rejected[f"create {status}"] += status != 201
         return status == 201
 
-    async def must(self, method: str, path: str, tenant: int | None, body: Any, *, headers: str = "") -> None:
-        """Send a request until it succeeds for every item."""
+    async def must(self, method: str, path: str, tenant: int | None, body: Any, *, headers: str = "") -> Any:
+        """Send a request until it succeeds for every item, and return the response's JSON."""
         for _ in range(100):
             status, response = await self._send(_request(method, path, tenant, body, headers))
-            if 200 <= status < 300 and all(item["status"] < 300 for item in json.loads(response).get("results", ())):
-                return
+            document = json.loads(response) if 200 <= status < 300 else None
+            if document is not None and all(item["status"] < 300 for item in document.get("results", ())):
+                return document
             await asyncio.sleep(0.3)
         raise BenchmarkFailed(f"{method} {path} returned {status}: {response[:300]!r}")
 

@@ -1,10 +1,12 @@
 """A large backlog of waiting jobs: `python -m benchmarks.scenarios.backlog PART [--jobs N] [--beside COMMIT] [--check]`.
 
-`fill`  Create 20 million jobs on one node. Measure the bytes written for each job, and the CPU time of each twentieth of the jobs.
-`copy`  Create 2 million jobs on one node, and add a second node that copies all groups. Compare the CPU time of the copy, on both sides,
-        with that of creating the jobs. Precise jobs run meanwhile, and their lateness is compared with that before the copy.
-`cold`  Among 2 million jobs, 1,500 precise and 18,500 flexible ones are due in the same second. Restart the node with none of its files
-        in the page cache, and measure their lateness and how much the event loop itself reads from disk. Then do so for a listing.
+`fill`    Create 20 million jobs on one node. Measure the bytes written for each job, and the CPU time of each twentieth of the jobs.
+`copy`    Create 3 million jobs on one node, and add a second node that copies all groups. Compare the CPU time of the copy, on both
+          sides, with that of creating the jobs. Precise jobs run meanwhile, and their lateness is compared with that without a copy.
+`cold`    Among 2 million jobs, 1,500 precise and 18,500 flexible ones are due in the same second. Restart the node with none of its files
+          in the page cache, and measure their lateness and how much the event loop itself reads from disk. Then do so for a listing.
+`backup`  Back up 2 million jobs to a directory, give 1% of them a new payload, bring the backup up to date, and restore it. A release
+          without continuous backups takes a one-off backup each time.
 
 The jobs belong to 100 tenants, and have the caller's own keys and 500-byte payloads. The data goes to `$BENCH_DIR` or the temporary
 directory, which must be on a disk. Everything is measured for the working tree, or for `--commit`, and with `--beside` for a second tree.
@@ -18,99 +20,41 @@ import json
 import os
 import random
 import shutil
+import subprocess
 import sys
 import time
-from collections.abc import Callable, Coroutine, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+import urllib.request
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from benchmarks.harness.client import now_ms, run_loop
-from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, directory_bytes, percentile, process_cpu_s, report, temporary_directory
-from benchmarks.harness.served import built_tree
-from benchmarks.harness.tenant_load import FLEXIBLE, PRECISE, TenantLoad, for_each, open_load
-from tests.harness.cluster_process import ClusterProcesses
+from prometheus_client.parser import text_string_to_metric_families
 
-TENANTS, QUEUES, BATCH_JOBS = 100, 10, 1_000
+from benchmarks.harness.backlog import (
+    TENANTS,
+    Setup,
+    cpu_s,
+    create_waiting,
+    disk_io_bytes,
+    new_payload,
+    new_text,
+    wait_until_quiet,
+    with_load,
+)
+from benchmarks.harness.client import instant_ms, now_ms
+from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, directory_bytes, percentile, report
+from benchmarks.harness.served import built_tree
+from benchmarks.harness.tenant_load import FLEXIBLE, PRECISE, TenantLoad, for_each
+
 PRECISE_JOBS, BURST_JOBS = 1_500, 20_000
 DAY_MS: Final = 86_400_000
-# What a job may take on disk, with room for compactions.
-DISK_BYTES_PER_JOB: Final = 1_200
-PROBE_RATE, PROBE_ALONE_S = 20, 20
+PROBE_RATE, PROBE_ALONE_S = 40, 20
+START_UP_S: Final = 16  # a node has done its periodic work once by then
 WRITTEN: Final = "bytes written per job"
-_SETTINGS: Final = {"logging.level": "warning", "scheduler.loop_lag_max_ms": 60_000}
-_WORDS: Final = ["invoice", "reminder", "payment", "seat", "hold", "release", "merchant", "settlement", "report", "order", "amount"]
-
-
-@dataclass(frozen=True)
-class Setup:
-    tree: Path
-    jobs: int
-    groups: int
-    settings: Mapping[str, object]
-
-    @contextmanager
-    def node(self, *, copies: int = 1, settings: Mapping[str, object] | None = None) -> Iterator[ClusterProcesses]:
-        """Run one node, after checking that the disk has space for `copies` of the jobs."""
-        with temporary_directory() as folder:
-            needed, free = copies * self.jobs * DISK_BYTES_PER_JOB + 4 * 1024**3, shutil.disk_usage(folder).free
-            if free < needed:
-                raise BenchmarkFailed(f"{folder.parent} has {free / 1e9:.0f} GB free, but needs {needed / 1e9:.0f} GB; set BENCH_DIR")
-            # The background check would fill the caches and add its CPU time. Release 0.2 has neither the check nor its setting.
-            unchecked = {"store.check_interval_s": 0} if (self.tree / "wheelsched/node/damage_check.py").exists() else {}
-            given = {**_SETTINGS, **unchecked, **(settings or {}), **self.settings}
-            cluster = ClusterProcesses(folder, 1, group_count=self.groups, settings=given)
-            cluster.nodes["n1"].release = self.tree
-            try:
-                cluster.start()
-                yield cluster
-            finally:
-                cluster.kill()
-
-
-def cpu_s(cluster: ClusterProcesses) -> float:
-    """Return the CPU time of the running nodes, and of their child processes that have exited."""
-    pids = [node.pid for node in cluster.nodes.values() if node.is_alive]
-    child_ticks = (sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[13:15])) for pid in pids)
-    return sum(map(process_cpu_s, pids)) + sum(child_ticks) / os.sysconf("SC_CLK_TCK")
-
-
-def disk_io_bytes(cluster: ClusterProcesses, field: str, *, of_loop: bool = False) -> int:
-    """Return the first node's `read_bytes` or `write_bytes`, which count only what reaches the disk."""
-    pid = cluster.nodes["n1"].pid
-    lines = Path(f"/proc/{pid}/task/{pid}/io" if of_loop else f"/proc/{pid}/io").read_text().splitlines()
-    return int(dict(line.split(": ") for line in lines)[field])
-
-
-async def create_waiting(load: TenantLoad, count: int) -> None:
-    """Create jobs that are due in 10 to 19 days."""
-    rng = random.Random()
-    texts = [" ".join(rng.choices(_WORDS, k=26)) for _ in range(BATCH_JOBS)]
-
-    async def create(first: int) -> None:
-        queue = f"waiting-{rng.randrange(QUEUES)}"
-        jobs = [
-            {
-                "queue": queue,
-                "delay_s": rng.randrange(864_000, 1_641_600),
-                "idempotency_key": f"reminder-{rng.randbytes(12).hex()}",
-                "payload": {"id": rng.randbytes(16).hex(), "signature": rng.randbytes(100).hex(), "text": text},
-            }
-            for text in texts[: count - first]
-        ]
-        await load.must("POST", "/v1/jobs:batch", rng.randrange(TENANTS), {"jobs": jobs}, headers="Prefer: return=minimal\r\n")
-
-    await for_each(range(0, count, BATCH_JOBS), create, 2)
-
-
-def with_load(cluster: ClusterProcesses, measure: Callable[[TenantLoad], Coroutine[Any, Any, Any]]) -> Any:
-    async def run() -> Any:
-        async with open_load(cluster, TENANTS) as load:
-            return await measure(load)
-
-    return run_loop(run())
 
 
 def fill(setup: Setup) -> list[Figure]:
@@ -135,12 +79,14 @@ def fill(setup: Setup) -> list[Figure]:
         Figure("CPU per job in the second twentieth", cpu_us[1], "us"),
         Figure("CPU per job in the last twentieth", cpu_us[-1], "us"),
         Figure("CPU in the last twentieth, to the second", cpu_us[-1] / cpu_us[1], "x", 1.3),
+        # A large compaction comes only every million jobs or so, which makes a single twentieth a matter of chance.
+        Figure("CPU in the last quarter, to the second twentieth", sum(cpu_us[-5:]) / 5 / cpu_us[1], "x"),
     ]
 
 
 def copy(setup: Setup) -> list[Figure]:
-    async def probe_until(load: TenantLoad, done: asyncio.Future[Any]) -> tuple[float, float, float]:
-        """Run precise jobs at the first node until `done`. Return their p99 lateness, the CPU time and the seconds that passed."""
+    async def probe_until(load: TenantLoad, done: asyncio.Future[Any]) -> tuple[list[float], float, float]:
+        """Run precise jobs at the first node until `done`. Return their lateness, the CPU time and the seconds that passed."""
         cpu_before, start_s, creates = cpu_s(cluster), time.monotonic(), list[asyncio.Future[bool]]()
         expected = load.started_count
         while not done.done():
@@ -149,7 +95,7 @@ def copy(setup: Setup) -> list[Figure]:
         done.result()
         spent = cpu_s(cluster) - cpu_before, time.monotonic() - start_s
         await load.wait_started(expected + sum(await asyncio.gather(*creates)))
-        return percentile(load.take_lateness()[PRECISE], 0.99), *spent
+        return load.take_lateness()[PRECISE], *spent
 
     def is_copied() -> bool:
         groups = (cluster.ask("n1", "/v1/cluster") or {}).get("groups", ())
@@ -158,32 +104,42 @@ def copy(setup: Setup) -> list[Figure]:
     async def create(load: TenantLoad) -> float:
         before = cpu_s(cluster)
         await create_waiting(load, setup.jobs)
+        await asyncio.to_thread(wait_until_quiet, cluster)
         return (cpu_s(cluster) - before) * 1e6 / setup.jobs
 
     async def measure(load: TenantLoad) -> list[Figure]:
         load.add_worker(0)
-        await asyncio.sleep(5)  # lets the compactions after the restart finish
-        alone_ms, alone_cpu_s, alone_s = await probe_until(load, asyncio.ensure_future(asyncio.sleep(PROBE_ALONE_S)))
+        await asyncio.sleep(START_UP_S)
+        await asyncio.to_thread(wait_until_quiet, cluster)
+        before, before_cpu_s, before_s = await probe_until(load, asyncio.ensure_future(asyncio.sleep(PROBE_ALONE_S)))
         await load.must("POST", "/v1/cluster/nodes", None, {"id": "n2", **addresses})
         await asyncio.to_thread(second.start)
-        copying = asyncio.to_thread(cluster.wait, "all groups are copied", is_copied, 600 + setup.jobs / 1_000, pause_s=0.5)
-        during_ms, copy_cpu_s, copy_s = await probe_until(load, asyncio.ensure_future(copying))
-        copy_us = (copy_cpu_s - alone_cpu_s / alone_s * copy_s) * 1e6 / setup.jobs
+        copying = asyncio.to_thread(cluster.wait, "all groups are copied", is_copied, 600 + setup.jobs / 1_000, pause_s=2)
+        during, copy_cpu_s, copy_s = await probe_until(load, asyncio.ensure_future(copying))
+        await asyncio.to_thread(wait_until_quiet, cluster)
+        after, after_cpu_s, after_s = await probe_until(load, asyncio.ensure_future(asyncio.sleep(PROBE_ALONE_S)))
+        # Replication itself makes the precise jobs slower and more expensive. It covers half of the groups on average during the copy,
+        # so the baseline consists of the times before and after it.
+        copy_us = (copy_cpu_s - (before_cpu_s + after_cpu_s) / (before_s + after_s) * copy_s) * 1e6 / setup.jobs
+        during_ms, alone_ms = percentile(during, 0.99), percentile(before + after, 0.99)
         return [
             Figure("CPU to create a job", create_us, "us"),
-            Figure("CPU to copy a job, on both sides", copy_us, "us", note="without what the source used for the precise jobs before"),
+            Figure("CPU to copy a job, on both sides", copy_us, "us", note="without that of the precise jobs"),
             Figure("CPU to copy, to that to create", copy_us / create_us, "x", 0.25),
             Figure("rate of the copy", setup.jobs / copy_s, "jobs/s"),
-            Figure("precise p99 before the copy", alone_ms, "ms"),
+            Figure("disk per job at the second node", directory_bytes(second.data_dir / "db") / setup.jobs, "bytes"),
+            Figure("precise p99 before the copy", percentile(before, 0.99), "ms"),
+            Figure("precise p99 before and after the copy", alone_ms, "ms"),
             Figure("precise p99 during the copy", during_ms, "ms"),
-            Figure("precise p99 during the copy, to that before", during_ms / alone_ms, "x", 2),
+            Figure("precise p99 during the copy, to that before and after", during_ms / alone_ms, "x", 2),
         ]
 
-    with setup.node(copies=2) as cluster:
+    with setup.node(copies=2) as cluster, TemporaryDirectory(dir=setup.second_dir or cluster.folder) as second_dir:
         create_us = with_load(cluster, create)
         cluster.nodes["n1"].terminate(120)
         cluster.replication_factor = 3
         cluster.add("n3")  # the configuration needs a third node, which never joins
+        (cluster.folder / "n2").symlink_to(second_dir)
         second = cluster.add("n2")
         second.release = setup.tree
         addresses = {"http": f"127.0.0.1:{cluster.http_ports['n2']}", "peer": f"127.0.0.1:{cluster.peer_ports['n2']}"}
@@ -191,6 +147,7 @@ def copy(setup: Setup) -> list[Figure]:
         cluster.nodes["n1"].start()
         cluster.wait_ready(["n1"])
         figures: list[Figure] = with_load(cluster, measure)
+        cluster.kill()
         return figures
 
 
@@ -214,6 +171,7 @@ def cold(setup: Setup) -> list[Figure]:
                     if jobs := [load.job(tenant, PRECISE if n < PRECISE_JOBS else FLEXIBLE, due_ms) for n in numbers[tenant::TENANTS]]:
                         await load.must("POST", "/v1/jobs:batch", tenant, {"jobs": jobs})
             await create_waiting(load, setup.jobs // rounds)
+        await asyncio.to_thread(wait_until_quiet, cluster)
 
     def with_cold_node(measure: Callable[[TenantLoad], Coroutine[Any, Any, tuple[float, float]]]) -> Any:
         cluster.nodes["n1"].terminate(120)
@@ -251,7 +209,80 @@ def cold(setup: Setup) -> list[Figure]:
     ]
 
 
-PARTS: Final = {"fill": (fill, 20_000_000), "copy": (copy, 2_000_000), "cold": (cold, 2_000_000)}
+def backup(setup: Setup) -> list[Figure]:
+    is_continuous, timeout_s = (setup.tree / "wheelsched/services/backup/continuous").is_dir(), 600 + setup.jobs / 1_000
+
+    def back_up(name: str) -> tuple[Path, float]:
+        """Wait until a backup has everything up to now. Return its directory, and all bytes that were written to it."""
+        if not is_continuous:
+            run_command(setup.tree, "backup", folder / name, "--url", node.url)
+            return folder / name, sum(map(directory_bytes, folder.iterdir()))
+        until_ms = now_ms()
+
+        def is_current() -> bool:
+            reached = (cluster.ask("n1", "/v1/backups/continuous") or {}).get("restorable_until")
+            return reached is not None and instant_ms(reached) >= until_ms
+
+        cluster.wait("the backup is current", is_current, timeout_s, pause_s=0.5)
+        with urllib.request.urlopen(f"{node.url}/metrics") as response:
+            samples = (sample for family in text_string_to_metric_families(response.read().decode()) for sample in family.samples)
+            return folder, next(sample.value for sample in samples if sample.name == "wheelsched_backup_uploaded_bytes_total")
+
+    async def change(load: TenantLoad) -> None:
+        await for_each(payloads, lambda job: load.must("PATCH", f"/v1/jobs/{job[1]}", job[0], {"payload": payloads[job]}))
+
+    async def check_restored(load: TenantLoad) -> None:
+        async def check(job: tuple[int, str]) -> None:
+            if (await load.must("GET", f"/v1/jobs/{job[1]}", job[0], None))["payload"] != payloads[job]:
+                raise BenchmarkFailed(f"the restored {job[1]} has an old payload")
+
+        await for_each(payloads, check)
+        tenants = [await load.must("GET", f"/v1/tenants/t{tenant}", None, None) for tenant in range(TENANTS)]
+        if (count := sum(tenant["usage"]["pending"] for tenant in tenants)) != setup.jobs:
+            raise BenchmarkFailed(f"{count:,} of {setup.jobs:,} jobs were restored")
+
+    with setup.node(copies=4) as cluster:
+        node, folder, rng = cluster.nodes["n1"], cluster.folder / "backups", random.Random()
+        payloads = {job: new_payload(rng, new_text(rng)) for job in with_load(cluster, partial(create_waiting, count=setup.jobs))}
+        wait_until_quiet(cluster)
+        node.terminate(120)
+        folder.mkdir()
+        if is_continuous:
+            node.settings |= {"backups.url": folder.as_uri(), "backups.lag_max_s": 10}
+        cluster.start()
+        cpu_before, start_s = cpu_s(cluster), time.monotonic()
+        _, base_bytes = back_up("first")
+        base_s = time.monotonic() - start_s
+        time.sleep(1)  # the CPU time of a child process counts once it has exited
+        base_cpu_s = cpu_s(cluster) - cpu_before
+        with_load(cluster, change)
+        latest, all_bytes = back_up("second")
+        node.kill()
+        shutil.rmtree(node.data_dir)
+        start_s = time.monotonic()
+        run_command(setup.tree, "restore", latest, "--config", cluster.file, temporary=cluster.folder)
+        restore_s = time.monotonic() - start_s
+        node.settings.pop("backups.url", None)
+        cluster.start()
+        with_load(cluster, check_restored)
+    return [
+        Figure("rate of the first backup", setup.jobs / base_s, "jobs/s"),
+        Figure("CPU to back up a job", base_cpu_s * 1e6 / setup.jobs, "us"),
+        Figure("size of the first backup, per job", base_bytes / setup.jobs, "bytes"),
+        Figure("written after 1% of the jobs changed, to the first backup", 100 * (all_bytes - base_bytes) / base_bytes, "%", 5),
+        Figure("rate of the restore", setup.jobs / restore_s, "jobs/s"),
+    ]
+
+
+def run_command(tree: Path, *arguments: str | Path, temporary: Path | None = None) -> None:
+    """Run the `wheelsched` command of a source tree, with `temporary` as its TMPDIR."""
+    environment = os.environ | {"PYTHONPATH": str(tree)} | ({"TMPDIR": str(temporary)} if temporary else {})
+    command = [sys.executable, "-P", "-m", "wheelsched.cli", *arguments]
+    if (done := subprocess.run(command, env=environment, capture_output=True, text=True, check=False)).returncode:
+        raise BenchmarkFailed(f"wheelsched {arguments[0]} failed: {done.stderr[-2_000:]}")
+
+
+PARTS: Final = {"fill": (fill, 20_000_000), "copy": (copy, 3_000_000), "cold": (cold, 2_000_000), "backup": (backup, 2_000_000)}
 
 
 def tree_of(commit: str) -> Path:
@@ -264,12 +295,14 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, help="how many waiting jobs to create")
     parser.add_argument("--groups", type=int, default=32)
     parser.add_argument("--settings", type=json.loads, default={}, help='settings of the nodes, such as {"store.write_buffer_mib": 16}')
+    parser.add_argument("--second-dir", type=Path, help="a directory on another disk, for the second node of `copy`")
     parser.add_argument("--commit", help="run the nodes of this commit, or of this built tree, instead of the working tree")
     parser.add_argument("--beside", metavar="COMMIT", help="also measure this commit or built tree, and show its figures as notes")
     parser.add_argument("--check", action="store_true", help="exit with 1 if a goal is missed")
     arguments = parser.parse_args()
     part, jobs = PARTS[arguments.part]
-    setup = Setup(tree_of(arguments.commit) if arguments.commit else ROOT, arguments.jobs or jobs, arguments.groups, arguments.settings)
+    tree = tree_of(arguments.commit) if arguments.commit else ROOT
+    setup = Setup(tree, arguments.jobs or jobs, arguments.groups, arguments.settings, arguments.second_dir)
     figures = part(setup)
     if arguments.beside:
         report(f"{arguments.part}, before measuring {arguments.beside}", figures, check=False)
