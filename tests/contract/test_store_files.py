@@ -128,7 +128,7 @@ async def test_a_database_that_is_killed_right_after_an_ingestion_opens_with_the
     try:
         source.write({JOBS: rows_of(2, 100)})
         target.write({JOBS: rows_of(2, 200, b"old")})
-        await target.prepare_view()
+        target._columns[JOBS].flush()
         target.write({STATE: rows_of(1, 1)}, [(JOBS, group_prefix(2), group_prefix(3))])
         await target.sync()
         (file,) = await send_group(source, target, JOBS, 2)
@@ -226,6 +226,25 @@ async def test_a_view_fails_if_its_log_is_incomplete(tmp_path, damage):
     log.write_bytes(damage(content))
     with pytest.raises(ViewFailed, match="cannot be opened"):
         await view.call(read_rows, JOBS, b"", b"")
+    store.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batches", [0, 1])
+async def test_a_view_opens_straight_after_a_crash_that_tore_the_log(tmp_path, batches):
+    store, rows = RocksStore(tmp_path / "running", SMALL), rows_of(1, 100 * batches)
+    store.write({JOBS: rows})
+    await store.sync()
+    store.write({JOBS: rows_of(2, 100)})
+    shutil.copytree(tmp_path / "running" / "db", tmp_path / "crashed" / "db")
+    store.close()
+    log = max((tmp_path / "crashed" / "db").glob("*.log"))
+    os.truncate(log, log.stat().st_size - 10)
+
+    store = RocksStore(tmp_path / "crashed", SMALL)
+    assert await store.open_view().call(read_rows, JOBS, b"", b"") == rows
+    store.write({JOBS: rows_of(3, 1)})
+    assert await store.open_view().call(read_rows, JOBS, b"", b"") == rows | rows_of(3, 1)
     store.close()
 
 

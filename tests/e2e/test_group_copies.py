@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 import subprocess
@@ -144,7 +143,7 @@ from wheelsched.core.settings import StoreSettings
 from wheelsched.store.rocks import RocksStore
 store = RocksStore(sys.argv[1], StoreSettings())
 store._columns["raft_log"].compact_range(None, None)
-print(zlib.crc32(repr([store.scan(family, b"", b"", 1 << 30) for family in ("raft_log", "state", "index")]).encode()))
+print(zlib.crc32(repr([store.scan(family, b"", b"", 1 << 30) for family in ("raft_log", "jobs", "state", "index")]).encode()))
 store.close()
 """
 
@@ -153,14 +152,15 @@ def test_the_previous_release_reads_blob_files_and_ingested_tables(tmp_path):
     rows = {keys.log_key(0, number): b"%d" % number * 400 for number in range(1_000)}
     with closing(RocksStore(tmp_path, StoreSettings())) as store:
         loader = SortedLoader(store)
+        loader.add(keys.JOBS, rows.items())
         loader.add(keys.STATE, rows.items())
         loader.finish()
         store.write({keys.RAFT_LOG: rows, keys.INDEX: rows})
-        asyncio.run(store.prepare_view())
+        store._flush_memtables()
         store.write({}, [(keys.RAFT_LOG, b"", keys.log_key(0, 500))])
     assert list(tmp_path.glob("db/*.blob"))
 
     environment = os.environ | {"PYTHONPATH": str(release_tree("489d8e74"))}
     printed = subprocess.check_output([sys.executable, "-P", "-c", READ_ALL, tmp_path], env=environment)
     expected = list(rows.items())
-    assert int(printed) == zlib.crc32(repr([expected[500:], expected, expected]).encode())
+    assert int(printed) == zlib.crc32(repr([expected[500:], expected, expected, expected]).encode())

@@ -96,7 +96,7 @@ async def test_a_listing_of_a_large_database_looks_its_rows_up_first(monkeypatch
 async def test_rocksdb_caches_what_is_read_ahead(tmp_path):
     store, rows = RocksStore(tmp_path, StoreSettings()), job_rows(1, range(2_000))
     store.write({keys.JOBS: rows})
-    await store.prepare_view()
+    store._columns[keys.JOBS].flush()
     store.empty_cache()
     empty = store._cache.get_usage()
     await store.read_ahead(keys.JOBS, [key[:-1] for key in list(rows)[1::8]])  # none of these exists
