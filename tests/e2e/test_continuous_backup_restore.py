@@ -90,19 +90,21 @@ def stored_jobs(data_dir):
         store.close()
 
 
-@pytest.mark.parametrize("processes", [1, 2])
-def test_a_restore_that_is_killed_at_any_step_installs_all_or_nothing_and_can_be_run_again(backup, tmp_path, call, processes):
+@pytest.mark.parametrize(("processes", "group_count", "has_blobs"), [(1, 2, True), (2, 4, False), (1, 2, False), (2, 2, False)])
+def test_a_restore_that_is_killed_at_any_step_installs_all_or_nothing_and_can_be_run_again(
+    backup, tmp_path, call, processes, group_count, has_blobs
+):
     if processes > 1 and sys.platform != "linux":
         pytest.skip("needs Linux")
-    file = config(tmp_path, 2 * processes, processes=processes)
+    file = config(tmp_path, group_count, processes=processes)
     file.write_text(file.read_text().replace("port: 0", "port: 8080"))
     data_dir = tmp_path / "data"
-    arguments = ["restore", str(backup[0]), "-c", str(file), *(["--without-blobs"] if processes > 1 else [])]
+    arguments = ["restore", str(backup[0]), "-c", str(file), *([] if has_blobs else ["--without-blobs"])]
     code, _, error = call(*arguments)
     assert code == 0, error
     expected = {db.parent: stored_jobs(db.parent) for db in data_dir.rglob("db")}
     blobs = sorted(data_dir.glob("blobs/*/*/*"))
-    assert len(expected) == processes and len(blobs) == (processes == 1)
+    assert len(expected) == processes and len(blobs) == has_blobs
     start_fork_server()
     for step in count():
         shutil.rmtree(data_dir)

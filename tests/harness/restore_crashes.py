@@ -13,10 +13,9 @@ from wheelsched.services.backup import restore_data_dirs
 
 
 def restore_until(arguments: list[str], step: int, temporary: str) -> None:
-    """Die by SIGKILL before the step with this number. The steps are filling each group, and each rename and deletion of a directory."""
+    """Die by SIGKILL before the step with this number. A step fills or finishes a group, or moves or deletes a directory."""
     steps = count()
     tempfile.tempdir = temporary
-    fill_group = restore_data_dirs.fill_group
 
     def take_step() -> None:
         if next(steps) == step:
@@ -26,10 +25,10 @@ def restore_until(arguments: list[str], step: int, temporary: str) -> None:
         if event in ("os.rename", "shutil.rmtree") and "wheelsched-backup-" not in str(details[0]) and os.path.isdir(str(details[0])):
             take_step()
 
-    def filling(*args, **options):
-        take_step()
-        fill_group(*args, **options)
+    def as_step(function):
+        return lambda *args, **options: take_step() or function(*args, **options)
 
-    restore_data_dirs.fill_group = filling
+    restore_data_dirs.fill_group = as_step(restore_data_dirs.fill_group)
+    restore_data_dirs.finish_replayed_group = as_step(restore_data_dirs.finish_replayed_group)
     sys.addaudithook(on_event)
     main(arguments)

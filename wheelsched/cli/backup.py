@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from wheelsched.cli.continuous_backups import is_continuous, open_store, rebuild, verify_timelines
+from wheelsched.cli.continuous_backups import RestoreSource, is_continuous, open_store, rebuild, verify_timelines
 from wheelsched.cli.earlier import with_release_flag
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.node_client import NodeConnection
@@ -228,8 +228,8 @@ def restore(
     if at is None and timeline is None and not is_continuous(path):
         return _restore(output, _folder_of(output, path), settings, nodes, hold=hold)
     folder, at_ms = _temporary_folder(), None if at is None else parse_instant(at)
-    replay = partial(rebuild, path, folder, only=timeline, at_ms=at_ms, without_blobs=without_blobs)
-    return _restore(output, folder, settings, nodes, hold=hold, replay=replay)
+    prepare = partial(rebuild, path, folder, only=timeline, at_ms=at_ms, without_blobs=without_blobs)
+    return _restore(output, folder, settings, nodes, hold=hold, prepare=prepare)
 
 
 def _overrides(node_id: str | None) -> dict[str, Value]:
@@ -258,9 +258,9 @@ def _restore(
     nodes: Sequence[str],
     *,
     hold: bool,
-    replay: Callable[[Sequence[Settings], Progress | None], tuple[BackupManifest, Path | None]] | None = None,
+    prepare: Callable[[Sequence[Settings], Progress | None], RestoreSource] | None = None,
 ) -> int:
-    """Restore the group files in `path`. For a continuous backup, `replay` first writes them there."""
+    """Restore the group files in `path`. For a continuous backup, `prepare` first writes those that are needed."""
     from wheelsched.services.backup import BackupUnusable, check_target_groups
     from wheelsched.services.backup.restore_data_dirs import check_backup, check_targets, former_standby_nodes
     from wheelsched.services.backup.restore_data_dirs import restore as restore_backup
@@ -268,27 +268,30 @@ def _restore(
 
     try:
         with output.progress() as bar:
-            if replay is None:
+            if prepare is None:
                 advance = advancer(bar, "groups checked", settings.cluster.group_count + 1)
-                manifest, blobs = check_backup(path, settings, on_group=lambda _: advance(1)), None
+                manifest, blobs, replay = RestoreSource(check_backup(path, settings, on_group=lambda _: advance(1)))
             else:
-                manifest, blobs = replay(check_targets(settings, nodes), bar)
+                manifest, blobs, replay = prepare(check_targets(settings, nodes), bar)
                 check_target_groups(manifest, settings.cluster.group_count)
             # The total is an upper bound, because a node may not hold all groups.
-            on_rows = advancer(bar, "rows written", manifest.row_count * len(nodes))
-            made = restore_backup(path, manifest, settings, nodes, hold=hold, on_rows=on_rows, blobs=blobs)
+            on_rows = advancer(None if replay else bar, "rows written", manifest.row_count * len(nodes))
+            made = restore_backup(path, manifest, settings, nodes, hold=hold, on_rows=on_rows, blobs=blobs, replay=replay)
     except (BackupUnusable, StoreError) as error:
         raise CommandFailed(str(error)) from error
     except OSError as error:
         raise CommandFailed(f"cannot write to the data directory or to TMPDIR: {error}; nothing was restored there") from error
+    # A replay does not count its rows.
     if output.as_json:
-        rows = [{"node": each.node, "data_dir": str(each.data_dir), "groups": each.groups, "rows": each.rows} for each in made]
-        output.document({"nodes": rows, "held": hold} | _summary(manifest))
-    if replay is not None:
+        rows = [
+            {"node": one.node, "data_dir": str(one.data_dir), "groups": one.groups, "rows": None if prepare else one.rows} for one in made
+        ]
+        output.document({"nodes": rows, "held": hold} | _summary(manifest) | ({"rows": None, "bytes": None} if prepare else {}))
+    if prepare is not None:
         first, last = manifest.began_at, manifest.ended_at
         output.say(f"restored to {first}" + ("" if first == last else f", and some groups further, up to {last}"))
     for each in made:
-        output.say(f"{each.node}: {each.rows:,} rows of {each.groups} groups in {each.data_dir}")
+        output.say(f"{each.node}: {'' if prepare else f'{each.rows:,} rows of '}{each.groups} groups in {each.data_dir}")
     if settings.cluster.nodes:
         names = ", ".join(node.id for node in settings.cluster.nodes)
         output.say(f"start {names}; the cluster forms once all of them are running, each restored from this backup")

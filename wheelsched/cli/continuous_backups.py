@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -18,13 +18,17 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.progress import describe_remaining, percent_done
 from wheelsched.core.settings import Settings
 from wheelsched.core.urls import check_store_url
+from wheelsched.model.keys import META_GROUP
 
 if TYPE_CHECKING:
     from rich.progress import Progress
 
+    from wheelsched.model.rows import GroupState
     from wheelsched.services.backup.continuous.rebuild import TimelineReader
     from wheelsched.services.backup.continuous.timelines import Timeline
-    from wheelsched.services.backup.format import RebuiltManifest
+    from wheelsched.services.backup.format import BackupManifest
+    from wheelsched.services.backup.restore_data_dirs import ReplayGroups
+    from wheelsched.store import Store
     from wheelsched.store.object_store import ObjectStore
 
 
@@ -141,9 +145,16 @@ def reporting_errors(path: str) -> Iterator[None]:
     from wheelsched.services.backup import BackupUnusable
 
     try:
-        yield
+        with _reporting_outage(path):
+            yield
     except BackupUnusable as error:
         raise CommandFailed(f"{path}: {error}") from error
+
+
+@contextmanager
+def _reporting_outage(path: str) -> Iterator[None]:
+    try:
+        yield
     except Unavailable as error:
         raise CommandFailed(f"cannot copy the backup from {path}: {error.__cause__ or error}") from error
 
@@ -185,42 +196,73 @@ def verify_timelines(output: Output, path: str, only: str | None) -> int:
     return FAILURE if faults else OK
 
 
+class RestoreSource(NamedTuple):
+    """The arguments with which `restore_data_dirs.restore` restores a backup."""
+
+    manifest: BackupManifest
+    blobs: Path | None = None
+    replay: ReplayGroups | None = None
+
+
 def rebuild(
     path: str, folder: Path, targets: Sequence[Settings], bar: Progress | None, *, only: str | None, at_ms: int | None, without_blobs: bool
-) -> tuple[RebuiltManifest, Path | None]:
-    """Replay the groups that the processes `targets` need into `folder`. Return their manifest, and any blobs for the data directory."""
+) -> RestoreSource:
+    """Prepare the restore of a continuous backup for the processes `targets`, using `folder` for temporary files.
+
+    The data groups are normally replayed straight into the data directories. They go through files in `folder` only if they must be
+    split, or if they determine which blobs to restore.
+    """
     from wheelsched.services.backup.continuous.rebuild import TimelineReader
     from wheelsched.services.backup.continuous.timelines import choose_timeline, read_timelines
     from wheelsched.services.backup.restore_data_dirs import groups_needed
+
+    def replay(store: Store, groups: Sequence[int]) -> Iterator[tuple[int, GroupState]]:
+        reader.on_bytes = advancer(bar, "bytes replayed", reader.bytes_to_replay(groups, at_ms))
+        for group in groups:
+            with _reporting_outage(path):
+                state = asyncio.run(reader.replay_into(store, group, at_ms))
+                if wants_blobs and reader.blob_refs:
+                    with _suggesting_without_blobs():
+                        asyncio.run(reader.check_blobs())  # names them, because the backup has none
+            yield group, state
 
     objects = open_store(path)
     with reporting_errors(path):
         timeline = choose_timeline(asyncio.run(read_timelines(objects, only)), at_ms)
         if (count := timeline.about.group_count) > targets[0].cluster.group_count:
             raise CommandFailed(f"the backup has {count} groups, which cannot be merged; set cluster.group_count: {count} or more")
-        groups = groups_needed(timeline.about.group_count, targets)
-        reader = TimelineReader(objects, timeline)
+        reader, wants_blobs = TimelineReader(objects, timeline), timeline.about.has_blobs and not without_blobs
+        if count == targets[0].cluster.group_count and not (wants_blobs and asyncio.run(reader.blob_names())):
+            return RestoreSource(asyncio.run(reader.rebuild([META_GROUP], at_ms, folder)), replay=replay)
+        groups = groups_needed(count, targets)
         reader.on_bytes = advancer(bar, "bytes replayed", reader.bytes_to_replay(groups, at_ms))
         manifest = asyncio.run(reader.rebuild(groups, at_ms, folder))
-        if without_blobs or not timeline.about.has_blobs or not reader.blob_refs:
-            return manifest, None
-        return manifest, asyncio.run(_fetch_blobs(reader, folder / "blobs", targets[0], bar))
+        if not wants_blobs or not reader.blob_refs:
+            return RestoreSource(manifest)
+        return RestoreSource(manifest, asyncio.run(_fetch_blobs(reader, folder / "blobs", targets[0], bar)))
+
+
+@contextmanager
+def _suggesting_without_blobs() -> Iterator[None]:
+    from wheelsched.services.backup import BackupUnusable
+
+    try:
+        yield
+    except BackupUnusable as error:
+        raise BackupUnusable(f"{error}; --without-blobs restores everything but the blobs") from error
 
 
 async def _fetch_blobs(reader: TimelineReader, folder: Path, settings: Settings, bar: Progress | None) -> Path | None:
-    from wheelsched.services.backup import BackupUnusable
     from wheelsched.store.object_store import ObjectStore
 
     if settings.cluster.nodes and not settings.blobs.url:
         raise CommandFailed("the backup has blobs, which a cluster keeps in blobs.url; set that, or use --without-blobs", exit_code=USAGE)
-    try:
+    with _suggesting_without_blobs():
         names = await reader.check_blobs()
         advance, local = advancer(bar, "blobs", len(names)), ObjectStore(folder.as_uri(), "TMPDIR")
         for name in names:
             await reader.copy_blob(name, local)
             advance(1)
-    except BackupUnusable as error:
-        raise BackupUnusable(f"{error}; --without-blobs restores everything but the blobs") from error
     if not settings.blobs.url:
         return folder
     shared = ObjectStore(settings.blobs.url, "blobs.url")

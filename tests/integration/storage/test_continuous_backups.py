@@ -4,7 +4,7 @@ import asyncio
 import json
 import shutil
 import tarfile
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
@@ -13,6 +13,7 @@ import yaml
 from tests.harness.backups import rebuild_all
 from tests.harness.node import START_MS, DirectNode, open_test_node
 from tests.harness.objects import mock_bucket, names_in, s3_error
+from wheelsched.core.errors import Unavailable
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import SettingsError, StoreSettings
 from wheelsched.model import keys, tenants
@@ -20,7 +21,10 @@ from wheelsched.model.rows import decode_state
 from wheelsched.runtime.config import load_settings
 from wheelsched.services.backup.continuous import layout, rebuild, service
 from wheelsched.services.backup.continuous.timelines import read_timelines
+from wheelsched.store import sorted_loader
+from wheelsched.store.format import directory_format
 from wheelsched.store.object_store import ObjectStore
+from wheelsched.store.raftlog import stored_groups
 from wheelsched.store.rocks import RocksStore
 
 DAY_S = 86_400
@@ -106,6 +110,41 @@ def test_a_large_group_is_replayed_on_disk(recorded, restore, tmp_path, monkeypa
     assert len(restored_rows(tmp_path)) == 30
 
 
+@pytest.mark.blocking_allowed
+@pytest.mark.parametrize("second", [9.999, 20.001, 31])
+def test_a_replay_into_the_data_directory_gives_the_same_rows_as_one_through_files(recorded, restore, tmp_path, monkeypatch, second):
+    """A backup with blobs goes through files."""
+    written, write = [], rebuild._write_group_file
+    monkeypatch.setattr(rebuild, "_write_group_file", lambda group, folder: written.append(group.replica.group) or write(group, folder))
+    monkeypatch.setattr(sorted_loader, "FILE_ROW_BYTES_MIN", 1)
+    results = []
+    for options, groups in (((), [0, 1, keys.META_GROUP]), (["--without-blobs"], [keys.META_GROUP])):
+        written.clear()
+        assert restore(recorded, "--at", at(second), *options)[0] == 0 and written == groups
+        with closing(RocksStore(tmp_path / "data", StoreSettings(), identity=None)) as store:
+            rows = [store.scan(family, b"", b"", 1_000) for family in keys.STATE_FAMILIES]
+            results.append((rows, stored_groups(store), directory_format(store)))
+        shutil.rmtree(tmp_path / "data")
+    assert results[0] == results[1]
+
+
+def test_a_restore_that_loses_the_bucket_keeps_its_finished_groups(recorded, restore, tmp_path, monkeypatch):
+    read, lost, get = [], ["/log/001/"], ObjectStore.get
+
+    async def get_unless_lost(self, name):
+        read.append(name)
+        if any(folder in name for folder in lost):
+            raise Unavailable("the bucket is unreachable")
+        return await get(self, name)
+
+    monkeypatch.setattr(ObjectStore, "get", get_unless_lost)
+    code, _, error = restore(recorded, "--without-blobs")
+    assert code == 1 and "unreachable" in error and not (tmp_path / "data" / "db").exists()
+    read.clear(), lost.clear()
+    assert restore(recorded, "--without-blobs")[0] == 0 and len(restored_rows(tmp_path)) == 30
+    assert {name.split("/")[2] for name in read if "/heads/" not in name} == {"001", "meta"}
+
+
 def test_a_time_outside_the_range_is_rejected_with_the_range_that_list_shows(recorded, restore, call, tmp_path):
     (timeline,) = json.loads(call("backups", "list", recorded.as_uri(), "--json")[1])["timelines"]
     (listed,) = timeline["ranges"]
@@ -141,9 +180,10 @@ def test_verify_and_restore_name_any_damaged_file_and_change_nothing(recorded, r
         code, out, _ = call("verify", recorded, "--json")
         (fault,) = json.loads(out)["faults"]
         assert code == 1 and name in fault
-        code, _, error = restore(recorded)
-        assert code == 1 and name in error
-        assert not (tmp_path / "data").exists()
+        for options in [()] if "blobs" in path.parts else [(), ["--without-blobs"]]:
+            code, _, error = restore(recorded, *options)
+            assert code == 1 and name in error
+            assert not (tmp_path / "data").exists()
         path.write_bytes(intact)
 
 

@@ -87,7 +87,7 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RebuiltManifest(BackupManifest, frozen=True, kw_only=True):
-    """Describes the files that were replayed from a continuous backup. It is never stored, and `groups` has only those that were needed.
+    """Describes the files that were replayed from a continuous backup. It is never stored, and `groups` has only those that have a file.
 
     `deleted_tenants` are those that the meta group no longer knows, but that may still have rows in another group.
     """

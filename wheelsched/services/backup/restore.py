@@ -119,6 +119,15 @@ def fill_group(
     store.write(puts)
 
 
+def finish_replayed_group(store: Store, group: int, state: GroupState) -> None:
+    """Do what `fill_group` does after writing the rows, for a data group that a continuous backup has been replayed into."""
+    puts: Puts = {}
+    if store.get(keys.META, promotion_key := keys.group_prefix(group) + PROMOTION_LETTER) is not None:
+        puts[keys.META] = {promotion_key: None}
+    add_first_rows(puts, group, restored_state(state))
+    store.write(puts)
+
+
 def _deleted_tenants(store: Store, folder: Path) -> list[str]:
     """Return the tenants that were deleted while the backup was being taken, but still have rows in it.
 

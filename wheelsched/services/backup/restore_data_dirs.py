@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import random
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,12 +28,13 @@ from wheelsched.core.settings import Settings, raft_id_of
 from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
 from wheelsched.model.cluster import MEMBERS_PREFIX, MemberState, decode_member
 from wheelsched.model.keys import META, META_GROUP
+from wheelsched.model.rows import GroupState
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.per_process_settings import process_settings
 from wheelsched.services.backup import BackupManifest, BackupUnusable, check_target_groups, fill_group, verify
 from wheelsched.services.backup.format import BackupGroupReader, ManifestGroupEntry, RebuiltManifest
 from wheelsched.services.backup.group_splitting import BackupGroupSplitter, groups_from
-from wheelsched.services.backup.restore import check_splittable
+from wheelsched.services.backup.restore import check_splittable, finish_replayed_group
 from wheelsched.store import Store, StoreError
 from wheelsched.store.data_directory import DB_NAME, PID_NAME, DataDirectory, DirectoryIdentity, sync_directory
 from wheelsched.store.disk_space import BALLAST_NAME
@@ -49,6 +50,9 @@ _MARK_NAME: Final = "restored-from"
 _PLAN_NAME: Final = ".plan"
 _BLOBS_NAME: Final = "blobs"
 _MAY_BE_THERE: Final = frozenset((PID_NAME, ASIDE_NAME, PROCESSES_NAME, "lost+found"))
+
+# Writes the rows of some data groups into a store, and yields each group with its state as soon as it is complete.
+ReplayGroups = Callable[[Store, Sequence[int]], Iterator[tuple[int, GroupState]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,26 +105,32 @@ def restore(
     hold: bool = False,
     on_rows: Callable[[int], None] = lambda _: None,
     blobs: Path | None = None,
+    replay: ReplayGroups | None = None,
 ) -> list[RestoredNode]:
     """Create the data directories of `nodes`, and of all their processes, from a backup. All are checked before any is written.
 
     With `hold`, the restored cluster starts no jobs until an operator releases it. `on_rows` is called with the row count of each chunk.
-    `blobs` is a directory of blobs for a single node.
+    `blobs` is a directory of blobs for a single node. `replay` supplies the data groups, if `folder` has only the meta group.
     Raise `BackupUnusable` if the backup is damaged, and `StoreError` if a directory is not empty, is in use or cannot be written.
     """
     targets = _targets(settings, nodes)
     mark = f"{origin_of(manifest, hold=hold)}\n"
     directories = []
+    created = [path for each in map(data_dir, targets) for path in (each, each / ASIDE_NAME) if not path.exists()]
     try:
         for target in targets:
             directories.append(DataDirectory(data_dir(target)))
             _check_empty(directories[-1].path, mark)
-        made = [_stage_node(folder, manifest, target, hold, on_rows, mark, blobs) for target in targets]
+        made = [_stage_node(folder, manifest, target, hold, on_rows, mark, blobs, replay) for target in targets]
         for directory in directories:
             _install(directory.path)
         for directory in directories:
             shutil.rmtree(directory.path / ASIDE_NAME)
         return made
+    except BackupUnusable:
+        for path in created:
+            shutil.rmtree(path, ignore_errors=True)
+        raise
     finally:
         for directory in directories:
             directory.release()
@@ -186,7 +196,14 @@ def _copy_durably(source: Path, target: Path) -> None:
 
 
 def _stage_node(
-    folder: Path, manifest: BackupManifest, settings: Settings, hold: bool, on_rows: Callable[[int], None], mark: str, blobs: Path | None
+    folder: Path,
+    manifest: BackupManifest,
+    settings: Settings,
+    hold: bool,
+    on_rows: Callable[[int], None],
+    mark: str,
+    blobs: Path | None,
+    replay: ReplayGroups | None,
 ) -> RestoredNode:
     node, path = settings.node.id, data_dir(settings)
     staging = path / ASIDE_NAME
@@ -203,7 +220,7 @@ def _stage_node(
         on_rows(count)
 
     try:
-        restored = fill_node(store, folder, manifest, settings, hold=hold, on_rows=count_rows)
+        restored = fill_node(store, folder, manifest, settings, hold=hold, on_rows=count_rows, replay=replay)
     finally:
         store.close()
     if blobs is not None:
@@ -240,6 +257,7 @@ def fill_node(
     *,
     hold: bool = False,
     on_rows: Callable[[int], None] = lambda _: None,
+    replay: ReplayGroups | None = None,
 ) -> list[int]:
     """Write the groups that belong on `settings.node.id` into a store, without syncing it. Return their numbers.
 
@@ -259,14 +277,22 @@ def fill_node(
         if wanted and wanted[0] in complete:
             on_rows(entry.rows * len(wanted) // len(groups_from(entry.group, old_count, new_count)))
         elif wanted:
-            store.write({}, [each for group in wanted for each in state_ranges(group) if store.scan(*each, 1)])
+            _delete_rows(store, wanted)
             splitter = None if new_count == old_count else BackupGroupSplitter(entry.group, old_count, new_count, wanted)
             fill_group(store, folder, entry, hold=marker, on_rows=on_rows, splitter=splitter, deleted_tenants=deleted_tenants)
+    if replay is not None and (wanted := [group for group in held if group != META_GROUP and group not in complete]):
+        _delete_rows(store, wanted)
+        for group, state in replay(store, wanted):
+            finish_replayed_group(store, group, state)
     puts: Puts = {}
-    add_directory_format(store, puts, manifest.format)
+    add_directory_format(store, puts, max(manifest.format, *(state.format for state in stored_groups(store).values())))
     store.write(puts)
     assert META_GROUP in held, "every node has the meta group"
     return held
+
+
+def _delete_rows(store: Store, groups: Sequence[int]) -> None:
+    store.write({}, [each for group in groups for each in state_ranges(group) if store.scan(*each, 1)])
 
 
 def _fail(message: str) -> NoReturn:

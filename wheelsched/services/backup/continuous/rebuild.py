@@ -1,4 +1,4 @@
-"""Replays a continuous backup into the group files of an ordinary backup, and verifies one. This blocks, so it is only for commands.
+"""Replays a continuous backup into a store or into the group files of a one-off backup, and verifies one. This blocks the event loop.
 
 A replay starts in the data format of its base copy, and changes format where the log does, exactly as the replicas did. The golden logs
 guarantee that this release writes the same rows as the one that ran the log, and the leader's counters in each segment check that.
@@ -122,6 +122,10 @@ class TimelineReader:
             deleted_tenants=tuple(deleted),
         )
 
+    async def replay_into(self, store: Store, group: int, at_ms: int | None) -> GroupState:
+        """Write a data group's rows into a store that has none of them, and return the group's state. This fails like `rebuild`."""
+        return (await self._replay(store, group, at_ms, 0)).replica.state
+
     @contextmanager
     def _scratch_store(self, group: int, at_ms: int | None, parent: Path | None) -> Iterator[Store]:
         if self.bytes_to_replay([group], at_ms) < IN_MEMORY_BYTES_MAX:
@@ -179,7 +183,7 @@ class TimelineReader:
 
     async def check_blobs(self) -> list[str]:
         """Return the names of the copies of `blob_refs`. Raise `BackupUnusable` if one is missing."""
-        names = [name for name in await self._blob_names() if name.rpartition("/")[2] in self.blob_refs]
+        names = [name for name in await self.blob_names() if name.rpartition("/")[2] in self.blob_refs]
         if missing := sorted(self.blob_refs.difference(name.rpartition("/")[2] for name in names)):
             raise BackupUnusable(summarize([f"{ref} is missing from {layout.blobs_folder(self.timeline.id)}" for ref in missing]))
         return names
@@ -187,7 +191,7 @@ class TimelineReader:
     async def copy_blob(self, name: str, target: ObjectStore) -> None:
         await target.put(name, io.BytesIO(await self._read_blob(name)))
 
-    async def _blob_names(self) -> list[str]:
+    async def blob_names(self) -> list[str]:
         folder = layout.blobs_folder(self.timeline.id)
         return [name.removeprefix(f"{folder}/") async for names in self.objects.names(folder) for name in names if is_blob(name)]
 
@@ -227,7 +231,7 @@ class TimelineReader:
         if self.timeline.heads and self.timeline.about.has_blobs:
             with noting_faults():
                 await self.check_blobs()
-            for name in await self._blob_names():
+            for name in await self.blob_names():
                 with noting_faults():
                     await self._read_blob(name)
         pruned = await self._pruned_since() if faults else set()
