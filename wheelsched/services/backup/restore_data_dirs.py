@@ -128,8 +128,9 @@ def restore(
             shutil.rmtree(directory.path / ASIDE_NAME)
         return made
     except BackupUnusable:
-        for path in created:
-            shutil.rmtree(path, ignore_errors=True)
+        if replay is not None:  # its files were not checked beforehand, and a damaged backup must change nothing
+            for path in created:
+                shutil.rmtree(path, ignore_errors=True)
         raise
     finally:
         for directory in directories:
