@@ -97,9 +97,13 @@ def copy(setup: Setup) -> list[Figure]:
         await load.wait_started(expected + sum(await asyncio.gather(*creates)))
         return load.take_lateness()[PRECISE], *spent
 
+    # Release 0.2 keeps its first replication factor, so it moves half of the groups to the second node instead of copying all.
+    share = 1 if (setup.tree / "wheelsched/store/sorted_files.py").exists() else 0.5
+
     def is_copied() -> bool:
         groups = (cluster.ask("n1", "/v1/cluster") or {}).get("groups", ())
-        return bool(groups) and all(sum(replica["role"] == "voter" for replica in group["replicas"]) == 2 for group in groups)
+        arrived = [group for group in groups if any(one["node"] == "n2" and one["role"] == "voter" for one in group["replicas"])]
+        return sum(group["group"].isdecimal() for group in arrived) >= setup.groups * share
 
     async def create(load: TenantLoad) -> float:
         before = cpu_s(cluster)
@@ -120,14 +124,14 @@ def copy(setup: Setup) -> list[Figure]:
         after, after_cpu_s, after_s = await probe_until(load, asyncio.ensure_future(asyncio.sleep(PROBE_ALONE_S)))
         # Replication itself makes the precise jobs slower and more expensive. It covers half of the groups on average during the copy,
         # so the baseline consists of the times before and after it.
-        copy_us = (copy_cpu_s - (before_cpu_s + after_cpu_s) / (before_s + after_s) * copy_s) * 1e6 / setup.jobs
+        copy_us = (copy_cpu_s - (before_cpu_s + after_cpu_s) / (before_s + after_s) * copy_s) * 1e6 / (setup.jobs * share)
         during_ms, alone_ms = percentile(during, 0.99), percentile(before + after, 0.99)
         return [
             Figure("CPU to create a job", create_us, "us"),
             Figure("CPU to copy a job, on both sides", copy_us, "us", note="without that of the precise jobs"),
             Figure("CPU to copy, to that to create", copy_us / create_us, "x", 0.25),
-            Figure("rate of the copy", setup.jobs / copy_s, "jobs/s"),
-            Figure("disk per job at the second node", directory_bytes(second.data_dir / "db") / setup.jobs, "bytes"),
+            Figure("rate of the copy", setup.jobs * share / copy_s, "jobs/s"),
+            Figure("disk per job at the second node", directory_bytes(second.data_dir / "db") / (setup.jobs * share), "bytes"),
             Figure("precise p99 before the copy", percentile(before, 0.99), "ms"),
             Figure("precise p99 before and after the copy", alone_ms, "ms"),
             Figure("precise p99 during the copy", during_ms, "ms"),
