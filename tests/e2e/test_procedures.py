@@ -204,8 +204,14 @@ def test_a_damaged_replica_is_found_and_rebuilt(make_cluster):
     cluster = make_cluster(3, settings={"store.check_interval_s": 1, "store.rebuild_damaged": "true"})
     cluster.start()
     cold = operations.store_cold_jobs(cluster.nodes["n1"].url)
-    restart(cluster, "n2")
-    restart(cluster, "n3")
+
+    def has_table_after_restart(name):
+        """A follower may not have received the jobs yet, because they need only a majority."""
+        restart(cluster, name)
+        return operations.jobs_tables(cluster.nodes[name].data_dir)
+
+    cluster.wait("n2 has a table of jobs", lambda: has_table_after_restart("n2"), pause_s=1)
+    cluster.wait("n3 has a table of jobs", lambda: has_table_after_restart("n3"), pause_s=1)
     with under_load(cluster, read_at="n2"):
         table = operations.rebuild(cluster, "n2")
     assert table.name in cluster.nodes["n2"].log()

@@ -109,10 +109,13 @@ def store_cold_jobs(url: str) -> set[str]:
         return {job.job_id for job in client.jobs.create_many(NewJob("cold", payload, delay_s=86_400) for payload in payloads)}
 
 
+def jobs_tables(data_dir: Path) -> list[Path]:
+    return [file for file in (data_dir / "db").glob("*.sst") if b"namejobs" in file.read_bytes()]
+
+
 def damage_jobs_table(data_dir: Path) -> Path:
     """Invert eight bytes in the largest table file of the `jobs` family, and return the file. A restart writes such a file."""
-    tables = [file for file in (data_dir / "db").glob("*.sst") if b"namejobs" in file.read_bytes()]
-    table = max(tables, key=lambda file: file.stat().st_size)
+    table = max(jobs_tables(data_dir), key=lambda file: file.stat().st_size)
     with table.open("r+b") as file:
         file.seek(table.stat().st_size * 3 // 8)
         inverted = bytes(byte ^ 0xFF for byte in file.read(8))
