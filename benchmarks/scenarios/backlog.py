@@ -2,7 +2,7 @@
 
 `fill`    Create 20 million jobs on one node. Measure the bytes written for each job, and the CPU time of each twentieth of the jobs.
 `copy`    Create 3 million jobs on one node, and add a second node that copies all groups. Compare the CPU time of the copy, on both
-          sides, with that of creating the jobs. Precise jobs run meanwhile, and their lateness is compared with that without a copy.
+          sides, with that of creating the jobs. Precise jobs run meanwhile, and their lateness is compared with that before the copy.
 `cold`    Among 2 million jobs, 1,500 precise and 18,500 flexible ones are due in the same second. Restart the node with none of its files
           in the page cache, and measure their lateness and how much the event loop itself reads from disk. Then do so for a listing.
 `backup`  Back up 2 million jobs to a directory, give 1% of them a new payload, bring the backup up to date, and restore it. A release
@@ -122,20 +122,19 @@ def copy(setup: Setup) -> list[Figure]:
         during, copy_cpu_s, copy_s = await probe_until(load, asyncio.ensure_future(copying))
         await asyncio.to_thread(wait_until_quiet, cluster)
         after, after_cpu_s, after_s = await probe_until(load, asyncio.ensure_future(asyncio.sleep(PROBE_ALONE_S)))
-        # Replication itself makes the precise jobs slower and more expensive. It covers half of the groups on average during the copy,
-        # so the baseline consists of the times before and after it.
+        # Replication makes the precise jobs more expensive, and covers half of the groups on average during the copy.
         copy_us = (copy_cpu_s - (before_cpu_s + after_cpu_s) / (before_s + after_s) * copy_s) * 1e6 / (setup.jobs * share)
-        during_ms, alone_ms = percentile(during, 0.99), percentile(before + after, 0.99)
+        before_ms, during_ms = percentile(before, 0.99), percentile(during, 0.99)
         return [
             Figure("CPU to create a job", create_us, "us"),
             Figure("CPU to copy a job, on both sides", copy_us, "us", note="without that of the precise jobs"),
             Figure("CPU to copy, to that to create", copy_us / create_us, "x", 0.25),
             Figure("rate of the copy", setup.jobs * share / copy_s, "jobs/s"),
             Figure("disk per job at the second node", directory_bytes(second.data_dir / "db") / (setup.jobs * share), "bytes"),
-            Figure("precise p99 before the copy", percentile(before, 0.99), "ms"),
-            Figure("precise p99 before and after the copy", alone_ms, "ms"),
+            Figure("precise p99 before the copy", before_ms, "ms"),
+            Figure("precise p99 before and after the copy", percentile(before + after, 0.99), "ms"),
             Figure("precise p99 during the copy", during_ms, "ms"),
-            Figure("precise p99 during the copy, to that before and after", during_ms / alone_ms, "x", 2),
+            Figure("precise p99 during the copy, to that before", during_ms / before_ms, "x", 2),
         ]
 
     with setup.node(copies=2) as cluster, TemporaryDirectory(dir=setup.second_dir or cluster.folder) as second_dir:

@@ -90,9 +90,9 @@ def stored_jobs(data_dir):
         store.close()
 
 
-@pytest.mark.parametrize(("processes", "group_count", "has_blobs"), [(1, 2, True), (2, 4, False), (1, 2, False)])
+@pytest.mark.parametrize(("processes", "group_count", "has_blobs", "steps"), [(1, 2, True, 7), (2, 4, False, 7), (1, 2, False, 6)])
 def test_a_restore_that_is_killed_at_any_step_installs_all_or_nothing_and_can_be_run_again(
-    backup, tmp_path, call, processes, group_count, has_blobs
+    backup, tmp_path, call, processes, group_count, has_blobs, steps
 ):
     if processes > 1 and sys.platform != "linux":
         pytest.skip("needs Linux")
@@ -125,5 +125,5 @@ def test_a_restore_that_is_killed_at_any_step_installs_all_or_nothing_and_can_be
             code, _, error = call(*arguments)
             assert code == 0, error
             assert {path: stored_jobs(path) for path in expected} == expected and sorted(data_dir.glob("blobs/*/*/*")) == blobs
-    assert step >= 6 + has_blobs
+    assert step >= steps
     print(f"\nkilled at {step} steps")

@@ -110,7 +110,7 @@ async def test_a_due_job_goes_to_exactly_one_of_many_waiters(node: NodeProcess, 
         handed.append(body["jobs"][0])
         del answers[answer]
     assert Counter(job["attempt"] for job in handed) == {1: JOBS}
-    await asyncio.to_thread(wait_until, lambda: http.get("/status")["waiters"] == WAITERS - JOBS)
+    assert http.get("/status")["waiters"] == WAITERS - JOBS
     assert not any(answer.done() for answer in answers)
     print(f"{WAITERS} waiters: due to answer {statistics.median(took_ms):.1f} ms at the median, {max(took_ms):.1f} ms at most")
     for answer in answers:

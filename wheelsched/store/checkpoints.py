@@ -34,7 +34,7 @@ def wal_bytes(db_path: Path) -> int:
 
 
 def take_checkpoint(db_path: Path, folder: Path, sequence: int) -> Checkpoint:
-    """Link a database's files into the new directory `folder`, except for blob files. Nothing may be written to it meanwhile.
+    """Link a database's files into the new directory `folder`, except for blob files. No rows may be written meanwhile.
 
     Flushes and compactions may go on. RocksDB creates a file before the manifest names it, and deletes it only after a later record has
     dropped it. So all files are there if the manifest has not grown while they were being linked.

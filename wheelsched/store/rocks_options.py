@@ -131,12 +131,13 @@ def family_options(family: str, settings: StoreSettings, cache: Any, *, spare_by
     if family in (JOBS, INDEX, RAFT_LOG):
         # The trigger by ratio is off, because it also marks a file of a few rows, whose compaction can rewrite a whole level.
         options.add_compact_on_deletion_collector_factory(2 * DELETIONS_TO_COMPACT, DELETIONS_TO_COMPACT, 0.0)
-    # A full WAL flushes all families. `jobs` has room for its rows until then, which keeps its files large. The log makes way for it,
-    # because its blob files cost the same at any size.
+    # A full WAL flushes all families. `jobs` gets half of the memory, so that it is not flushed earlier and its files are large. The Raft
+    # log gets less, because small flushes do not make it write more.
     buffer_bytes = settings.write_buffer_mib * MIB
     options.set_write_buffer_size(max(buffer_bytes // {JOBS: 2, RAFT_LOG: 8}.get(family, 4), MIB))
     options.set_max_bytes_for_level_base(min(2 * buffer_bytes, 256 * MIB))  # RocksDB's default, or less on a small node
     if (shape := _LEVEL_SHAPES.get(family)) is not None:
+        # On a small disk, `jobs` is merged in smaller batches, down to a quarter of the size.
         share = min(max(spare_bytes / (_MERGE_BUFFERS * buffer_bytes), 0.25), 1) if family == JOBS else 1
         options.set_level_zero_file_num_compaction_trigger(round(shape.level_0_files * share))
         options.set_max_bytes_for_level_base(round(shape.base_buffers * buffer_bytes * share))

@@ -23,7 +23,7 @@ from wheelsched.store.checkpoints import Checkpoint, complete_checkpoint
 from wheelsched.store.rocks_options import MIB, below, table_options
 from wheelsched.store.views import SortedFile, ViewFailed
 
-# On a core that the node keeps busy, this leaves the child a quarter. Less would prolong the time in which a group lacks a copy.
+# On a core that the node keeps busy, this leaves the child up to a quarter. Less would prolong the time that a group lacks a copy.
 _NICENESS: Final = 5
 # The kernel may let the child finish its time slice while the node waits for a core, so it yields about twice a millisecond.
 _YIELD_BYTES: Final = 64 * 1024
@@ -67,14 +67,14 @@ class CheckpointReader:
             return None
         writer = rocksdict.SstFileWriter(table_options(family, self._cache))
         writer.open(str(self._file_path))
-        row_bytes = pause_bytes = 0
+        row_bytes = next_yield_bytes = 0
         for key, value in chain([first], rows):
             writer[key] = value
             row_bytes += len(key) + len(value)
-            if row_bytes >= pause_bytes:
+            if row_bytes >= next_yield_bytes:
                 if row_bytes >= row_bytes_max:
                     break
-                pause_bytes = min(row_bytes + _YIELD_BYTES, row_bytes_max)
+                next_yield_bytes = min(row_bytes + _YIELD_BYTES, row_bytes_max)
                 os.sched_yield()
         else:
             self._check_is_end(family, key + b"\0", end)

@@ -17,6 +17,7 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import SettingsError, StoreSettings
 from wheelsched.model import keys, tenants
+from wheelsched.model.promotion import PROMOTION_LETTER
 from wheelsched.model.rows import decode_state
 from wheelsched.runtime.config import load_settings
 from wheelsched.services.backup.continuous import layout, rebuild, service
@@ -126,6 +127,19 @@ def test_a_replay_into_the_data_directory_gives_the_same_rows_as_one_through_fil
             results.append((rows, stored_groups(store), directory_format(store)))
         shutil.rmtree(tmp_path / "data")
     assert results[0] == results[1]
+
+
+def test_a_replayed_group_forgets_the_old_clusters_forced_promotion(recorded, restore, tmp_path, monkeypatch):
+    key, replay_into = keys.group_prefix(0) + PROMOTION_LETTER, rebuild.TimelineReader.replay_into
+
+    async def replay_promoted(self, store, group, at_ms):
+        state = await replay_into(self, store, group, at_ms)
+        store.write({keys.META: {key: b"promotion"} if group == 0 else {}})
+        return state
+
+    monkeypatch.setattr(rebuild.TimelineReader, "replay_into", replay_promoted)
+    assert restore(recorded, "--without-blobs")[0] == 0
+    assert key not in dict(restored_rows(tmp_path, keys.META))
 
 
 def test_a_restore_that_loses_the_bucket_keeps_its_finished_groups(recorded, restore, tmp_path, monkeypatch):

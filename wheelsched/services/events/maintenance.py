@@ -42,7 +42,7 @@ class EventFeedMaintenance:
         self._alerts = alerts
         self._clock = clock
         self._keep_ms = keep_s * 1000
-        self._spared_ms: dict[int, int] = {}  # by group: the result of its last `_trim`
+        self._next_cutoff_ms: dict[int, int] = {}  # by group: it is trimmed again once events of this time have expired
         self._check_at_ms = self._trim_at_ms = clock.mono_ms() + _CHECK_EVERY_MS
 
     async def run(self) -> None:
@@ -68,15 +68,16 @@ class EventFeedMaintenance:
             for group in list(self._dispatcher.led):
                 before_ms = self._clock.wall_ms() - self._keep_ms
                 # The upper bound fails only if the clock has been set back.
-                if not before_ms <= self._spared_ms.get(group, 0) <= before_ms + self._keep_ms:
+                if not before_ms <= self._next_cutoff_ms.get(group, 0) <= before_ms + self._keep_ms:
                     with suppress(WheelschedError):  # left to the next trim or the group's next leader
-                        self._spared_ms[group] = await self._trim(group, before_ms)
+                        self._next_cutoff_ms[group] = await self._trim(group, before_ms)
 
     async def _trim(self, group: int, before_ms: int) -> int:
-        """Delete a group's events from before `before_ms`. Return the time that must expire before the group is trimmed again."""
+        """Delete a group's events from before `before_ms`. Return its new `_next_cutoff_ms`."""
         # Each tenant's oldest event lies in a block of its own, which nothing else keeps in the caches.
         await self._dispatcher.budget.wait_out_burst()
-        await self._store.read_ahead(keys.META, list({key_of(group, EVENTS, queue.tenant) for queue in self._dispatcher.queues}))
+        known_tenants = {queue.tenant for queue in self._dispatcher.queues}
+        await self._store.read_ahead(keys.META, [key_of(group, EVENTS, tenant) for tenant in known_tenants])
         start = key_of(group, EVENTS)
         end = keys.prefix_end(start)
         oldest_ms = self._clock.wall_ms()
