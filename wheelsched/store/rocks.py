@@ -42,6 +42,7 @@ from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk, spare_by
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.group_commit import GroupCommitSyncer
+from wheelsched.store.log_blobs import BlobGarbageMonitor
 from wheelsched.store.read_ahead import ReadAheadPool
 from wheelsched.store.rocks_files import RocksFileArea
 from wheelsched.store.rocks_options import MIB, below, database_options, family_options, is_level_0_busy, is_near_throttling
@@ -100,6 +101,7 @@ class RocksStore(WriteBufferedStore):
         self._closed = False
         self._has_purged, self._purged_checks = False, 0
         self._has_dropped_entries = False
+        self._log_garbage = BlobGarbageMonitor()
         self._empty_spans = {family: DeletedKeyRanges() for family in HISTORY_FAMILIES}
         self._range_counts = dict.fromkeys(FAMILIES, 0)  # range deletions since each family was last flushed for them
         self._directory = DataDirectory(Path(data_dir))
@@ -391,12 +393,13 @@ class RocksStore(WriteBufferedStore):
         return self._disk.must_stop
 
     def check_disk(self) -> None:
-        """Measure the free space and the backlog of compactions, and on every tenth call the size of the database.
+        """Measure the free space, the backlog of compactions and the log's garbage, and on every tenth call the database's size.
 
         The node calls this four times a second.
         """
         self._disk.check()
         self._check_congestion()
+        self._log_garbage.check(self._columns[RAFT_LOG])
         if self._has_dropped_entries and not self._disk.writable and not self.files.compaction_count:
             # Dropped log entries occupy their blob files until a compaction sees the deletion, and only more writes would cause one.
             self._has_dropped_entries = False

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import rocksdict
 
 from wheelsched.model.keys import ATTEMPTS, DONE, INDEX, JOBS, META, RAFT_LOG, STATE
+from wheelsched.store.log_blobs import keep_values_in_blob_files
 
 if TYPE_CHECKING:
     from wheelsched.core.settings import StoreSettings
@@ -143,26 +144,12 @@ def family_options(family: str, settings: StoreSettings, cache: Any, *, spare_by
         options.set_max_bytes_for_level_base(round(shape.base_buffers * buffer_bytes * share))
         options.set_max_bytes_for_level_multiplier(4)
     if family == RAFT_LOG:
-        _keep_values_in_blob_files(options)
+        keep_values_in_blob_files(options)
     # These limits put off throttling until well after `_CONGESTION_LIMITS`.
     options.set_max_write_buffer_number(6)
     options.set_level_zero_slowdown_writes_trigger(40)
     options.set_level_zero_stop_writes_trigger(64)
     return options
-
-
-def _keep_values_in_blob_files(options: Any) -> None:
-    """Store a family's values apart from its keys, in files that compactions do not rewrite.
-
-    This suits the Raft log, whose entries are rarely read and are deleted in about the order of writing. It does not suit payloads: the
-    jobs that are due together would be scattered, and an iterator reads each of them from disk while it holds the GIL.
-    """
-    options.set_enable_blob_files(True)
-    options.set_min_blob_size(256)
-    options.set_blob_compression_type(rocksdict.DBCompressionType.lz4())
-    # The entries of a quiet group live long, so compactions move them out of the oldest files, which can then be deleted.
-    options.set_enable_blob_gc(True)
-    options.set_blob_gc_age_cutoff(0.05)
 
 
 def is_level_0_busy(column: Any) -> bool:

@@ -47,6 +47,20 @@ def test_the_entries_of_a_quiet_group_do_not_keep_those_of_a_busy_one_on_disk(tm
         store.write({RAFT_LOG: entries}, [(RAFT_LOG, log_key(0, index - 1), log_key(0, index))])
         column.flush()
         wait_until(lambda: column.property_int_value("rocksdb.num-files-at-level0") < 8)
+        store.check_disk()
     assert blob_bytes(store) < 0.6 * flushes * entry_bytes
     assert len(store.scan(RAFT_LOG, log_key(1, 0), b"", 1_000)) == flushes
+    store.close()
+
+
+def test_a_log_that_only_grows_is_not_rewritten(tmp_path):
+    store, flushes = RocksStore(tmp_path, StoreSettings()), 80
+    column, written = store._columns[RAFT_LOG], set()
+    for index in range(1, flushes + 1):
+        store.write({RAFT_LOG: {log_key(group, index): os.urandom(1_000) for group in (0, 1)}})
+        column.flush()
+        written.update(tmp_path.glob("db/*.blob"))
+        wait_until(lambda: column.property_int_value("rocksdb.num-files-at-level0") < 8)
+        store.check_disk()
+    assert len(written) == flushes
     store.close()
