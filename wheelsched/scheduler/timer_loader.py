@@ -46,6 +46,8 @@ AHEAD_MS_MIN = 10_000
 # Above this many timers the loader reads less far ahead (24 bytes each).
 TIMERS_MAX = 8_000_000
 RECHECK_MS = 1_000
+# Most slices are empty, but even those take about 0.1 ms to seek through the files of a large backlog.
+SLICES_PER_YIELD = 4
 
 Range = tuple[bytes, bytes]  # the unread keys of a group and lane: start <= key < end
 Mark = tuple[int, int]  # (fire_at ms, serial): where the spilled part of a ready queue begins
@@ -279,7 +281,7 @@ class TimerLoader:
             while self.is_reading and not self._has_new_group:
                 async with self._lock:
                     has_more = self._read_next()
-                if has_more:
+                if has_more or not self._slice_count % SLICES_PER_YIELD:
                     await asyncio.sleep(0)
                     if self._clock.mono_ms() >= again_ms:
                         break

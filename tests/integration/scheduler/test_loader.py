@@ -11,6 +11,7 @@ from tests.harness.node import DirectNode, open_test_node
 from wheelsched.core.ids import group_of_serial
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import TIMER, JobSpec, encode_spec
+from wheelsched.scheduler.timer_loader import TimerLoader
 
 HORIZON_S = 10.0
 
@@ -243,3 +244,23 @@ async def test_the_audit_leaves_an_overdue_job_that_is_on_its_way_to_its_ready_q
         else:
             dispatcher.timers.add_records(group, lane, record)
         assert await dispatcher.audit.sweep() == 0
+
+
+async def test_other_work_runs_while_the_loader_looks_through_many_groups_without_due_jobs(monkeypatch):
+    async with open_test_node(settings=small() | {"cluster": {"group_count": 32}}) as node:
+        read_next, pending, longest = TimerLoader._read_next, [], 0
+
+        def count_slice(self):
+            nonlocal longest
+            pending.append(asyncio.get_running_loop().call_soon(pending.clear))
+            longest = max(longest, len(pending))
+            return read_next(self)
+
+        monkeypatch.setattr(TimerLoader, "_read_next", count_slice)
+        node.clock.advance(ms=2_000)
+        running = asyncio.ensure_future(node.node.dispatcher.loader.run())
+        for _ in range(100):
+            await asyncio.sleep(0)
+        running.cancel()
+        assert not node.node.dispatcher.loader.is_reading
+        assert 1 <= longest <= 4
