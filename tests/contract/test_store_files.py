@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import shutil
+import threading
 from zlib import crc32
 
 import pytest
@@ -199,6 +201,47 @@ def test_a_checkpoint_has_the_file_of_a_flush_that_ends_while_it_is_taken(tmp_pa
     checkpoint = take_checkpoint(tmp_path / "db", tmp_path / "checkpoint", store._db.latest_sequence_number())
     store.write({JOBS: rows_of(2, 100)})
     assert dict(CheckpointReader(checkpoint, tmp_path / "file").rows(JOBS, b"", b"")) == rows
+    store.close()
+
+
+@pytest.mark.slow
+async def test_the_event_loop_links_only_the_table_files_that_are_newer_than_the_preparation(tmp_path, monkeypatch):
+    store, link, linked_by_loop, rows = RocksStore(tmp_path, SMALL), os.link, [], {}
+
+    def add_file(group):
+        rows.update(rows_of(group, 10))
+        store.write({JOBS: rows_of(group, 10)})
+        store._columns[JOBS].flush()
+
+    def record_link(source, target):
+        if threading.current_thread() is threading.main_thread() and source.endswith(".sst"):
+            linked_by_loop.append(source)
+        link(source, target)
+
+    monkeypatch.setattr(os, "link", record_link)
+    add_file(1)
+    add_file(2)
+    await store.prepare_view()
+    add_file(3)
+    view = store.open_view()
+    assert len(linked_by_loop) == 1
+    assert await view.call(read_rows, JOBS, b"", b"") == rows
+    store.close()
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_view_that_is_prepared_but_never_opened_keeps_no_files(tmp_path, is_cancelled):
+    store = RocksStore(tmp_path, SMALL)
+    store.write({JOBS: rows_of(1, 10)})
+    store._columns[JOBS].flush()
+    preparing = asyncio.ensure_future(store.prepare_view())
+    await asyncio.sleep(0)
+    assert any((tmp_path / "db" / "scratch").iterdir())
+    if is_cancelled:
+        preparing.cancel()
+    await asyncio.wait([preparing])
+    await store._scratch.fill(lambda: None)  # runs after the pending deletions
+    assert not any((tmp_path / "db" / "scratch").iterdir())
     store.close()
 
 

@@ -7,6 +7,7 @@ bring large compactions forward. This one is what a crash would leave at that mo
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -33,24 +34,36 @@ def wal_bytes(db_path: Path) -> int:
     return total
 
 
-def take_checkpoint(db_path: Path, folder: Path, sequence: int) -> Checkpoint:
-    """Link a database's files into the new directory `folder`, except for blob files. No rows may be written meanwhile.
+def link_table_files(db_path: Path, folder: Path) -> set[str]:
+    """Do most of the work of `take_checkpoint` while rows may still be written. Return the names of the files that were linked."""
+    folder.mkdir()
+    linked: set[str] = set()
+    _link_files(db_path, folder, (".sst",), linked)
+    return linked
+
+
+def take_checkpoint(db_path: Path, folder: Path, sequence: int, already_linked: Iterable[str] = ()) -> Checkpoint:
+    """Link a database's files into the directory `folder`, except for blob files. No rows may be written meanwhile.
 
     Flushes and compactions may go on. RocksDB creates a file before the manifest names it, and deletes it only after a later record has
     dropped it. So all files are there if the manifest has not grown while they were being linked.
     """
-    folder.mkdir()
-    linked: set[str] = set()
+    folder.mkdir(exist_ok=True)
+    linked = set(already_linked)
     before, manifest = None, _manifest(db_path)
     while manifest != before:
-        for name in os.listdir(db_path):
-            if name not in linked and (name.endswith((".sst", ".log")) or name == manifest[0]):
-                with suppress(FileNotFoundError):
-                    os.link(f"{db_path}/{name}", f"{folder}/{name}")
-                    linked.add(name)
+        _link_files(db_path, folder, (".sst", ".log", manifest[0]), linked)
         before, manifest = manifest, _manifest(db_path)
     lengths = {name: (folder / name).stat().st_size for name in linked if name.endswith(".log")}
     return Checkpoint(folder, manifest[0], lengths | dict([manifest]), sequence)
+
+
+def _link_files(db_path: Path, folder: Path, endings: tuple[str, ...], linked: set[str]) -> None:
+    for name in os.listdir(db_path):
+        if name not in linked and name.endswith(endings):
+            with suppress(FileNotFoundError):
+                os.link(f"{db_path}/{name}", f"{folder}/{name}")
+                linked.add(name)
 
 
 def _manifest(db_path: Path) -> tuple[str, int]:

@@ -8,6 +8,7 @@ lower one until space has been freed. The node recreates the file at a later sta
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -20,8 +21,10 @@ log = structlog.get_logger()
 
 BALLAST_NAME = "ballast"
 BALLAST_BYTES = 64 * 1024 * 1024
-# Adding up the files of a 100 GB database takes about 4 ms, so its size is measured less often than the free space.
+# Adding up the database's files takes a system call for each. So it is done less often than measuring the free space, and on a thread
+# if the database is large.
 SIZE_EVERY_CHECKS = 10
+_LARGE_BYTES = 1024**3
 
 
 def measure_disk(path: Path) -> tuple[int, int]:
@@ -40,6 +43,7 @@ class DiskSpaceMonitor:
     def __init__(self, path: Path, db_path: Path, settings: StoreSettings, measure: Callable[[Path], tuple[int, int]]) -> None:
         self._path, self._db_path, self._settings, self._measure = path, db_path, settings, measure
         self._checks = 0
+        self._size_thread: threading.Thread | None = None
         self._uses_reserve = False  # the node started on a nearly full disk without its ballast, and has not freed enough space yet
         self.writable = True
         self.must_stop = False
@@ -63,10 +67,17 @@ class DiskSpaceMonitor:
             event = "disk_has_room" if self.writable else "disk_low"
             log.warning(event, free_bytes=self.free_bytes, free_bytes_min=free_bytes_min, directory=str(self._path))
         if self._checks % SIZE_EVERY_CHECKS == 0:
-            # The size is only a statistic. If no file descriptor is available to measure it, keep the previous value.
-            with suppress(OSError):
-                self.used_bytes = _files_bytes(self._db_path)
+            if self.used_bytes < _LARGE_BYTES:
+                self._measure_size()
+            elif self._size_thread is None or not self._size_thread.is_alive():
+                self._size_thread = threading.Thread(target=self._measure_size, name="store size", daemon=True)
+                self._size_thread.start()
         self._checks += 1
+
+    def _measure_size(self) -> None:
+        # The size is only a statistic. If no file descriptor is available to measure it, keep the previous value.
+        with suppress(OSError):
+            self.used_bytes = _files_bytes(self._db_path)
 
     def ensure_ballast(self) -> None:
         """Create the ballast file, which reserves space that an operator can free by deleting it if the disk fills up.

@@ -46,7 +46,7 @@ from wheelsched.store.log_blobs import BlobGarbageMonitor
 from wheelsched.store.read_ahead import ReadAheadPool
 from wheelsched.store.rocks_files import RocksFileArea
 from wheelsched.store.rocks_options import MIB, below, database_options, family_options, is_level_0_busy, is_near_throttling
-from wheelsched.store.rocks_views import RocksView
+from wheelsched.store.rocks_views import RocksView, RocksViews
 from wheelsched.store.scratch import ScratchSpace
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, DeletedKeyRanges, attempt_keys_in
 from wheelsched.store.wal_sync_marker import WalSyncMarker
@@ -95,7 +95,6 @@ class RocksStore(WriteBufferedStore):
         self._cursors: weakref.WeakSet[RocksCursor] = weakref.WeakSet()
         self._columns: dict[str, Any] = _ClosedColumnFamilies()
         self._handles: dict[str, Any] = _ClosedColumnFamilies()
-        self._views: set[RocksView] = set()
         self._read_ahead = ReadAheadPool()
         self.is_congested = False
         self._closed = False
@@ -120,6 +119,7 @@ class RocksStore(WriteBufferedStore):
             self._release()
             raise
         self._scratch = ScratchSpace(self._directory.db_path)
+        self._views = RocksViews(self._directory.db_path, self._scratch)
         self.files = RocksFileArea(
             self._directory.db_path,
             self._scratch,
@@ -350,12 +350,14 @@ class RocksStore(WriteBufferedStore):
     # ---- views and sorted files
 
     async def prepare_view(self) -> None:
-        """Flush the memtables on a thread if the WAL is long, because a view has to copy and replay it."""
+        """Link the table files on a thread. First flush the memtables if the WAL is long, because a view has to copy and replay it."""
         with suppress(OSError):  # `open_view` reports it
             is_long = wal_bytes(self._directory.db_path) > _VIEW_WAL_BYTES
             if is_long and not any(is_level_0_busy(self._columns[family]) for family in FAMILIES):
                 self.flush()
                 await asyncio.to_thread(self._flush_memtables)
+            if not self._closed:
+                await self._views.prepare()
 
     def _flush_memtables(self) -> None:
         for family in FAMILIES:
@@ -372,9 +374,7 @@ class RocksStore(WriteBufferedStore):
         if self._closed:
             raise StoreFailed("the store is closed")
         self.flush()
-        view = RocksView(self._directory.db_path, self._db.latest_sequence_number(), self._scratch, self._views.discard)
-        self._views.add(view)
-        return view
+        return self._views.open(self._db.latest_sequence_number())
 
     def _on_ingested(self, family: str) -> None:
         if family in self._empty_spans:
@@ -444,8 +444,7 @@ class RocksStore(WriteBufferedStore):
             return
         self._closed = True
         self.files.is_closed = True
-        for view in list(self._views):
-            view.close()
+        self._views.close()
         self._scratch.close()
         self._read_ahead.close()
         self._syncer.stop()

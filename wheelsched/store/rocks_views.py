@@ -10,35 +10,83 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Concatenate
+from typing import Any, BinaryIO, Concatenate, Final, NamedTuple
 
-from wheelsched.store.checkpoints import take_checkpoint
+from wheelsched.store.checkpoints import Checkpoint, link_table_files, take_checkpoint
 from wheelsched.store.daemon_pool import DaemonThreadPool
 from wheelsched.store.scratch import ScratchSpace
 from wheelsched.store.views import P, T, ViewFailed, ViewReader
 
+_CHECKPOINT_NAME: Final = "checkpoint"
+
+
+class _ViewFolder(NamedTuple):
+    """A view's scratch folder, and the table files that its checkpoint already has."""
+
+    path: Path
+    linked: set[str]
+
+
+class RocksViews:
+    """Opens the views of one database, and closes those that are left when the database closes."""
+
+    def __init__(self, db_path: Path, space: ScratchSpace) -> None:
+        self._db_path = db_path
+        self._space = space
+        self._open: set[RocksView] = set()
+        self._prepared: list[_ViewFolder] = []
+
+    async def prepare(self) -> None:
+        """Link the table files on a thread, for a view that is opened before the loop's next iteration. There may be thousands."""
+        path = self._space.new_folder()
+        try:
+            linked = await self._space.fill(partial(link_table_files, self._db_path, path / _CHECKPOINT_NAME))
+        except BaseException:
+            self._space.delete(path)
+            raise
+        self._prepared.append(_ViewFolder(path, linked))
+        asyncio.get_running_loop().call_soon(self._discard_prepared)
+
+    def _discard_prepared(self) -> None:
+        while self._prepared:
+            self._space.delete(self._prepared.pop().path)
+
+    def open(self, sequence: int) -> RocksView:
+        """Return a view of the database as it is now. `sequence` is the number of its last write."""
+        try:
+            folder = self._prepared.pop() if self._prepared else _ViewFolder(self._space.new_folder(), set())
+        except OSError as error:
+            raise ViewFailed(f"no folder can be created for a checkpoint: {error}") from error
+        try:
+            checkpoint = take_checkpoint(self._db_path, folder.path / _CHECKPOINT_NAME, sequence, folder.linked)
+            view = RocksView(checkpoint, folder.path, self._space, self._open.discard)
+        except OSError as error:
+            self._space.delete(folder.path)
+            raise ViewFailed(f"no checkpoint can be created in {folder.path}: {error}") from error
+        self._open.add(view)
+        return view
+
+    def close(self) -> None:
+        self._discard_prepared()
+        for view in list(self._open):
+            view.close()
+
 
 class RocksView:
-    """A `StoreView` of the database in `db_path` as it is now. `sequence` is the number of its last write."""
+    """A `StoreView` of a checkpoint in the folder `scratch`."""
 
-    def __init__(self, db_path: Path, sequence: int, space: ScratchSpace, on_close: Callable[[RocksView], None]) -> None:
+    def __init__(self, checkpoint: Checkpoint, scratch: Path, space: ScratchSpace, on_close: Callable[[RocksView], None]) -> None:
+        self._checkpoint = checkpoint
+        self.scratch = scratch
         self._space = space
         self._on_close = on_close
         self._thread = DaemonThreadPool(1, "store view")
         self._lock = threading.Lock()  # keeps a process from starting after `close`
         self._process: subprocess.Popen[bytes] | None = None
         self._is_closed = False
-        try:
-            self.scratch = space.new_folder()
-        except OSError as error:
-            raise ViewFailed(f"no folder can be created for a checkpoint: {error}") from error
-        try:
-            self._checkpoint = take_checkpoint(db_path, self.scratch / "checkpoint", sequence)
-            self._file, self._file_path = _new_file(self.scratch)
-        except OSError as error:
-            space.delete(self.scratch)
-            raise ViewFailed(f"no checkpoint can be created in {self.scratch}: {error}") from error
+        self._file, self._file_path = _new_file(scratch)
 
     async def call(self, function: Callable[Concatenate[ViewReader, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         request = pickle.dumps((function, args, kwargs))

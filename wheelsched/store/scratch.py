@@ -5,13 +5,16 @@ RocksDB, and every earlier release, leaves folders alone whose names it does not
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
+
+T = TypeVar("T")
 
 SCRATCH_NAME: Final = "scratch"
 
@@ -29,6 +32,10 @@ class ScratchSpace:
         folder = self._path / secrets.token_hex(8)
         folder.mkdir(parents=True)
         return folder
+
+    async def fill(self, function: Callable[[], T]) -> T:
+        """Run a blocking function that creates files in a folder. Even if this is cancelled, a later `delete` finds all of them."""
+        return await asyncio.get_running_loop().run_in_executor(self._cleaner, function)
 
     def delete(self, folder: Path, *, after: Callable[[], object] = lambda: None) -> None:
         """Delete a folder in the background, once the blocking function `after` has returned."""
