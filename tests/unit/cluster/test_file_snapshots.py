@@ -11,13 +11,15 @@ import pytest
 
 from tests.harness.replica_cluster import GROUP, SMALL, ReplicaCluster, jobs_of
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication import file_snapshot_sources, snapshot_transfer
-from wheelsched.cluster.replication.file_snapshots import CHUNKS_IN_TRANSIT_MAX
+from wheelsched.cluster.replication import file_snapshot_sources, file_snapshots, snapshot_transfer
+from wheelsched.cluster.replication.file_snapshots import CHUNKS_IN_TRANSIT_MAX, is_large
 from wheelsched.cluster.transport.snapshot_stream import WINDOW
 from wheelsched.model.commands import RaiseFormat
-from wheelsched.model.keys import RAFT_META, group_prefix
+from wheelsched.model.keys import COUNTS, RAFT_META, counts_key, group_prefix
+from wheelsched.model.rows import QueueCounts, encode_row
 from wheelsched.node.peer_handler import CHUNKS_MAX
 from wheelsched.store import StoreCorrupt
+from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 from wheelsched.store.views import ViewFailed
 
@@ -209,3 +211,16 @@ async def test_a_node_does_not_start_if_a_file_of_its_installation_is_missing():
         away.store.files.discard(GROUP)
         with pytest.raises(StoreCorrupt, match="db/incoming"):
             cluster._restart(away)
+
+
+@pytest.mark.parametrize(
+    ("queues", "stored_bytes", "expected", "read_max"),
+    [(0, 0, False, 0), (900, 1_000, False, 900), (120, 10_000, True, 100), (30_000, 100_000, True, 50), (30_000, 0, True, 1_000)],
+)
+def test_choosing_between_files_and_rows_reads_few_queues(monkeypatch, queues, stored_bytes, expected, read_max):
+    store, read, decode = MemoryStore(), [], file_snapshots.decode_counts
+    row = encode_row(QueueCounts(stored_bytes=stored_bytes))
+    store.write({COUNTS: {counts_key(GROUP, f"t{number}", "q"): row for number in range(queues)}})
+    monkeypatch.setattr(file_snapshots, "decode_counts", lambda row: read.append(row) or decode(row))
+    assert is_large(store, GROUP, 1_000_000) == expected
+    assert len(read) <= read_max

@@ -8,7 +8,7 @@ from typing import Final
 
 import structlog
 
-from wheelsched.cluster.replication.file_snapshots import FILES_FORMAT, FileSnapshotSource, estimate_row_bytes
+from wheelsched.cluster.replication.file_snapshots import FILES_FORMAT, FileSnapshotSource, is_large
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.cluster.replication.settings_and_status import CopyProgress, RaftReplicaSettings
 from wheelsched.core.clock import Clock
@@ -75,7 +75,7 @@ class FileSnapshotSources:
         key, settings = (replica.group, message.to), self._settings
         if replica.state.format < FILES_FORMAT or key in self._failed:
             return False
-        if (row_bytes := estimate_row_bytes(self._store, replica.group)) < settings.file_snapshot_bytes_min:
+        if not is_large(self._store, replica.group, settings.file_snapshot_bytes_min):
             return False
 
         def capture() -> tuple[InstallSnapshot, GroupState] | None:
@@ -83,7 +83,7 @@ class FileSnapshotSources:
 
         if len(self._copies) >= SOURCES_MAX:
             self._drop(next(other for other, copy in self._copies.items() if copy.ended_ms is not None))
-        source = FileSnapshotSource(self._store, message, capture, row_bytes_expected=row_bytes, file_row_bytes=settings.file_row_bytes)
+        source = FileSnapshotSource(self._store, message, capture, file_row_bytes=settings.file_row_bytes)
         self._copies[key] = _Copy(replica, source)
         return True
 

@@ -14,8 +14,10 @@ sent this way, because an earlier release could neither receive the files nor fi
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
+from itertools import accumulate
 from typing import Final
 from zlib import crc32
 
@@ -27,7 +29,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import GroupState, decode_counts, encode_row
 from wheelsched.raft import InstallSnapshot, encode_message
 from wheelsched.store import Store, StoreCorrupt
-from wheelsched.store.scanning import scan_rows
+from wheelsched.store.scanning import scan_slices
 from wheelsched.store.sorted_files import write_next_file
 from wheelsched.store.views import SortedFile, StoreView, ViewFailed
 
@@ -40,6 +42,8 @@ DATA_BYTES: Final = 512 * 1024
 CHUNKS_IN_TRANSIT_MAX: Final = 12
 # A job's keys, state and first event, which `QueueCounts.stored_bytes` leaves out.
 _JOB_OVERHEAD_BYTES: Final = 380
+_QUEUES_PER_SLICE: Final = 50
+_QUEUES_OF_LARGE_GROUP: Final = 1_000  # reading their counts takes about 3 ms
 
 
 class FilesHeader(msgspec.Struct, array_like=True, frozen=True, tag="F", gc=False):
@@ -79,10 +83,27 @@ _decode_chunk = msgspec.msgpack.Decoder(_Chunk).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def estimate_row_bytes(store: Store, group: int) -> int:
-    """Estimate the size of a group's rows before compression, from its job counts."""
-    counts = (decode_counts(row) for _, row in scan_rows(store, keys.COUNTS, keys.group_prefix(group), size=1_000))
-    return sum(each.stored_bytes + sum(each.cells) * _JOB_OVERHEAD_BYTES for each in counts)
+def is_large(store: Store, group: int, row_bytes_min: int) -> bool:
+    """Return whether a group has about `row_bytes_min` bytes of rows, or too many queues to find that out quickly."""
+    for number, total in enumerate(accumulate(_estimate_slices(store, group), initial=0)):
+        if total >= row_bytes_min or number * _QUEUES_PER_SLICE >= _QUEUES_OF_LARGE_GROUP:
+            return True
+    return False
+
+
+async def _estimate_row_bytes(store: Store, group: int) -> int:
+    total = 0
+    for row_bytes in _estimate_slices(store, group):
+        total += row_bytes
+        await asyncio.sleep(0)
+    return total
+
+
+def _estimate_slices(store: Store, group: int) -> Iterator[int]:
+    """Estimate the size of a group's rows before compression from its job counts, a few queues at a time."""
+    for rows in scan_slices(store, keys.COUNTS, keys.group_prefix(group), size=_QUEUES_PER_SLICE):
+        counts = (decode_counts(row) for _, row in rows)
+        yield sum(each.stored_bytes + sum(each.cells) * _JOB_OVERHEAD_BYTES for each in counts)
 
 
 def _file_name(copy_id: str, number: int) -> str:
@@ -102,7 +123,6 @@ class FileSnapshotSource:
         message: InstallSnapshot,
         capture: Callable[[], tuple[InstallSnapshot, GroupState] | None],
         *,
-        row_bytes_expected: int,
         file_row_bytes: int,
     ) -> None:
         self._store = store
@@ -114,7 +134,7 @@ class FileSnapshotSource:
         self._is_closed = False
         self.message = message
         self.delivered: list[SortedFile] = []
-        self.row_bytes_expected = row_bytes_expected
+        self.row_bytes_expected = 0  # known once the view is open
         self.row_bytes_sent = 0
         self.has_failed = False  # the view cannot be opened or read
 
@@ -140,6 +160,7 @@ class FileSnapshotSource:
                 log.warning("snapshot_files_failed", group=self.message.group, to=self.message.to, reason=str(error))
 
     async def _open(self) -> StoreView | None:
+        self.row_bytes_expected = await _estimate_row_bytes(self._store, self.message.group)
         await self._store.prepare_view()
         if not self._is_closed and (captured := self._capture()) is not None:
             self._view = self._store.open_view()
