@@ -132,8 +132,8 @@ def copy(setup: Setup) -> list[Figure]:
             Figure("rate of the copy", setup.jobs * share / copy_s, "jobs/s"),
             Figure("disk per job at the second node", directory_bytes(second.data_dir / "db") / (setup.jobs * share), "bytes"),
             Figure("precise p99 before the copy", before_ms, "ms"),
-            Figure("precise p99 before and after the copy", percentile(before + after, 0.99), "ms"),
             Figure("precise p99 during the copy", during_ms, "ms"),
+            Figure("precise p99 after the copy", percentile(after, 0.99), "ms", note="the cost of having a second node at all"),
             Figure("precise p99 during the copy, to that before", during_ms / before_ms, "x", 2),
         ]
 
