@@ -159,8 +159,10 @@ async def test_a_crash_at_each_step_of_an_upload_loses_nothing_and_leaves_no_gap
             assert not await scene.has_gap(), step
 
 
-@pytest.mark.parametrize("seed", fresh_seeds(size("BACKUP_SEEDS", 2)))
-async def test_restores_are_exact_through_crashes_partitions_pauses_and_failing_requests(open_scene, seed):
+@pytest.mark.parametrize("number", range(size("BACKUP_SEEDS", 2)))
+async def test_restores_are_exact_through_crashes_partitions_pauses_and_failing_requests(open_scene, number):
+    seed = fresh_seeds(number + 1)[-1]  # not a parameter, because all pytest workers must collect the same tests
+    print(f"seed {seed}")
     async with open_scene(seed, keep_s=random.Random(seed).choice((5, 3_600))) as scene:
         await scene.wait_current()
         cluster, rng = scene.cluster, scene.rng
