@@ -240,7 +240,7 @@ async def test_a_view_that_is_prepared_but_never_opened_keeps_no_files(tmp_path,
     if is_cancelled:
         preparing.cancel()
     await asyncio.wait([preparing])
-    await store._scratch.fill(lambda: None)  # runs after the pending deletions
+    await store._scratch.run_before_deletions(lambda: None)  # waits for the earlier deletions
     assert not any((tmp_path / "db" / "scratch").iterdir())
     store.close()
 

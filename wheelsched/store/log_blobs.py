@@ -3,7 +3,7 @@
 This suits entries, because they are rarely read and are dropped in about the order of writing. A blob file is deleted once its last entry
 has been dropped. The entries of a quiet group live long, though, and would keep every file alive. RocksDB can move them out of the oldest
 files, but does so in each compaction, even if those files hold no garbage. A log that grows for an absent node would then be rewritten
-over and over. So that garbage collection runs only while it is needed.
+over and over. `BlobGarbageMonitor` therefore turns this garbage collection on only while it is needed.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final
 import rocksdict
 
 # The shares of garbage at which collection starts and stops. Busy groups alone leave about a quarter, because each drops half of its log at
-# a time. The two are far apart because a switch blocks the event loop for two fsyncs.
+# a time. The two are far apart because a switch blocks the event loop for about 8 ms.
 _START_SHARE: Final = 0.5
 _STOP_SHARE: Final = 0.3
 

@@ -39,10 +39,10 @@ class RocksViews:
         self._prepared: list[_ViewFolder] = []
 
     async def prepare(self) -> None:
-        """Link the table files on a thread, for a view that is opened before the loop's next iteration. There may be thousands."""
+        """Link the table files on a thread, as there may be thousands. The links are dropped unless `open` follows without an await."""
         path = self._space.new_folder()
         try:
-            linked = await self._space.fill(partial(link_table_files, self._db_path, path / _CHECKPOINT_NAME))
+            linked = await self._space.run_before_deletions(partial(link_table_files, self._db_path, path / _CHECKPOINT_NAME))
         except BaseException:
             self._space.delete(path)
             raise

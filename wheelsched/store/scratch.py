@@ -33,8 +33,8 @@ class ScratchSpace:
         folder.mkdir(parents=True)
         return folder
 
-    async def fill(self, function: Callable[[], T]) -> T:
-        """Run a blocking function that creates files in a folder. Even if this is cancelled, a later `delete` finds all of them."""
+    async def run_before_deletions(self, function: Callable[[], T]) -> T:
+        """Run a blocking function on the cleanup thread. Even if this is cancelled, a later `delete` finds all files that it created."""
         return await asyncio.get_running_loop().run_in_executor(self._cleaner, function)
 
     def delete(self, folder: Path, *, after: Callable[[], object] = lambda: None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from itertools import count
@@ -224,3 +225,13 @@ def test_choosing_between_files_and_rows_reads_few_queues(monkeypatch, queues, s
     monkeypatch.setattr(file_snapshots, "decode_counts", lambda row: read.append(row) or decode(row))
     assert is_large(store, GROUP, 1_000_000) == expected
     assert len(read) <= read_max
+
+
+async def test_other_work_runs_while_the_size_of_a_group_with_many_queues_is_estimated():
+    store, row, turns = MemoryStore(), encode_row(QueueCounts(stored_bytes=7)), 0
+    store.write({COUNTS: {counts_key(GROUP, f"t{number}", "q"): row for number in range(5_000)}})
+    estimate = asyncio.ensure_future(file_snapshots._estimate_row_bytes(store, GROUP))
+    while not estimate.done():
+        turns += 1
+        await asyncio.sleep(0)
+    assert estimate.result() == 35_000 and turns >= 100

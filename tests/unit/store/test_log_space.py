@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import time
+from unittest.mock import Mock
 
 import pytest
 
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import RAFT_LOG, log_key
+from wheelsched.store.log_blobs import BlobGarbageMonitor
 from wheelsched.store.rocks import RocksStore
 
 pytestmark = pytest.mark.slow
@@ -64,3 +66,14 @@ def test_a_log_that_only_grows_is_not_rewritten(tmp_path):
         store.check_disk()
     assert len(written) == flushes
     store.close()
+
+
+def test_garbage_collection_is_switched_rarely_and_survives_a_full_disk():
+    column, monitor, switches = Mock(), BlobGarbageMonitor(), []
+    column.set_options.side_effect = Exception("No space left on device")
+    for garbage in (0, 25, 45, 55, 60, 45, 55, 35, 25, 45):
+        column.property_int_value = {"rocksdb.live-blob-file-garbage-size": garbage, "rocksdb.live-blob-file-size": 100}.get
+        monitor.check(column)
+        switches += [(garbage, *call.args[0].values()) for call in column.set_options.call_args_list]
+        column.set_options.reset_mock()
+    assert switches == [(55, "true"), (25, "false")]

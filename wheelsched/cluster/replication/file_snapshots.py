@@ -43,7 +43,7 @@ CHUNKS_IN_TRANSIT_MAX: Final = 12
 # A job's keys, state and first event, which `QueueCounts.stored_bytes` leaves out.
 _JOB_OVERHEAD_BYTES: Final = 380
 _QUEUES_PER_SLICE: Final = 50
-_QUEUES_OF_LARGE_GROUP: Final = 1_000  # reading their counts takes about 3 ms
+_QUEUES_OF_LARGE_GROUP: Final = 1_000  # reading their counts takes about 4 ms
 
 
 class FilesHeader(msgspec.Struct, array_like=True, frozen=True, tag="F", gc=False):
@@ -84,7 +84,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def is_large(store: Store, group: int, row_bytes_min: int) -> bool:
-    """Return whether a group has about `row_bytes_min` bytes of rows, or too many queues to find that out quickly."""
+    """Return whether a group has an estimated `row_bytes_min` bytes of rows or more, or too many queues to find that out quickly."""
     for number, total in enumerate(accumulate(_estimate_slices(store, group), initial=0)):
         if total >= row_bytes_min or number * _QUEUES_PER_SLICE >= _QUEUES_OF_LARGE_GROUP:
             return True
@@ -134,7 +134,7 @@ class FileSnapshotSource:
         self._is_closed = False
         self.message = message
         self.delivered: list[SortedFile] = []
-        self.row_bytes_expected = 0  # known once the view is open
+        self.row_bytes_expected = 0  # estimated when the first attempt begins
         self.row_bytes_sent = 0
         self.has_failed = False  # the view cannot be opened or read
 
