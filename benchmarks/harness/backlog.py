@@ -7,13 +7,13 @@ import random
 import shutil
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from benchmarks.harness.client import run_loop
-from benchmarks.harness.common import BenchmarkFailed, process_cpu_s, temporary_directory
+from benchmarks.harness.common import BenchmarkFailed, temporary_directory
 from benchmarks.harness.tenant_load import TenantLoad, for_each, open_load
 from tests.harness.cluster_process import ClusterProcesses
 
@@ -52,10 +52,14 @@ class Setup:
 
 
 def cpu_s(cluster: ClusterProcesses) -> float:
-    """Return the CPU time of the running nodes, and of their child processes that have exited."""
-    pids = [node.pid for node in cluster.nodes.values() if node.is_alive]
-    child_ticks = (sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[13:15])) for pid in pids)
-    return sum(map(process_cpu_s, pids)) + sum(child_ticks) / os.sysconf("SC_CLK_TCK")
+    """Return the CPU time of the running nodes, and of their child processes, whether those have exited or not."""
+    pids, ticks = {node.pid for node in cluster.nodes.values() if node.is_alive}, 0
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):
+            fields = path.read_text().rpartition(")")[2].split()
+            if int(path.parent.name) in pids or int(fields[1]) in pids:
+                ticks += sum(map(int, fields[11:15]))
+    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def wait_until_quiet(cluster: ClusterProcesses) -> None:

@@ -256,7 +256,6 @@ def backup(setup: Setup) -> list[Figure]:
         cpu_before, start_s = cpu_s(cluster), time.monotonic()
         _, base_bytes = back_up("first")
         base_s = time.monotonic() - start_s
-        time.sleep(1)  # the CPU time of a child process counts once it has exited
         base_cpu_s = cpu_s(cluster) - cpu_before
         with_load(cluster, change)
         latest, all_bytes = back_up("second")

@@ -6,7 +6,11 @@ import asyncio
 import os
 import random
 import shutil
+import signal
 import threading
+import time
+from contextlib import suppress
+from pathlib import Path
 from zlib import crc32
 
 import pytest
@@ -57,6 +61,15 @@ async def send_group(source, target, family, group):
         start = file.last + b"\0"
     view.close()
     return files
+
+
+def copy_as_if_crashed(source, target):
+    """Copy an open store's database. RocksDB deletes obsolete files in the background, so start again if one disappears."""
+    for _ in range(10):
+        with suppress(shutil.Error):
+            return shutil.copytree(source / "db", target / "db")
+        shutil.rmtree(target / "db")
+    raise AssertionError("the database keeps changing")
 
 
 async def parts_of(data):
@@ -137,7 +150,7 @@ async def test_a_database_that_is_killed_right_after_an_ingestion_opens_with_the
         sequence = target._db.latest_sequence_number()
         await target.files.ingest(2, "0", file)
         assert target._db.latest_sequence_number() == sequence
-        shutil.copytree(tmp_path / "target" / "db", tmp_path / "killed" / "db")
+        copy_as_if_crashed(tmp_path / "target", tmp_path / "killed")
     finally:
         source.close()
         target.close()
@@ -155,6 +168,83 @@ async def test_a_view_whose_process_dies_fails_alone_and_leaves_no_files(tmp_pat
     await store.sync()
     store.close()
     assert not (tmp_path / "db" / "scratch").exists()
+
+
+def process_id(_reader):
+    return os.getpid()
+
+
+def sleep(_reader):
+    time.sleep(600)
+
+
+def open_files(pid):
+    return [os.readlink(link) for link in Path(f"/proc/{pid}/fd").iterdir()]
+
+
+@pytest.mark.slow
+async def test_views_that_follow_each_other_share_a_process_but_not_their_rows(tmp_path):
+    store, pids = RocksStore(tmp_path, SMALL), set()
+    for group in range(3):
+        store.write({JOBS: rows_of(group, 10)})
+        view = store.open_view()
+        assert await view.call(read_rows, JOBS, group_prefix(group), b"") == rows_of(group, 10)
+        file = await view.call(write_file, JOBS, group_prefix(group), b"", 1 << 30)
+        assert crc32(await view.read_file(0, 1 << 20)) == file.crc
+        pids.add(await view.call(process_id))
+        view.close()
+        with pytest.raises(ViewFailed, match="closed"):
+            await view.read_file(0, 1)
+    assert len(pids) == 1
+    first, second = store.open_view(), store.open_view()
+    assert await first.call(process_id) != await second.call(process_id)
+    store.close()
+    assert not Path(f"/proc/{pids.pop()}").exists() and not (tmp_path / "db" / "scratch").exists()
+
+
+@pytest.mark.slow
+async def test_an_idle_view_process_keeps_no_data_on_disk_and_is_stopped(tmp_path, monkeypatch):
+    store = RocksStore(tmp_path, SMALL)
+    store.write({JOBS: rows_of(1, 10)})
+    store._columns[JOBS].flush()
+    view = store.open_view()
+    await view.call(write_file, JOBS, b"", b"", 1 << 30)
+    pid = await view.call(process_id)
+    assert any(name.endswith(".sst") for name in open_files(pid))
+    view.close()
+    await asyncio.wrap_future(store._views._idle[0][1]._thread.submit(int))  # waits for the release
+    assert not [name for name in open_files(pid) if str(tmp_path) in name]
+    monkeypatch.setattr("wheelsched.store.rocks_views.WORKER_IDLE_S", 0)
+    store.check_disk()
+    await store._scratch.run_before_deletions(lambda: None)
+    assert not Path(f"/proc/{pid}").exists() and not any((tmp_path / "db" / "scratch").iterdir())
+    store.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fate", ["busy", "cancelled", "killed while idle"])
+async def test_a_view_does_not_inherit_a_process_that_is_busy_or_dead(tmp_path, fate):
+    store = RocksStore(tmp_path, SMALL)
+    store.write({JOBS: rows_of(1, 10)})
+    view = store.open_view()
+    pid = await view.call(process_id)
+    if fate == "killed while idle":
+        view.close()
+        os.kill(pid, signal.SIGKILL)
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+    else:
+        calling = asyncio.ensure_future(view.call(sleep))
+        await asyncio.sleep(0.1)
+        if fate == "cancelled":
+            calling.cancel()
+            await asyncio.wait([calling])
+        view.close()
+        with pytest.raises(asyncio.CancelledError if fate == "cancelled" else ViewFailed):
+            await calling
+    view = store.open_view()
+    assert await view.call(process_id) != pid
+    assert await view.call(read_rows, JOBS, b"", b"") == rows_of(1, 10)
+    store.close()
 
 
 @pytest.mark.slow
@@ -279,7 +369,7 @@ async def test_a_view_opens_straight_after_a_crash_that_tore_the_log(tmp_path, b
     store.write({JOBS: rows})
     await store.sync()
     store.write({JOBS: rows_of(2, 100)})
-    shutil.copytree(tmp_path / "running" / "db", tmp_path / "crashed" / "db")
+    copy_as_if_crashed(tmp_path / "running", tmp_path / "crashed")
     store.close()
     log = max((tmp_path / "crashed" / "db").glob("*.log"))
     os.truncate(log, log.stat().st_size - 10)

@@ -395,9 +395,10 @@ class RocksStore(WriteBufferedStore):
     def check_disk(self) -> None:
         """Measure the free space, the backlog of compactions and the log's garbage, and on every tenth call the database's size.
 
-        The node calls this four times a second.
+        The node calls this four times a second, so it also stops the idle processes of views.
         """
         self._disk.check()
+        self._views.stop_idle_workers()
         self._check_congestion()
         self._log_garbage.check(self._columns[RAFT_LOG])
         if self._has_dropped_entries and not self._disk.writable and not self.files.compaction_count:

@@ -1,4 +1,4 @@
-"""The child process of a view: it opens a checkpoint, and runs the calls that arrive on its standard input.
+"""The child process that reads views: it runs the calls that arrive on its standard input, in one checkpoint after another.
 
 It exits when that input closes, so it outlives a node that has crashed by at most one call. It imports little, to start quickly.
 """
@@ -47,6 +47,11 @@ class CheckpointReader:
         self._db = rocksdict.Rdict(str(checkpoint.folder), options, families, rocksdict.AccessType.read_only(False))
         if (reached := self._db.latest_sequence_number()) != checkpoint.sequence:
             raise ViewFailed(f"its log ends at sequence number {reached} instead of {checkpoint.sequence}")
+
+    def close(self) -> None:
+        """Release the checkpoint's files, and the memory of the sorted file."""
+        self._db.close()
+        os.truncate(self._file_path, 0)
 
     def rows(self, family: str, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         row = None
@@ -108,23 +113,27 @@ def _read_options(end: bytes) -> Any:
     return options
 
 
-def serve() -> None:
-    """Read the pickled arguments of `CheckpointReader`. Then answer each (function, args, kwargs) with (is_error, result or exception)."""
+def serve(file_path: Path) -> None:
+    """Answer each pickled (checkpoint, function, args, kwargs) with (is_error, result or exception). None closes the checkpoint."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches every process of the terminal, but the node decides when this one stops
     with suppress(OSError):
         os.nice(_NICENESS)
     responses = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # a function that prints must not disturb the responses
-    reader = None
+    reader: CheckpointReader | None = None
     with suppress(EOFError, BrokenPipeError):
-        checkpoint, file_path = pickle.load(sys.stdin.buffer)
         while True:
-            function, args, kwargs = pickle.load(sys.stdin.buffer)
-            try:
-                reader = reader or _open(checkpoint, file_path)
-                response = pickle.dumps((False, function(reader, *args, **kwargs)))
-            except Exception as error:
-                response = pickle.dumps((True, error))
+            if (request := pickle.load(sys.stdin.buffer)) is None:
+                if reader is not None:
+                    reader.close()
+                reader, response = None, pickle.dumps((False, None))
+            else:
+                checkpoint, function, args, kwargs = request
+                try:
+                    reader = reader or _open(checkpoint, file_path)
+                    response = pickle.dumps((False, function(reader, *args, **kwargs)))
+                except Exception as error:
+                    response = pickle.dumps((True, error))
             responses.write(response)
             responses.flush()
 
@@ -137,5 +146,5 @@ def _open(checkpoint: Checkpoint, file_path: Path) -> CheckpointReader:
 
 
 if __name__ == "__main__":
-    serve()
+    serve(Path(sys.argv[1]))
     os._exit(0)
