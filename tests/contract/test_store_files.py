@@ -18,7 +18,7 @@ import pytest
 from tests.contract.test_store import SMALL, everything, make_store, store  # noqa: F401
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.settings import StoreSettings
-from wheelsched.model.keys import DONE, JOBS, STATE, group_prefix
+from wheelsched.model.keys import DONE, JOBS, META, STATE, group_prefix
 from wheelsched.store.checkpoints import take_checkpoint
 from wheelsched.store.rocks import RocksStore
 from wheelsched.store.sorted_loader import SortedLoader
@@ -170,12 +170,30 @@ async def test_a_view_whose_process_dies_fails_alone_and_leaves_no_files(tmp_pat
     assert not (tmp_path / "db" / "scratch").exists()
 
 
+@pytest.mark.slow
+async def test_large_events_are_sent_although_they_lie_in_blob_files(tmp_path):
+    source, target = RocksStore(tmp_path / "source", SMALL), RocksStore(tmp_path / "target", SMALL)
+    rows = rows_of(1, 20, os.urandom(3_000))
+    source.write({META: rows})
+    source._columns[META].flush()
+    assert any(tmp_path.glob("source/db/*.blob"))
+    for number, file in enumerate(await send_group(source, target, META, 1)):
+        await target.files.ingest(1, str(number), file)
+    assert everything(target, META) == rows
+    source.close()
+    target.close()
+
+
 def process_id(_reader):
     return os.getpid()
 
 
 def sleep(_reader):
     time.sleep(600)
+
+
+def exists(pid):
+    return Path(f"/proc/{pid}").exists()
 
 
 def open_files(pid):
@@ -199,7 +217,7 @@ async def test_views_that_follow_each_other_share_a_process_but_not_their_rows(t
     first, second = store.open_view(), store.open_view()
     assert await first.call(process_id) != await second.call(process_id)
     store.close()
-    assert not Path(f"/proc/{pids.pop()}").exists() and not (tmp_path / "db" / "scratch").exists()
+    assert not exists(pids.pop()) and not (tmp_path / "db" / "scratch").exists()
 
 
 @pytest.mark.slow
@@ -217,7 +235,7 @@ async def test_an_idle_view_process_keeps_no_data_on_disk_and_is_stopped(tmp_pat
     monkeypatch.setattr("wheelsched.store.rocks_views.WORKER_IDLE_S", 0)
     store.check_disk()
     await store._scratch.run_before_deletions(lambda: None)
-    assert not Path(f"/proc/{pid}").exists() and not any((tmp_path / "db" / "scratch").iterdir())
+    assert not exists(pid) and not any((tmp_path / "db" / "scratch").iterdir())
     store.close()
 
 
@@ -231,7 +249,7 @@ async def test_a_view_does_not_inherit_a_process_that_is_busy_or_dead(tmp_path, 
     if fate == "killed while idle":
         view.close()
         os.kill(pid, signal.SIGKILL)
-        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        await asyncio.to_thread(os.waitid, os.P_PID, pid, os.WEXITED | os.WNOWAIT)
     else:
         calling = asyncio.ensure_future(view.call(sleep))
         await asyncio.sleep(0.1)

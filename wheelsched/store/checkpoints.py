@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 _CURRENT: Final = "CURRENT"
+_DATA_FILES: Final = (".sst", ".blob")
 
 
 class Checkpoint(NamedTuple):
@@ -38,12 +39,12 @@ def link_table_files(db_path: Path, folder: Path) -> set[str]:
     """Do most of the work of `take_checkpoint` while rows may still be written. Return the names of the files that were linked."""
     folder.mkdir()
     linked: set[str] = set()
-    _link_files(db_path, folder, (".sst",), linked)
+    _link_files(db_path, folder, _DATA_FILES, linked)
     return linked
 
 
 def take_checkpoint(db_path: Path, folder: Path, sequence: int, already_linked: Iterable[str] = ()) -> Checkpoint:
-    """Link a database's files into the directory `folder`, except for blob files. No rows may be written meanwhile.
+    """Link a database's files into the directory `folder`. No rows may be written meanwhile.
 
     Flushes and compactions may go on. RocksDB creates a file before the manifest names it, and deletes it only after a later record has
     dropped it. So all files are there if the manifest has not grown while they were being linked.
@@ -52,7 +53,7 @@ def take_checkpoint(db_path: Path, folder: Path, sequence: int, already_linked: 
     linked = set(already_linked)
     before, manifest = None, _manifest(db_path)
     while manifest != before:
-        _link_files(db_path, folder, (".sst", ".log", manifest[0]), linked)
+        _link_files(db_path, folder, (*_DATA_FILES, ".log", manifest[0]), linked)
         before, manifest = manifest, _manifest(db_path)
     lengths = {name: (folder / name).stat().st_size for name in linked if name.endswith(".log")}
     return Checkpoint(folder, manifest[0], lengths | dict([manifest]), sequence)

@@ -35,6 +35,7 @@ import structlog
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, RAFT_LOG, RAFT_META
 from wheelsched.store import Rows, StoreStatistics, wal_check
+from wheelsched.store.blob_files import BLOB_BYTES_MIN, BlobGarbageMonitor, is_mostly_blobs
 from wheelsched.store.checkpoints import wal_bytes
 from wheelsched.store.damage import REMEDY, check_not_damaged, is_corruption, record_damage
 from wheelsched.store.data_directory import DB_NAME, IDENTITY_KEY, DataDirectory, DirectoryIdentity
@@ -42,7 +43,6 @@ from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk, spare_by
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.group_commit import GroupCommitSyncer
-from wheelsched.store.log_blobs import BlobGarbageMonitor
 from wheelsched.store.read_ahead import ReadAheadPool
 from wheelsched.store.rocks_files import RocksFileArea
 from wheelsched.store.rocks_options import MIB, below, database_options, family_options, is_level_0_busy, is_near_throttling
@@ -99,8 +99,8 @@ class RocksStore(WriteBufferedStore):
         self.is_congested = False
         self._closed = False
         self._has_purged, self._purged_checks = False, 0
-        self._has_dropped_entries = False
-        self._log_garbage = BlobGarbageMonitor()
+        self._blob_garbage = {family: BlobGarbageMonitor() for family in BLOB_BYTES_MIN}
+        self._with_dropped_blobs: set[str] = set()  # the families among those that have had a range deleted
         self._empty_spans = {family: DeletedKeyRanges() for family in HISTORY_FAMILIES}
         self._range_counts = dict.fromkeys(FAMILIES, 0)  # range deletions since each family was last flushed for them
         self._directory = DataDirectory(Path(data_dir))
@@ -293,7 +293,8 @@ class RocksStore(WriteBufferedStore):
             if start < end:
                 self._add_range(batch, family, start, end)
                 self._has_purged |= family == DONE
-                self._has_dropped_entries |= family == RAFT_LOG
+                if family in BLOB_BYTES_MIN:
+                    self._with_dropped_blobs.add(family)
         for family, rows in puts.items():
             batch.set_default_column_family(self._handles[family])
             if rows and (spans := self._empty_spans.get(family)):
@@ -393,18 +394,21 @@ class RocksStore(WriteBufferedStore):
         return self._disk.must_stop
 
     def check_disk(self) -> None:
-        """Measure the free space, the backlog of compactions and the log's garbage, and on every tenth call the database's size.
+        """Measure the free space, the backlog of compactions and the blob files' garbage, and on every tenth call the database's size.
 
         The node calls this four times a second, so it also stops the idle processes of views.
         """
         self._disk.check()
         self._views.stop_idle_workers()
         self._check_congestion()
-        self._log_garbage.check(self._columns[RAFT_LOG])
-        if self._has_dropped_entries and not self._disk.writable and not self.files.compaction_count:
-            # Dropped log entries occupy their blob files until a compaction sees the deletion, and only more writes would cause one.
-            self._has_dropped_entries = False
-            threading.Thread(target=self._compact_log, name="store log compaction", daemon=True).start()
+        for family, monitor in self._blob_garbage.items():
+            monitor.check(self._columns[family])
+        if self._with_dropped_blobs and not self._disk.writable and not self.files.compaction_count:
+            # Dropped values occupy their blob files until a compaction sees the deletion, and only more writes would cause one.
+            # The table files of `meta` can be large, so they are rewritten only if that is likely to pay.
+            families = [each for each in sorted(self._with_dropped_blobs) if each == RAFT_LOG or is_mostly_blobs(self._columns[each])]
+            self._with_dropped_blobs.clear()
+            threading.Thread(target=self._compact, args=[families], name="store blob compaction", daemon=True).start()
         self._purged_checks += self._has_purged
         if self._purged_checks >= _FLUSH_AFTER_CHECKS and not self._disk.writable:
             # Purged jobs occupy space until their deletions reach a table file, and without new jobs no memtable fills up. So flush it
@@ -415,9 +419,10 @@ class RocksStore(WriteBufferedStore):
             except Exception as error:
                 raise self._failure.fail("flush of the store failed", error) from error
 
-    def _compact_log(self) -> None:
+    def _compact(self, families: Sequence[str]) -> None:
         with suppress(StoreFailed):  # the store was closed meanwhile
-            self.files.compact(RAFT_LOG, b"", BEYOND_ALL_KEYS)
+            for family in families:
+                self.files.compact(family, b"", BEYOND_ALL_KEYS)
 
     def _check_congestion(self) -> None:
         behind = [family for family, column in self._columns.items() if is_near_throttling(column, was_near=self.is_congested)]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import rocksdict
 
 from wheelsched.model.keys import ATTEMPTS, DONE, INDEX, JOBS, META, RAFT_LOG, STATE
-from wheelsched.store.log_blobs import keep_values_in_blob_files
+from wheelsched.store.blob_files import BLOB_BYTES_MIN, keep_values_in_blob_files
 
 if TYPE_CHECKING:
     from wheelsched.core.settings import StoreSettings
@@ -33,10 +33,10 @@ class _LevelShape(NamedTuple):
 
 # New jobs are spread over the whole key range of these families, so each compaction rewrites the rows that it merges them into. It
 # writes least if level 0 is merged in large batches, into a level of a little more than a batch's size, and if the levels below grow
-# slowly. Each file in level 0 adds to every seek and lookup, though, so `index` and `state`, which are read most, keep fewer.
+# slowly. Each file in level 0 adds to every seek, though, so `index`, which is scanned and has no filters, keeps fewer.
 _LEVEL_SHAPES: Final = {
     JOBS: _LevelShape(16, 5),
-    STATE: _LevelShape(12, 1),
+    STATE: _LevelShape(16, 2.5),
     INDEX: _LevelShape(8, 0.5),
     META: _LevelShape(16, 1),
     RAFT_LOG: _LevelShape(8, 2),
@@ -115,11 +115,8 @@ def table_options(family: str, cache: Any) -> Any:
     compressed = family in (JOBS, STATE, DONE, ATTEMPTS, INDEX, META, RAFT_LOG)
     options.set_compression_type(rocksdict.DBCompressionType.lz4() if compressed else rocksdict.DBCompressionType.none())
     if family == JOBS:
-        # Payloads pass through the upper levels several times, so those use a faster LZ4. The lowest level holds most of them, and
-        # Zstandard makes it a third smaller. Sorted files are compressed like the lowest level.
+        # Payloads are rewritten several times, so they use a faster LZ4.
         options.set_compression_options(_WINDOW_BITS, -8, 0, 0)
-        options.set_bottommost_compression_type(rocksdict.DBCompressionType.zstd())
-        options.set_bottommost_compression_options(_WINDOW_BITS, 1, 0, 0, True)
     return options
 
 
@@ -138,13 +135,13 @@ def family_options(family: str, settings: StoreSettings, cache: Any, *, spare_by
     options.set_write_buffer_size(max(buffer_bytes // {JOBS: 2, RAFT_LOG: 8}.get(family, 4), MIB))
     options.set_max_bytes_for_level_base(min(2 * buffer_bytes, 256 * MIB))  # RocksDB's default, or less on a small node
     if (shape := _LEVEL_SHAPES.get(family)) is not None:
-        # On a small disk, `jobs` is merged in smaller batches, down to a quarter of the size.
-        share = min(max(spare_bytes / (_MERGE_BUFFERS * buffer_bytes), 0.25), 1) if family == JOBS else 1
+        # On a small disk, the large families are merged in smaller batches, down to a quarter of the size.
+        share = min(max(spare_bytes / (_MERGE_BUFFERS * buffer_bytes), 0.25), 1) if family in (JOBS, STATE) else 1
         options.set_level_zero_file_num_compaction_trigger(round(shape.level_0_files * share))
         options.set_max_bytes_for_level_base(round(shape.base_buffers * buffer_bytes * share))
         options.set_max_bytes_for_level_multiplier(4)
-    if family == RAFT_LOG:
-        keep_values_in_blob_files(options)
+    if family in BLOB_BYTES_MIN:
+        keep_values_in_blob_files(options, family)
     # These limits put off throttling until well after `_CONGESTION_LIMITS`.
     options.set_max_write_buffer_number(6)
     options.set_level_zero_slowdown_writes_trigger(40)
