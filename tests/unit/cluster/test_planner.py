@@ -75,6 +75,16 @@ def test_no_group_is_moved_to_a_node_with_a_broken_link() -> None:
     assert taker({1: (9,), 2: (9,), 3: (9,)}) == 1, "a node that is down is no broken link"
 
 
+def test_a_node_gets_no_leadership_while_groups_are_copied_to_it() -> None:
+    def new_leader(change: PendingReplicaChange | None) -> int | None:
+        groups = {group: a_row(group, 1, 2, 3, preferred=3) for group in range(4)} | {4: a_row(4, 1, 2, change=change)}
+        step = plan_transfer(a_picture(groups, dict.fromkeys(groups, 1), nodes=3))
+        return step and step.node
+
+    assert new_leader(None) == 3
+    assert new_leader(PendingReplicaChange(enter=3)) == 2
+
+
 def test_nobody_is_handed_what_it_would_hand_on() -> None:
     """A node whose clock is off does, and the two would go on for ever."""
     row = a_row(0, 1, 2, 3, change=PendingReplicaChange(0, 1), preferred=2)

@@ -275,7 +275,9 @@ def plan_transfer(state: MembershipPlanInput) -> MembershipStep | None:
     """Return the transfer that best evens out the number of groups each node leads.
 
     Return None if the numbers are even, no suitable replica is caught up, or a transfer or joint configuration is in progress.
+    A node gets no leadership while groups are being copied to it, because installing them delays its other work.
     """
+    receiving = {row.change.enter for row in state.groups.values() if row.change is not None}
     led = {node: 0 for node in state.candidates() if state.reports[node].uptime_ms >= YOUNG_MS and state.may_lead(node)}
     for group, (leader, seen) in state.leaders.items():
         if seen.transferee or seen.outgoing:
@@ -288,7 +290,7 @@ def plan_transfer(state: MembershipPlanInput) -> MembershipStep | None:
         if group == META_GROUP or leader not in led or (row is not None and row.change is not None):
             continue
         for node in seen.voters:
-            if node not in led or led[leader] - led[node] < 2 or state.has_broken_link(node):
+            if node not in led or node in receiving or led[leader] - led[node] < 2 or state.has_broken_link(node):
                 continue
             if seen.is_caught_up(node, TRANSFER_LAG_ENTRIES_MAX):
                 candidate = (led[node] - led[leader], node != _preferred(state, group), group, node)
