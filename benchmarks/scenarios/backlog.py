@@ -2,7 +2,8 @@
 
 `fill`    Create 20 million jobs on one node. Measure the bytes written for each job, and the CPU time of each twentieth of the jobs.
 `copy`    Create 3 million jobs on one node, and add a second node that copies all groups. Compare the CPU time of the copy, on both
-          sides, with that of creating the jobs. Precise jobs run meanwhile, and their lateness is compared with that before the copy.
+          sides, with that of creating the jobs. Then add a third node. Precise jobs run throughout, and their lateness during each copy is
+          compared with that before it. The goal applies to the second copy, because the first also turns replication on.
 `cold`    Among 2 million jobs, 1,500 precise and 18,500 flexible ones are due in the same second. Restart the node with none of its files
           in the page cache, and measure their lateness and how much the event loop itself reads from disk. Then do so for a listing.
 `backup`  Back up 2 million jobs to a directory, give 1% of them a new payload, bring the backup up to date, and restore it. A release
@@ -58,15 +59,17 @@ WRITTEN: Final = "bytes written per job"
 
 
 def fill(setup: Setup) -> list[Figure]:
-    step, cpu_us, written = setup.jobs // 20, list[float](), list[float]()
+    step, cpu_us, written, own_s = setup.jobs // 20, list[float](), list[float](), list[float]()
 
     async def measure(load: TenantLoad) -> None:
         for number in range(1, 21):
-            cpu_before, written_before = cpu_s(cluster), disk_io_bytes(cluster, "write_bytes")
+            cpu_before, written_before, own_before = cpu_s(cluster), disk_io_bytes(cluster, "write_bytes"), time.process_time()
             await create_waiting(load, step)
+            own_s.append(time.process_time() - own_before)
             cpu_us.append((cpu_s(cluster) - cpu_before) * 1e6 / step)
             written.append((disk_io_bytes(cluster, "write_bytes") - written_before) / step)
-            print(f"{number * step:,} jobs: {cpu_us[-1]:.0f} us and {written[-1]:,.0f} bytes written per job", file=sys.stderr, flush=True)
+            costs = f"{cpu_us[-1]:.0f} us and {written[-1]:,.0f} bytes written per job; {own_s[-1]:.1f} s in the load generator"
+            print(f"{number * step:,} jobs: {costs}", file=sys.stderr, flush=True)
 
     with setup.node() as cluster:
         with_load(cluster, measure)
@@ -81,6 +84,9 @@ def fill(setup: Setup) -> list[Figure]:
         Figure("CPU in the last twentieth, to the second", cpu_us[-1] / cpu_us[1], "x", 1.3),
         # A large compaction comes only every million jobs or so, which makes a single twentieth a matter of chance.
         Figure("CPU in the last quarter, to the second twentieth", sum(cpu_us[-5:]) / 5 / cpu_us[1], "x"),
+        # The load generator does the same work in each twentieth, so its CPU time shows whether the machine's speed has changed.
+        Figure("the load generator's CPU in the last twentieth, to the second", own_s[-1] / own_s[1], "x"),
+        Figure("the load generator's CPU in the last quarter, to the second twentieth", sum(own_s[-5:]) / 5 / own_s[1], "x"),
     ]
 
 
@@ -97,13 +103,31 @@ def copy(setup: Setup) -> list[Figure]:
         await load.wait_started(expected + sum(await asyncio.gather(*creates)))
         return load.take_lateness()[PRECISE], *spent
 
-    # Release 0.2 keeps its first replication factor, so it moves half of the groups to the second node instead of copying all.
-    share = 1 if (setup.tree / "wheelsched/store/sorted_files.py").exists() else 0.5
+    # Release 0.2 keeps its first replication factor, so it moves a share of the groups to a new node instead of copying all.
+    copies_all, joined = (setup.tree / "wheelsched/store/sorted_files.py").exists(), ["n1"]
+    share = 1 if copies_all else 0.5
 
-    def is_copied() -> bool:
-        groups = (cluster.ask("n1", "/v1/cluster") or {}).get("groups", ())
-        arrived = [group for group in groups if any(one["node"] == "n2" and one["role"] == "voter" for one in group["replicas"])]
-        return sum(group["group"].isdecimal() for group in arrived) >= setup.groups * share
+    def groups() -> list[Any]:
+        return [group for group in (cluster.ask("n1", "/v1/cluster") or {}).get("groups", ()) if group["group"].isdecimal()]
+
+    def is_copied(name: str) -> bool:
+        arrived = sum(any(one["node"] == name and one["role"] == "voter" for one in group["replicas"]) for group in groups())
+        return arrived >= (setup.groups if copies_all else setup.groups // len(joined))
+
+    def is_balanced() -> bool:
+        return sum(group["leader"] == "n2" for group in groups()) >= setup.groups // 2 - 1
+
+    async def probe_alone(load: TenantLoad) -> tuple[list[float], float, float]:
+        await asyncio.to_thread(wait_until_quiet, cluster)
+        return await probe_until(load, asyncio.ensure_future(asyncio.sleep(PROBE_ALONE_S)))
+
+    async def probe_while_adding(load: TenantLoad, name: str) -> tuple[list[float], float, float]:
+        await load.must("POST", "/v1/cluster/nodes", None, {"id": name, **addresses[name]})
+        await asyncio.to_thread(others[name].start)
+        joined.append(name)
+        timeout_s = 600 + setup.jobs / 1_000
+        copying = asyncio.to_thread(cluster.wait, "all groups are copied", partial(is_copied, name), timeout_s, pause_s=2)
+        return await probe_until(load, asyncio.ensure_future(copying))
 
     async def create(load: TenantLoad) -> float:
         before = cpu_s(cluster)
@@ -114,39 +138,42 @@ def copy(setup: Setup) -> list[Figure]:
     async def measure(load: TenantLoad) -> list[Figure]:
         load.add_worker(0)
         await asyncio.sleep(START_UP_S)
-        await asyncio.to_thread(wait_until_quiet, cluster)
-        before, before_cpu_s, before_s = await probe_until(load, asyncio.ensure_future(asyncio.sleep(PROBE_ALONE_S)))
-        await load.must("POST", "/v1/cluster/nodes", None, {"id": "n2", **addresses})
-        await asyncio.to_thread(second.start)
-        copying = asyncio.to_thread(cluster.wait, "all groups are copied", is_copied, 600 + setup.jobs / 1_000, pause_s=2)
-        during, copy_cpu_s, copy_s = await probe_until(load, asyncio.ensure_future(copying))
-        await asyncio.to_thread(wait_until_quiet, cluster)
-        after, after_cpu_s, after_s = await probe_until(load, asyncio.ensure_future(asyncio.sleep(PROBE_ALONE_S)))
+        before, before_cpu_s, before_s = await probe_alone(load)
+        during, copy_cpu_s, copy_s = await probe_while_adding(load, "n2")
+        _, after_cpu_s, after_s = await probe_alone(load)
+        disk_bytes = directory_bytes(others["n2"].data_dir / "db")
+        await asyncio.to_thread(cluster.wait, "both nodes lead half of the groups", is_balanced, 300, pause_s=2)
+        pair, _, _ = await probe_alone(load)
+        third, _, _ = await probe_while_adding(load, "n3")
         # Replication makes the precise jobs more expensive, and covers half of the groups on average during the copy.
         copy_us = (copy_cpu_s - (before_cpu_s + after_cpu_s) / (before_s + after_s) * copy_s) * 1e6 / (setup.jobs * share)
-        before_ms, during_ms = percentile(before, 0.99), percentile(during, 0.99)
+        before_ms, during_ms, pair_ms, third_ms = (percentile(late_ms, 0.99) for late_ms in (before, during, pair, third))
         return [
             Figure("CPU to create a job", create_us, "us"),
             Figure("CPU to copy a job, on both sides", copy_us, "us", note="without that of the precise jobs"),
             Figure("CPU to copy, to that to create", copy_us / create_us, "x", 0.25),
             Figure("rate of the copy", setup.jobs * share / copy_s, "jobs/s"),
-            Figure("disk per job at the second node", directory_bytes(second.data_dir / "db") / (setup.jobs * share), "bytes"),
-            Figure("precise p99 before the copy", before_ms, "ms"),
-            Figure("precise p99 during the copy", during_ms, "ms"),
-            Figure("precise p99 after the copy", percentile(after, 0.99), "ms", note="the cost of having a second node at all"),
-            Figure("precise p99 during the copy, to that before", during_ms / before_ms, "x", 2),
+            Figure("disk per job at the second node", disk_bytes / (setup.jobs * share), "bytes"),
+            Figure("precise p99 of one node", before_ms, "ms"),
+            Figure("precise p99 while it copies to a second", during_ms, "ms"),
+            Figure("the latter to the former", during_ms / before_ms, "x", note="includes the cost of starting to replicate"),
+            Figure("precise p99 of two nodes", pair_ms, "ms"),
+            Figure("precise p99 while they copy to a third", third_ms, "ms"),
+            Figure("precise p99 during that copy, to that before", third_ms / pair_ms, "x", 2),
         ]
 
-    with setup.node(copies=2) as cluster, TemporaryDirectory(dir=setup.second_dir or cluster.folder) as second_dir:
+    with setup.node(copies=3) as cluster, TemporaryDirectory(dir=setup.second_dir or cluster.folder) as second_dir:
         create_us = with_load(cluster, create)
         cluster.nodes["n1"].terminate(120)
         cluster.replication_factor = 3
-        cluster.add("n3")  # the configuration needs a third node, which never joins
-        (cluster.folder / "n2").symlink_to(second_dir)
-        second = cluster.add("n2")
-        second.release = setup.tree
-        addresses = {"http": f"127.0.0.1:{cluster.http_ports['n2']}", "peer": f"127.0.0.1:{cluster.peer_ports['n2']}"}
-        cluster.http_ports = {"n1": cluster.http_ports["n1"]}  # the load goes only to the source
+        others, addresses = {}, {}
+        for name in ("n3", "n2"):
+            (folder := Path(second_dir, name)).mkdir()
+            (cluster.folder / name).symlink_to(folder)
+            others[name] = cluster.add(name)
+            others[name].release = setup.tree
+            addresses[name] = {"http": f"127.0.0.1:{cluster.http_ports[name]}", "peer": f"127.0.0.1:{cluster.peer_ports[name]}"}
+        cluster.http_ports = {"n1": cluster.http_ports["n1"]}  # the load goes only to the first node
         cluster.nodes["n1"].start()
         cluster.wait_ready(["n1"])
         figures: list[Figure] = with_load(cluster, measure)
@@ -297,7 +324,7 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, help="how many waiting jobs to create")
     parser.add_argument("--groups", type=int, default=32)
     parser.add_argument("--settings", type=json.loads, default={}, help='settings of the nodes, such as {"store.write_buffer_mib": 16}')
-    parser.add_argument("--second-dir", type=Path, help="a directory on another disk, for the second node of `copy`")
+    parser.add_argument("--second-dir", type=Path, help="a directory on another disk, for the nodes that `copy` adds")
     parser.add_argument("--commit", help="run the nodes of this commit, or of this built tree, instead of the working tree")
     parser.add_argument("--beside", metavar="COMMIT", help="also measure this commit or built tree, and show its figures as notes")
     parser.add_argument("--check", action="store_true", help="exit with 1 if a goal is missed")
