@@ -9,24 +9,24 @@ import os
 import pickle
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any, Final
-from zlib import crc32
 
 import rocksdict
+from zlib_ng.zlib_ng import crc32
 
 from wheelsched.model.keys import STATE_FAMILIES
 from wheelsched.store.checkpoints import Checkpoint, complete_checkpoint
+from wheelsched.store.idle_work import run_when_idle
 from wheelsched.store.rocks_options import MIB, below, table_options
 from wheelsched.store.views import SortedFile, ViewFailed
 
 # On a core that the node keeps busy, this leaves the child up to a quarter. Less would prolong the time that a group lacks a copy.
 _NICENESS: Final = 5
-# The kernel may let the child finish its time slice while the node waits for a core, so it yields about twice a millisecond.
-_YIELD_BYTES: Final = 64 * 1024
+_YIELD_BYTES: Final = 64 * 1024  # copying this many bytes of rows takes up to half a millisecond
 _OPEN_FILES_MAX: Final = 256
 
 
@@ -61,11 +61,11 @@ class CheckpointReader:
 
     def write_file(self, family: str, start: bytes, end: bytes, row_bytes_max: int) -> SortedFile | None:
         try:
-            return self._write_file(family, start, end, row_bytes_max)
+            return run_when_idle(self._write_file(family, start, end, row_bytes_max))
         except Exception as error:  # rocksdict raises plain exceptions
             raise ViewFailed(f"rows of {family} cannot be copied to a file: {error}") from error
 
-    def _write_file(self, family: str, start: bytes, end: bytes, row_bytes_max: int) -> SortedFile | None:
+    def _write_file(self, family: str, start: bytes, end: bytes, row_bytes_max: int) -> Generator[None, None, SortedFile | None]:
         rows = self._items(family, start, end)
         if (first := next(rows, None)) is None:
             self._check_is_end(family, start, end)
@@ -80,7 +80,7 @@ class CheckpointReader:
                 if row_bytes >= row_bytes_max:
                     break
                 next_yield_bytes = min(row_bytes + _YIELD_BYTES, row_bytes_max)
-                os.sched_yield()
+                yield
         else:
             self._check_is_end(family, key + b"\0", end)
         writer.finish()
@@ -88,6 +88,7 @@ class CheckpointReader:
         with self._file_path.open("rb") as file:
             while part := file.read(MIB):
                 crc, size = crc32(part, crc), size + len(part)
+                yield
         return SortedFile(family, first[0], key, size, crc, row_bytes)
 
     def _items(self, family: str, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -19,10 +19,10 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from itertools import accumulate
 from typing import Final
-from zlib import crc32
 
 import msgspec
 import structlog
+from zlib_ng.zlib_ng import crc32
 
 from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotHeader, SnapshotNotInstallableError, decode_description
 from wheelsched.model import keys

@@ -15,9 +15,9 @@ import struct
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import Annotated, Final, TypeVar
-from zlib import crc32
 
 import msgspec
+from zlib_ng.zlib_ng import crc32
 
 from wheelsched.raft import AnyMessage
 
