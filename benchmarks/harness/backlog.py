@@ -73,9 +73,16 @@ def wait_until_quiet(cluster: ClusterProcesses) -> None:
     cluster.wait("the compactions have finished", is_quiet, 600)
 
 
-def disk_io_bytes(cluster: ClusterProcesses, field: str, *, of_loop: bool = False) -> int:
-    """Return the first node's `read_bytes` or `write_bytes`, which count only what reaches the disk."""
-    pid = cluster.nodes["n1"].pid
+def set_idle_priority(pid: int) -> None:
+    """Let a process and its future threads use only the CPU time that no other process wants."""
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(ProcessLookupError):
+            os.sched_setscheduler(int(thread.name), os.SCHED_IDLE, os.sched_param(0))
+
+
+def disk_io_bytes(cluster: ClusterProcesses, field: str, *, node: str = "n1", of_loop: bool = False) -> int:
+    """Return a node's `read_bytes` or `write_bytes`, which count only what reaches the disk, or `wchar`, which counts all writes."""
+    pid = cluster.nodes[node].pid
     lines = Path(f"/proc/{pid}/task/{pid}/io" if of_loop else f"/proc/{pid}/io").read_text().splitlines()
     return int(dict(line.split(": ") for line in lines)[field])
 

@@ -43,6 +43,7 @@ from benchmarks.harness.backlog import (
     disk_io_bytes,
     new_payload,
     new_text,
+    set_idle_priority,
     wait_until_quiet,
     with_load,
 )
@@ -55,6 +56,7 @@ PRECISE_JOBS, BURST_JOBS = 1_500, 20_000
 DAY_MS: Final = 86_400_000
 PROBE_RATE, PROBE_ALONE_S = 40, 20
 START_UP_S: Final = 16  # a node has done its periodic work once by then
+RECEIVING_BYTES_MIN: Final = 10_000_000  # in two seconds
 WRITTEN: Final = "bytes written per job"
 
 
@@ -104,15 +106,19 @@ def copy(setup: Setup) -> list[Figure]:
         return load.take_lateness()[PRECISE], *spent
 
     # Release 0.2 keeps its first replication factor, so it moves a share of the groups to a new node instead of copying all.
-    copies_all, joined = (setup.tree / "wheelsched/store/sorted_files.py").exists(), ["n1"]
-    share = 1 if copies_all else 0.5
+    shares = {"n2": 1, "n3": 1} if (setup.tree / "wheelsched/store/sorted_files.py").exists() else {"n2": 0.5, "n3": 0.25}
+    written: dict[str, int] = {}
 
     def groups() -> list[Any]:
         return [group for group in (cluster.ask("n1", "/v1/cluster") or {}).get("groups", ()) if group["group"].isdecimal()]
 
     def is_copied(name: str) -> bool:
+        # Asking for the cluster's status takes a node several milliseconds, so do not ask while the receiver is visibly busy.
+        before, written[name] = written.get(name, 0), disk_io_bytes(cluster, "wchar", node=name)
+        if written[name] - before > RECEIVING_BYTES_MIN:
+            return False
         arrived = sum(any(one["node"] == name and one["role"] == "voter" for one in group["replicas"]) for group in groups())
-        return arrived >= (setup.groups if copies_all else setup.groups // len(joined))
+        return arrived >= setup.groups * shares[name]
 
     def is_balanced() -> bool:
         return sum(group["leader"] == "n2" for group in groups()) >= setup.groups // 2 - 1
@@ -124,7 +130,8 @@ def copy(setup: Setup) -> list[Figure]:
     async def probe_while_adding(load: TenantLoad, name: str) -> tuple[list[float], float, float]:
         await load.must("POST", "/v1/cluster/nodes", None, {"id": name, **addresses[name]})
         await asyncio.to_thread(others[name].start)
-        joined.append(name)
+        if name == "n3":  # no commit waits for it, and it would have its own machine
+            set_idle_priority(others[name].pid)
         timeout_s = 600 + setup.jobs / 1_000
         copying = asyncio.to_thread(cluster.wait, "all groups are copied", partial(is_copied, name), timeout_s, pause_s=2)
         return await probe_until(load, asyncio.ensure_future(copying))
@@ -145,15 +152,16 @@ def copy(setup: Setup) -> list[Figure]:
         await asyncio.to_thread(cluster.wait, "both nodes lead half of the groups", is_balanced, 300, pause_s=2)
         pair, _, _ = await probe_alone(load)
         third, _, _ = await probe_while_adding(load, "n3")
+        copied_jobs = setup.jobs * shares["n2"]
         # Replication makes the precise jobs more expensive, and covers half of the groups on average during the copy.
-        copy_us = (copy_cpu_s - (before_cpu_s + after_cpu_s) / (before_s + after_s) * copy_s) * 1e6 / (setup.jobs * share)
+        copy_us = (copy_cpu_s - (before_cpu_s + after_cpu_s) / (before_s + after_s) * copy_s) * 1e6 / copied_jobs
         before_ms, during_ms, pair_ms, third_ms = (percentile(late_ms, 0.99) for late_ms in (before, during, pair, third))
         return [
             Figure("CPU to create a job", create_us, "us"),
             Figure("CPU to copy a job, on both sides", copy_us, "us", note="without that of the precise jobs"),
             Figure("CPU to copy, to that to create", copy_us / create_us, "x", 0.25),
-            Figure("rate of the copy", setup.jobs * share / copy_s, "jobs/s"),
-            Figure("disk per job at the second node", disk_bytes / (setup.jobs * share), "bytes"),
+            Figure("rate of the copy", copied_jobs / copy_s, "jobs/s"),
+            Figure("disk per job at the second node", disk_bytes / copied_jobs, "bytes"),
             Figure("precise p99 of one node", before_ms, "ms"),
             Figure("precise p99 while it copies to a second", during_ms, "ms"),
             Figure("the latter to the former", during_ms / before_ms, "x", note="includes the cost of starting to replicate"),
