@@ -5,17 +5,16 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import shutil
 import signal
 import threading
 import time
-from contextlib import suppress
 from pathlib import Path
 from zlib import crc32
 
 import pytest
 
 from tests.contract.test_store import SMALL, everything, make_store, store  # noqa: F401
+from tests.harness.stores import copy_as_if_crashed
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import DONE, JOBS, META, STATE, group_prefix
@@ -61,15 +60,6 @@ async def send_group(source, target, family, group):
         start = file.last + b"\0"
     view.close()
     return files
-
-
-def copy_as_if_crashed(source, target):
-    """Copy an open store's database. RocksDB deletes obsolete files in the background, so start again if one disappears."""
-    for _ in range(10):
-        with suppress(shutil.Error):
-            return shutil.copytree(source / "db", target / "db")
-        shutil.rmtree(target / "db")
-    raise AssertionError("the database keeps changing")
 
 
 async def parts_of(data):
@@ -150,7 +140,7 @@ async def test_a_database_that_is_killed_right_after_an_ingestion_opens_with_the
         sequence = target._db.latest_sequence_number()
         await target.files.ingest(2, "0", file)
         assert target._db.latest_sequence_number() == sequence
-        copy_as_if_crashed(tmp_path / "target", tmp_path / "killed")
+        copy_as_if_crashed(tmp_path / "target" / "db", tmp_path / "killed" / "db")
     finally:
         source.close()
         target.close()
@@ -387,7 +377,7 @@ async def test_a_view_opens_straight_after_a_crash_that_tore_the_log(tmp_path, b
     store.write({JOBS: rows})
     await store.sync()
     store.write({JOBS: rows_of(2, 100)})
-    copy_as_if_crashed(tmp_path / "running", tmp_path / "crashed")
+    copy_as_if_crashed(tmp_path / "running" / "db", tmp_path / "crashed" / "db")
     store.close()
     log = max((tmp_path / "crashed" / "db").glob("*.log"))
     os.truncate(log, log.stat().st_size - 10)

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests.harness.stores import copy_as_if_crashed
 from tests.support.operations import damage_jobs_table
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import INDEX, JOBS, RAFT_LOG, RAFT_META, STATE
@@ -208,7 +209,7 @@ def crashed(open_store: OpenStore, tmp_path: Path) -> tuple[Path, Path, int]:
     synced_bytes = wal.stat().st_size
     for number in range(SYNCED, SYNCED + UNSYNCED):
         store.write(numbered(number))
-    shutil.copytree(tmp_path / "live", tmp_path / "crashed")
+    copy_as_if_crashed(tmp_path / "live", tmp_path / "crashed")
     return tmp_path / "crashed", tmp_path / "crashed" / DB_NAME / wal.name, synced_bytes
 
 

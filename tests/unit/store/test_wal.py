@@ -4,10 +4,10 @@ import asyncio
 import os
 import random
 import shutil
-from contextlib import suppress
 
 import pytest
 
+from tests.harness.stores import copy_as_if_crashed
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import JOBS, STATE
 from wheelsched.store import StoreCorrupt
@@ -42,10 +42,7 @@ def keys_in(path, family=STATE):
 def crash(store, path, copy):
     """Sync and return the directory as `kill -9` would leave it. Closing the store flushes its WAL files away."""
     asyncio.run(store.sync())
-    (copy / DB_NAME).mkdir(parents=True)
-    for file in (path / DB_NAME).iterdir():
-        with suppress(FileNotFoundError):  # RocksDB may still be deleting files that it no longer needs
-            shutil.copy(file, copy / DB_NAME)
+    copy_as_if_crashed(path / DB_NAME, copy / DB_NAME)
     store.close()
     return copy
 
@@ -132,7 +129,7 @@ def test_a_gap_in_the_unsynced_tail_ends_the_wal(tmp_path):
     store = open_store(live)
     write_rows(store, 0)
     asyncio.run(store.sync())
-    shutil.copytree(live, crashed)
+    copy_as_if_crashed(live, crashed)
     write_rows(store, ROWS_PER_FILE)
     store._columns[JOBS].flush()
     write_rows(store, 2 * ROWS_PER_FILE)
