@@ -181,6 +181,8 @@ def copy(setup: Setup) -> list[Figure]:
             others[name] = cluster.add(name)
             others[name].release = setup.tree
             addresses[name] = {"http": f"127.0.0.1:{cluster.http_ports[name]}", "peer": f"127.0.0.1:{cluster.peer_ports[name]}"}
+        for node in cluster.nodes.values():
+            node.has_own_session = False  # or one node's idle-priority work would take the cores from the others and from the load
         cluster.http_ports = {"n1": cluster.http_ports["n1"]}  # the load goes only to the first node
         cluster.nodes["n1"].start()
         cluster.wait_ready(["n1"])

@@ -99,6 +99,8 @@ class NodeProcess:
         self.out_path = data_dir.with_name(data_dir.name + ".out")
         self.release: Path | None = None  # the source tree of an earlier release to run instead, see `releases.py`
         self.namespace = ""  # the network namespace to run in, see `hosts.py`
+        # Linux may share the cores equally among sessions, and apply the priorities of threads only within each ("autogroups").
+        self.has_own_session = True
         self._process: Any = None
         self.url = ""
 
@@ -112,7 +114,7 @@ class NodeProcess:
         arguments = [*self.command, "--json", *self.arguments]
         files = (str(self.out_path), str(self.log_path))
         watched = None if self.notes is None else (self.notes, self.sync_delay_s)
-        given = (arguments, environment, files, watched, self.slow_disk, self.release, self.namespace)
+        given = (arguments, environment, files, watched, self.slow_disk, self.release, self.namespace, self.has_own_session)
         self._process = _processes.Process(target=_be_node, args=given, daemon=True)
         with without_main():
             self._process.start()
@@ -210,12 +212,16 @@ def _be_node(
     slow_disk: Path | None,
     release: Path | None,
     namespace: str,
+    has_own_session: bool,
 ) -> None:
     """Run the node. This is the entry point of the forked process."""
     # Die with the parent process, which may be killed without a chance to clean up.
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    os.setsid()
+    if has_own_session:
+        os.setsid()
+    else:
+        os.setpgid(0, 0)
     if namespace:
         from tests.harness.hosts import enter_namespace
 
