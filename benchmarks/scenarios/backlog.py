@@ -3,7 +3,7 @@
 `fill`    Create 20 million jobs on one node. Measure the bytes written for each job, and the CPU time of each twentieth of the jobs.
 `copy`    Create 3 million jobs on one node, and add a second node that copies all groups. Compare the CPU time of the copy, on both
           sides, with that of creating the jobs. Then add a third node. Precise jobs run throughout, and their lateness during each copy is
-          compared with that before it. The goal applies to the second copy, because the first also turns replication on.
+          compared with that before it. The goal applies to both copies, although the first also turns replication on.
 `cold`    Among 2 million jobs, 1,500 precise and 18,500 flexible ones are due in the same second. Restart the node with none of its files
           in the page cache, and measure their lateness and how much the event loop itself reads from disk. Then do so for a listing.
 `backup`  Back up 2 million jobs to a directory, give 1% of them a new payload, bring the backup up to date, and restore it. A release
@@ -164,10 +164,16 @@ def copy(setup: Setup) -> list[Figure]:
             Figure("disk per job at the second node", disk_bytes / copied_jobs, "bytes"),
             Figure("precise p99 of one node", before_ms, "ms"),
             Figure("precise p99 while it copies to a second", during_ms, "ms"),
-            Figure("the latter to the former", during_ms / before_ms, "x", note="includes the cost of starting to replicate"),
+            Figure(
+                "precise p99 during the first copy, to that before",
+                during_ms / before_ms,
+                "x",
+                2,
+                note="includes the cost of starting to replicate",
+            ),
             Figure("precise p99 of two nodes", pair_ms, "ms"),
             Figure("precise p99 while they copy to a third", third_ms, "ms"),
-            Figure("precise p99 during that copy, to that before", third_ms / pair_ms, "x", 2),
+            Figure("precise p99 during the second copy, to that before", third_ms / pair_ms, "x", 2),
         ]
 
     with setup.node(copies=3) as cluster, TemporaryDirectory(dir=setup.second_dir or cluster.folder) as second_dir:
