@@ -80,6 +80,7 @@ def wait_caught_up(cluster, name):
 
 
 def assert_same_jobs(cluster, count):
+    cluster.wait_applied()
     for node in cluster.nodes.values():
         assert node.terminate(60)[0] == 0
         assert not list(node.data_dir.glob("db/incoming/*/*")) and not list(node.data_dir.glob("db/scratch/*"))

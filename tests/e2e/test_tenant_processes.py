@@ -99,7 +99,8 @@ def test_what_three_nodes_tell_of_a_tenant_is_what_its_rows_hold(tmp_path: Path)
         with ThreadPoolExecutor() as threads:
             list(threads.map(use, cluster.nodes.values()))
         usages = [cluster.ask(name, "/v1/tenants/default")["usage"] for name in cluster.names]
-        first.terminate()
+        cluster.wait_applied()
+        assert first.terminate(60)[0] == 0
     finally:
         cluster.kill()
     identity = DirectoryIdentity(cluster_name="processes", group_count=cluster.group_count)

@@ -288,6 +288,7 @@ def test_a_converted_cluster_waits_for_all_members_and_ends_with_equal_replicas(
             return {(group["format"], replica["lag"]) for group in found["groups"] for replica in group["replicas"]} == {(NEWEST_FORMAT, 0)}
 
         cluster.wait("all replicas are level", is_level)
+        cluster.wait_applied()
         for node in cluster.nodes.values():
             node.terminate(60)
     finally:

@@ -129,6 +129,26 @@ class ClusterProcesses:
         for name in self.names if names is None else names:
             self.wait(f"{name} is ready", partial(self.ask, name, "/readyz"), timeout_s)
 
+    def wait_applied(self) -> None:
+        """Wait until each running node has applied every entry that any of them has applied by now.
+
+        Call this before stopping a node to read its rows. A follower applies an acknowledged write only after the leader's next message,
+        and a `lag` of 0 in `/v1/cluster` means only that the write is in its log.
+        """
+        names = [name for name, node in self.nodes.items() if node.is_alive]
+        wanted: dict[str, int] = {}
+
+        def is_applied() -> bool:
+            statuses = [self.ask(name, "/status") for name in names]
+            if None in statuses:
+                return False
+            applied = sorted((group, replica["applied"]) for status in statuses for group, replica in status["replicas"].items())
+            if not wanted:
+                wanted.update(applied)  # each group's highest index comes last
+            return all(index >= wanted.get(group, 0) for group, index in applied)
+
+        self.wait("all replicas have applied the acknowledged writes", is_applied)
+
     def wait(self, what: str, holds: Callable[[], Any], timeout_s: float = READY_S_MAX, *, pause_s: float = LOOK_S) -> None:
         """Wait until `holds()` is true. Raise `NodeFailed`, quoting `what`, on a timeout or as soon as a node exits unexpectedly."""
         give_up = time.monotonic() + timeout_s

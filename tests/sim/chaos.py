@@ -1061,6 +1061,7 @@ async def _judge(
             report.faults.append(f"audit: {status['audit']['repairs']} repairs on {name}")
     members = await asyncio.to_thread(cluster.ask, cluster.names[0], "/v1/cluster")
     tell("stopping all nodes and comparing what they hold")
+    await asyncio.to_thread(cluster.wait_applied)
     for node in cluster.nodes.values():
         if node.is_alive:
             code, took_s = await asyncio.to_thread(node.terminate, 30.0)
