@@ -35,6 +35,7 @@ from wheelsched.core.node_process_layout import own_http_port, process_names, sp
 from wheelsched.core.settings import ClockKind, LogFormat, LogLevel, Settings, own_address
 from wheelsched.node.config_reload import ConfigReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
+from wheelsched.runtime.allocator import reuse_large_buffers
 from wheelsched.runtime.config import RawSettingListItem, Value, data_dir, load_settings
 from wheelsched.runtime.config_warnings import ineffective_settings
 from wheelsched.runtime.logs import setup_logs
@@ -161,6 +162,7 @@ def run_node(
     exit code for a node that stops because it has left its cluster.
     """
     allow_open_files()
+    reuse_large_buffers()
     setup_logs(level=settings.logging.level, format=settings.logging.format)
     if settings.cluster.processes == 1:  # otherwise the parent process has done so
         _log_ineffective(settings)
