@@ -57,6 +57,7 @@ class DueRowReader:
         while ranges:
             _, start, end, size = heapq.heappop(ranges)
             if not (rows := self._store.scan(keys.JOBS, start, end, size)):
+                await asyncio.sleep(0)  # most ranges are empty, and each still costs a seek in every level
                 continue
             await self._store.read_ahead(keys.STATE, [key[:2] + key[-16:] for key, _ in rows])  # the group and the job id
             if len(rows) == size:

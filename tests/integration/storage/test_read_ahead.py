@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left
 from collections import defaultdict
 from itertools import pairwise
@@ -66,6 +67,16 @@ async def test_each_due_row_is_read_once_and_after_a_lookup_near_it(step_ms):
     positions = sorted({bisect_left(ordered, key) for key in looked_up[keys.JOBS]})
     assert positions[0] == 0 and positions[-1] == 2_000
     assert max(after - before for before, after in pairwise(positions)) < 16 * 1024 // 550, "every block has a key that was looked up"
+
+
+async def test_other_tasks_run_between_the_seeks_in_groups_without_due_jobs():
+    store, steps = MemoryStore(), []
+    store.scan = lambda *_: steps.append("seek") or []
+    reading = asyncio.create_task(DueRowReader(store, FixedClock(), lambda: range(32), horizon_ms=60_000).read_once())
+    while not reading.done():
+        steps.append("other")
+        await asyncio.sleep(0)
+    assert steps.count("seek") == 64 and ("seek", "seek") not in pairwise(steps)
 
 
 def test_keys_are_guessed_in_the_direction_of_the_scan_and_within_the_key_space():
