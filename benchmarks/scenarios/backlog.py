@@ -6,6 +6,8 @@
           compared with that before it. The goal applies to both copies, although the first also turns replication on.
 `cold`    Among 2 million jobs, 1,500 precise and 18,500 flexible ones are due in the same second. Restart the node with none of its files
           in the page cache, and measure their lateness and how much the event loop itself reads from disk. Then do so for a listing.
+`sweep`   Restart a node with 200,000 jobs and 9,000 queues. Compare the lateness of precise jobs in the first five seconds, while the new
+          leader looks through all queues for expired jobs, with that afterwards.
 `backup`  Back up 2 million jobs to a directory, give 1% of them a new payload, bring the backup up to date, and restore it. A release
           without continuous backups takes a one-off backup each time.
 
@@ -36,6 +38,7 @@ from typing import Any, Final
 from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.harness.backlog import (
+    QUEUES,
     TENANTS,
     Setup,
     cpu_s,
@@ -55,6 +58,7 @@ from benchmarks.harness.tenant_load import FLEXIBLE, PRECISE, TenantLoad, for_ea
 PRECISE_JOBS, BURST_JOBS = 1_500, 20_000
 DAY_MS: Final = 86_400_000
 PROBE_RATE, PROBE_ALONE_S = 40, 20
+SWEPT_QUEUES, SWEEP_S = 9_000, 5
 START_UP_S: Final = 16  # a node has done its periodic work once by then
 RECEIVING_BYTES_MIN: Final = 10_000_000  # in two seconds
 WRITTEN: Final = "bytes written per job"
@@ -92,17 +96,23 @@ def fill(setup: Setup) -> list[Figure]:
     ]
 
 
+async def create_precise_until(load: TenantLoad, done: asyncio.Future[Any]) -> int:
+    """Create precise jobs for the first tenant until `done`. Return the `started_count` at which all of them have started."""
+    expected, creates = load.started_count, list[asyncio.Future[bool]]()
+    while not done.done():
+        creates.append(asyncio.ensure_future(load.try_create(0, load.job(0, PRECISE, now_ms() + 500))))
+        await asyncio.sleep(1 / PROBE_RATE)
+    done.result()
+    return expected + sum(await asyncio.gather(*creates))
+
+
 def copy(setup: Setup) -> list[Figure]:
     async def probe_until(load: TenantLoad, done: asyncio.Future[Any]) -> tuple[list[float], float, float]:
         """Run precise jobs at the first node until `done`. Return their lateness, the CPU time and the seconds that passed."""
-        cpu_before, start_s, creates = cpu_s(cluster), time.monotonic(), list[asyncio.Future[bool]]()
-        expected = load.started_count
-        while not done.done():
-            creates.append(asyncio.ensure_future(load.try_create(0, load.job(0, PRECISE, now_ms() + 500))))
-            await asyncio.sleep(1 / PROBE_RATE)
-        done.result()
+        cpu_before, start_s = cpu_s(cluster), time.monotonic()
+        expected = await create_precise_until(load, done)
         spent = cpu_s(cluster) - cpu_before, time.monotonic() - start_s
-        await load.wait_started(expected + sum(await asyncio.gather(*creates)))
+        await load.wait_started(expected)
         return load.take_lateness()[PRECISE], *spent
 
     # Release 0.2 keeps its first replication factor, so it moves a share of the groups to a new node instead of copying all.
@@ -255,6 +265,34 @@ def cold(setup: Setup) -> list[Figure]:
     ]
 
 
+def sweep(setup: Setup) -> list[Figure]:
+    async def create(load: TenantLoad) -> None:
+        await create_waiting(load, setup.jobs)
+        jobs = [{"queue": f"small-{number}", "delay_s": 864_000} for number in range(SWEPT_QUEUES // TENANTS - QUEUES)]
+        await for_each(range(TENANTS), lambda tenant: load.must("POST", "/v1/jobs:batch", tenant, {"jobs": jobs}), 2)
+
+    async def p99_for(load: TenantLoad, seconds: float) -> float:
+        await load.wait_started(await create_precise_until(load, asyncio.ensure_future(asyncio.sleep(seconds))))
+        return percentile(load.take_lateness()[PRECISE], 0.99)
+
+    async def measure(load: TenantLoad) -> tuple[float, float]:
+        load.add_worker(0)
+        first_ms = await p99_for(load, SWEEP_S)
+        await asyncio.to_thread(wait_until_quiet, cluster)
+        return first_ms, await p99_for(load, PROBE_ALONE_S)
+
+    with setup.node() as cluster:
+        with_load(cluster, create)
+        cluster.nodes["n1"].terminate(120)
+        cluster.start()
+        first_ms, later_ms = with_load(cluster, measure)
+    return [
+        Figure("precise p99 just after a restart", first_ms, "ms"),
+        Figure("precise p99 later", later_ms, "ms"),
+        Figure("precise p99 just after a restart, to that later", first_ms / later_ms, "x", 10),
+    ]
+
+
 def backup(setup: Setup) -> list[Figure]:
     is_continuous, timeout_s = (setup.tree / "wheelsched/services/backup/continuous").is_dir(), 600 + setup.jobs / 1_000
 
@@ -327,7 +365,13 @@ def run_command(tree: Path, *arguments: str | Path, temporary: Path | None = Non
         raise BenchmarkFailed(f"wheelsched {arguments[0]} failed: {done.stderr[-2_000:]}")
 
 
-PARTS: Final = {"fill": (fill, 20_000_000), "copy": (copy, 3_000_000), "cold": (cold, 2_000_000), "backup": (backup, 2_000_000)}
+PARTS: Final = {
+    "fill": (fill, 20_000_000),
+    "copy": (copy, 3_000_000),
+    "cold": (cold, 2_000_000),
+    "sweep": (sweep, 200_000),
+    "backup": (backup, 2_000_000),
+}
 
 
 def tree_of(commit: str) -> Path:
