@@ -7,7 +7,6 @@ import gc
 import importlib
 import os
 import platform
-import sys
 import time
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
@@ -177,8 +176,6 @@ def _guarded(call: Any, name: str) -> Any:
         try:
             asyncio.get_running_loop()
         except RuntimeError:
-            return call(*args, **kwargs)
-        if sys._getframe(1).f_globals.get("__name__") == "wheelsched.store.gil_handover":  # it pauses for microseconds, on purpose
             return call(*args, **kwargs)
         raise AssertionError(f"{name} blocks the event loop; await, or use a thread (mark the test blocking_allowed if it must)")
 

@@ -42,7 +42,6 @@ from wheelsched.store.data_directory import DB_NAME, IDENTITY_KEY, DataDirectory
 from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk, spare_bytes
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
-from wheelsched.store.gil_handover import GilHandover
 from wheelsched.store.group_commit import GroupCommitSyncer
 from wheelsched.store.read_ahead import ReadAheadPool
 from wheelsched.store.rocks_files import RocksFileArea
@@ -97,7 +96,6 @@ class RocksStore(WriteBufferedStore):
         self._columns: dict[str, Any] = _ClosedColumnFamilies()
         self._handles: dict[str, Any] = _ClosedColumnFamilies()
         self._read_ahead = ReadAheadPool()
-        self._gil_handover = GilHandover()
         self.is_congested = False
         self._closed = False
         self._has_purged, self._purged_checks = False, 0
@@ -243,8 +241,7 @@ class RocksStore(WriteBufferedStore):
 
     async def read_ahead(self, family: str, keys: Sequence[bytes]) -> None:
         """Look the keys up on other threads, and drop the results. This takes about 0.1 ms even if they are cached."""
-        with self._gil_handover:
-            await self._read_ahead.look_up(self._columns[family], keys)
+        await self._read_ahead.look_up(self._columns[family], keys)
 
     def check_rows(self, family: str, start: bytes, end: bytes, *, budget_s: float) -> bytes | None:
         """Read rows from `start` towards `end` for about `budget_s`, so that RocksDB verifies the checksums of their blocks.
@@ -345,8 +342,7 @@ class RocksStore(WriteBufferedStore):
         A failed sync ends the process, or raises `StoreFailed` if a test has replaced `fatal`. It is never reported as a success.
         """
         self._failure.check()
-        with self._gil_handover:
-            await self._syncer.sync()
+        await self._syncer.sync()
 
     def sync_pending_ms(self) -> float:
         """Return how long the current fsync has been running, or 0 if none is. A large value means a stalled disk."""
