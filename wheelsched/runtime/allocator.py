@@ -14,4 +14,4 @@ def reuse_large_buffers() -> None:
     freed a large block, it serves blocks up to that size from its heaps, and lets each heap keep twice that much free memory. Unlike
     `mallopt`, this leaves the operator's `MALLOC_*` variables in force, and is harmless with other allocators.
     """
-    bytes(_BUFFER_BYTES_MAX)
+    bytes(_BUFFER_BYTES_MAX)  # allocates such a block, and frees it at once
