@@ -118,9 +118,9 @@ async def create_waiting(load: TenantLoad, count: int) -> list[tuple[int, str]]:
     return sample
 
 
-def with_load(cluster: ClusterProcesses, measure: Callable[[TenantLoad], Coroutine[Any, Any, Any]]) -> Any:
+def with_load(cluster: ClusterProcesses, measure: Callable[[TenantLoad], Coroutine[Any, Any, Any]], *, tenants: int = TENANTS) -> Any:
     async def run() -> Any:
-        async with open_load(cluster, TENANTS) as load:
+        async with open_load(cluster, tenants) as load:
             return await measure(load)
 
     return run_loop(run())

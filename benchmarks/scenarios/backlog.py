@@ -157,7 +157,7 @@ def copy(setup: Setup) -> list[Figure]:
         await asyncio.sleep(START_UP_S)
         before, before_cpu_s, before_s = await probe_alone(load)
         during, copy_cpu_s, copy_s = await probe_while_adding(load, "n2")
-        _, after_cpu_s, after_s = await probe_alone(load)
+        after, after_cpu_s, after_s = await probe_alone(load)
         disk_bytes = directory_bytes(others["n2"].data_dir / "db")
         await asyncio.to_thread(cluster.wait, "both nodes lead half of the groups", is_balanced, 300, pause_s=2)
         pair, _, _ = await probe_alone(load)
@@ -181,6 +181,7 @@ def copy(setup: Setup) -> list[Figure]:
                 2,
                 note="includes the cost of starting to replicate",
             ),
+            Figure("precise p99 just after that copy", percentile(after, 0.99), "ms"),
             Figure("precise p99 of two nodes", pair_ms, "ms"),
             Figure("precise p99 while they copy to a third", third_ms, "ms"),
             Figure("precise p99 during the second copy, to that before", third_ms / pair_ms, "x", 2),
@@ -285,7 +286,8 @@ def sweep(setup: Setup) -> list[Figure]:
         with_load(cluster, create)
         cluster.nodes["n1"].terminate(120)
         cluster.start()
-        first_ms, later_ms = with_load(cluster, measure)
+        # Creating the tenants again would wait out the very stall that this looks for.
+        first_ms, later_ms = with_load(cluster, measure, tenants=0)
     return [
         Figure("precise p99 just after a restart", first_ms, "ms"),
         Figure("precise p99 later", later_ms, "ms"),
