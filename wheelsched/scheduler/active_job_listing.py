@@ -8,13 +8,13 @@ backlog, without an extra index row for every create and claim.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 
 from wheelsched.core.ids import group_of
 from wheelsched.model import keys
 from wheelsched.model.rows import place_of
 from wheelsched.model.states import LEASED, Status
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.leases import LeaseTracker
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
@@ -77,7 +77,7 @@ class ActiveJobLister:
                 and group_of(state.job_id, self._group_count) in groups
                 and (is_any or (lease := self._leases.get(state.job_id)) is None or lease.cancel_requested)
             ]
-            await asyncio.sleep(0)
+            await between_slices()
         for group, of_group in all_details.items():
             watermark_ms = self._watermark_ms(group)
             for start in range(0, len(of_group), _AT_ONCE):
@@ -89,4 +89,4 @@ class ActiveJobLister:
                     and details.queue.tenant == tenant
                     and queue in ("", details.queue.name)
                 ]
-                await asyncio.sleep(0)
+                await between_slices()

@@ -24,6 +24,7 @@ from wheelsched.model.flows import needs_task_job
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState, decode_done, decode_state
 from wheelsched.model.states import FINAL, Status
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.inflight_proposals import InflightProposals
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
@@ -131,7 +132,7 @@ class JobPurger:
                 await self.wait_out_burst()
                 removed += await self._scan_queue(queue, groups, now_ms)
             if groups or not number % QUEUES_PER_ITERATION:
-                await asyncio.sleep(0)  # a queue takes about a hundred seeks, so yield to the event loop
+                await between_slices()  # a queue takes about a hundred seeks, so yield to the event loop
         self._swept_ms = now_ms
         return removed
 
@@ -239,7 +240,7 @@ class JobPurger:
                 _append(stretches, _ScannedRange(command.after, check_at_ms, len(left_ms)))
             if len(rows) < SLICE_JOBS:
                 return removed
-            await asyncio.sleep(0)  # yield, since there may be millions of rows
+            await between_slices()  # yield, since there may be millions of rows
         _append(stretches, _ScannedRange(end, now_ms, 0))  # the next sweep continues here
         return removed
 

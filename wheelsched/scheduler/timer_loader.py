@@ -29,6 +29,7 @@ from wheelsched.model.rows import (
     timer_flags,
 )
 from wheelsched.model.states import LEASED, Status, TimingLane
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.leases import Lease, LeaseTracker
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
@@ -282,7 +283,7 @@ class TimerLoader:
                 async with self._lock:
                     has_more = self._read_next()
                 if has_more or not self._slice_count % SLICES_PER_YIELD:
-                    await asyncio.sleep(0)
+                    await (asyncio.sleep(0) if has_more or self._behind else between_slices())
                     if self._clock.mono_ms() >= again_ms:
                         break
             if not self.is_reading:

@@ -6,7 +6,6 @@ computed. Future retries and jobs that clients have yet to create are not includ
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 from bisect import bisect_left
 from collections import Counter, defaultdict
@@ -24,6 +23,7 @@ from wheelsched.cron import ScheduleTiming
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_course, decode_definition
 from wheelsched.model.states import TimingLane
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.services.result_types import MinuteForecast
 from wheelsched.store import Store
@@ -112,7 +112,7 @@ async def _count_rows(store: Store, group: int, tenant: str, from_ms: int, to_ms
             work += _SCAN_ROWS + len(rows)
             if work >= _SLICE:
                 work = 0
-                await asyncio.sleep(0)
+                await between_slices()
 
 
 async def _count_occurrences(
@@ -137,9 +137,9 @@ async def _count_occurrences(
                 if count:
                     counts[_minute(at_ms + offset_ms)][definition.queue] += count
                 if index % _INSTANTS_AT_ONCE == _INSTANTS_AT_ONCE - 1:
-                    await asyncio.sleep(0)
-            await asyncio.sleep(0)
-        await asyncio.sleep(0)
+                    await between_slices()
+            await between_slices()
+        await between_slices()
 
 
 def _spread(timing: ScheduleTiming, from_ms: int, to_ms: int) -> Iterator[tuple[int, int]]:
@@ -169,7 +169,7 @@ async def iterate_yielding(minutes: Iterable[T], queues_of: Callable[[T], Sized]
         yield minute
         if count >= _QUEUES_AT_ONCE:
             count = 0
-            await asyncio.sleep(0)
+            await between_slices()
 
 
 def _sum(parts: Iterable[bytes]) -> Counter[str]:

@@ -12,7 +12,6 @@ Listing order is by `fire_at`, and then by creation. A held job is one that the 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
@@ -22,6 +21,7 @@ from wheelsched.core.ids import ID_BYTES, group_of, key_digest
 from wheelsched.model import job_keys, keys
 from wheelsched.model.rows import decode_counts, is_job_of, label_bytes
 from wheelsched.model.states import FINAL, Status, TimingLane
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.result_types import JobFilter
@@ -117,7 +117,7 @@ class JobScanner:
                 for name in some:
                     for rows in self._of_key(replace(wanted, queue=name), groups, span):
                         yield [(key[-keys.PLACE_BYTES :], None) for key, _ in rows]
-                        await asyncio.sleep(0)
+                        await between_slices()
             return
         statuses = wanted.statuses or frozenset(Status)
         unfinished = statuses & _UNFINISHED
@@ -140,7 +140,7 @@ class JobScanner:
                     cost += _SEEK_ROWS + len(rows) + sum([len(row) for _, row in rows]) // 2_048
                     if cost >= _ROWS_AT_ONCE:
                         cost = 0
-                        await asyncio.sleep(0)
+                        await between_slices()
 
     async def read_jobs_ahead(self, sort_keys: Sequence[bytes]) -> None:
         """Bring the state rows and job rows of these jobs into the caches, without blocking the event loop."""
@@ -229,7 +229,7 @@ class JobScanner:
                 async for prefix, cells in self._counts(group, queues):
                     if any(cells[_UNFINISHED_CELLS]):
                         yield keys.INDEX, prefix, start, end
-            await asyncio.sleep(0)  # each range may begin with thousands of deleted rows
+            await between_slices()  # each range may begin with thousands of deleted rows
 
     async def _is_cheaper_by_time(self, wanted: JobFilter, queues: Sequence[QueueState]) -> bool:
         """Return whether scanning all unfinished jobs by due time is the cheaper way to find those of `queues`.
@@ -272,7 +272,7 @@ class JobScanner:
             for prefix, row in zip(prefixes, self._store.multiget(keys.COUNTS, prefixes), strict=True):
                 if row is not None:
                     yield prefix, decode_counts(row).cells
-            await asyncio.sleep(0)
+            await between_slices()
 
 
 async def _count_unfinished(queues: Sequence[QueueState]) -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
@@ -41,6 +40,7 @@ from wheelsched.model.rows import (
 )
 from wheelsched.model.schedules import ChildCounts, SuccessorOccurrence
 from wheelsched.model.states import FINAL, LEASED, Status
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_group, error_pattern
 from wheelsched.services.job_listing import JobScanner, SortKeyRange
@@ -322,7 +322,7 @@ class JobService:
                 # A key's first jobs are read in the same step as its index. Otherwise a job that is replaced in between would be missing,
                 # and so would its replacement.
                 if index % _JOBS_AT_ONCE == 0 and (index or not wanted.job_key):
-                    await asyncio.sleep(0)
+                    await between_slices()
                     await self.listing.read_jobs_ahead(sort_keys[index : index + _JOBS_AT_ONCE])
                 if len(jobs) == limit:
                     return JobPage(jobs, cursor)
@@ -345,7 +345,7 @@ class JobService:
             await self.listing.read_jobs_ahead([place for place, row in rows if row is None])
             for place, row in rows:
                 if (index := index + 1) % _JOBS_AT_ONCE == 0:
-                    await asyncio.sleep(0)
+                    await between_slices()
                 yield self.matching(wanted, place, row)
         self._leaders.require(*groups)
 

@@ -6,7 +6,6 @@ between is kept, and the queue then exists again with default settings, just as 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing
 from typing import Final
@@ -23,6 +22,7 @@ from wheelsched.model.flows import decode_graph, is_flow, task_queues
 from wheelsched.model.rate_limit_rows import last_start_key
 from wheelsched.model.rows import decode_definition, is_final
 from wheelsched.model.states import Status
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queues import QueueService
@@ -102,7 +102,7 @@ class QueueDeleter:
                         if record is not None and any(task.queue == queue for task in decode_graph(record.spec.graph).tasks):
                             return _FLOW + format_job_id(job_id)
                     if (scanned := scanned + 1) % _SCAN == 0:
-                        await asyncio.sleep(0)
+                        await between_slices()
                 if scanned >= JOBS_SCANNED_MAX:
                     break
         self._leaders.require(*groups)
@@ -118,7 +118,7 @@ class QueueDeleter:
             if queue in (definition.queue, *task_queues(definition.spec)):
                 return definition.name
             if scanned % _SCAN == _SCAN - 1:
-                await asyncio.sleep(0)
+                await between_slices()
         self._leaders.require(*groups)
         return ""
 

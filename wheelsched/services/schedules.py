@@ -6,7 +6,6 @@ The state machine has no time-zone data, so this service computes occurrences an
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
@@ -35,6 +34,7 @@ from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import JobState, decode_course, decode_definition, decode_skip, decode_state, encode_row
 from wheelsched.model.schedules import REASONS, Course, Definition, NextOccurrence, ScheduleRunPhase, SkipRow, same_timing
 from wheelsched.model.states import Status
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.forecast import MINUTE_MS, due_in_minute
 from wheelsched.services.jobs import TRIES_MAX, schedule_busy
@@ -314,7 +314,7 @@ class ScheduleService:
         budget = PageByteBudget()
         for scanned, definition in enumerate(heapq.merge(*sources, key=lambda definition: definition.name)):
             if scanned % 100 == 99:
-                await asyncio.sleep(0)
+                await between_slices()
             if queue and definition.queue != queue:
                 continue
             row = self._store.get(keys.SCHEDULES, keys.course_key(self._group(tenant, definition.name), tenant, definition.name))
@@ -324,7 +324,7 @@ class ScheduleService:
                 return records, records[-1].definition.name
             records.append(record)
             if len(records) % _RECORDS_AT_ONCE == 0:
-                await asyncio.sleep(0)
+                await between_slices()
         return records, None
 
     def _definitions(self, group: int, tenant: str, prefix: str, after: str) -> Iterator[Definition]:
@@ -416,7 +416,7 @@ class ScheduleService:
         while instants := self._slice(timing, from_ms, done_ms, until_ms):
             existing += sum(self._timetable.has_job(definition, at_ms) for at_ms, _, _ in instants)
             done_ms = instants[-1][0]
-            await asyncio.sleep(0)
+            await between_slices()
         wanted = timing.count(from_ms, until_ms) - existing
         created = backfill_room(definition, course, wanted)
         return BackfillCounts(created, wanted - created, existing)

@@ -76,7 +76,8 @@ async def test_other_tasks_run_between_the_seeks_in_groups_without_due_jobs():
     while not reading.done():
         steps.append("other")
         await asyncio.sleep(0)
-    assert steps.count("seek") == 64 and ("seek", "seek") not in pairwise(steps)
+    assert steps.count("seek") == 64 and "seek" * 5 not in "".join(steps)
+    assert steps.count("other") < 20, "on a saturated node, an iteration for each range would put the reader behind the loader"
 
 
 def test_keys_are_guessed_in_the_direction_of_the_scan_and_within_the_key_space():

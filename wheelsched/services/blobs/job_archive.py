@@ -29,6 +29,7 @@ from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.store import Store
@@ -121,7 +122,7 @@ class ArchivingPurger(JobPurger):
             if state.job_id not in self._collected:
                 await self._collect(group, command, state)
             if number % _LINES_AT_ONCE == 0:
-                await asyncio.sleep(0)
+                await between_slices()
         if self._is_failing:
             await self._write_and_purge()  # a small write tests whether the object store is back as well as a full file does
         return len(over)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 from operator import attrgetter
@@ -14,6 +13,7 @@ from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model.states import Status
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
@@ -75,7 +75,7 @@ class DeadLetterGrouper:
             for sort_keys in await self._leaders.ask_all(
                 DEAD_SORT_KEYS, lambda groups: (replace(wanted, descending=True), groups, None, JOBS_MAX)
             ):
-                await asyncio.sleep(0)
+                await between_slices()
                 newest = sorted(newest + sort_keys, reverse=True)[:JOBS_MAX]
             span.start = newest[-1] if newest else span.start
         parts = await self._leaders.ask_all(DEAD_GROUPS, lambda groups: (wanted, groups, span))

@@ -6,7 +6,6 @@ for each queue. There, the key's unfinished jobs are indexed, and the queue's ne
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Sequence
 from contextlib import aclosing
@@ -23,6 +22,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import decode_state, place_of
 from wheelsched.model.states import FINAL, Status
 from wheelsched.model.tenants import covers
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
@@ -116,7 +116,7 @@ class JobSearchService:
             if len(rows) < _IDS_AT_ONCE:
                 break
             end = rows[-1][0]
-            await asyncio.sleep(0)
+            await between_slices()
         return found
 
     async def _by_key_here(self, query: JobSearchQuery, groups: Sequence[int]) -> JobSearchPage:

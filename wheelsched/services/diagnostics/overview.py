@@ -22,6 +22,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.model.states import Status
 from wheelsched.runtime.clock import VirtualClock
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queue_stats import STEP_COUNT, STEP_MS, Quantiles, TenantActivityHistory
 from wheelsched.scheduler.queues import QueueState
@@ -198,7 +199,7 @@ class OverviewService:
                     looked_at = 0
                     await self._dispatcher.budget.wait_out_burst()
                     await self._record_totals(tenant, step)
-                    await asyncio.sleep(0)
+                    await between_slices()
 
     async def _record_totals(self, tenant: str, from_step: int) -> list[int]:
         """Return a tenant's numbers of scheduled, queued, running, retrying and dead jobs.

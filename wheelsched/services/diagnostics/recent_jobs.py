@@ -6,7 +6,6 @@ A job whose events have all expired (`feed.keep_s`) is not listed.
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 import struct
 from collections.abc import Iterator, Sequence
@@ -17,6 +16,7 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model import events, keys
 from wheelsched.model.rows import JobState, place_of
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.services.jobs import SCANNED_MAX, JobService
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
@@ -57,7 +57,7 @@ class RecentJobLister:
             if len(found) == limit or scanned == SCANNED_MAX:
                 return found, cursor
             if scanned % _EVENTS_AT_ONCE == 0:
-                await asyncio.sleep(0)
+                await between_slices()
             if state is not None and (record := self._unchanged_since(wanted, state)) is not None:
                 if not budget.takes(record):
                     return found, cursor

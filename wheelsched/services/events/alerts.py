@@ -17,6 +17,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.model import events, keys
 from wheelsched.model.commands import ReportTrouble
 from wheelsched.model.events import TROUBLE, QueueTroubleRow, key_of
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.events.sinks import SinkService
 from wheelsched.services.queue_problems import DetectedProblem
@@ -81,7 +82,7 @@ class QueueProblemMonitor:
                 for key, data in rows:
                     row = events.decode_trouble(data)
                     found[events.name_in(key, 0), row.queue, row.code] = row
-                await asyncio.sleep(0)
+                await between_slices()
         return found
 
     async def _propose_own(self, commands: list[ReportTrouble]) -> None:

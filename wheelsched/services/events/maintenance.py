@@ -13,6 +13,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.model import events, keys
 from wheelsched.model.commands import TrimFeed
 from wheelsched.model.events import EVENTS, key_of
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.events.alerts import QueueProblemMonitor
 from wheelsched.store import Store
@@ -88,7 +89,7 @@ class EventFeedMaintenance:
                 tenant = events.name_in(rows[0][0], 0)
                 oldest[tenant] = events.position_in(rows[0][0])[0]
                 start = keys.prefix_end(key_of(group, EVENTS, tenant))
-                await asyncio.sleep(0)  # a seek takes about 0.1 ms, and a job's start takes several turns of the loop
+                await between_slices()  # a seek takes about 0.1 ms, and a job's start takes several turns of the loop
             if not oldest:
                 return oldest_ms if oldest_ms >= before_ms else before_ms + self._keep_ms // _TRIMS_PER_RETENTION
             oldest_ms = min(oldest_ms, *oldest.values())

@@ -21,6 +21,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.callbacks import OutgoingWebhookRequest, decode_target, origin_of
 from wheelsched.model.events import EventFilter, Position, SinkCursorRow, SinkRow
 from wheelsched.model.signing import host_secret
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.callback_targets import CallbackRouteState, CallbackTargetLimiter
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.events.batch_queue import SinkBatchQueue
@@ -228,9 +229,10 @@ class SinkSender:
         sink, group = stream.sink, stream.group
         batch, size = _EventBatch(stream.progress.position), 1
         bytes_max = sink.smaller_bytes if asyncio.get_running_loop().time() < sink.smaller_until_s else _BATCH_BYTES
+        is_filtering = False  # the last slice had events that the sink does not want, so filling the batch may take a long scan
         while True:
             async with self._reading:  # read one slice per event loop iteration, however many streams there are
-                await asyncio.sleep(0)
+                await (between_slices() if is_filtering else asyncio.sleep(0))
             self._skip_trimmed(stream)
             after = max(batch.end, stream.progress.position)
             found = self._feed.read_here(sink.tenant, {group: after}, sink.row.wanted, min(count - len(batch.events), SLICE_EVENTS))
@@ -246,6 +248,7 @@ class SinkSender:
             batch.end, batch.is_full = found.reached[group], len(batch.events) == count
             if not found.has_more or batch.is_full:
                 return batch
+            is_filtering = len(found.events) < SLICE_EVENTS
 
     async def _post(self, sink: EventSinkSenderState, batch: _EventBatch) -> str | None:
         """Send a batch of events to a sink. Return an empty string if it was delivered, and otherwise the error.

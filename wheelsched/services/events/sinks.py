@@ -17,6 +17,7 @@ from wheelsched.model.commands import NoteSinkProgress
 from wheelsched.model.effects import Effect, JobsChanged, QueueTroubleReported, SinkChanged
 from wheelsched.model.events import PROGRESS, SINKS, SinkCursorRow, SinkRow, key_of
 from wheelsched.runtime.metrics import Samples
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.callback_targets import CallbackRouteState
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.callbacks.signing import SigningKeyService
@@ -114,7 +115,7 @@ class SinkService:
                 for group in self._dispatcher.led:
                     stream = self._stream(sink, group)
                     health.add(SinkHealth(self._sender.oldest_waiting_ms(stream) or 0, stream.progress.missed_until_ms, stream.error))
-            await asyncio.sleep(0)
+            await between_slices()
         return found
 
     def read(self) -> None:
@@ -207,7 +208,7 @@ class SinkService:
                     stream.task = tasks.create_task(self._catch_up(stream), name=f"sink {sink.name} of group {group}")
                 checked += 1
                 if not checked % _STARTED_AT_ONCE:
-                    await asyncio.sleep(0)
+                    await between_slices()
 
     async def _catch_up(self, stream: SinkGroupDeliveryState) -> None:
         try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -15,6 +14,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditAuthor, AuditRow
 from wheelsched.model.commands import RecordAudit
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.services.tenants.auth import VIA
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
@@ -78,7 +78,7 @@ class AuditLog:
             if count == SCANNED_MAX:
                 return found, sort_key
             if count % 500 == 499:
-                await asyncio.sleep(0)
+                await between_slices()
             row = audit.decode(data)
             if not wanted.matches(row):
                 continue

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model.states import Status
+from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import PRIORITY_COUNT
 
@@ -58,7 +59,7 @@ class TenantUsageTracker:
                 stored_bytes += queue.stored_bytes
                 seen += 1
                 if not seen % _QUEUES_AT_ONCE:
-                    await asyncio.sleep(0)
+                    await between_slices()
             stocks.append(TenantJobUsage(running, pending, stored_bytes))
         return stocks
 
