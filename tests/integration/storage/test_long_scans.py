@@ -32,7 +32,8 @@ async def read_due_rows(node):
 
 
 async def list_jobs(node):
-    assert len((await node.jobs.page(JobFilter("default"), cursor=None, limit=100)).jobs) == 100
+    for _ in range(10):
+        assert len((await node.jobs.page(JobFilter("default"), cursor=None, limit=100)).jobs) == 100
 
 
 @pytest.mark.blocking_allowed
