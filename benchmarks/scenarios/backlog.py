@@ -6,8 +6,8 @@
           compared with that before it. The goal applies to both copies, although the first also turns replication on.
 `cold`    Among 2 million jobs, 1,500 precise and 18,500 flexible ones are due in the same second. Restart the node with none of its files
           in the page cache, and measure their lateness and how much the event loop itself reads from disk. Then do so for a listing.
-`sweep`   Restart a node with 200,000 jobs and 9,000 queues. Compare the lateness of precise jobs in the first five seconds, while the new
-          leader looks through all queues for expired jobs, with that afterwards.
+`sweep`   Restart a node with 200,000 jobs and about 8,000 queues. Compare the lateness of precise jobs in the first five seconds, while
+          the new leader looks through all queues for expired jobs, with that afterwards.
 `backup`  Back up 2 million jobs to a directory, give 1% of them a new payload, bring the backup up to date, and restore it. A release
           without continuous backups takes a one-off backup each time.
 
