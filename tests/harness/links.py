@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
+from collections import deque
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -20,6 +21,8 @@ from wheelsched.cluster.transport.frames import FrameError, FrameKind, FrameRead
 READ_BYTES: Final = 256 * 1024
 HELLO_BYTES_MAX: Final = 64 * 1024
 PORTS: Final = (12_000, 32_000)
+# These may belong to nodes that are stopped or have not started yet, which a probe cannot tell.
+_recent_ports: Final[deque[int]] = deque(maxlen=1_000)
 
 
 @dataclass(slots=True)
@@ -139,15 +142,18 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, gate
 
 def free_ports(count: int) -> list[int]:
     """Return unused loopback ports. They are below the ephemeral range, so no outgoing connection takes the port of a stopped node."""
-    found: list[int] = []
-    rng = random.SystemRandom()
-    while len(found) < count:
-        port = rng.randrange(*PORTS)
-        with socket.socket() as one:
-            try:
-                one.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        if port not in found:
-            found.append(port)
-    return found
+    return [free_port_range(1) for _ in range(count)]
+
+
+def free_port_range(count: int) -> int:
+    """Return the first of `count` consecutive loopback ports that nobody listens on, and that no recent call has returned."""
+    while True:
+        first = random.SystemRandom().randrange(PORTS[0], PORTS[1] - count)
+        ports = range(first, first + count)
+        if not any(port in _recent_ports for port in ports):
+            with suppress(OSError):
+                for port in ports:
+                    with socket.socket() as probe:
+                        probe.bind(("127.0.0.1", port))
+                _recent_ports.extend(ports)
+                return first

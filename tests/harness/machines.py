@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import random
-import socket
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from tests.harness.cluster_process import ClusterProcesses
-from tests.harness.links import PORTS
+from tests.harness.links import free_port_range
 from wheelsched.core.node_process_layout import process_name
 
 
@@ -26,7 +24,7 @@ class Machines(ClusterProcesses):
         super().__init__(folder, size, group_count=group_count, settings=settings)
         room = max(processes, ports_for)
         width = 2 * room + 1
-        first = _free_port_range(size * width)
+        first = free_port_range(size * width)
         for index, name in enumerate(self.names):
             self.http_ports[name] = first + index * width
             self.peer_ports[name] = self.http_ports[name] + room + 1
@@ -61,16 +59,3 @@ class Machines(ClusterProcesses):
 
         self.wait("every process holds a group", is_settled, pause_s=0.2)
         return found
-
-
-def _free_port_range(count: int) -> int:
-    """Return the first of `count` consecutive loopback ports that nobody listens on."""
-    while True:
-        first = random.SystemRandom().randrange(PORTS[0], PORTS[1] - count)
-        try:
-            for port in range(first, first + count):
-                with socket.socket() as probe:
-                    probe.bind(("127.0.0.1", port))
-        except OSError:
-            continue
-        return first

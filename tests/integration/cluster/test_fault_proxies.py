@@ -78,3 +78,7 @@ async def test_a_call_across_a_cut_does_not_reach_the_other_side() -> None:
         await nothing_from(reader)
         await nothing_from(far_reader)
         writer.close()
+
+
+def test_a_port_is_not_handed_out_again_before_its_node_has_started():
+    assert len({port for _ in range(400) for port in free_ports(2)}) == 800
