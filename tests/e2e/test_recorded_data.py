@@ -17,6 +17,7 @@ from tests.formats.story import ADMIN, Caller
 from wheelsched.core.instants import format_instant
 from wheelsched.model.formats import NEWEST_FORMAT
 
+SOURCES = [(version, source) for version in RECORDED for source in ("directory", "backup", "continuous")[: 3 if version >= 3 else 2]]
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 # These are computed from the clock, from memory or from today's time zone data, or they are prose.
 NOT_STORED = {
@@ -114,6 +115,28 @@ def check_work_goes_on(api, held):
         api.end(api.claim("ship")[0], "fatal_failure", error="out of stock")
         api.end(api.claim("refund")[0], "succeeded")
         assert api.ok("GET", f"/v1/jobs/{held['failing_flow']}")["status"] == "DEAD"
+    if "parents" in held:
+        check_fan_outs_go_on(api, held["parents"])
+        attempt = f"/v1/attempts/{held['acknowledged']['lease_token']}"
+        api.ok("POST", f"{attempt}:checkpoint", {"state": "charged"})
+        api.ok("POST", f"{attempt}:release", {"log": [{"message": "before", "number": 1}, {"message": "after", "number": 2}]})
+        job = api.ok("GET", f"/v1/jobs/{held['acknowledged']['job_id']}")
+        assert (job["status"], job["checkpoint"]) == ("DEAD", "charged")
+        (log,) = api.ok("GET", f"/v1/jobs/{job['job_id']}/logs")["attempts"]
+        assert [line["message"] for line in log["lines"]] == ["before", "after"]
+
+
+def check_fan_outs_go_on(api, parents):
+    for number in (2, 3):  # the first of these exists already
+        api.create("open-children", f"child-{number}", parent=parents["open"], payload=number)
+    api.ok("POST", f"/v1/jobs/{parents['open']}:close")
+    for stage, unfinished, succeeded in (("open", 2, 3), ("closed", 1, 2), ("due", 0, 2)):
+        for child in api.claim(f"{stage}-children", unfinished):
+            assert api.ok("POST", f"/v1/queues/{stage}-parent:claim", {})["jobs"] == []
+            api.end(child, "succeeded")
+        (parent,) = api.claim(f"{stage}-parent")
+        assert [parent["children"][name] for name in ("succeeded", "dead", "unfinished")] == [succeeded, 1, 0]
+        api.end(parent, "succeeded")
 
 
 def check_timers_fired_once(api, held):
@@ -123,6 +146,13 @@ def check_timers_fired_once(api, held):
     assert api.claim("retrying")[0]["attempt"] == 2
     if "ordered" in held:
         assert api.claim("snoozed")[0]["attempt"] == 1
+    if "parents" in held:
+        (resumed,) = api.claim("resumed")
+        assert (resumed["attempt"], resumed["checkpoint"]) == (2, {"row": 50})
+        assert api.end(resumed, "retryable_failure", error="still full")["status"] == "RETRYING"
+        assert api.claim("resting")[0]["payload"] == "waits for the pause to end"
+        assert api.claim("debounced")[0]["payload"] == "kept"
+        api.run_application("finish")
     assert api.claim("hourly")[0]["payload"] == {"n": 1}
     runs = [run["scheduled_for"] for run in api.ok("GET", "/v1/schedules/hourly/runs")["jobs"]]
     assert len(runs) == len(set(runs)) >= 2
@@ -144,25 +174,25 @@ def check_formats(api):
 
 
 def restore(backup, config, *arguments):
-    for command in (("verify", str(backup)), ("restore", str(backup), "-c", str(config), *arguments)):
+    location = backup.as_uri() if backup.name == "continuous" else str(backup)
+    for command in (("verify", location), ("restore", location, "-c", str(config), *arguments)):
         done = subprocess.run([sys.executable, "-m", "wheelsched.cli", *command], capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("format_version", RECORDED)
-@pytest.mark.parametrize("source", ["directory", "backup"])
+@pytest.mark.parametrize(("format_version", "source"), SOURCES)
 def test_a_single_node(format_version, source, tmp_path):
     story = unpack(format_version, "single", tmp_path / "recorded")
     folder, held = tmp_path / ("recorded" if source == "directory" else "restored"), story["held"]
     node = single_node(folder, arguments=("--clock", "virtual", "--clock-start", format_instant(story["ended_ms"])))
-    if source == "backup":
+    if source != "directory":
         config = tmp_path / "node.yaml"
         config.write_text(yaml.safe_dump({"cluster": {"group_count": 8}, "node": {"data_dir": str(node.data_dir)}}))
-        restore(tmp_path / "recorded/backup", config)
+        restore(tmp_path / "recorded" / source, config)
     try:
         api = Caller(node.start())
         check_formats(api)
-        check_reads(api, story, is_restored=source == "backup")
+        check_reads(api, story, is_restored=source != "directory")
         if "token" in held:
             assert Caller(node.url, held["token"]).call("GET", "/v1/queues")[0] == 200
         check_keys_replay(api, held)
@@ -176,14 +206,13 @@ def test_a_single_node(format_version, source, tmp_path):
     assert node.log_faults() == []
 
 
-@pytest.mark.parametrize("format_version", RECORDED)
-@pytest.mark.parametrize("source", ["directory", "backup"])
+@pytest.mark.parametrize(("format_version", "source"), SOURCES)
 def test_three_nodes(format_version, source, tmp_path):
     """In the recorded directories, n1 is far behind the others."""
     story = unpack(format_version, "cluster", tmp_path / "recorded")
     cluster, held = three_nodes(tmp_path / ("recorded" if source == "directory" else "restored")), story["held"]
-    if source == "backup":
-        restore(tmp_path / "recorded/backup", cluster.file)
+    if source != "directory":
+        restore(tmp_path / "recorded" / source, cluster.file)
     api = Caller(cluster.nodes["n1"].url)
 
     def start_at(now_ms):
@@ -194,7 +223,7 @@ def test_three_nodes(format_version, source, tmp_path):
     try:
         start_at(story["ended_ms"])
         check_formats(api)
-        check_reads(api, story, is_restored=source == "backup")
+        check_reads(api, story, is_restored=source != "directory")
         check_keys_replay(api, held)
         check_work_goes_on(api, held)
         if source == "directory":

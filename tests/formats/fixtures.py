@@ -33,6 +33,13 @@ def three_nodes(folder: Path, group_count: int = CLUSTER_GROUPS) -> ClusterProce
     return ClusterProcesses(folder, group_count=group_count, settings=_settings(folder))
 
 
+def back_up_continuously(node: NodeProcess) -> None:
+    """Let the node back up to the directory `continuous` beside its data directory."""
+    directory = node.data_dir.with_name("continuous")
+    directory.mkdir(exist_ok=True)
+    node.settings |= {"backups.url": directory.as_uri(), "backups.lag_max_s": 4}
+
+
 def use_release(node: NodeProcess, tree: Path, format_version: int) -> None:
     node.release = tree
     if format_version == 0:  # it has neither tokens nor canaries
@@ -60,7 +67,7 @@ def pack(folder: Path, names: list[str], story: dict[str, Any], archive: Path) -
 
 
 def unpack(format_version: int, name: str, folder: Path) -> dict[str, Any]:
-    """Unpack `single` or `cluster` into the folder, and return its story. Each also holds a `backup`."""
+    """Unpack `single` or `cluster` into the folder, and return its story. Each also holds a `backup`, and from format 3 on `continuous`."""
     with tarfile.open(FOLDER / str(format_version) / f"{name}.tar.xz") as tar:
         tar.extractall(folder, filter="data")
     story: dict[str, Any] = json.loads((folder / "story.json").read_text())

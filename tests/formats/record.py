@@ -1,7 +1,7 @@
 """Records the data fixtures of a format, once: `python -m tests.formats.record [FORMAT COMMIT]`.
 
 Without arguments, the working tree records its own format. Each fixture holds the directories of killed nodes, a backup, and the
-responses that the release gave before the kill.
+responses that the release gave before the kill. From format 3 on, it also holds the continuous backup that those nodes were writing.
 """
 
 from __future__ import annotations
@@ -10,19 +10,34 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from tests.formats.fixtures import FOLDER, pack, set_clock, single_node, three_nodes, use_release
+from tests.e2e.http_calls import wait_until
+from tests.formats.fixtures import FOLDER, back_up_continuously, pack, set_clock, single_node, three_nodes, use_release
 from tests.formats.story import START_MS, Caller, read_story, write_story
 from tests.harness.releases import release_tree
 from wheelsched.model.formats import NEWEST_FORMAT
 
 
-def _tell(api: Caller, folder: Path, format_version: int, halfway: Callable[[], None] = lambda: None) -> dict[str, Any]:
+def _wait_for_continuous_backup(api: Caller) -> None:
+    """Wait until every group's backup has reached the present."""
+    now = datetime.fromisoformat(api.ok("POST", "/v1/jobs", {"queue": "last"})["created_at"])
+
+    def is_covered() -> bool:
+        until = api.ok("GET", "/v1/backups/continuous")["restorable_until"]
+        return until is not None and datetime.fromisoformat(until) > now
+
+    wait_until(is_covered, timeout_s=120, every_s=0.2)
+
+
+def _tell(api: Caller, folder: Path, format_version: int, tree: Path | None, halfway: Callable[[], None] = lambda: None) -> dict[str, Any]:
     began_s = time.monotonic()
-    held = write_story(api, format_version, halfway=halfway)
+    held = write_story(api, format_version, tree, halfway=halfway)
     answers = read_story(api, held, format_version)
+    if format_version >= 3:
+        _wait_for_continuous_backup(api)
     api.ok("POST", "/v1/backups", {"path": str(folder / "backup")})
     # The kill follows at once, so these jobs are still in the log's unapplied tail on some replicas.
     last = api.ok("POST", "/v1/jobs:batch", {"jobs": [{"queue": "last", "idempotency_key": f"last-{n}", "payload": n} for n in range(20)]})
@@ -34,15 +49,18 @@ def record(format_version: int, tree: Path | None, target: Path, folder: Path) -
     clock = folder / "clock"
     node = single_node(folder / "single", settings={"clock.offset_file": str(clock)})
     cluster = three_nodes(folder / "cluster")
+    backups = ["backup", "continuous"] if format_version >= 3 else ["backup"]
+    for each in (node, *cluster.nodes.values()) if format_version >= 3 else ():
+        back_up_continuously(each)
     for each in (node, *cluster.nodes.values()) if tree is not None else ():
         use_release(each, tree, format_version)
     try:
         set_clock([clock], START_MS - 60_000)
         api = Caller(node.start())
         set_clock([clock], START_MS)
-        story = _tell(api, folder / "single", format_version)
+        story = _tell(api, folder / "single", format_version, tree)
         node.kill()
-        pack(folder / "single", ["n1", "backup"], story, target / "single.tar.xz")
+        pack(folder / "single", ["n1", *backups], story, target / "single.tar.xz")
 
         clocks = [cluster.clock_file(name) for name in cluster.names]
         set_clock(clocks, START_MS - 60_000)
@@ -54,9 +72,9 @@ def record(format_version: int, tree: Path | None, target: Path, folder: Path) -
             cluster.nodes["n1"].kill()
             cluster.wait("new leaders", lambda: len(cluster.leaders()) == cluster.group_count)
 
-        story = _tell(Caller(cluster.nodes["n2"].url), folder / "cluster", format_version, lose_one_node)
+        story = _tell(Caller(cluster.nodes["n2"].url), folder / "cluster", format_version, tree, lose_one_node)
         cluster.kill()
-        pack(folder / "cluster", [*cluster.names, "backup"], story, target / "cluster.tar.xz")
+        pack(folder / "cluster", [*cluster.names, *backups], story, target / "cluster.tar.xz")
     finally:
         node.kill()
         cluster.kill()

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final
 
 from tests.e2e.http_calls import Http
+from tests.harness.releases import ROOT
 
 # Every fixture is recorded on a clock that starts here, so that a test can set its clock to the time of the recording.
 START: Final = "2027-01-05T09:10:00Z"
@@ -52,8 +57,15 @@ class Caller:
     def end(self, job: Any, outcome: str, **fields: Any) -> Any:
         return self.ok("POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": outcome, **fields})
 
+    def run_application(self, stage: str, tree: Path | None = None) -> None:
+        """Run a stage of `application.py` with the SDK in `tree`, or with today's."""
+        command = [sys.executable, "-P", str(Path(__file__).with_name("application.py")), self._url, stage]
+        environment = os.environ | {"PYTHONPATH": str(tree or ROOT), "WHEELSCHED_TOKEN": self._token}
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
+        assert done.returncode == 0, done.stderr
 
-def write_story(api: Caller, format_version: int, *, halfway: Callable[[], None] = lambda: None) -> dict[str, Any]:
+
+def write_story(api: Caller, format_version: int, tree: Path | None, *, halfway: Callable[[], None] = lambda: None) -> dict[str, Any]:
     """Use every kind of stored thing, and return what a user would hold: keys with their bodies, leases, tokens and cursors."""
     held: dict[str, Any] = {"replays": []}
 
@@ -88,6 +100,9 @@ def write_story(api: Caller, format_version: int, *, halfway: Callable[[], None]
         _write_format_1(api, held)
     if format_version >= 2:
         _write_format_2(api, held, keyed)
+    if format_version >= 3:
+        _write_format_3(api, held)
+        api.run_application("start", tree)
     return held
 
 
@@ -162,6 +177,38 @@ def _write_format_2(api: Caller, held: dict[str, Any], keyed: Callable[[str, str
     api.ok("PUT", "/v1/schedules/workdays", held["puts"]["workdays"])
 
 
+def _write_format_3(api: Caller, held: dict[str, Any]) -> None:
+    parents = held["parents"] = {}
+    for stage in ("open", "closed", "due"):
+        parent = parents[stage] = api.create(f"{stage}-parent", f"parent-{stage}", wait_for_children=True, close_within_s=86_400)
+        for number in range(3):
+            api.create(f"{stage}-children", f"child-{number}", parent=parent, payload=number)
+        first, second = api.claim(f"{stage}-children", 2)
+        api.end(first, "succeeded", result=1)
+        api.end(second, "fatal_failure", error="unreadable")
+        if stage != "open":
+            api.ok("POST", f"/v1/jobs/{parent}:close")
+    api.end(api.claim("due-children")[0], "succeeded", result=2)
+
+    held["resumed"] = api.create("resumed", retry={"for_s": 86_400}, labels={"task": "export"})
+    (job,) = api.claim("resumed")
+    api.ok("POST", f"/v1/attempts/{job['lease_token']}:checkpoint", {"state": {"row": 50}})
+    log = [{"message": f"row {number}", "level": "info", "number": number} for number in (1, 2, 4)]
+    api.end(job, "retryable_failure", error="disk full", retry_after_s=3_000, log=log)
+    api.create("acknowledged", **LONG)
+    (held["acknowledged"],) = api.claim("acknowledged")
+    attempt = f"/v1/attempts/{held['acknowledged']['lease_token']}"
+    api.ok("POST", f"{attempt}:acknowledge")
+    api.ok("POST", f"{attempt}:checkpoint", {"state": "charging"})
+    api.ok("POST", f"{attempt}:heartbeat", {"log": [{"message": "before", "number": 1}]})
+
+    api.ok("PUT", "/v1/queues/spaced", {"rate_per_key_per_s": 0.5})
+    api.ok("POST", "/v1/queues/resting:pause", {"for_s": 3_000})
+    api.create("resting", payload="waits for the pause to end")
+    for payload in ("replaced", "kept"):
+        api.create("debounced", job_key="document-1", on_conflict="replace", delay_s=3_000, max_delay_s=4_000, payload=payload)
+
+
 def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[str, Any]:
     """Return the responses to every read that shows stored data, by path."""
     paths = ["/v1/jobs?limit=1000", "/v1/queues", "/v1/queues/dead/dead-letters", "/v1/schedules", "/v1/jobs?label=k:v"]
@@ -175,4 +222,7 @@ def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[s
         paths += [f"/v1/events?limit=30&cursor={held['events_cursor']}", f"/v1/jobs?queue=mail&limit=5&cursor={held['jobs_cursor']}"]
     if format_version >= 2:
         paths += ["/v1/jobs?queue=ordered&job_key=customer-1", "/v1/jobs?queue=reminders&job_key=user-1"]
+    if format_version >= 3:
+        paths += [f"/v1/jobs?parent={parent}" for parent in held["parents"].values()]
+        paths += [f"/v1/jobs/{job_id}/logs" for job_id in (held["resumed"], held["acknowledged"]["job_id"])]
     return {path: api.ok("GET", path) for path in paths}
