@@ -27,6 +27,7 @@ MORE_GUIDES = (
     *("kubernetes", "metrics", "operations", "performance", "retries", "tenants", "testing", "traces", "troubleshooting"),
 )
 MORE_GUIDES_OF_0_2 = ("jobs", "workers", "schedules", "flows", "callbacks", "events", "testing", "celery", "running-workers")
+MORE_GUIDES_OF_0_3 = ("jobs", "job-keys", "schedules", "flows", "callbacks", "events", "testing", "celery", "running-workers")
 
 # The first release's pages leave some steps to the reader. These replacements take those steps, and keep all files in the test's folder.
 READER_STEPS = {
@@ -122,6 +123,12 @@ def test_a_guide_of_the_second_release_runs(reader, guide):
 @pytest.mark.parametrize("release", ["489d8e74"])
 @pytest.mark.parametrize("guide", ["job-keys", "tasks", *(pytest.param(guide, marks=long) for guide in MORE_GUIDES_OF_0_2)])
 def test_a_guide_of_release_0_2_runs(reader, guide):
+    reader.follow(guide_of_release(guide))
+
+
+@pytest.mark.parametrize("release", ["7bbb9fb4"])
+@pytest.mark.parametrize("guide", ["fan-out", "tasks", "workers", *(pytest.param(guide, marks=long) for guide in MORE_GUIDES_OF_0_3)])
+def test_a_guide_of_release_0_3_runs(reader, guide):
     reader.follow(guide_of_release(guide))
 
 
