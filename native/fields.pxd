@@ -4,11 +4,6 @@
 # API). Each call site caches the last class that it saw and the offset in it, like the interpreter's inline caches, so the field name must
 # be a literal. A name that is not such a slot raises TypeError instead of reading the wrong memory. A frozen struct may be written only
 # while nothing else refers to it, that is, as a copy made in the same function.
-#
-# A class with slots tells each slot's place in its member descriptor, `PyMemberDef.offset` of CPython's C API; every msgspec.Struct
-# has them. Each line that asks for a field remembers the class that it saw last and the place in that, as the interpreter does: so the
-# name has to be a literal. Whatever is not such a slot is a TypeError, not a wrong read. A frozen struct may be written only while nobody
-# else knows it: to a copy that was made in the same function.
 
 cdef extern from *:
     """

@@ -22,9 +22,3 @@ def describe_remaining(seconds: float) -> str:
     if seconds < 90:
         return f"about {max(math.ceil(seconds), 1)} s left"
     return f"about {round(seconds / 60)} min left" if seconds < 5_400 else f"about {seconds / 3_600:.1f} h left"
-
-
-def describe_progress(done: float, total: float, elapsed_s: float) -> str:
-    """Return a text such as "42%, about 3 min left"."""
-    left_s = remaining_s(done, total, elapsed_s)
-    return f"{percent_done(done, total)}%" + ("" if left_s is None else f", {describe_remaining(left_s)}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from wheelsched.cli.copy_progress import MoveEstimate, describe_copy
-from wheelsched.core.progress import describe_progress
+from wheelsched.core.progress import describe_remaining
 
 
 def node(name, *, lost=False):
@@ -25,12 +25,9 @@ def cluster(nodes, groups):
     }
 
 
-@pytest.mark.parametrize(
-    ("done", "elapsed_s", "text"),
-    [(0, 5, "0%"), (50, 20, "50%, about 20 s left"), (25, 60, "25%, about 3 min left"), (10, 800, "10%, about 2.0 h left")],
-)
-def test_progress_is_described_with_the_time_left(done, elapsed_s, text):
-    assert describe_progress(done, 100, elapsed_s) == text
+@pytest.mark.parametrize(("seconds", "text"), [(20, "about 20 s left"), (180, "about 3 min left"), (7_200, "about 2.0 h left")])
+def test_the_time_left_is_described_in_a_suitable_unit(seconds, text):
+    assert describe_remaining(seconds) == text
 
 
 def test_a_replica_shows_its_copy_and_one_of_an_earlier_release_shows_none():
