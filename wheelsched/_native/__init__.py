@@ -11,6 +11,8 @@ from importlib import import_module
 from types import ModuleType
 from typing import Final
 
+MODULES: Final = ("wheel", "ready", "batches", "rows", "heads")
+
 
 def compiled(name: str) -> ModuleType | None:
     """Return the compiled module with this name, or None if it was not built or `WHEELSCHED_PURE=1` is set."""
@@ -20,6 +22,11 @@ def compiled(name: str) -> ModuleType | None:
         return import_module(f"wheelsched._native.{name}")
     except ImportError:
         return None
+
+
+def missing_modules() -> list[str]:
+    """Return the names of the compiled modules that are not in use."""
+    return [name for name in MODULES if compiled(name) is None]
 
 
 # Whether the timing wheel and the ready queues are the compiled ones.

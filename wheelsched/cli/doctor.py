@@ -19,7 +19,7 @@ from typing import Any, Final, Literal
 
 import click
 
-from wheelsched._native import NATIVE
+from wheelsched._native import missing_modules
 from wheelsched.cli.errors import FAILURE, OK
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
@@ -122,11 +122,12 @@ def _check_python(_settings: Settings) -> Finding:
 
 
 def _check_native(_settings: Settings) -> Finding:
-    if NATIVE:
-        return Finding("native", "good", "compiled timing wheel in use")
+    if not (missing := missing_modules()):
+        return Finding("native", "good", "all compiled modules in use")
     if os.environ.get("WHEELSCHED_PURE") == "1":
         return Finding("native", "warning", "WHEELSCHED_PURE=1: using the slower Python fallback", "unset WHEELSCHED_PURE for full speed")
-    return Finding("native", "warning", "not built: using the slower Python fallback", "install a C compiler and run `make setup` again")
+    found = f"not built: {', '.join(missing)}; using the slower Python fallback"
+    return Finding("native", "warning", found, "install a C compiler and run `make setup` again")
 
 
 def _check_data_dir(settings: Settings) -> Finding:

@@ -7,7 +7,7 @@ import platform
 import click
 
 import wheelsched
-from wheelsched._native import NATIVE
+from wheelsched._native import MODULES, NATIVE, missing_modules
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 
@@ -15,12 +15,18 @@ from wheelsched.cli.output import Output
 @click.command()
 @json_option
 def version(output: Output) -> None:
-    """Print the version, and whether the compiled modules are in use.
+    """Print the version, and name any compiled module that is missing.
 
     \b
     Example:
       wheelsched version --json
     """
-    output.result({"version": wheelsched.__version__, "python": platform.python_version(), "native": NATIVE})
-    parts = "native wheel" if NATIVE else "pure Python wheel"
+    missing = missing_modules()
+    output.result({"version": wheelsched.__version__, "python": platform.python_version(), "native": NATIVE, "missing_modules": missing})
+    if not missing:
+        parts = "native wheel"
+    elif len(missing) == len(MODULES):
+        parts = "pure Python wheel, no compiled modules in use"
+    else:
+        parts = f"compiled modules missing: {', '.join(missing)}"
     output.say(f"wheelsched {wheelsched.__version__} (Python {platform.python_version()}, {parts})")

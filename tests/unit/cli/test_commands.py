@@ -284,9 +284,16 @@ def test_doctor_looks_at_the_port_of_the_node_that_is_named(call: Call) -> None:
     assert found["port"].startswith("127.0.0.1:8083 ")
 
 
+@pytest.mark.parametrize("source", sorted(Path(__file__).parents[3].glob("native/*.pyx")), ids=lambda source: source.stem)
+def test_version_names_a_compiled_module_that_is_missing(call, source, monkeypatch):
+    monkeypatch.setattr("wheelsched._native.compiled", lambda name: None if name == source.stem else object())
+    assert call("version")[1].endswith(f", compiled modules missing: {source.stem})\n")
+    assert json.loads(call("version", "--json")[1])["missing_modules"] == [source.stem]
+
+
 def test_version_and_doctor_speak_json(call: Call) -> None:
     code, out, _ = call("version", "--json")
-    assert code == 0 and set(json.loads(out)) == {"version", "python", "native"}
+    assert code == 0 and set(json.loads(out)) == {"version", "python", "native", "missing_modules"}
     code, out, _ = call("doctor", "--json")
     findings = json.loads(out)["findings"]
     assert [finding["check"] for finding in findings] == [
