@@ -80,7 +80,7 @@ soak: $(VENV)/.extra-test
 	WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(LANES) tests/unit tests/integration tests/contract
 	HYPOTHESIS_PROFILE=thorough WHEELSCHED_TEST_ALL=1 WHEELSCHED_TEST_ZONES=1 $(PYTHON) -m pytest --maxfail=5 $(LANES) tests/unit tests/integration tests/contract tests/sim
 	E2E_CRASH_ROUNDS=$(or $(ROUNDS),60) E2E_SCHEMA_EXAMPLES=100 E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 E2E_SOCKET_ROUNDS=20000 \
-	  E2E_FLOW_KILLS=20 E2E_DROPPED_JOBS=400 WHEELSCHED_TEST_ALL=1 $(PYTHON) -m pytest --maxfail=5 tests/e2e
+	  E2E_FLOW_KILLS=20 WHEELSCHED_TEST_ALL=1 $(PYTHON) -m pytest --maxfail=5 tests/e2e
 
 # make demo DEMO=cluster: three nodes, and the one that leads most is killed.
 # DEMO=region: all three are killed, and three standby nodes take over. DEMO=watch: the node stays, for a look at its console.

@@ -17,11 +17,12 @@ import structlog
 from hypothesis import HealthCheck, settings
 
 from tests.harness.isolation import isolate_network
+from tests.harness.skips import compiled_or_skip
 from tests.harness.virtual_loop import VirtualLoop
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.system_calls import allow_open_files
 
-pytest_plugins = ["tests.support.fixtures"]
+pytest_plugins = ["tests.harness.skips", "tests.support.fixtures"]
 
 # No deadline: two shared cores make one example in a thousand slow, which says nothing about the code. `print_blob` gives the
 # line that replays a failure; a failing example of CI can so be run anywhere. CI draws the same examples each time, so that what it
@@ -121,12 +122,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def _twin(module: str) -> Any:
     """The module of a twin; the native one is skipped where it is not built or not wanted."""
-    if module.startswith("wheelsched._native.") and os.environ.get("WHEELSCHED_PURE") == "1":
-        pytest.skip("WHEELSCHED_PURE=1")
-    try:
-        return importlib.import_module(module)
-    except ImportError as error:
-        pytest.skip(f"{module} is not built: {error}")
+    package, _, name = module.rpartition(".")
+    return compiled_or_skip(name) if package == "wheelsched._native" else importlib.import_module(module)
 
 
 @pytest.fixture

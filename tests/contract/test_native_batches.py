@@ -13,9 +13,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from tests.harness.skips import compiled_or_skip
 from wheelsched.api.codec import responses
 from wheelsched.api.codec.batch_items import results_json
-from wheelsched.api.codec.fast_path import BATCHES, claimed_json
+from wheelsched.api.codec.fast_path import claimed_json
 from wheelsched.api.codec.idempotency import digest, plain_canonical
 from wheelsched.api.codec.job_spec import ValidatedJobCreate, parsed_spec
 from wheelsched.api.handlers import attempts, create_jobs
@@ -28,9 +29,7 @@ from wheelsched.model.rows import ClaimedJob, JobSpec, JobState
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import Status
 
-if BATCHES is None:
-    pytest.skip("nothing was compiled, or it is not wanted", allow_module_level=True)
-native = BATCHES
+native = compiled_or_skip("batches")
 
 NOW_MS = 1_800_000_000_000
 SPECS = (JobSpec(), JobSpec(60_000, 3, 1, 2, 3, 4, {"a": "é"}, "", "00-x"), JobSpec(max_attempts=1), JobSpec(payload_ref="blob"))

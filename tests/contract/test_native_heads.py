@@ -10,12 +10,10 @@ from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http_parser import HttpRequestParser
 from multidict import CIMultiDict
 
-from wheelsched._native import compiled
+from tests.harness.skips import compiled_or_skip
 from wheelsched.client import auto_batch
 
-native: Any = compiled("heads")
-if native is None:
-    pytest.skip("nothing was compiled, or it is not wanted", allow_module_level=True)
+native: Any = compiled_or_skip("heads")
 
 HEAD = b"POST /v1/q-a_B.1:x HTTP/1.1\r\nhost: n:1\r\nContent-Length: 12\r\nConnection: Keep-Alive\r\nAuthorization: Bearer ~!\r\n\r\n"
 

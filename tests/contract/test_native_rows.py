@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from tests.harness.checks import check_audit
 from tests.harness.node import open_test_node
-from wheelsched._native import compiled
+from tests.harness.skips import compiled_or_skip
 from wheelsched.cluster.replication.apply import AppliedGroupState, LogEntryApplier, UnappliedEntry
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.proposals import command_bytes
@@ -51,9 +51,7 @@ from wheelsched.scheduler.reserved_job_rows import ReservedJob
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 
-native: Any = compiled("rows")
-if native is None:
-    pytest.skip("nothing was compiled, or it is not wanted", allow_module_level=True)
+native: Any = compiled_or_skip("rows")
 
 NOW_MS = 1_800_000_000_000
 GROUP = 513

@@ -114,7 +114,7 @@ def test_it_passes_lint_and_its_settings_pass_the_check(name: str, secrets: Any,
 
 @pytest.mark.parametrize("name", VALUES)
 def test_kubernetes_knows_every_field(name: str) -> None:
-    validator = pytest.importorskip("kubernetes_validate", reason="no kubernetes-validate: make chart")
+    validator = pytest.importorskip("kubernetes_validate", reason="no kubernetes-validate; `make chart` installs it")
     for document in rendered(VALUES[name]):
         if not document["apiVersion"].startswith(("monitoring.coreos.com", "keda.sh")):
             validator.validate(document, validator.latest_version(), strict=True)

@@ -20,7 +20,7 @@ LEFT_LOW_BYTES: Final = DISK_BYTES * 3 // 50
 # Small memtables, so that RocksDB sets aside little for its next WAL file.
 SETTINGS: Final = {"store.write_buffer_mib": 8}
 JOBS: Final = 50
-DROPPED_JOBS: Final = size("E2E_DROPPED_JOBS", 0)
+DROPPED_JOBS: Final = size("E2E_DROPPED_JOBS", 400)
 
 
 @pytest.fixture
@@ -146,7 +146,7 @@ def test_deleting_the_ballast_lets_a_node_purge_on_a_full_disk(disk: Path, node:
     assert node.terminate()[0] == 0
 
 
-@pytest.mark.skipif(not DROPPED_JOBS, reason="waits for compactions: E2E_DROPPED_JOBS=400")
+@pytest.mark.soak
 @pytest.mark.timeout(120)
 def test_a_disk_full_of_jobs_that_the_archive_does_not_take_gets_room_again(disk: Path, node: NodeProcess) -> None:
     """Nobody makes room but the purge."""

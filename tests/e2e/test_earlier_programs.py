@@ -19,7 +19,6 @@ from wheelsched.cli.main import cli
 from wheelsched.client import Client
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
-long = pytest.mark.skipif(os.environ.get("WHEELSCHED_TEST_ALL") != "1", reason="set WHEELSCHED_TEST_ALL=1")
 
 GUIDES = ("clients", "workers")
 MORE_GUIDES = (
@@ -101,7 +100,9 @@ def test_the_first_readme_gets_its_jobs_done(reader, capsys):
 
 
 @pytest.mark.parametrize("release", ["84557fa"])
-@pytest.mark.parametrize(("guide", "shown"), [("cron", "poll"), pytest.param("operations", "wheelsched cluster release", marks=long)])
+@pytest.mark.parametrize(
+    ("guide", "shown"), [("cron", "poll"), pytest.param("operations", "wheelsched cluster release", marks=pytest.mark.soak)]
+)
 def test_a_guide_of_the_first_release_runs(reader, guide, shown):
     follow_first_release(reader, guide_of_release(guide))
     assert shown in reader.shown
@@ -115,24 +116,26 @@ def test_a_later_readme_gets_its_jobs_done(reader):
 
 
 @pytest.mark.parametrize("release", ["9f19729"])
-@pytest.mark.parametrize("guide", [*GUIDES, *(pytest.param(guide, marks=long) for guide in MORE_GUIDES)])
+@pytest.mark.parametrize("guide", [*GUIDES, *(pytest.param(guide, marks=pytest.mark.soak) for guide in MORE_GUIDES)])
 def test_a_guide_of_the_second_release_runs(reader, guide):
     reader.follow(guide_of_release(guide))
 
 
 @pytest.mark.parametrize("release", ["489d8e74"])
-@pytest.mark.parametrize("guide", ["job-keys", "tasks", *(pytest.param(guide, marks=long) for guide in MORE_GUIDES_OF_0_2)])
+@pytest.mark.parametrize("guide", ["job-keys", "tasks", *(pytest.param(guide, marks=pytest.mark.soak) for guide in MORE_GUIDES_OF_0_2)])
 def test_a_guide_of_release_0_2_runs(reader, guide):
     reader.follow(guide_of_release(guide))
 
 
 @pytest.mark.parametrize("release", ["7bbb9fb4"])
-@pytest.mark.parametrize("guide", ["fan-out", "tasks", "workers", *(pytest.param(guide, marks=long) for guide in MORE_GUIDES_OF_0_3)])
+@pytest.mark.parametrize(
+    "guide", ["fan-out", "tasks", "workers", *(pytest.param(guide, marks=pytest.mark.soak) for guide in MORE_GUIDES_OF_0_3)]
+)
 def test_a_guide_of_release_0_3_runs(reader, guide):
     reader.follow(guide_of_release(guide))
 
 
-@long
+@pytest.mark.soak
 @pytest.mark.linux
 @pytest.mark.parametrize("release", ["9f19729"])
 def test_the_second_releases_first_start_on_three_machines_runs(reader):

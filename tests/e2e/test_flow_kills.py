@@ -19,7 +19,7 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.flows import ENDS_A_KILL, check_one_job_a_task, flows_for
 from tests.harness.process import size
 
-KILLS = size("E2E_FLOW_KILLS", 0)
+KILLS = size("E2E_FLOW_KILLS", 2)
 
 
 @pytest.fixture
@@ -34,7 +34,6 @@ def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
     assert [fault for node in cluster.nodes.values() for fault in node.log_faults()] == []
 
 
-@pytest.mark.skipif(not KILLS, reason="seconds for each kill: E2E_FLOW_KILLS=4")
 @pytest.mark.timeout(120 + 10 * KILLS)
 def test_every_task_has_one_job_though_leaders_are_killed(cluster: ClusterProcesses) -> None:
     """The node that leads most dies while ends are on their way: within the time that their claim took."""

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
 from pathlib import Path
-
-import pytest
 
 from tests.harness.process import wal_lengths
 from wheelsched.core.settings import StoreSettings
@@ -35,11 +34,14 @@ for number in range(1_000):
 def test_rows_behind_a_torn_wal_file_are_not_read_without_those_before(tmp_path: Path) -> None:
     """The kernel may write the end of the newer file and not that of the older: neither was synced. State and applied index lie in
     one batch, so a batch that is missing in the middle would never be applied again (`applied_agrees`)."""
-    run = subprocess.run([sys.executable, "-c", WRITE_AND_DIE, str(tmp_path / "data")], check=False)
-    assert run.returncode == -signal.SIGKILL
-    older, *newer = wal_lengths(tmp_path / "data" / DB_NAME)[-2:]
-    if not newer:
-        pytest.skip("RocksDB flushed before the process died: one WAL file is left")
+    for _ in range(20):  # RocksDB may flush before the process dies, which leaves only one WAL file.
+        shutil.rmtree(tmp_path / "data", ignore_errors=True)
+        run = subprocess.run([sys.executable, "-c", WRITE_AND_DIE, str(tmp_path / "data")], check=False)
+        assert run.returncode == -signal.SIGKILL
+        older, *newer = wal_lengths(tmp_path / "data" / DB_NAME)[-2:]
+        if newer:
+            break
+    assert newer
     # At least half of it stays: how much RocksDB had put there when it began the next one is its own affair.
     os.truncate(tmp_path / "data" / DB_NAME / older[0], max(older[1] - 30_000, older[1] // 2))
     store = RocksStore(tmp_path / "data", SMALL)

@@ -18,7 +18,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.harness.http import call, open_api
-from wheelsched._native import compiled
+from tests.harness.skips import OTHER_PYTHON, compiled_or_skip
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.limits import RETRY_KEY_PREFIX
 from wheelsched.core.placed_keys import format_place
@@ -31,12 +31,8 @@ BATCHES: Final = 4
 CREATE_MAX, PAIR_MAX = 513, 955
 PLACED_CREATE_MAX, PLACED_PAIR_MAX = 188, 343
 
-pytestmark = [
-    pytest.mark.virtual_time,
-    pytest.mark.skipif(
-        sys.version_info[:2] != (3, 11) or compiled("rows") is None, reason="each release of Python has instructions of its own"
-    ),
-]
+pytestmark = [pytest.mark.virtual_time, pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason=OTHER_PYTHON)]
+compiled_or_skip("rows")
 
 
 @dataclass(slots=True)

@@ -760,11 +760,10 @@ def _memory(node: DirectNode) -> tuple[int, int]:
     return queue.ready_count, queue.reserved
 
 
-@pytest.mark.parametrize("error", [NotLeader("moved"), OutcomeUnknown("lost")])
-@pytest.mark.parametrize("when", ["refused", "failed"])
+@pytest.mark.parametrize(
+    ("when", "error"), [("refused", NotLeader("moved")), ("failed", NotLeader("moved")), ("failed", OutcomeUnknown("lost"))]
+)
 async def test_jobs_of_other_groups_are_delivered_and_those_of_one_that_moved_are_dropped(error: Exception, when: str) -> None:
-    if when == "refused" and isinstance(error, OutcomeUnknown):
-        pytest.skip("what is refused is known")
     async with open_moving() as (node, moving):
         getattr(moving, when)[1] = error
         claimed = await node.claim(jobs_max=40)

@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 
 from tests.harness.node import DirectNode
 from tests.harness.serving import NOW_MS
+from tests.harness.skips import compiled_or_skip
 from wheelsched.api.app import Api
 from wheelsched.api.codec import create_requests, fast_path
-from wheelsched.api.codec.fast_path import BATCHES
 from wheelsched.api.codec.job_spec import ValidatedJobCreate
 from wheelsched.api.context.request import Request
 from wheelsched.api.handlers import attempts
@@ -30,8 +30,7 @@ from wheelsched.core.ids import format_token
 from wheelsched.core.schemas.attempts import CompletionBatch
 from wheelsched.node import Node
 
-if BATCHES is None:
-    pytest.skip("nothing was compiled, or it is not wanted: all is read item by item", allow_module_level=True)
+BATCHES = compiled_or_skip("batches")
 
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 TOKEN = format_token(bytes(range(16)), 3, 77)

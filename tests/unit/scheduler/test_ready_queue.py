@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import os
 import random
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.harness.skips import compiled_or_skip
 from wheelsched.model.rows import TIMER
 
 Record = tuple[int, int, int, int]
@@ -20,11 +20,8 @@ Mark = tuple[int, int]
 
 @pytest.fixture(scope="session", params=["native", "pure"])
 def ready(request: pytest.FixtureRequest) -> Any:
-    """The module with the queue. A missing native one fails, unless the twin was asked for."""
-    if request.param == "native" and os.environ.get("WHEELSCHED_PURE") == "1":
-        pytest.skip("WHEELSCHED_PURE=1")
-    return importlib.import_module(
-        "wheelsched._native.ready" if request.param == "native" else "wheelsched.scheduler.structures.ready_queue"
+    return (
+        compiled_or_skip("ready") if request.param == "native" else importlib.import_module("wheelsched.scheduler.structures.ready_queue")
     )
 
 

@@ -17,6 +17,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.harness.skips import compiled_or_skip
 from wheelsched.scheduler.structures import TIMER
 from wheelsched.scheduler.structures.timing_wheel import CASCADE_MAX, OVERDUE_MAX
 
@@ -29,10 +30,8 @@ FAR_AHEAD = 1 << 45
 
 
 def twin(name: str) -> Any:
-    """The module that implements the wheel. A missing native one fails, unless the twin was asked for."""
-    if name == "native" and os.environ.get("WHEELSCHED_PURE") == "1":
-        pytest.skip("WHEELSCHED_PURE=1")
-    return importlib.import_module("wheelsched._native.wheel" if name == "native" else "wheelsched.scheduler.structures.timing_wheel")
+    """Return the compiled or the plain module that implements the wheel."""
+    return compiled_or_skip("wheel") if name == "native" else importlib.import_module("wheelsched.scheduler.structures.timing_wheel")
 
 
 @pytest.fixture(scope="session", params=["native", "pure"])
