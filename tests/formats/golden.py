@@ -117,6 +117,8 @@ class Writer:
             self._fan_out()
             self._acknowledge()
             self._checkpoint_and_log()
+        if self._format > 3:
+            self._number_checkpoints()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -169,6 +171,14 @@ class Writer:
         self.enter(DATA, c.Acknowledge(*lease), c.ExpireAttempt(*lease, Outcome.TIMED_OUT, 0), c.AppendLog(*lease, lines[:1]))
         self.enter(DATA, c.Redrive(job_id, "a", MINUTE_MS), c.UpdateJob(job_id, "a", payload=b"[2]"), c.AppendLog(*lease, lines[:3]))
         self.enter(DATA, c.Cancel(job_id, "a"), c.DiscardJob(job_id, "a", finished=True))
+
+    def _number_checkpoints(self) -> None:
+        """Store checkpoints out of order and without a number, and start again from 1 in the next attempt."""
+        lease = self._start()
+        for number in (2, 1, 2, 0, 3):
+            self.enter(DATA, c.SaveCheckpoint(*lease, b"%d" % self._rng.getrandbits(8), number=number))
+        self.enter(DATA, c.ReleaseLease(*lease))
+        self.enter(DATA, c.SaveCheckpoint(*self._start(lease[0]), b"", number=1))
 
     def _replace_and_keep(self) -> None:
         """Replace a job that is overdue and one that waits for a retry. Keep a job with a short-lived key, but not a cancelled one."""

@@ -118,6 +118,8 @@ class Api:
             if request.traceparent:
                 shown_path = route.path.replace("{lease_token}", "REDACTED") if "{lease_token}" in route.path else _origin_form(path)
                 end_span = tracing.serving(request.traceparent, method, route.path, request_id, scheme=self._scheme, path=shown_path)
+            if route.check_lease is not None and route.scope is not None and not caller.scopes & route.scope:
+                await route.check_lease(self.node, request)
             if route.body is bytes:
                 _check_content_encoding(headers)
                 request.pieces = self._pieces(request, body.pieces(route.body_bytes_max))

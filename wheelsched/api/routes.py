@@ -10,7 +10,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from wheelsched.api import token_queue_scope
+from wheelsched.api import lease_scope, token_queue_scope
 from wheelsched.api.context.fair_queue import RequestCategory
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import (
@@ -37,6 +37,7 @@ from wheelsched.api.handlers import (
 )
 from wheelsched.api.handlers.events import broadcasts, feed
 from wheelsched.core import limits
+from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER, LEASE_HEADER
 from wheelsched.core.ids import group_of
 from wheelsched.core.placed_keys import KEY_PATTERN
 from wheelsched.core.schemas.attempts import (
@@ -194,6 +195,8 @@ class Route:
     level: RouteAccessLevel = RouteAccessLevel.TENANT
     # Runs before the handler if the token is restricted to some queues. If None, such tokens are rejected.
     check_queue_scope: Callable[[Node, Request], Awaitable[None]] | None = None
+    # Runs first if the token lacks `scope`, and decides whether a lease stands in for it.
+    check_lease: Callable[[Node, Request], Awaitable[None]] | None = None
     errors: tuple[int, ...] = ()
     query: tuple[RouteParameter, ...] = ()
     headers: tuple[RouteParameter, ...] = ()
@@ -391,6 +394,14 @@ _KEY: Final = RouteParameter(
     "Repeating a request with the same key and body returns the original result. "
     f"A key that starts with `{limits.RETRY_KEY_PREFIX}` keeps its job for 14 minutes at least, instead of 24 hours.",
 )
+_CHECKPOINT_NUMBER: Final = RouteParameter(
+    CHECKPOINT_NUMBER_HEADER,
+    {"type": "integer", "minimum": 1, "maximum": limits.CHECKPOINT_NUMBER_MAX},
+    "A number that grows with each checkpoint of the attempt. A request whose number is not above all earlier ones changes nothing.",
+)
+_LEASE: Final = RouteParameter(
+    LEASE_HEADER, _STRING, "A running attempt's `lease_token`. With it, the scope `work` can read that job, its children and its flow."
+)
 _IF_MATCH: Final = RouteParameter("If-Match", _STRING, 'Apply the change only if the resource still has this `ETag`, such as `"v3"`.')
 _IF_NONE_MATCH: Final = RouteParameter("If-None-Match", _STRING, "`*`: create it only if it does not exist.")
 
@@ -422,7 +433,8 @@ ROUTES: Final = (
                       " and a different body gets 422."),
     Route(method="GET", path="/v1/jobs", scope=_READ, check_queue_scope=token_queue_scope.check_queue_parameter,
           handler=jobs.list_jobs, tag="jobs", operation_id="jobs_list_jobs", summary="List jobs by fire_at.",
-          responses={200: JobPage}, query=_JOB_FILTER + _PAGING, is_long=True,
+          responses={200: JobPage}, errors=(409,), query=_JOB_FILTER + _PAGING, is_long=True,
+          lesser_scope=_WORK, check_lease=lease_scope.check_children, headers=(_LEASE,),
           description="Jobs are listed oldest first, unless `order` is set. Filters that are not indexed can leave a page short or empty,"
                       " so continue until `next_cursor` is null."),
     Route(method="GET", path="/v1/jobs:search", scope=_READ, check_queue_scope=token_queue_scope.by_handler,
@@ -438,7 +450,8 @@ ROUTES: Final = (
                       " Give each job an `idempotency_key` to make retries safe."),
     Route(method="GET", path="/v1/jobs/{job_id}", scope=_READ, check_queue_scope=token_queue_scope.check_job,
           handler=jobs.get, tag="jobs", operation_id="jobs_get", summary="Get a job, or wait for it to finish.",
-          responses={200: Job}, errors=(404,), query=(_WAIT_FOR_END,), long_poll=jobs.wait_for_result, group=_of_job,
+          responses={200: Job}, errors=(404, 409), query=(_WAIT_FOR_END,), long_poll=jobs.wait_for_result, group=_of_job,
+          lesser_scope=_WORK, check_lease=lease_scope.check_job, headers=(_LEASE,),
           description="Reads are never stale. With `wait_s`, the response is sent as soon as the job is final. It is also sent when the "
                       "time is up or the node shuts down, so check `status`."),
     Route(method="PATCH", path="/v1/jobs/{job_id}", scope=_PRODUCE, check_queue_scope=token_queue_scope.check_job,
@@ -629,7 +642,7 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/attempts/{lease_token}:checkpoint", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
           handler=attempts.checkpoint, tag="attempts", operation_id="attempts_checkpoint", lane=RequestCategory.COMPLETIONS, since=3,
           summary="Store a value for the job's later attempts.", body=CheckpointRequest, responses={200: AttemptInfo},
-          errors=(409, 413, 415, 429),
+          errors=(409, 413, 415), headers=(_CHECKPOINT_NUMBER,),
           description="The value is durable before the response, and replaces any earlier one. Later claims of the job have it as "
                       "`checkpoint`, also after a redrive." + _STALE_LEASE_NOTE),
     Route(method="POST", path="/v1/attempts/{lease_token}:complete", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,

@@ -30,6 +30,7 @@ from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Repeat, Transport, urls_of
 from wheelsched.client.types import ClaimedJob, Completed, Forecast, Lease, LogLine, RunningAttempt, ZonesReloaded
 from wheelsched.client.workers import Workers
+from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX, WORKER_SLOTS_HEADER
 from wheelsched.core.schemas.enums import EventTypeName, OutcomeName
@@ -409,16 +410,17 @@ class AsyncClient(EarlierAsyncClient):
         items = [b'{"token":%b}' % _encode_token(token) for token in tokens]
         return await self._attempts_batch("acknowledge", "acknowledgements", items, _AcknowledgementResult)
 
-    async def checkpoint(self, token: str, state: Any) -> RunningAttempt:
+    async def checkpoint(self, token: str, state: Any, *, number: int | None = None) -> RunningAttempt:
         """Store a value that later claims of the job get as `checkpoint`. Raises `StaleLease`, and changes nothing, if the lease is lost.
 
         Args:
             token: The `lease_token` of the claimed job.
             state: Any JSON value, up to the limit for a payload. It replaces the previous one, and None deletes that.
+            number: A positive integer that grows with each checkpoint of the attempt. Without it, a request that was delayed can
+                replace a later checkpoint.
         """
-        return await self._calls.ask(
-            "POST", _attempt_path(token) + ":checkpoint", RunningAttempt, body=b'{"state":%b}' % encode_json(state)
-        )
+        body, headers = b'{"state":%b}' % encode_json(state), None if number is None else {CHECKPOINT_NUMBER_HEADER: f"{number:d}"}
+        return await self._calls.ask("POST", _attempt_path(token) + ":checkpoint", RunningAttempt, body=body, headers=headers)
 
     async def complete(
         self,

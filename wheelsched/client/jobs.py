@@ -19,10 +19,11 @@ from wheelsched.client.blobs import as_sent, by_reference, holding
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, paging
 from wheelsched.client.creating import create_alone, create_in_batches
 from wheelsched.client.durations import Seconds, in_seconds, seconds
-from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, path_segment
+from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, header_value, path_segment
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page
+from wheelsched.core.attempt_headers import LEASE_HEADER
 from wheelsched.core.error_line import error_line
 from wheelsched.core.errors import InvalidRequest, JobFinished, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX, PAYLOAD_BYTES_DEFAULT
@@ -323,9 +324,13 @@ class _Events(msgspec.Struct):
     events: tuple[Event, ...]
 
 
-async def job_page(calls: Calls, path: str, query: Sequence[tuple[str, str]]) -> Page[Job]:
-    page = await calls.ask("GET", path, _JobPage, query=query)
+async def job_page(calls: Calls, path: str, query: Sequence[tuple[str, str]], lease_token: str | None = None) -> Page[Job]:
+    page = await calls.ask("GET", path, _JobPage, query=query, headers=_lease_headers(lease_token))
     return Page(items=page.jobs, next_cursor=page.next_cursor)
+
+
+def _lease_headers(lease_token: str | None) -> dict[str, str] | None:
+    return None if lease_token is None else {LEASE_HEADER: header_value("lease_token", lease_token, length_max=255)}
 
 
 def _path(job_id: str) -> str:
@@ -475,14 +480,15 @@ class Jobs:
         """
         return await self._calls.ask("POST", _path(job_id) + ":close", Job)
 
-    async def get(self, job_id: str, *, fetch_blob: bool = True) -> Job:
+    async def get(self, job_id: str, *, fetch_blob: bool = True, lease_token: str | None = None) -> Job:
         """Return a job's current state, including every write acknowledged so far. Raises `NotFound` if there is no such job.
 
         Args:
             job_id: The job's id.
             fetch_blob: Also download the payload if it is a blob.
+            lease_token: A running attempt's token. With it, the scope `work` can read that job, its children and its flow, but no blob.
         """
-        job = await self._calls.ask("GET", _path(job_id), Job)
+        job = await self._calls.ask("GET", _path(job_id), Job, headers=_lease_headers(lease_token))
         return holding(job, await self.payload(job_id)) if job.payload_ref and fetch_blob else job
 
     async def wait(self, job: Job | str, *, timeout_s: Seconds | None = None) -> Job:
@@ -672,14 +678,17 @@ class Jobs:
         """Return the recorded status changes of the job `job_id`, oldest first."""
         return (await self._calls.ask("GET", _path(job_id) + "/events", _Events)).events
 
-    async def list(self, *, limit: int | None = None, cursor: str | None = None, **listed: Unpack[Listed]) -> Page[Job]:
+    async def list(
+        self, *, limit: int | None = None, cursor: str | None = None, lease_token: str | None = None, **listed: Unpack[Listed]
+    ) -> Page[Job]:
         """Return one page of jobs, ordered by `fire_at`.
 
         Args:
             limit: The maximum number of items on the page.
             cursor: The `next_cursor` of the previous page.
+            lease_token: A running attempt's token. With it, the scope `work` can list the children of that job.
         """
-        return await job_page(self._calls, "/v1/jobs", _query(**listed) + paging(limit, cursor))
+        return await job_page(self._calls, "/v1/jobs", _query(**listed) + paging(limit, cursor), lease_token)
 
     async def search(self, text: str, *, queue: str | None = None, cursor: str | None = None) -> JobMatches:
         """Find jobs by the end of their id or by their job key, including finished jobs. They come as with `view="preview"`.

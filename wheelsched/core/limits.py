@@ -68,6 +68,7 @@ LOG_BYTES_MAX, LOG_MESSAGE_BYTES_MAX, LOG_LINE_OVERHEAD_BYTES = 64 * 1024, 8 * 1
 LOG_LINES_MAX, LOG_REQUEST_BYTES_MAX = 1_000, 256 * 1024  # in one heartbeat, completion or release
 # The attempts of a job whose logs are kept. Escaping can make JSON six times as large, and the response must fit between nodes.
 LOGGED_ATTEMPTS_MAX = 10
+CHECKPOINT_NUMBER_MAX = 2**53 - 1
 # Broadcasts are held in memory. They are kept for longer than a long poll lasts, so that a subscriber's cursor is never too old.
 BROADCAST_BYTES_MAX, BROADCAST_REQUEST_BYTES_MAX = 1024 * 1024, 4 * 1024 * 1024
 BROADCAST_TENANT_BYTES_MAX, BROADCAST_NODE_BYTES_MAX = 16 * 1024 * 1024, 64 * 1024 * 1024

@@ -51,9 +51,14 @@ def mark_released(context: ApplyContext, job: JobState) -> JobState:
     return put_attempt_data(context, job, replace(data, was_released=True))
 
 
-def put_checkpoint(context: ApplyContext, job: JobState, checkpoint: bytes) -> JobState:
-    """Replace a job's checkpoint, and return the job's state."""
-    return put_attempt_data(context, job, replace(attempt_data_of(context, job), checkpoint=checkpoint))
+def put_checkpoint(context: ApplyContext, job: JobState, checkpoint: bytes, number: int) -> JobState:
+    """Replace a job's checkpoint, unless the attempt has stored one with this `number` or a higher one. Return the job's state."""
+    data = attempt_data_of(context, job)
+    if number and context.group_state.format >= 4:
+        if (job.fencing, number) <= data.checkpoint_order:
+            return job
+        data = replace(data, checkpoint_order=(job.fencing, number))
+    return put_attempt_data(context, job, replace(data, checkpoint=checkpoint))
 
 
 def put_log_lines(context: ApplyContext, job: JobState, command: AppendLog) -> None:

@@ -145,7 +145,7 @@ def acknowledge(context: ApplyContext, command: Acknowledge) -> Reply:
 def save_checkpoint(context: ApplyContext, command: SaveCheckpoint) -> Reply:
     """Replace the job's checkpoint, provided that the attempt is the current one."""
     before = _leased(context, command, command.tenant)
-    return _stale(command) if before is None else Reply(state=put_checkpoint(context, before, command.state))
+    return _stale(command) if before is None else Reply(state=put_checkpoint(context, before, command.state, command.number))
 
 
 @rule(AppendLog)

@@ -290,6 +290,7 @@ class SaveCheckpoint(Command, frozen=True, tag="checkpoint"):
     fencing: int
     state: bytes
     tenant: str = ""
+    number: int = 0  # orders the attempt's checkpoints, so that a late one is ignored; 0 for none (format 4)
 
 
 @traits(RepeatSafety.SAFE, one_job=True, since=3)

@@ -122,6 +122,7 @@ class AttemptData(msgspec.Struct, array_like=True, frozen=True, gc=False):
     was_released: bool = False  # a worker has received the job and handed it back, which `JobState.attempt` does not count
     checkpoint: bytes = b""  # JSON, empty: none
     logs: tuple[int, ...] = ()  # the fencing tokens of the attempts whose logs are stored, oldest first
+    checkpoint_order: tuple[int, int] = (0, 0)  # the (fencing token, number) of the newest numbered checkpoint; since format 4
 
 
 class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -363,8 +364,14 @@ class JobRowHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     queue: str
 
 
+_ATTEMPT_DATA_AT: Final = JobSpec.__struct_fields__.index("attempt_data")
+
+
 def encode_spec(spec: JobSpec) -> bytes:
-    return _encode(used_fields(spec, "graph"))
+    values = used_fields(spec, "graph")
+    if len(values) > _ATTEMPT_DATA_AT:
+        values = (*values[:_ATTEMPT_DATA_AT], used_fields(spec.attempt_data, "logs"), *values[_ATTEMPT_DATA_AT + 1 :])
+    return _encode(values)
 
 
 def encode_job(state: JobState, spec: bytes, payload: bytes) -> bytes:
@@ -416,7 +423,8 @@ class _DecodedSpecCache(dict[bytes, JobSpec]):
 
     def __missing__(self, row: bytes) -> JobSpec:
         spec = _decode_spec(row)
-        is_shared = not (spec.graph or spec.attempt_data.checkpoint or spec.attempt_data.logs)
+        data = spec.attempt_data
+        is_shared = not (spec.graph or data.checkpoint or data.logs or any(data.checkpoint_order))
         if is_shared and len(spec.target) <= CACHED_TARGET_BYTES_MAX:
             if len(self) >= _SPECS_KEPT_MAX:
                 self.clear()

@@ -53,6 +53,7 @@ from wheelsched.services.events.sinks import SinkService
 from wheelsched.services.fan_out import ChildLister
 from wheelsched.services.forecast import ForecastService
 from wheelsched.services.jobs import JobService
+from wheelsched.services.lease_access import LeaseAccess
 from wheelsched.services.queue_deletion import QueueDeleter
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_waiter import ResultWaiter
@@ -167,6 +168,7 @@ class NodeComponents:
         self.timed_pauses = TimedPauseResumer(dispatcher.queues, leaders, clock)
         self.queue_deleter = QueueDeleter(store, queues, jobs, leaders)
         self.children = ChildLister(store, replicas, jobs, leaders)
+        self.lease_access = LeaseAccess(replicas, jobs, leaders)
         self.results = ResultWaiter(jobs, leaders)
         self.workers = WorkerRegistry(store, dispatcher.leases, leaders, clock)
         self.task_lister = TaskLister(dispatcher.tasks, leaders, clock)

@@ -474,7 +474,7 @@ class Job(Generic[P_co]):
     @overload
     async def upstream(self, task: str, kind: type[T]) -> T: ...
     async def upstream(self, task: str, kind: Any = Any) -> Any:
-        """Return the result of another task of this job's flow, or None if that task has no result. This needs the `read` scope.
+        """Return the result of another task of this job's flow, or None if that task has no result.
 
         Raises `NotFound` for an unknown task, `ResultUnavailable` if the result was not stored, has been deleted or is not a `kind`, and
         RuntimeError if the job is not part of a flow.
@@ -496,7 +496,7 @@ class Job(Generic[P_co]):
         return producer.call_blocking("upstream", call)
 
     async def iterate_children(self, *, status: str | None = None, queue: str | None = None) -> AsyncIterator[client.Job]:
-        """Iterate over this parent's children in order of creation, with their `result` and `last_error`. This needs the `read` scope.
+        """Iterate over this parent's children in order of creation, with their `result` and `last_error`.
 
         Args:
             status: Only children with this status, such as `DEAD`.
@@ -523,13 +523,15 @@ class Job(Generic[P_co]):
         if self.children is None or self._producer is None:
             raise RuntimeError(f"{self.job_id} is not running as a parent, so it has no children")
         cursor = None if previous is None else previous.next_cursor
-        return self._producer, lambda sdk: sdk.jobs.list(parent=self.job_id, status=status, queue=queue, limit=PAGE_MAX, cursor=cursor)
+        return self._producer, lambda sdk: sdk.jobs.list(
+            parent=self.job_id, status=status, queue=queue, limit=PAGE_MAX, cursor=cursor, lease_token=self.lease_token
+        )
 
     def _upstream(self, task: str, kind: Any) -> tuple[Producer, Call[Any]]:
         if (flow_run := self.flow_run) is None or self._producer is None:
             raise RuntimeError(f"{self.job_id} is not running as a task of a flow, so it has no upstream task {task!r}")
         schema = Schema(kind)
-        return self._producer, lambda client: upstream_result(client, flow_run, task, schema)
+        return self._producer, lambda client: upstream_result(client, flow_run, task, schema, self.lease_token)
 
 
 async def _wait(future: concurrent.futures.Future[None]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import threading
 import time
 from collections.abc import Sequence
@@ -68,6 +69,7 @@ class ClientLink(LocalLink):
         self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()
         self._latest: dict[str, asyncio.Task[object] | None] = {}  # the newest unfinished request, by lease token
+        self._numbers = itertools.count(1)  # shared by all attempts, because their numbers only have to grow
 
     def send(self, job: Job, checkpoint: bytes | None) -> Future[None]:
         return asyncio.run_coroutine_threadsafe(self._send_in_order(job, checkpoint), self._loop)
@@ -88,10 +90,10 @@ class ClientLink(LocalLink):
                 del self._latest[token]
 
     async def _send(self, token: str, signs: Signs, checkpoint: bytes | None) -> None:
-        until_s = self._loop.time() + RETRY_FOR_S
+        until_s, number, client = self._loop.time() + RETRY_FOR_S, next(self._numbers), self._client
         while not signs.lease_lost:
             try:
-                response = await (self._client.acknowledge(token) if checkpoint is None else self._client.checkpoint(token, checkpoint))
+                response = await (client.acknowledge(token) if checkpoint is None else client.checkpoint(token, checkpoint, number=number))
             except StaleLease:
                 signs.lease_lost = True
             except (Unavailable, OutcomeUnknown):

@@ -20,14 +20,14 @@ def result_of(job: Job, schema: Schema) -> Any:
         raise ResultUnavailable(f"{job.job_id} succeeded, but its result is not a valid {schema.name}: {error}") from None
 
 
-async def upstream_result(client: AsyncClient, flow_run: str, task: str, schema: Schema) -> Any:
+async def upstream_result(client: AsyncClient, flow_run: str, task: str, schema: Schema, lease_token: str) -> Any:
     """Return the result of a flow's task. A task that has not succeeded counts as having returned None."""
-    tasks = (await client.jobs.get(flow_run, fetch_blob=False)).tasks
+    tasks = (await client.jobs.get(flow_run, fetch_blob=False, lease_token=lease_token)).tasks
     if (found := tasks.get(task)) is None:
         raise NotFound(f"the flow {flow_run} has no task {task!r}; it has {', '.join(tasks)}")
     if found.job_id is not None and found.status == "SUCCEEDED":
         try:
-            return result_of(await client.jobs.get(found.job_id, fetch_blob=False), schema)
+            return result_of(await client.jobs.get(found.job_id, fetch_blob=False, lease_token=lease_token), schema)
         except NotFound:
             raise ResultUnavailable(f"task {task!r} of the flow {flow_run} succeeded, but its job has been deleted") from None
     try:

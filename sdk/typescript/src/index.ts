@@ -10,7 +10,19 @@ export { BatchFailedError, JobFailedError, UnreachableError, WaitTimeoutError } 
 export type { FanOut } from "./fan-out.js";
 export * from "./generated/errors.js";
 export type * as api from "./generated/models.js";
-export type { AnyPayloads, Job, JobFilter, JobOptions, JobRef, JobStatus, Jobs, NewJob, PageOptions, WaitOptions } from "./jobs.js";
+export type {
+  AnyPayloads,
+  Job,
+  JobFilter,
+  JobOptions,
+  JobRef,
+  JobStatus,
+  Jobs,
+  LeaseOptions,
+  NewJob,
+  PageOptions,
+  WaitOptions,
+} from "./jobs.js";
 export type { Queues } from "./queues.js";
 export type { Schedules } from "./schedules.js";
 export type { Tasks } from "./tasks.js";

@@ -63,6 +63,11 @@ export interface WaitOptions {
   signal?: AbortSignal | undefined;
 }
 
+export interface LeaseOptions {
+  /** A running attempt's token. With it, the scope `work` can read that job, its children and its flow. */
+  leaseToken?: string | undefined;
+}
+
 /** A job, or its id. */
 export type JobRef = string | { readonly jobId: string };
 
@@ -166,8 +171,11 @@ export class Jobs<Payloads = AnyPayloads> {
   }
 
   /** Returns a job's current state. A payload that is a JSON blob is downloaded too, unless `fetchBlob` is false. */
-  async get<Payload = unknown, Result = unknown>(job: JobRef, options: { fetchBlob?: boolean } = {}): Promise<Job<Payload, Result>> {
-    const found = await this.#transport.json<Job<Payload, Result>>("GET", pathOf(job));
+  async get<Payload = unknown, Result = unknown>(
+    job: JobRef,
+    options: { fetchBlob?: boolean } & LeaseOptions = {},
+  ): Promise<Job<Payload, Result>> {
+    const found = await this.#transport.json<Job<Payload, Result>>("GET", pathOf(job), { headers: leaseHeaders(options.leaseToken) });
     if (found.payloadRef !== undefined && options.fetchBlob !== false) {
       const bytes = await this.payloadBytes(job);
       try {
@@ -279,12 +287,12 @@ export class Jobs<Payloads = AnyPayloads> {
   }
 
   /** Returns the result of a flow's task, or `undefined` unless that task has succeeded. */
-  async taskResult<Result = unknown>(flow: JobRef, task: string): Promise<Result | undefined> {
-    const { jobId, tasks = {} } = await this.get(flow, { fetchBlob: false });
+  async taskResult<Result = unknown>(flow: JobRef, task: string, options: LeaseOptions = {}): Promise<Result | undefined> {
+    const { jobId, tasks = {} } = await this.get(flow, { ...options, fetchBlob: false });
     const found = Object.hasOwn(tasks, task) ? tasks[task] : undefined;
     if (!found) throw new RangeError(`${jobId} has no task ${JSON.stringify(task)}; it has [${Object.keys(tasks).join(", ")}]`);
     if (found.jobId === null || found.status !== "SUCCEEDED") return undefined;
-    return (await this.get<unknown, Result>(found.jobId, { fetchBlob: false })).result;
+    return (await this.get<unknown, Result>(found.jobId, { ...options, fetchBlob: false })).result;
   }
 
   /** Returns a job's attempts, oldest first. */
@@ -303,13 +311,13 @@ export class Jobs<Payloads = AnyPayloads> {
   }
 
   /** Returns one page of jobs, ordered by `fireAt`. */
-  async list({ labels = {}, ...query }: JobFilter & PageOptions = {}): Promise<api.JobPage> {
+  async list({ labels = {}, leaseToken, ...query }: JobFilter & PageOptions & LeaseOptions = {}): Promise<api.JobPage> {
     const label = Object.entries(labels).map(([key, value]) => `${key}:${value}`);
-    return this.#transport.json("GET", "/v1/jobs", { query: { ...query, label } });
+    return this.#transport.json("GET", "/v1/jobs", { query: { ...query, label }, headers: leaseHeaders(leaseToken) });
   }
 
   /** Iterates over all matching jobs, ordered by `fireAt`. */
-  async *iterate(filter: JobFilter = {}): AsyncGenerator<Job, void> {
+  async *iterate(filter: JobFilter & LeaseOptions = {}): AsyncGenerator<Job, void> {
     let cursor: string | null = null;
     do {
       const page: api.JobPage = await this.list({ ...filter, limit: 1000, cursor });
@@ -317,6 +325,10 @@ export class Jobs<Payloads = AnyPayloads> {
       cursor = page.nextCursor;
     } while (cursor !== null);
   }
+}
+
+function leaseHeaders(leaseToken: string | undefined): Record<string, string> | undefined {
+  return leaseToken === undefined ? undefined : { "Wheelsched-Lease": leaseToken };
 }
 
 function pathOf(job: JobRef): string {

@@ -159,3 +159,31 @@ test("the repeat of a signal is absorbed, and a later one is left to end the pro
   t.mock.timers.tick(500);
   assert.equal(process.listenerCount("SIGTERM"), before - 1);
 });
+
+test("checkpoints carry growing numbers, and a resent one keeps its number", async (t) => {
+  let tries = 0;
+  const intercept = ({ path }: Received) => (path.endsWith(":checkpoint") ? (tries++ ? { body: {} } : "drop") : undefined);
+  const handler: Handler = async (job) => {
+    await job.saveCheckpoint({});
+    await job.step("charge", () => 1);
+  };
+  const { outcomes, requests } = await work(t, [{}], handler, { intercept });
+  await outcomes();
+  const numbers = requests.filter(({ path }) => path.endsWith(":checkpoint")).map(({ headers }) => headers["wheelsched-checkpoint-number"]);
+  const first = Number(numbers[0]);
+  assert.deepEqual(numbers.map(Number), [first, first, first + 1]);
+  assert.ok(first >= 1);
+});
+
+test("children and upstream results are read with the attempt's lease", async (t) => {
+  const body = { tasks: { a: { job_id: "a", status: "SUCCEEDED" } }, result: 7, jobs: [{ result: 8 }], next_cursor: null };
+  const intercept = ({ method, headers }: Received) =>
+    method !== "GET" ? undefined : headers["wheelsched-lease"] === "0" ? { body } : problem(403, "forbidden");
+  const handler: Handler = async (job) => {
+    const results = [await job.upstream("a")];
+    for await (const child of job.iterateChildren()) results.push(child.result);
+    return results;
+  };
+  const { outcomes } = await work(t, [{ job_id: "j", flow_run: "f", children: {} }], handler, { intercept });
+  assert.deepEqual((await outcomes())[0]?.result, [7, 8]);
+});

@@ -245,12 +245,10 @@ async def test_only_tokens_that_may_see_a_job_s_content_see_its_checkpoint_and_l
         assert log_row_count(callers.node) == 0
 
 
-async def test_a_tenant_whose_storage_is_full_cannot_add_to_it_but_can_finish_its_jobs(tmp_path):
+async def test_a_tenant_whose_storage_is_full_cannot_add_to_its_logs_but_can_finish_its_jobs(tmp_path):
     async with open_callers(tmp_path) as callers:
         job, attempt = await leave_data(callers, tenant="acme")
         await callers.ok("PUT", "/v1/tenants/acme", {"max_stored_bytes": 50})
-        rejected = await callers.call("POST", attempt + ":checkpoint", {"state": "more"}, tenant="acme")
-        assert (rejected.status, "max_stored_bytes" in rejected.text) == (429, True)
         await callers.ok("POST", attempt + ":complete", {"outcome": "succeeded", "log": [{"message": "more"}]}, tenant="acme")
         response = await callers.ok("GET", job + "/logs", tenant="acme")
         assert (response["status"], len(response["attempts"][0]["lines"]), response["attempts"][0]["dropped"]) == ("SUCCEEDED", 1, 1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -12,10 +13,12 @@ import pytest
 import pytest_asyncio
 
 from tests.harness.commands import Call
+from tests.harness.pages import ROOT
 from tests.harness.serving import ServedNode, serving
 from wheelsched.client import AsyncClient, Client
 from wheelsched.core.errors import Forbidden, NotFound, Unauthenticated
 from wheelsched.core.tokens import new_token
+from wheelsched.worker import App, Fatal, Job
 
 FAR = datetime(2030, 1, 1, tzinfo=UTC)
 
@@ -88,3 +91,71 @@ async def test_commands_say_the_token_alone_and_its_story_beside(url: str, call:
     assert "acme" in (await run("tenants", "list"))[1]
     assert json.loads((await run("tenants", "get", "acme", "--json"))[1])["name"] == "acme"
     assert (await run("tenants", "delete", "acme", "--yes"))[0] == 0
+
+
+async def serve_until(app, url, scopes, finished):
+    """Run a worker whose token has these scopes until `finished` returns, and return its result."""
+    async with AsyncClient(url) as admin:
+        token = (await admin.tokens.create("worker", scopes=scopes)).token
+    async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
+        tasks.create_task(app.serve(url=url, token=token))
+        result = await finished
+        app.stop()
+    return result
+
+
+async def test_a_worker_with_only_the_work_scope_reads_children_and_upstream_results(url):
+    app = App()
+
+    @app.task("part")
+    async def part(job: Job) -> int:
+        return job.payload
+
+    @app.task("report")
+    async def report(job: Job) -> int:
+        return sum([child.result async for child in job.iterate_children()])
+
+    @app.task("double")
+    def double(job: Job) -> int:
+        return 2 * job.upstream_blocking("part")
+
+    once = {"max_attempts": 1}
+    async with AsyncClient(url) as client:
+        parent = await client.jobs.create("report", wait_for_children=True, retry=once)
+        for number in (3, 4):
+            await client.jobs.create("part", number, parent=parent.job_id)
+        await client.jobs.close(parent.job_id)
+        flow = await client.jobs.create("flow", 5, tasks={"part": {}, "double": {"after": ["part"], "retry": once}})
+        parent, flow = await serve_until(app, url, ["work"], asyncio.gather(client.jobs.wait(parent), client.jobs.wait(flow)))
+        assert (parent.result, (await client.jobs.get(flow.tasks["double"].job_id)).result) == (7, 10)
+
+
+async def test_the_deployment_guides_worker_token_runs_schedules_fan_outs_and_hooks(url):
+    (line,) = re.findall(r"tokens create mailer .*", (ROOT / "docs/deploying.md").read_text())
+    app, dead, loop = App(), asyncio.Queue(), asyncio.get_running_loop()
+
+    @app.task("part", retry={"max_attempts": 2})
+    async def part(job: Job) -> None:
+        raise Fatal("broken")
+
+    @app.task("report")
+    async def report(job: Job) -> None:
+        dead.put_nowait([child.status async for child in job.iterate_children()])
+
+    @app.task("monthly", cron="0 0 1 * *")
+    async def monthly(job: Job) -> None:
+        async with report.fan_out(None) as parent:
+            await parent.add(part.new(None))
+
+    @app.on_dead
+    def note(job) -> None:
+        loop.call_soon_threadsafe(dead.put_nowait, [job.queue])
+
+    async def run_the_schedule(client):
+        while not (await client.schedules.list()).items:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        await client.request("POST", "/v1/schedules/monthly/runs", {})
+        return sorted([*await dead.get(), *await dead.get()])
+
+    async with AsyncClient(url) as client:
+        assert await serve_until(app, url, re.findall(r"--scope (\w+)", line), run_the_schedule(client)) == ["DEAD", "part"]

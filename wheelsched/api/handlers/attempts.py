@@ -14,7 +14,8 @@ from wheelsched.api.codec.job_spec import too_large
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers import job_logs
 from wheelsched.core import ids, limits
-from wheelsched.core.errors import StaleLease, WheelschedError
+from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
+from wheelsched.core.errors import InvalidRequest, StaleLease, WheelschedError
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.attempts import (
@@ -66,7 +67,7 @@ _CHECKPOINT_OPAQUE: Final = frozenset({"state"})
 _BATCH_OPAQUE: Final = frozenset({"heartbeats", "acknowledgements", "completions"})
 
 
-def _token(text: str) -> Token:
+def parse_token(text: str) -> Token:
     token = ids.parse_token(text)
     if token is None:
         raise StaleLease(f"{strict_json.shown(text)} is not a valid lease token; use the lease_token from the claim response")
@@ -77,7 +78,7 @@ def _token(text: str) -> Token:
 
 
 async def heartbeat(node: Node, request: Request) -> Response:
-    job_id, attempt, fencing = _token(request.name)
+    job_id, attempt, fencing = parse_token(request.name)
     model = strict_json.decode(Heartbeat, request.body)
     lease_ms, progress = _heartbeat(model)
     log = job_logs.parse(node, (job_id, attempt, fencing), model.log)
@@ -112,7 +113,7 @@ async def heartbeat_batch(node: Node, request: Request) -> Response:
         strict_json.check_depth(body, around=2)
         try:
             model = strict_json.decode_part(BatchHeartbeat, body)
-            token = _token(model.token)
+            token = parse_token(model.token)
             beat = (*token, *_heartbeat(model))
             if log := job_logs.parse(node, token, model.log):
                 logs[index] = log
@@ -140,7 +141,7 @@ def beat_result(reply: HeartbeatReply, request_id: str) -> HeartbeatResult:
 
 
 async def acknowledge(node: Node, request: Request) -> Response:
-    token = _token(request.name)
+    token = parse_token(request.name)
     strict_json.decode(Nothing, request.body)
     return ok(_attempt_info(await node.propose(Acknowledge(*token, request.tenant))))
 
@@ -154,7 +155,7 @@ async def acknowledge_batch(node: Node, request: Request) -> Response:
     async for index, body in enumerate_yielding(batch.acknowledgements, _ITEMS_AT_ONCE):
         strict_json.check_depth(body, around=2)
         try:
-            commands[index] = Acknowledge(*_token(strict_json.decode_part(BatchAcknowledgement, body).token), request.tenant)
+            commands[index] = Acknowledge(*parse_token(strict_json.decode_part(BatchAcknowledgement, body).token), request.tenant)
         except WheelschedError as error:
             results[index] = error_result(AcknowledgementResult, error, request.request_id)
     for index, reply in zip(commands, await node.propose_many([*commands.values()]) if commands else (), strict=True):
@@ -178,24 +179,31 @@ def _attempt_info(reply: Reply) -> AttemptInfo:
 
 
 async def checkpoint(node: Node, request: Request) -> Response:
-    token = _token(request.name)
+    token = parse_token(request.name)
     strict_json.check_utf8(request.body)
     strict_json.check_depth(request.body)
     state = bytes(strict_json.decode_part(CheckpointRequest, request.body, _CHECKPOINT_OPAQUE).state)
     if len(state) > (most := node.settings.limits.payload_bytes):
         raise too_large("state", len(state), most)
-    if state == b"null":
-        state = b""
-    else:
-        await node.quotas.check_stored(request.tenant)
-    return ok(_attempt_info(await node.propose(SaveCheckpoint(*token, state, request.tenant))))
+    command = SaveCheckpoint(*token, b"" if state == b"null" else state, request.tenant, _checkpoint_number(request))
+    return ok(_attempt_info(await node.propose(command)))
+
+
+def _checkpoint_number(request: Request) -> int:
+    """Return the number that orders an attempt's checkpoints, or 0 if the request has none."""
+    text, most = request.headers.get(CHECKPOINT_NUMBER_HEADER), limits.CHECKPOINT_NUMBER_MAX
+    if text is None:
+        return 0
+    if not (text.isascii() and text.isdigit() and len(text) <= len(str(most)) and 1 <= int(text) <= most):
+        raise InvalidRequest(f"{CHECKPOINT_NUMBER_HEADER} {strict_json.shown(text)} must be an integer from 1 to {most}")
+    return int(text)
 
 
 # --- complete -------------------------------------------------------------------------------------------------------------------
 
 
 async def complete(node: Node, request: Request) -> Response:
-    job_id, attempt, fencing = _token(request.name)
+    job_id, attempt, fencing = parse_token(request.name)
     model = strict_json.decode(Completion, request.body)
     completion = (job_id, attempt, fencing, *_completion(node, model))
     await job_logs.store(node, request.tenant, job_logs.parse(node, (job_id, attempt, fencing), model.log))
@@ -290,7 +298,7 @@ def _item(node: Node, body: bytes) -> tuple[End, AppendLog | None]:
     strict_json.check_depth(body, around=2)
     try:
         model = strict_json.decode_part(BatchCompletion, body)
-        token = _token(model.token)
+        token = parse_token(model.token)
         return (*token, *_completion(node, model)), job_logs.parse(node, token, model.log)
     except WheelschedError as error:
         return error, None
@@ -352,7 +360,7 @@ def _cut_text(text: str, bytes_max: int) -> str:
 
 
 async def release(node: Node, request: Request) -> Response:
-    job_id, attempt, fencing = _token(request.name)
+    job_id, attempt, fencing = parse_token(request.name)
     model = strict_json.decode(ReleaseRequest, request.body)
     delay_ms = ms_of(model.delay_s, 0)
     if delay_ms:

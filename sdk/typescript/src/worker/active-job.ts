@@ -34,9 +34,9 @@ export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobIn
    * is saved, and does not start once the handler's signal is aborted.
    */
   step<Result>(name: string, run: () => Result): Promise<Awaited<Result>>;
-  /** In a flow, returns the result of another task, or `undefined` unless that task has succeeded. It needs the `read` scope. */
+  /** In a flow, returns the result of another task, or `undefined` unless that task has succeeded. */
   upstream<Result = unknown>(task: string): Promise<Result | undefined>;
-  /** For a parent, iterates over its children in order of creation, with their results. It needs the `read` scope. */
+  /** For a parent, iterates over its children in order of creation, with their results. */
   iterateChildren<Result = unknown>(filter?: Pick<JobFilter, "status" | "queue">): AsyncIterable<Job<unknown, Result>>;
 }
 
@@ -57,8 +57,8 @@ export interface JobServices {
   /** Stores a checkpoint, given as JSON, or acknowledges the attempt if there is none. */
   store(token: string, checkpoint?: string): Promise<void>;
   throwIfStopped(token: string): void;
-  taskResult(flowRun: string, task: string): Promise<unknown>;
-  iterate(filter: JobFilter): AsyncIterable<Job>;
+  taskResult(token: string, flowRun: string, task: string): Promise<unknown>;
+  iterate(token: string, filter: JobFilter): AsyncIterable<Job>;
 }
 
 export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): ActiveJob {
@@ -96,11 +96,11 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
     },
     async upstream<Result>(task: string) {
       if (claimed.flowRun === undefined) throw new TypeError(`${claimed.jobId} is not part of a flow, so it has no upstream tasks`);
-      return (await services.taskResult(claimed.flowRun, task)) as Result | undefined;
+      return (await services.taskResult(leaseToken, claimed.flowRun, task)) as Result | undefined;
     },
     iterateChildren<Result>(filter: JobFilter = {}) {
       if (claimed.children === undefined) throw new TypeError(`${claimed.jobId} is not a parent, so it has no children`);
-      return services.iterate({ ...filter, parent: claimed.jobId }) as AsyncIterable<Job<unknown, Result>>;
+      return services.iterate(leaseToken, { ...filter, parent: claimed.jobId }) as AsyncIterable<Job<unknown, Result>>;
     },
   });
 }

@@ -15,14 +15,18 @@ const RETRY_INTERVAL_MS = 250;
 const LOGS_PER_REQUEST = 10;
 const LOG_TIMEOUT_S = 2;
 
+// The node ignores a checkpoint that arrives after one with a higher number. All attempts share the counter, which only has to grow.
+let checkpointCount = 0;
+
 /** Stores a checkpoint, given as JSON, or acknowledges the attempt if there is none. Throws `StoppedError` if the handler must stop. */
 export async function store(transport: Transport, attempt: Attempt, checkpoint?: string): Promise<void> {
   const path = `/v1/attempts/${segment(attempt.token)}:${checkpoint === undefined ? "acknowledge" : "checkpoint"}`;
   const body = checkpoint === undefined ? undefined : `{"state":${checkpoint}}`;
+  const headers = checkpoint === undefined ? undefined : { "Wheelsched-Checkpoint-Number": String(++checkpointCount) };
   const untilMs = performance.now() + RETRY_FOR_MS;
   while (attempt.stopReason !== "lease-lost" && !attempt.hasEnded) {
     try {
-      const { cancelRequested } = bodyOf<AttemptInfo>(await transport.call("POST", path, { body }));
+      const { cancelRequested } = bodyOf<AttemptInfo>(await transport.call("POST", path, { body, headers }));
       attempt.isAcknowledged ||= checkpoint === undefined;
       if (cancelRequested) attempt.stop("cancelled");
       if (cancelRequested && checkpoint === undefined) throw new StoppedError("cancelled");

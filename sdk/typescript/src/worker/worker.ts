@@ -131,8 +131,8 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
         const { stopReason } = this.#attemptOf(token);
         if (stopReason) throw new StoppedError(stopReason);
       },
-      taskResult: (flowRun, task) => client.jobs.taskResult(flowRun, task),
-      iterate: (filter) => client.jobs.iterate(filter),
+      taskResult: (leaseToken, flowRun, task) => client.jobs.taskResult(flowRun, task, { leaseToken }),
+      iterate: (leaseToken, filter) => client.jobs.iterate({ ...filter, leaseToken }),
     };
   }
 

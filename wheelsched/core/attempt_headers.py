@@ -1,0 +1,6 @@
+"""The request headers that a running attempt sends. A node of an earlier release ignores them, whereas it rejects an unknown field."""
+
+from typing import Final
+
+CHECKPOINT_NUMBER_HEADER: Final = "Wheelsched-Checkpoint-Number"
+LEASE_HEADER: Final = "Wheelsched-Lease"
