@@ -109,6 +109,8 @@ executor:
   max_concurrency: 4000
   # Number of processes that send HTTP callbacks. They share max_concurrency. (1 to 64)
   processes: 1
+  # Seconds that a shutdown waits for callbacks in flight, or http.drain_s if that is longer. (above 0)
+  grace_s: 30.0
   # Private networks that callbacks are allowed to reach. (a list in which each item is an address with its prefix length, like 10.1.0.0/16 or fd00::/8)
   allow_networks: []
   # HTTP proxy for all callbacks; empty for none. The proxy resolves names, so it must block private addresses itself. (an http:// address, like http://proxy.example.org:3128)

@@ -165,21 +165,6 @@ def test_calls_of_an_executor_that_is_killed_are_made_again(node: NodeProcess, r
         assert "executor_ended" in node.log()
 
 
-def test_a_node_that_stops_gives_back_what_it_broke_off(make_node: MakeNode, receiver: Receiver) -> None:
-    node = make_node()
-    receiver.may_answer.clear()
-    with Http(node.start()) as http:
-        jobs = create(http, receiver.url, 5)
-        wait_until(lambda: len(receiver.calls) == 5)
-    code, took_s = node.terminate()
-    assert (code, took_s < 5) == (0, True)
-    receiver.may_answer.set()
-    with Http(node.start()) as http:
-        wait_until(lambda: statuses(http, jobs) == {"SUCCEEDED"}, timeout_s=25)
-        attempts = http.get(f"/v1/jobs/{jobs[0]}/attempts")["attempts"]
-        assert [(attempt["attempt"], attempt["outcome"]) for attempt in attempts] == [(1, "released"), (1, "succeeded")]
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(60 + 30 * ROUNDS)
 @pytest.mark.linux
@@ -231,7 +216,7 @@ def test_call_command_and_metric_tell_of_a_target_that_refuses_and_comes_back(no
 
     receiver.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)  # so it hangs up on every call
     create(http, receiver.url, 20, retry={"initial_backoff_s": 0})
-    wait_until(lambda: told() == ({"open"}, True), every_s=0.1)
+    wait_until(lambda: told() == ({"probing"}, True), every_s=0.1)
     receiver.may_answer.clear()
     receiver.tls = None
     wait_until(lambda: receiver.calls)

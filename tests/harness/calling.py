@@ -31,6 +31,7 @@ from wheelsched.store.memory import MemoryStore
 T = TypeVar("T")
 TENANT: Final = "default"
 CLAIM_MAX: Final = 100
+FIRST_BEAT_S: Final = 1.05  # the latest time at which a real executor reports that a call has a connection
 
 
 class Answer(NamedTuple):
@@ -44,6 +45,7 @@ class Answer(NamedTuple):
 
 OK: Final = Answer(0.1, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED)
 FAILS: Final = Answer(0.1, CircuitBreakerCallOutcome.FAILURE, Outcome.RETRYABLE_FAILURE)
+DOWN: Final = Answer(0.1, CircuitBreakerCallOutcome.UNAVAILABLE, Outcome.RETRYABLE_FAILURE)
 GONE: Final = Answer(0.1, CircuitBreakerCallOutcome.ALIVE, Outcome.FATAL_FAILURE)
 HANGS: Final = Answer(30, CircuitBreakerCallOutcome.FAILURE, Outcome.TIMED_OUT)
 
@@ -132,9 +134,11 @@ class Calling:
         answer = self.answers(host, job.state.job_id, at_s)
         self.in_flight += 1
         self.in_flight_max = max(self.in_flight_max, self.in_flight)
+        state = job.state
+        if answer.after_s > FIRST_BEAT_S:
+            self._loop.call_later(FIRST_BEAT_S, self.service.on_running, state.job_id, state.fencing)
         await asyncio.sleep(answer.after_s)
         self.in_flight -= 1
-        state = job.state
         self.calls.append(Made(at_s, self.now_s, host, state.job_id, state.attempt, answer))
         retry_after_ms = -1 if answer.retry_after_s < 0 else int(answer.retry_after_s * 1000)
         end = CallbackResult(

@@ -69,7 +69,7 @@ async def callbacks_fail(node: TestNode, error: str = "http-status: answered 503
         state = jobs[0].state
         end: tuple[Any, ...] = (Outcome.SUCCEEDED, b"", b"", -1, CircuitBreakerCallOutcome.SUCCESS)
         if decode_target(jobs[0].spec.target).url.startswith(DOWN):
-            end = (Outcome.RETRYABLE_FAILURE, json.dumps(error).encode(), b"", -1, CircuitBreakerCallOutcome.FAILURE, "http-status", error)
+            end = (Outcome.RETRYABLE_FAILURE, json.dumps(error).encode(), b"", -1, CircuitBreakerCallOutcome.BUSY, "http-status", error)
         await service.complete_many([CallbackResult(state.job_id, state.attempt, state.fencing, *end)])
     while not (await node.client.sinks.get("oncall")).last_error:
         for number in await inner.sinks.outbox.take(service, 0.2):

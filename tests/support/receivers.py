@@ -106,6 +106,7 @@ def a_callback(url: str = "http://127.0.0.1:1/", **changes: Any) -> ClaimedCallb
         "job_id": f"job_{number:032x}",
         "queue": "calls",
         "attempt": 1,
+        "max_attempts": 6,
         "lease_token": f"att_{number:056x}",
         "lease_expires_at": "2099-01-01T00:00:45Z",
         "idempotency_key": f"job_{number:032x}@2026-01-03T04:05:06.250Z",
@@ -133,6 +134,7 @@ class FakeNode:
         self.released: list[str] = []
         self.beats: list[str] = []
         self.stale: set[str] = set()
+        self.cancelled: set[str] = set()
         self.unavailable = 0
         self.batches: dict[int, object] = {}
         self.batch_reports: dict[int, dict[str, Any]] = {}
@@ -206,8 +208,9 @@ class FakeNode:
         async with self.changed:
             self.beats += tokens
             self.changed.notify_all()
-        good = {"status": 200, "lease_expires_at": "2099-01-01T00:00:45Z", "cancel_requested": False}
-        return web.json_response({"results": [_STALE if token in self.stale else good for token in tokens]})
+        good = {"status": 200, "lease_expires_at": "2099-01-01T00:00:45Z"}
+        results = [_STALE if token in self.stale else good | {"cancel_requested": token in self.cancelled} for token in tokens]
+        return web.json_response({"results": results})
 
     async def _complete(self, request: web.Request) -> web.Response:
         ends = {end.pop("token"): end for end in (await request.json())["completions"]}

@@ -61,6 +61,8 @@ _ENDPOINTS: Final = {
     "success": CircuitBreakerCallOutcome.SUCCESS,
     "alive": CircuitBreakerCallOutcome.ALIVE,
     "failure": CircuitBreakerCallOutcome.FAILURE,
+    "busy": CircuitBreakerCallOutcome.BUSY,
+    "unavailable": CircuitBreakerCallOutcome.UNAVAILABLE,
     None: CircuitBreakerCallOutcome.UNKNOWN,
 }
 
@@ -158,7 +160,11 @@ class ExecutorRequestHandler:
 
     async def _heartbeat(self, _name: str, raw: bytes) -> Response:
         beats = _decoded(raw, CallbackHeartbeatBatchRequest).heartbeats
-        replies = await self._service.heartbeat_many([_token(beat.token) for beat in beats])
+        tokens = [_token(beat.token) for beat in beats]
+        for beat, (job_id, _, fencing) in zip(beats, tokens, strict=True):
+            if beat.progress:
+                self._service.on_running(job_id, fencing)
+        replies = await self._service.heartbeat_many(tokens)
         return ok(HeartbeatResults(results=[attempts.beat_result(reply, "") for reply in replies]))
 
     async def _complete(self, _name: str, raw: bytes) -> Response:

@@ -96,7 +96,7 @@ class ExecutorProcessPool:
             allow_networks=executor.allow_networks,
             proxy=executor.proxy,
             secrets_dir=executor.secrets_dir,
-            drain_s=settings.http.drain_s,
+            drain_s=self._grace_s,
             version=wheelsched.__version__,
             log_level=settings.logging.level,
             log_format=settings.logging.format,
@@ -111,17 +111,24 @@ class ExecutorProcessPool:
         for process in self._processes:
             process.reload()
 
-    async def drain(self) -> None:
-        """Stop starting callbacks, and give those in flight `http.drain_s` to finish. The rest are aborted and their jobs released."""
+    @property
+    def _grace_s(self) -> float:
+        return max(self._node.settings.executor.grace_s, self._node.settings.http.drain_s)
+
+    def stop(self) -> None:
+        """Stop starting callbacks, and tell the executors to exit once those in flight have ended."""
         self._node.dispatcher.callbacks.drain()
-        if self._running is None:
-            return
-        if not self._processes:
+        if self._running is not None and not self._processes:
             self._running.cancel()
         for process in self._processes:
             process.stop()
-        await asyncio.wait({self._running}, timeout=self._node.settings.http.drain_s + END_S)
-        self._running.cancel()
+
+    async def drain(self) -> None:
+        """Stop, and give the callbacks in flight `executor.grace_s` to finish. The rest are aborted, which uses up their attempts."""
+        self.stop()
+        if self._running is not None:
+            await asyncio.wait({self._running}, timeout=self._grace_s + END_S)
+            self._running.cancel()
 
 
 def _spare_path(name: str, folders: ExitStack) -> str:

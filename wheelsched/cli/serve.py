@@ -295,9 +295,11 @@ async def _serve_until_stopped(
             asked = await stop.wait_or(running)
         if asked:
             output.say(f"stopping ({stop.signal_name}); send the signal again to force")
+            await executors.drain()  # this may take half a minute, so the node keeps serving
+        executors.stop()
         # Reject new requests and end long polls, while the node finishes the work that it has accepted.
         node.drain()
-        await asyncio.gather(server.drain(settings.http.drain_s), executors.drain())
+        await server.drain(settings.http.drain_s)
         node.stop()
         async with asyncio.timeout(_STOP_S):
             await asyncio.shield(running)

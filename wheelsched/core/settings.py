@@ -218,6 +218,7 @@ class CallbackSettings(_Section, frozen=True):
     processes: Annotated[
         int, Meta(ge=1, le=64, description="Number of processes that send HTTP callbacks. They share max_concurrency.")
     ] = 1
+    grace_s: Annotated[Positive, _doc("Seconds that a shutdown waits for callbacks in flight, or http.drain_s if that is longer.")] = 30.0
     allow_networks: Annotated[tuple[Network, ...], _doc("Private networks that callbacks are allowed to reach.")] = ()
     proxy: Annotated[
         str,

@@ -7,6 +7,9 @@ such a limit off silently, so the connector checks all of them when it is made, 
 from __future__ import annotations
 
 import asyncio
+import random
+import re
+import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import chain
@@ -14,15 +17,20 @@ from typing import Any, Final
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
+from aiohttp.helpers import set_exception
 from aiohttp.http_exceptions import HttpProcessingError
 
 # The size limit for one response header. aiohttp's default of 8 KiB is smaller than some content security policies.
 HEADER_BYTES_MAX: Final = 32 * 1024
-# The size limit for everything in a response except its body.
+# The size limit for the headers of a response, and for anything else that arrives in a row without adding to its body.
 _HEADS_BYTES_MAX: Final = 2 * HEADER_BYTES_MAX
 # The limit on unread response heads: the final one, and a few 1xx responses before it.
 _HEADS_MAX: Final = 8
 _PARSED_AT_ONCE: Final = 8 * 1024
+# The blank line that ends a response's head. The line before it may have ended in the previous read.
+_HEAD_END: Final = re.compile(rb"^\r?\n", re.MULTILINE)
+# A connection is reused for a random time in this range. With `dns.FRESH_S`, requests follow a change of address within a minute.
+REUSED_S = (30.0, 45.0)
 # Open connections are counted after this many new ones. The number must stay below the spare file descriptors.
 _COUNT_EVERY: Final = 50
 
@@ -30,13 +38,17 @@ _CONNECTOR_NAMES: Final = ("_factory", "_create_connection", "_get", "_acquired"
 _HANDLER_NAMES: Final = ("set_response_params", "should_close", "abort", "_buffer", "_payload", "_reading_paused")
 
 
-class _BoundedHandler(ResponseHandler):
+class BoundedResponseHandler(ResponseHandler):
     """An aiohttp protocol handler that limits what one connection buffers, so that a receiver cannot exhaust the executor's memory.
 
     By itself, aiohttp buffers 128 headers of the maximum size and any number of unsolicited responses, even on an idle connection.
     """
 
-    _heads_bytes = 0
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(loop)
+        self.reused_until_s = time.monotonic() + random.uniform(*REUSED_S)
+        self.has_received = False  # whether any byte has arrived since the current request got this connection
+        self._heads_bytes = 0
 
     def set_response_params(self, **params: Any) -> None:
         """Reset the count of header bytes. aiohttp calls this before each request."""
@@ -44,12 +56,25 @@ class _BoundedHandler(ResponseHandler):
         super().set_response_params(**params)
 
     def data_received(self, data: bytes) -> None:
-        for start in range(0, len(data) or 1, _PARSED_AT_ONCE):  # empty data tells the parser to resume
-            piece, body_bytes = data[start : start + _PARSED_AT_ONCE], self._body_bytes()
+        """Parse a response's head apart from its body. Otherwise aiohttp drops a complete response if invalid bytes follow it."""
+        self.has_received = True
+        end = -1
+        while end < len(data):  # empty data tells the parser to resume
+            start, body = max(end, 0), self._payload
+            end = start + _PARSED_AT_ONCE
+            if body is None or body.is_eof():
+                body = None
+                if found := _HEAD_END.search(data, start, end):
+                    end = found.end()
+            piece, body_bytes = data[start:end], 0 if body is None else body.total_bytes
             super().data_received(piece)
             if self.transport is None or self.transport.is_closing():
+                if body is not None and not body.is_eof() and isinstance(error := self.exception(), HttpProcessingError):
+                    set_exception(body, error)  # aiohttp tells only a caller that is waiting for a head
                 return
-            if self._body_bytes() == body_bytes and not self._reading_paused:
+            if body is not None and body.total_bytes > body_bytes:
+                self._heads_bytes = 0
+            elif not self._reading_paused:
                 self._heads_bytes += len(piece)
             if self._heads_bytes > _HEADS_BYTES_MAX or len(self._buffer) > _HEADS_MAX:
                 self._buffer.clear()
@@ -59,17 +84,16 @@ class _BoundedHandler(ResponseHandler):
                 self.transport.abort()
                 return
 
-    def _body_bytes(self) -> int:
-        return 0 if self._payload is None else self._payload.total_bytes
-
 
 class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
     """An aiohttp connector that limits open connections, including idle ones, to roughly `open_max`.
 
+    `on_connected` is called in a request's task when the request gets its connection, before anything is sent on it.
+
     It relies on private attributes of aiohttp. The constructor raises `RuntimeError` if the installed version lacks any of them.
     """
 
-    def __init__(self, open_max: int, **options: Any) -> None:
+    def __init__(self, open_max: int, on_connected: Callable[[BoundedResponseHandler], None], **options: Any) -> None:
         super().__init__(**options)
         loop = asyncio.get_running_loop()
         missing = [name for name in _CONNECTOR_NAMES if name not in vars(self) and not hasattr(aiohttp.TCPConnector, name)]
@@ -79,10 +103,19 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
             raise RuntimeError(
                 f"aiohttp {aiohttp.__version__} has changed {names}; install a version that this wheelsched was released with"
             )
-        handler: Callable[..., ResponseHandler] = _BoundedHandler
+        handler: Callable[..., ResponseHandler] = BoundedResponseHandler
         self._factory = partial(handler, loop=loop)
         self._open_max = open_max
+        self._on_connected = on_connected
         self._made = 0
+
+    async def connect(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*arguments, **options)
+        handler = connection.protocol
+        assert isinstance(handler, BoundedResponseHandler)
+        handler.has_received = False
+        self._on_connected(handler)
+        return connection
 
     async def _create_connection(self, *arguments: Any) -> ResponseHandler:
         """Open a connection, first closing all idle ones if too many are open.
@@ -97,12 +130,13 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         return await super()._create_connection(*arguments)
 
     async def _get(self, *arguments: Any) -> aiohttp.connector.Connection | None:
-        """Return a usable pooled connection, skipping any that received unsolicited data.
+        """Return a usable pooled connection, skipping any that is too old or has received unsolicited data.
 
         aiohttp would treat that data as the response to the next request, so a rejected job could be reported as succeeded.
         """
         while (connection := await super()._get(*arguments)) is not None:
-            if connection.protocol is not None and not connection.protocol.should_close:
+            handler = connection.protocol
+            if isinstance(handler, BoundedResponseHandler) and not handler.should_close and time.monotonic() < handler.reused_until_s:
                 break
             connection.close()
         return connection

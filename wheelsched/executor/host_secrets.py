@@ -68,6 +68,12 @@ class CallbackHostSecretCache:
         """Expire all entries, so that their files are read again on next use."""
         self._known = {key: (0.0, host) for key, (_, host) in self._known.items()}
 
+    def reread(self, tenant: str, host: str) -> CallbackHostCredentials:
+        """Return the secrets for a host as they are now, even if the cached ones are still fresh."""
+        if (known := self._known.get((tenant, host))) is not None:
+            self._known[tenant, host] = (0.0, known[1])
+        return self.get(tenant, host)
+
     def get(self, tenant: str, host: str) -> CallbackHostCredentials:
         """Return the secrets for a host, which must be in lower case. This reads a few small files, at most once every `FRESH_S`."""
         if self._folder is None or not _HOST.fullmatch(host):

@@ -16,37 +16,48 @@ from wheelsched.client import Completion
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
 from wheelsched.core.schemas.executor import Endpoint
 
-# How much of a response body is read. A longer response counts as complete at this point.
-BODY_BYTES_MAX: Final = 64 * 1024
+# A response is read to its end, because closing the connection would stop the handler. A longer one than this fails the attempt.
+BODY_BYTES_MAX: Final = 64 * 1024 * 1024
 # How much of the body is stored with the job.
 KEPT_BYTES_MAX: Final = 4 * 1024
 
 Trouble: TypeAlias = Literal[
-    "timeout", "connection", "tls", "dns", "invalid-answer", "address-refused", "secret-missing", "blob-unavailable", "internal"
+    "timeout", "connection", "tls", "dns", "invalid-answer", "address-refused", "secret-missing", "blob-unavailable", "internal", "aborted"
 ]
 
 _BUSY: Final = frozenset({408, 425, 429})
 _WITH_RETRY_AFTER: Final = (429, 503)
+# A proxy returns these if it has no server to forward the request to.
+_UNAVAILABLE: Final = (502, 503)
 # These say nothing about the receiver, so its breaker does not count them.
-_NOT_THE_RECEIVER: Final = ("address-refused", "secret-missing", "blob-unavailable", "internal")
+_NOT_THE_RECEIVER: Final = ("address-refused", "secret-missing", "blob-unavailable", "internal", "aborted")
 
 
 class CallbackHttpResponse(msgspec.Struct, frozen=True):
-    """A receiver's response. `body` is truncated to `BODY_BYTES_MAX`, and `retry_after` has the value of every Retry-After header."""
+    """A receiver's response. `body` is only its start if it exceeds `KEPT_BYTES_MAX`, and `retry_after` has every Retry-After header.
+
+    `hint` is a likely cause of a rejection, for the job's error. `is_outdated` means that a secret in the request has changed since.
+    """
 
     status: int
     body: bytes = b""
     content_type: str | None = None
     location: str | None = None
     retry_after: Sequence[str] = ()
+    hint: str = ""
+    is_outdated: bool = False
 
 
 class CallbackTransportFailure(msgspec.Struct, frozen=True):
-    """The reason why a request got no complete response. `status` is set if the status line arrived but the rest did not."""
+    """The reason why a request got no complete response. `status` is set if the status line arrived but the rest did not.
+
+    `is_unsent` means that the request cannot have reached the handler.
+    """
 
     trouble: Trouble
     message: str
     status: int | None = None
+    is_unsent: bool = False
 
     @property
     def text(self) -> str:
@@ -102,21 +113,27 @@ def end_of(
             "redirect", f"the server returned {status}{leads}; redirects are not followed, so use the final URL as the target", response
         )
         return CallbackOutcomeReport(token, "fatal_failure", error=error, http_status=status, endpoint="alive")
-    error = _error("http-status", f"the server returned {status}", response)
+    error = _error("http-status", f"the server returned {status}{response.hint and '; '}{response.hint}", response)
     if status in _BUSY or status >= 500:
         asked_s = requested_wait_s(response, now_s=now_s)
         # Never retry earlier than requested. Jitter keeps jobs that were throttled together from returning together.
         retry_after_s = None if asked_s is None else min(asked_s * (1 + jitter / 10), BACKOFF_S_MAX)
         return CallbackOutcomeReport(
-            token, "retryable_failure", error=error, retry_after_s=retry_after_s, http_status=status, endpoint="failure"
+            token, "retryable_failure", error=error, retry_after_s=retry_after_s, http_status=status, endpoint=_kind_of_failure(response)
         )
-    outcome: Final = "retryable_failure" if status in retry_on else "fatal_failure"
+    outcome: Final = "retryable_failure" if status in retry_on or response.is_outdated else "fatal_failure"
     return CallbackOutcomeReport(token, outcome, error=error, http_status=status, endpoint="alive")
+
+
+def _kind_of_failure(response: CallbackHttpResponse) -> Endpoint:
+    if response.status in _UNAVAILABLE:
+        return "busy" if response.retry_after else "unavailable"
+    return "busy" if response.status in _BUSY else "failure"
 
 
 def _no_response_report(token: str, response: CallbackTransportFailure) -> CallbackOutcomeReport:
     error = _error(response.trouble, response.text, response)
-    endpoint: Endpoint | None = None if response.trouble in _NOT_THE_RECEIVER else "failure"
+    endpoint: Endpoint | None = None if response.trouble in _NOT_THE_RECEIVER else "unavailable" if response.is_unsent else "failure"
     # A missing secret may be added later, but a forbidden address will stay forbidden.
     outcome: Final = "fatal_failure" if response.trouble == "address-refused" else "retryable_failure"
     has_timed_out = response.trouble == "timeout"

@@ -12,6 +12,7 @@ from random import Random
 from typing import Final
 
 import structlog
+from msgspec.structs import replace
 
 from wheelsched import tracing
 from wheelsched.client import AsyncClient, Backoff, Completion, Heartbeat
@@ -20,8 +21,8 @@ from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMessage
 from wheelsched.executor.node_client import UndecodableCallbackJob, claim_callbacks
-from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, end_of
-from wheelsched.executor.sender import CallbackSender
+from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, CallbackTransportFailure, end_of
+from wheelsched.executor.sender import CallbackSender, HttpRequestProgress
 from wheelsched.executor.sink_batches import send_batches
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.worker.reporter import Answer, Reporter
@@ -30,6 +31,11 @@ log = structlog.get_logger("wheelsched.executor")
 
 # How often leases are checked. It is frequent enough to renew the shortest possible lease after a third of its length.
 _LEASE_CHECK_S: Final = LEASE_S_MIN / 4
+# The first heartbeat tells the node that a call has a connection, which widens its target's window. Later ones learn of a cancellation.
+_FIRST_BEAT_S: Final = 0.8
+_BEAT_INTERVAL_S_MAX: Final = 5.0
+# How long a call may continue after the executor has learned that its job was cancelled.
+CANCEL_GRACE_S: Final = 30.0
 # An empty claim that returns sooner than this did not long-poll, so the next claim backs off.
 _EMPTY_POLL_S_MIN: Final = 0.1
 # The sizes of the two concurrent claims. The first determines throughput: each claim waits for an fsync and for two event loops, so a
@@ -48,7 +54,9 @@ class _InFlightCallback:
     job: ClaimedCallback
     lease_s: float
     beat_at_s: float
+    progress: HttpRequestProgress
     task: asyncio.Task[None] | None = None
+    cancel_at_s: float | None = None
 
 
 class Executor:
@@ -73,8 +81,9 @@ class Executor:
         self._drained_at_s = 0.0
 
     def stop(self) -> None:
-        """Stop claiming. Requests in flight get `drain_s` to finish. The rest are cancelled and released without using up an attempt."""
-        self._drained_at_s = time.monotonic() + self._settings.drain_s
+        """Stop claiming. Requests in flight get `drain_s` to finish. The rest are aborted, and use up an attempt if they were sent."""
+        if not self._stopping.is_set():
+            self._drained_at_s = time.monotonic() + self._settings.drain_s
         self._stopping.set()
         self._changed.set()
 
@@ -125,7 +134,7 @@ class Executor:
 
     def _begin(self, job: ClaimedCallback, work: asyncio.TaskGroup) -> None:
         lease_s = self._lease_s(job)
-        call = _InFlightCallback(job, lease_s, time.monotonic() + lease_s / 3)
+        call = _InFlightCallback(job, lease_s, time.monotonic() + min(lease_s / 3, _FIRST_BEAT_S), HttpRequestProgress(job.tenant))
         self._calls[job.lease_token] = call
         call.task = work.create_task(self._work_on(call), name=f"call {job.job_id}")
 
@@ -142,11 +151,20 @@ class Executor:
     async def _work_on(self, call: _InFlightCallback) -> None:
         job, end = call.job, None
         with LogAndSuppressErrors("callback", job_id=job.job_id), tracing.processing(job) if tracing.is_on() else nullcontext():
-            response = await self._caller.call(job)
+            response = await self._caller.call(job, call.progress)
             end = end_of(job.lease_token, response, retry_on=job.target.retry_on, now_s=time.time(), jitter=self._rng.random())
             tracing.processed("timed_out" if end.has_timed_out else end.outcome, end.error)
         call.task = None
         self._reporter.submit(end or _internal_failure(job.lease_token))
+
+    def _abort(self, call: _InFlightCallback, reason: str, *, is_cancelled: bool = False) -> None:
+        """Close a call's connection, and report that its attempt has ended."""
+        assert call.task is not None
+        call.task.cancel()
+        call.task = None
+        failure = CallbackTransportFailure("aborted", f"the response was not complete {reason}", call.progress.status)
+        end = end_of(call.job.lease_token, failure, retry_on=(), now_s=0, jitter=0)
+        self._reporter.submit(replace(end, outcome="cancelled") if is_cancelled else end)
 
     # Leases
 
@@ -154,21 +172,28 @@ class Executor:
         while True:
             await asyncio.sleep(_LEASE_CHECK_S)
             now_s = time.monotonic()
+            for call in self._calls.values():
+                if call.cancel_at_s is not None and call.cancel_at_s <= now_s and call.task is not None:
+                    self._abort(call, f"{CANCEL_GRACE_S:g} s after the job was cancelled", is_cancelled=True)
             due = [call for call in self._calls.values() if call.beat_at_s <= now_s]
             if due:
                 with LogAndSuppressErrors("callback heartbeat"):
                     await self._beat(due, now_s)
 
     async def _beat(self, calls: list[_InFlightCallback], now_s: float) -> None:
-        answers = await self._client.heartbeat_many([Heartbeat(call.job.lease_token) for call in calls])
+        beats = [Heartbeat(call.job.lease_token, progress=call.task is not None and call.progress.is_connected) for call in calls]
+        answers = await self._client.heartbeat_many(beats)
         for call, answer in zip(calls, answers, strict=True):
             if isinstance(answer, StaleLease | NotFound):
                 # The node has ended this attempt and reused its slot, so nobody needs the response.
                 if call.task is not None:
                     call.task.cancel()
+                    call.task = None
                     self._forget(call.job.lease_token)
             elif not isinstance(answer, WheelschedError):
-                call.beat_at_s = now_s + call.lease_s / 3
+                call.beat_at_s = now_s + min(call.lease_s / 3, _BEAT_INTERVAL_S_MAX)
+                if answer.cancel_requested and call.cancel_at_s is None:
+                    call.cancel_at_s = now_s + CANCEL_GRACE_S
 
     # Reports
 
@@ -199,12 +224,15 @@ class Executor:
 
     async def _drain(self) -> None:
         await self._wait_calls(max(0.0, self._drained_at_s - time.monotonic()))
-        interrupted = [call for call in self._calls.values() if call.task is not None]
-        for call in interrupted:
-            assert call.task is not None
-            call.task.cancel()
-            self._forget(call.job.lease_token)
-        await self._release(call.job for call in interrupted)
+        unsent = []
+        for call in list(self._calls.values()):
+            if call.task is not None and call.progress.is_connected:
+                self._abort(call, f"{self._settings.drain_s:g} s after the node began to shut down (executor.grace_s)")
+            elif call.task is not None:
+                call.task.cancel()
+                self._forget(call.job.lease_token)
+                unsent.append(call.job)
+        await self._release(unsent)
         await self._wait_calls(_REPORTED_S)
 
     async def _release(self, jobs: Iterable[ClaimedCallback | UndecodableCallbackJob]) -> None:

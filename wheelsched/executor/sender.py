@@ -17,6 +17,8 @@ from typing import Any, Final, Self
 import aiohttp
 import structlog
 from aiohttp.abc import AbstractResolver, ResolveResult
+from aiohttp.http_exceptions import HttpProcessingError
+from msgspec.structs import replace
 from multidict import CIMultiDict, CIMultiDictProxy
 from yarl import URL
 
@@ -28,26 +30,34 @@ from wheelsched.core.schemas.executor import ClaimedCallback
 from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.executor.address_policy import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobUnavailable, ExecutorBlobReader
-from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, ConnectionLimitingHttpConnector
+from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, BoundedResponseHandler, ConnectionLimitingHttpConnector
 from wheelsched.executor.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostCredentials, CallbackHostSecretCache, CallbackSecretError, system_tls
-from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, Trouble
+from wheelsched.executor.outcomes import BODY_BYTES_MAX, KEPT_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, Trouble
 from wheelsched.webhooks import Signer
 
 log = structlog.get_logger("wheelsched.executor")
 
 # The time limit for the DNS lookup, the TCP connection and the TLS handshake together.
 CONNECT_S: Final = 10.0
+# A reused connection that closes within this time, without a byte of response, is taken to have been closed while it was idle.
+RESENT_WITHIN_S = 1.0
+# A long response is read in parts with a pause after each, so that it leaves the event loop to other requests.
+_READ_BYTES, _READ_PAUSE_S = 256 * 1024, 0.01
+# TCP keep-alive, where the system has these options. It keeps a NAT from dropping the connection of a long call.
+_KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 8}
+_NULL_HINT: Final = "the body was null because the job has no payload, and some JSON parsers reject that; try the payload {}"
 _RETRIED_BY_AIOHTTP: Final = frozenset({"GET", "PUT", "DELETE"})
 _AUTHORITY: Final = re.compile(r"^\w+://[^/?]*")
 
 
 @dataclass(slots=True)
-class _HttpRequestProgress:
+class HttpRequestProgress:
     """How far one HTTP request has got, which is used to classify a failure.
 
     `refused` is an IP address that the host resolved to but that may not be called.
     `is_dialled` says whether a connection to an allowed address was tried.
+    `handler` belongs to the request's connection, which it got at `connected_at_s`.
     `status` is the response's HTTP status, once it has arrived.
     """
 
@@ -56,11 +66,30 @@ class _HttpRequestProgress:
     is_signing_blob: bool = False
     refused: str = ""
     is_dialled: bool = False
+    handler: BoundedResponseHandler | None = None
+    connected_at_s: float = 0.0
     status: int | None = None
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the request got a connection, and so may have reached the receiver."""
+        return self.handler is not None
+
+    @property
+    def met_idle_close(self) -> bool:
+        """Whether a disconnect at this moment means that the receiver had closed an idle connection just as it was reused."""
+        if self.handler is None or self.is_connection_new or self.handler.has_received:
+            return False
+        return time.monotonic() - self.connected_at_s <= RESENT_WITHIN_S
 
 
 # The progress of the current task's request. aiohttp asks for DNS lookups and sockets without saying which request needs them.
-_PROGRESS: ContextVar[_HttpRequestProgress] = ContextVar("progress")
+_PROGRESS: ContextVar[HttpRequestProgress] = ContextVar("progress")
+
+
+def _on_connected(handler: BoundedResponseHandler) -> None:
+    progress = _PROGRESS.get()
+    progress.handler, progress.connected_at_s = handler, time.monotonic()
 
 
 class CallbackAddressBlockedError(OSError):
@@ -112,6 +141,7 @@ class CallbackSender:
     def _session(self, *, force_close: bool = False) -> aiohttp.ClientSession:
         connector = ConnectionLimitingHttpConnector(
             self._connections_max,
+            _on_connected,
             limit=0,
             force_close=force_close,
             use_dns_cache=False,
@@ -139,13 +169,20 @@ class CallbackSender:
             progress.refused = at[0]
             raise CallbackAddressBlockedError(f"{at[0]} is not an allowed address")
         progress.is_dialled = True
-        return socket.socket(family=family, type=kind, proto=protocol)
+        made = socket.socket(family=family, type=kind, proto=protocol)
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in _KEEPALIVE.items():
+            if hasattr(socket, name):
+                made.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+        return made
 
-    async def call(self, job: OutgoingWebhookRequest) -> CallbackHttpResponse | CallbackTransportFailure:
+    async def call(
+        self, job: OutgoingWebhookRequest, progress: HttpRequestProgress | None = None
+    ) -> CallbackHttpResponse | CallbackTransportFailure:
         """Send the request within the job's `timeout_s`. Every failure is returned as `CallbackTransportFailure`; only `CancelledError` is
-        raised.
+        raised. A caller that needs to know how far the request has got passes its own `progress`.
         """
-        progress = _HttpRequestProgress(job.tenant)
+        progress = progress or HttpRequestProgress(job.tenant)
         _PROGRESS.set(progress)
         try:
             async with asyncio.timeout(job.timeout_s):
@@ -159,9 +196,9 @@ class CallbackSender:
                 )
             if progress.refused and not progress.is_dialled:
                 return _refused(progress.refused)
-            return _classify_error(error, job, progress.status)
+            return replace(_classify_error(error, job, progress), is_unsent=not progress.is_connected)
 
-    async def _call(self, job: OutgoingWebhookRequest, progress: _HttpRequestProgress) -> CallbackHttpResponse | CallbackTransportFailure:
+    async def _call(self, job: OutgoingWebhookRequest, progress: HttpRequestProgress) -> CallbackHttpResponse | CallbackTransportFailure:
         place = _destination_of(job.target.url)
         if place.address and not self._may_be_called(place.address):
             return _refused(place.address)  # with a proxy, this is the only address check
@@ -185,19 +222,37 @@ class CallbackSender:
         }
         try:
             if self._proxy is None and not isinstance(body, BlobBody) and len(body or b"") <= PLAIN_BODY_BYTES_MAX:
-                return await self._exchange_plain(place, request, progress)
-            return await _exchange(self._kept, request, progress)
-        except aiohttp.ClientConnectorError:
-            raise
-        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError) as error:
-            # A receiver may close an idle connection just as it is reused. If nothing was received, send the request once more within the
-            # same attempt. A failure on a new connection, or after part of a response, is a real failure.
-            if progress.is_connection_new or not _is_silent(error):
+                response = await self._exchange_plain(place, request, progress)
+            else:
+                response = await _exchange(self._kept, request, progress)
+        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError):
+            # This is the only case in which one attempt sends two requests. After any other disconnect the handler may have run.
+            if not progress.met_idle_close:
                 raise
-        return await _exchange(self._fresh, request, progress)
+            response = await _exchange(self._fresh, request, progress)
+        if isinstance(response, CallbackHttpResponse) and response.status >= 400:
+            return self._explain(response, job, host, body)
+        return response
+
+    def _explain(
+        self, response: CallbackHttpResponse, job: OutgoingWebhookRequest, host: CallbackHostCredentials | None, body: object
+    ) -> CallbackHttpResponse | CallbackTransportFailure:
+        """Add what the sender knows about the cause of a rejection. `host` and `body` are those that the request was sent with."""
+        place = _destination_of(job.target.url)
+        if response.status == 400 and body == b"null" and not isinstance(job.target.body, str):
+            return replace(response, hint=_NULL_HINT)
+        if response.status == 407 and self._proxy is not None and place.url.scheme == "http":
+            # Only a plain URL's proxy responds in place of the receiver. An https URL gets the same failure from its CONNECT.
+            return CallbackTransportFailure("connection", "the proxy returned 407 Proxy Authentication Required", is_unsent=True)
+        if response.status == 401 and host is not None:
+            names = [value.secret for value in job.target.headers.values() if isinstance(value, SecretHeader)]
+            current = self._hosts.reread(job.tenant, place.host) if names else host
+            if any(current.values.get(name) != host.values[name] for name in names):
+                return replace(response, hint="a secret in the request has changed since it was read", is_outdated=True)
+        return response
 
     async def _exchange_plain(
-        self, place: _Destination, request: dict[str, Any], progress: _HttpRequestProgress
+        self, place: _Destination, request: dict[str, Any], progress: HttpRequestProgress
     ) -> CallbackHttpResponse | CallbackTransportFailure:
         connection, is_complete = await self._plain.connect(place.origin, request["ssl"]), False
         try:
@@ -207,7 +262,7 @@ class CallbackSender:
         finally:
             self._plain.finish(connection, is_complete=is_complete)
 
-    async def _signed_body(self, job: OutgoingWebhookRequest, signer: Signer, progress: _HttpRequestProgress) -> bytes | BlobBody:
+    async def _signed_body(self, job: OutgoingWebhookRequest, signer: Signer, progress: HttpRequestProgress) -> bytes | BlobBody:
         if job.payload_ref is None:
             signer.update(body := job.target.body.encode() if isinstance(job.target.body, str) else bytes(job.payload))
             return body
@@ -257,6 +312,7 @@ def _job_headers(job: ClaimedCallback) -> dict[str, str]:
         "Wheelsched-Job-Id": job.job_id,
         "Wheelsched-Queue": job.queue,
         "Wheelsched-Attempt": str(job.attempt),
+        "Wheelsched-Max-Attempts": str(job.max_attempts),
         "Wheelsched-Fencing-Token": str(job.fencing_token),
         "Wheelsched-Fire-At": job.fire_at,
         "Wheelsched-Schedule": job.schedule,
@@ -303,7 +359,7 @@ async def _prevent_retry(request: aiohttp.ClientRequest, handler: aiohttp.Client
 
 
 async def _exchange(
-    session: aiohttp.ClientSession, request: dict[str, Any], progress: _HttpRequestProgress
+    session: aiohttp.ClientSession, request: dict[str, Any], progress: HttpRequestProgress
 ) -> CallbackHttpResponse | CallbackTransportFailure:
     try:
         response = await session.request(**request)
@@ -317,17 +373,23 @@ async def _exchange(
 
 
 async def _read_response(
-    status: int, headers: CIMultiDictProxy[str], content: aiohttp.StreamReader, progress: _HttpRequestProgress
+    status: int, headers: CIMultiDictProxy[str], content: aiohttp.StreamReader, progress: HttpRequestProgress
 ) -> tuple[CallbackHttpResponse | CallbackTransportFailure, bool]:
-    """Read up to `BODY_BYTES_MAX` of a response's body. Also return whether that was all of it, so that the connection can be reused."""
+    """Read a response to its end, and keep the start of its body. Also return whether the connection can be reused."""
     if not 200 <= status <= 599:
         return CallbackTransportFailure("invalid-answer", f"the server returned {status}, which is not a valid final HTTP status"), False
     progress.status = status
-    body = bytearray()
-    while len(body) < BODY_BYTES_MAX and not content.at_eof() and (part := await content.read(BODY_BYTES_MAX - len(body))):
-        body += part
+    body, size, pause_at = b"", 0, _READ_BYTES
+    while not content.at_eof() and (part := await content.readany()):
+        body += part[: KEPT_BYTES_MAX + 1 - len(body)]  # one byte more shows that the body was cut
+        size += len(part)
+        if size > BODY_BYTES_MAX:
+            return CallbackTransportFailure("invalid-answer", f"the response's body exceeds {BODY_BYTES_MAX:,} bytes", status), False
+        if size >= pause_at:
+            pause_at = size + _READ_BYTES
+            await asyncio.sleep(_READ_PAUSE_S)
     content_type, location = _plain(headers.get("Content-Type")), _plain(headers.get("Location"))
-    return CallbackHttpResponse(status, bytes(body), content_type, location, tuple(headers.getall("Retry-After", ()))), content.at_eof()
+    return CallbackHttpResponse(status, body, content_type, location, tuple(headers.getall("Retry-After", ()))), True
 
 
 def _plain(value: str | None) -> str | None:
@@ -339,7 +401,8 @@ def _refused(address: str) -> CallbackTransportFailure:
     return CallbackTransportFailure("address-refused", f"{address} is not a public address; add it to executor.allow_networks to allow it")
 
 
-def _classify_error(error: Exception, job: OutgoingWebhookRequest, status: int | None) -> CallbackTransportFailure:
+def _classify_error(error: Exception, job: OutgoingWebhookRequest, progress: HttpRequestProgress) -> CallbackTransportFailure:
+    status = progress.status
     match error:
         case aiohttp.ConnectionTimeoutError():
             return CallbackTransportFailure("connection", f"the connection attempt timed out after {CONNECT_S:g} s")
@@ -360,28 +423,19 @@ def _classify_error(error: Exception, job: OutgoingWebhookRequest, status: int |
             return CallbackTransportFailure(trouble, f"cannot connect to {error.host}:{error.port}: {why}")
         case aiohttp.ClientHttpProxyError():
             return CallbackTransportFailure("connection", f"the proxy returned {error.status} {error.message}")
-        case aiohttp.ClientResponseError():
-            return CallbackTransportFailure("invalid-answer", f"the response is not valid HTTP: {' '.join(error.message.split())[:200]}")
+        case aiohttp.ClientResponseError() | HttpProcessingError():
+            detail = " ".join(error.message.split())[:200]
+            return CallbackTransportFailure("invalid-answer", f"the response is not valid HTTP: {detail}", status)
         case aiohttp.ClientPayloadError():
             return CallbackTransportFailure("connection", "the connection closed before the response was complete", status)
         case aiohttp.ServerDisconnectedError():
-            return CallbackTransportFailure(
-                "connection", f"the connection was closed without {'a' if _is_silent(error) else 'a complete'} response"
-            )
+            what = "a complete" if progress.handler is not None and progress.handler.has_received else "a"
+            return CallbackTransportFailure("connection", f"the connection was closed without {what} response")
         case aiohttp.ClientError() | OSError():
             return CallbackTransportFailure("connection", f"the connection was lost: {error}", status)
     # Anything else is a bug in the executor. It fails only this attempt.
     log.error("callback_failed", idempotency_key=job.idempotency_key, exc_info=error)
     return CallbackTransportFailure("internal", f"the request could not be sent: {error}", status)
-
-
-def _is_silent(error: aiohttp.ClientError) -> bool:
-    """Return whether the connection closed before any byte of a response arrived.
-
-    Also return True after a connection reset, although it is then unknown whether anything arrived.
-    """
-    # If some headers were read, aiohttp puts them in `message` instead of a string.
-    return isinstance(getattr(error, "message", ""), str)
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,7 @@ async def watch_leader_health(node: NodeComponents) -> None:
     - Its disk or network is slow, so the others would commit faster without it. This triggers at most one transfer every ten seconds,
       because the other nodes may be just as slow.
     - It cannot reach another leader that its peers can reach. Workers connected to that leader could not claim from this node's groups.
+    - It is stopping, and waits for its HTTP callbacks in flight. It starts no others meanwhile.
     """
     assert node.network is not None
     guard, cooldown_until_ms = node.network.clock_guard, 0
@@ -55,7 +56,8 @@ async def watch_leader_health(node: NodeComponents) -> None:
         if is_slow:
             cooldown_until_ms = now_ms + SLOW_COOLDOWN_MS
         is_clock_off = guard is not None and guard.is_off and node.dispatcher.led
-        if (is_slow or is_clock_off or node.leaders.reach.connectivity is NodeServingStatus.BEHIND) and await node.replicas.hand_over():
+        is_behind = node.leaders.reach.connectivity is NodeServingStatus.BEHIND
+        if (is_slow or is_clock_off or is_behind or node.dispatcher.callbacks.is_finishing_calls) and await node.replicas.hand_over():
             # Pause after a failed transfer: a group accepts no proposals during one, and over a slow link it may fail repeatedly.
             await asyncio.sleep(HAND_OVER_RETRY_S)
         await asyncio.sleep(HEALTH_CHECK_INTERVAL_S)

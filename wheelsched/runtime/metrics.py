@@ -41,8 +41,6 @@ DISK_BOUNDS_S: Final = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0
 
 LANE_LABELS: Final = tuple(lane.name.lower() for lane in TimingLane)
 _ATTEMPT_OUTCOMES: Final = tuple(outcome for outcome in Outcome if outcome not in (Outcome.NONE, Outcome.RUNNING))
-# For a callback, RELEASED means a circuit breaker's probe that failed, or a request that was aborted.
-_CALLBACK_OUTCOMES: Final = tuple(outcome for outcome in _ATTEMPT_OUTCOMES if outcome is not Outcome.CANCELLED)
 
 _HEADERS: Final = {name: f"# HELP {PREFIX}{name} {it.text}\n# TYPE {PREFIX}{name} {it.kind}\n".encode() for name, it in FAMILIES.items()}
 _LABEL_TEMPLATES: Final = {name: ",".join(f'{label}="%s"' for label in family.labels) for name, family in FAMILIES.items()}
@@ -192,7 +190,7 @@ class Metrics:
     elections: int = 0
     executor_restarts: int = 0
     callback_addresses_refused: int = 0
-    callbacks: list[int] = field(default_factory=lambda: [0] * len(Outcome))  # finished callbacks, by outcome
+    callbacks: list[int] = field(default_factory=lambda: [0] * len(Outcome))  # by outcome; RELEASED if the handler was not reached
     occurrences_skipped: list[int] = field(default_factory=lambda: [0] * len(SkipReason))
 
     queue_labels: QueueLabelLimiter = field(default_factory=QueueLabelLimiter)
@@ -251,7 +249,7 @@ class Metrics:
         yield from by_label("lateness_seconds", zip(self.lateness.labels, self.lateness.classes, strict=True))
         yield from by_label("occurrences_skipped_total", zip(REASONS, self.occurrences_skipped, strict=True))
         yield from by_label("attempts_total", ((outcome.name.lower(), self.attempts[outcome]) for outcome in _ATTEMPT_OUTCOMES))
-        yield from by_label("callback_requests_total", ((outcome.name.lower(), self.callbacks[outcome]) for outcome in _CALLBACK_OUTCOMES))
+        yield from by_label("callback_requests_total", ((outcome.name.lower(), self.callbacks[outcome]) for outcome in _ATTEMPT_OUTCOMES))
         for labels, counts in self.jobs_finished.rows():
             for status, count in enumerate(counts):
                 if count or status == Status.DEAD:

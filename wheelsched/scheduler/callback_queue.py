@@ -38,7 +38,7 @@ from wheelsched.scheduler.callback_targets import (
     CallbackRouteState,
     CallbackTargetLimiter,
 )
-from wheelsched.scheduler.circuit_breaker import BreakerState, CircuitBreakerCallOutcome
+from wheelsched.scheduler.circuit_breaker import BreakerState, CircuitBreaker, CircuitBreakerCallOutcome
 from wheelsched.scheduler.flexible_budget import FlexibleBudget
 from wheelsched.scheduler.parked_jobs import ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, CallbackReservation, QueueState, ReadyJobReservation
@@ -190,6 +190,11 @@ class CallbackJobDispatcher:
         """End all waiting claims and let no new one wait, because the node is stopping."""
         self._is_draining = True
         self._wake()
+
+    @property
+    def is_finishing_calls(self) -> bool:
+        """Whether the node is stopping, and is waiting for calls in flight."""
+        return self._is_draining and bool(self._calls)
 
     def _wake(self) -> None:
         for waiter in self._waiters:
@@ -352,7 +357,7 @@ class CallbackJobDispatcher:
 
     # Admission. `claims.py` calls these methods for each reserved callback, once its row has been read.
 
-    def try_acquire_slot(self, queue: QueueState, job: ReservedJob) -> bool:
+    def try_acquire_slot(self, queue: QueueState, job: ReservedJob, state: JobState) -> bool:
         """Try to take one of the node's slots for concurrent HTTP calls for a callback job, and return whether that succeeded.
 
         If the job's endpoint can take no more calls now, the job waits outside its ready queue until the endpoint has capacity.
@@ -361,13 +366,15 @@ class CallbackJobDispatcher:
             return True  # a duplicate record; the state machine rejects one of the two claims
         url = _url_of(job)
         origin = origin_of(url)
-        call = self.targets.begin(queue.tenant, origin, url)
+        call = self.targets.begin(queue.tenant, origin, url, queue.settings.max_concurrency)
         if call is None:
-            ref = ReadyQueueRef(queue, job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]))
+            ref = ReadyQueueRef(queue, job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]), is_untried=not state.fencing)
             self.targets.park(queue.tenant, origin, ref, job.record, url)
             return False
         self._chosen[job.job_id] = call
         self._parked_surplus[queue.tenant] -= 2  # `_take` counted it as parked; count it as admitted instead
+        if call.is_probe:
+            self._arm_probe(call.target, call.target.breaker)
         if self.targets.is_pacing:
             self._step_began.set()
         return True
@@ -390,6 +397,12 @@ class CallbackJobDispatcher:
         if (call := self._chosen.pop(state.job_id, None)) is not None:
             self._calls[state.job_id, state.fencing] = call
 
+    def on_running(self, job_id: bytes, fencing: int) -> None:
+        """Note that a call has a connection and is still waiting for its response, which lets its target take another call."""
+        if (call := self._calls.get((job_id, fencing))) is not None:
+            self.targets.on_running(call)
+            self._unpark_soon()
+
     def on_given_back(self, jobs: Sequence[ClaimedJob]) -> None:
         """Free the call slots of jobs that were leased but never reached the executor. Jobs that are not callbacks are ignored."""
         for job in jobs if self._calls else ():
@@ -409,7 +422,7 @@ class CallbackJobDispatcher:
         """Free the slot of a call that has ended or will not be made, and update its endpoint's circuit breakers.
 
         Return (whether the attempt counts against the job's attempt limit, the call's duration in milliseconds). The attempt does not count
-        if the call failed while probing whether a failing endpoint had recovered. Ending the same call again has no effect.
+        if the call was a probe that found its endpoint unavailable. Ending the same call again has no effect.
         """
         call = self._calls.pop((job_id, fencing), None)
         if call is None:
@@ -420,11 +433,16 @@ class CallbackJobDispatcher:
         epochs = [(breaker, breaker.epoch) for breaker in (call.target.breaker, call.target.host.breaker)]
         counts = self.targets.end(call, endpoint, retry_after_ms=retry_after_ms, error=error)
         for breaker, epoch in epochs:
-            if breaker.epoch != epoch and breaker.state is BreakerState.OPEN:
-                # Add a millisecond, because the event loop may run a timer that much too early.
-                self._loop.call_later((breaker.opens_at_ms - self.now_ms() + 1) / 1000, self._look_at, call.target)
+            if breaker.epoch != epoch:
+                self._arm_probe(call.target, breaker)
         self._unpark_soon()
         return counts
+
+    def _arm_probe(self, target: CallbackRouteState, breaker: CircuitBreaker) -> None:
+        """If a breaker is open or slowed, arrange to look at the target when its next probe is due."""
+        if breaker.state is BreakerState.OPEN or breaker.is_slowed:
+            # Add a millisecond, because the event loop may run a timer that much too early.
+            self._loop.call_later((breaker.opens_at_ms - self.now_ms() + 1) / 1000, self._look_at, target)
 
     def _look_at(self, target: CallbackRouteState) -> None:
         """Requeue one of the jobs waiting for an endpoint, to test whether the endpoint has recovered.

@@ -2,8 +2,9 @@
 
 A `CallbackHostState` is a tenant's `scheme://host:port`, and a `CallbackRouteState` is one route of it: a URL, or URLs that
 differ only in ids. Each has a circuit breaker (`circuit_breaker.py`), and a call needs capacity in both. The route's breaker holds back a
-broken URL, and the host's spares a host that is down. So that a broken route does not hold up the others, a route that has not failed may
-make one trial call regardless of the host's breaker.
+broken URL, and the host's spares a host that is down or busy. So that an unavailable route does not hold up the others, a route that has
+not failed may make one trial call regardless of the host's breaker. So that failing jobs do not hold up the others of their route, probes
+go to the newest jobs that have never been tried.
 
 Each call also needs one of the node's *slots*. A call begins only while its tenant holds fewer slots than are free, and its host holds
 fewer than the free slots minus its tenant's. So a single tenant gets at most half of the slots and a single host a third, and slots remain
@@ -64,10 +65,10 @@ UNPACED: Final = 20
 SHARED_MS: Final = 10_000
 # The first URLs of a pattern get a route each, and later ones share one. Beyond `ROUTES_MAX`, all new URLs share one more route.
 OWN_ROUTES, ROUTES_MAX = 2, 32
-# A URL leaves a shared route if it caused this many of the failures that opened the route's breaker.
+# A URL leaves a shared route if it caused this many of the failures that tripped the route's breaker.
 SPLIT_AFTER: Final = 4
-# For choosing its probes, a shared route remembers this many URLs that have failed, and parked jobs of this many URLs that have not.
-FAILED_URLS_MAX, UNTRIED_URLS_MAX = 256, 32
+# For this long after it was slowed, a route still calls its newest untried jobs first. Its oldest are the likeliest to slow it again.
+NEWEST_FIRST_MS: Final = 10_000
 # A host is taken to be down, and gets no trial calls, once this many of its routes have failed or are waiting for a response.
 SUSPECT_ROUTES_MAX: Final = 8
 # The epoch of a call that a breaker did not admit.
@@ -124,43 +125,6 @@ class CallbackHostState:
         return max((self.breaker, *(route.breaker for route in self.routes.values())), key=lambda one: (one.state, one.failures))
 
 
-class ProbeCandidates:
-    """Remembers which parked jobs of a shared route are the most likely to succeed: the latest ones whose URLs have not failed.
-
-    Probes are seconds apart. If they only took the parked jobs in turn, a healthy URL would wait for a probe of every broken one before it.
-    """
-
-    __slots__ = ("_failed", "_untried")
-
-    def __init__(self) -> None:
-        # Both are keyed by the hash of a URL, oldest first.
-        self._failed: dict[int, None] = {}
-        self._untried: dict[int, tuple[ReadyQueueRef, bytes]] = {}
-
-    def on_parked(self, url: str, ref: ReadyQueueRef, record: bytes) -> None:
-        if (key := hash(url)) not in self._failed:
-            self._untried.pop(key, None)
-            self._untried[key] = ref, record
-            if len(self._untried) > UNTRIED_URLS_MAX:
-                del self._untried[next(iter(self._untried))]
-
-    def on_call_ended(self, url: str, *, has_failed: bool) -> None:
-        self._failed.pop(key := hash(url), None)
-        if has_failed:
-            self._untried.pop(key, None)
-            self._failed[key] = None
-            if len(self._failed) > FAILED_URLS_MAX:
-                del self._failed[next(iter(self._failed))]
-
-    def unpark_best(self, parked: LimitBlockedJobs) -> QueueState | None:
-        """Move the best candidate from `parked` to its ready queue, and return its queue. Return None if there is no candidate."""
-        while self._untried:
-            _, (ref, record) = self._untried.popitem()
-            if ref.queue.may_take() and parked.unpark_record(ref, record):
-                return ref.queue
-        return None
-
-
 class CallbackRouteState:
     """A callback endpoint, with its circuit breaker and the jobs that are waiting to call it. It is also called a *route*.
 
@@ -175,13 +139,13 @@ class CallbackRouteState:
         "answers",
         "breaker",
         "called_at_ms",
-        "candidates",
         "failed_urls",
         "has_responded",
         "host",
         "in_flight",
         "key",
         "name",
+        "newest_first_until_ms",
         "parked",
         "pattern",
         "returning",
@@ -195,7 +159,7 @@ class CallbackRouteState:
         self.host = host or CallbackHostState(name)
         self.key = self.pattern = ""
         self.failed_urls: tuple[str, ...] = ()
-        self.candidates: ProbeCandidates | None = None  # only for a route that several URLs share
+        self.newest_first_until_ms = 0
         self.has_responded = False  # whether the most recently ended call got a response
         self.breaker = CircuitBreaker()
         self.answers = answers
@@ -217,13 +181,15 @@ class CallbackRouteState:
 class CallbackConcurrencySlot:
     """One of the node's limited slots for concurrent HTTP calls, held from when a job is chosen until its outcome is reported."""
 
-    __slots__ = ("began_at_ms", "epoch", "host_epoch", "is_trial", "target", "url")
+    __slots__ = ("began_at_ms", "epoch", "host_epoch", "is_probe", "is_running", "is_trial", "target", "url")
 
     def __init__(self, target: CallbackRouteState, url: str, began_at_ms: int) -> None:
         self.target = target
         self.url = url
         self.epoch = self.host_epoch = _BYPASSED
         self.is_trial = False  # whether the call bypassed a host's breaker that is not closed
+        self.is_probe = False  # whether it tests a route or host whose breaker is not closed
+        self.is_running = False  # whether `on_running` has been called
         self.began_at_ms = began_at_ms
 
 
@@ -267,7 +233,7 @@ class CallbackTargetLimiter:
         return [host for (owner, _), host in self._hosts.items() if owner == tenant]
 
     def get(self, tenant: str, name: str, url: str | None = None) -> CallbackHostState | CallbackRouteState | None:
-        """Return the host `name` or its endpoint for `url`, whichever has its circuit breaker in the worse state.
+        """Return the host `name` or its endpoint for `url`, whichever has its circuit breaker in the worse state or is full.
 
         If `url` is None, all the host's endpoints are considered. Return None if the host is unknown.
         """
@@ -275,8 +241,8 @@ class CallbackTargetLimiter:
         if host is None:
             return None
         routes = host.routes.values() if url is None else filter(None, [host.routes.get(host.route_of(url)[0])])
-        candidates: list[CallbackHostState | CallbackRouteState] = [host, *routes]
-        return max(candidates, key=lambda one: one.breaker.state)
+        candidates: list[CallbackHostState | CallbackRouteState] = [*routes, host]
+        return max(candidates, key=lambda one: (one.breaker.state, one.in_flight >= one.breaker.window))
 
     @property
     def free(self) -> int:
@@ -306,15 +272,19 @@ class CallbackTargetLimiter:
             tenant, host.name, self._now_ms(), answers=any(route.answers for route in host.routes.values()), host=host
         )
         target.key, target.pattern = key, pattern
-        if key == pattern:
-            target.candidates = ProbeCandidates()
         host.routes = {key: target} | host.routes
         self._known[target] = None
         return target
 
-    def begin(self, tenant: str, origin: CallbackUrlOrigin, url: str = "") -> CallbackConcurrencySlot | None:
-        """Take a slot for a call to `url`, to be freed with `end`. Return None if a circuit breaker or a lack of slots forbids the call."""
+    def begin(self, tenant: str, origin: CallbackUrlOrigin, url: str = "", window: int = -1) -> CallbackConcurrencySlot | None:
+        """Take a slot for a call to `url`, to be freed with `end`. Return None if a circuit breaker or a lack of slots forbids the call.
+
+        `window` is the `max_concurrency` of the job's queue, or -1. A target that is not failing is allowed that many calls at once.
+        """
         target = self._route(tenant, origin, url)
+        if window > 0:
+            target.breaker.widen(window)
+            target.host.breaker.widen(window)
         if target.returning:
             target.returning -= 1
             self._returning[tenant] = max(self._returning[tenant] - 1, 0)
@@ -324,10 +294,12 @@ class CallbackTargetLimiter:
         host, call = target.host, CallbackConcurrencySlot(target, url, now_ms)
         # After a day of failures attempts count again. A breaker in that state overrides the other, which would keep jobs waiting.
         if host.breaker.state is not BreakerState.FAILING:
-            call.epoch = target.breaker.begin()
+            call.epoch = target.breaker.begin(now_ms)
+            call.is_probe = target.breaker.state is BreakerState.PROBING
         if host.breaker.state is BreakerState.FAILING or target.breaker.state is not BreakerState.FAILING:
             call.is_trial = host.breaker.state in (BreakerState.OPEN, BreakerState.PROBING) and not host.breaker.capacity(0, now_ms)
-            call.host_epoch = _BYPASSED if call.is_trial else host.breaker.begin()
+            call.host_epoch = _BYPASSED if call.is_trial else host.breaker.begin(now_ms)
+            call.is_probe |= call.is_trial or host.breaker.state is BreakerState.PROBING
         host.routes[target.key] = host.routes.pop(target.key)
         self._hold(target, 1)
         if self._last_tenant not in ("", tenant):
@@ -336,6 +308,14 @@ class CallbackTargetLimiter:
         if self._is_paced(target):
             self._paced[tenant] += 1
         return call
+
+    def on_running(self, call: CallbackConcurrencySlot) -> None:
+        """Make room for another call, because this one has a connection but no response yet. This has an effect once for each call."""
+        if not call.is_running:
+            call.is_running = True
+            call.target.breaker.on_running(call.epoch)
+            call.target.host.breaker.on_running(call.host_epoch)
+            self._touched[call.target] = None
 
     def _is_paced(self, target: CallbackRouteState) -> bool:
         return not target.answers and self._now_ms() < self._alone_from_ms
@@ -386,7 +366,7 @@ class CallbackTargetLimiter:
         host_capacity = host.breaker.capacity(host.in_flight, now_ms) - promised
         if host_capacity <= 0:
             host_capacity = int(host.allows_trial(target))
-        if target.has_responded and host.breaker.state is BreakerState.CLOSED:
+        if (target.has_responded or target.breaker.is_slowed) and host.breaker.state is BreakerState.CLOSED:
             host_capacity = capacity  # the host's window shrinks with the failures of other routes
         if host.breaker.state is BreakerState.FAILING:
             capacity = host_capacity
@@ -415,45 +395,50 @@ class CallbackTargetLimiter:
     def end(self, call: CallbackConcurrencySlot, endpoint: CircuitBreakerCallOutcome, *, retry_after_ms: int = -1, error: str = "") -> bool:
         """Free a call's slot, and report its outcome to the circuit breakers of its URL and of its host.
 
-        Return whether the attempt counts against the job's attempt limit. It does not if the call failed while only testing whether a
-        failing target had recovered.
+        Return whether the attempt counts against the job's attempt limit. It does, unless the call was a probe that found the target
+        unavailable.
         """
         target, host = call.target, call.target.host
         self._hold(target, -1)
         if error:
             host.last_error = error[:ERROR_LENGTH_MAX]
         now_ms = target.called_at_ms = self._now_ms()
-        counts = target.breaker.end(call.epoch, endpoint, now_ms, retry_after_ms)
-        counts &= host.breaker.end(call.host_epoch, endpoint, now_ms, retry_after_ms)
-        if target.candidates is not None and endpoint is not CircuitBreakerCallOutcome.UNKNOWN:
-            target.candidates.on_call_ended(call.url, has_failed=endpoint is CircuitBreakerCallOutcome.FAILURE)
-        if endpoint is CircuitBreakerCallOutcome.FAILURE:
-            counts &= not call.is_trial
-            host.failed.add(target.key)
-            target.has_responded = False
-            target.failed_urls = (*target.failed_urls[1 - FAILURES_MAX :], call.url)
+        has_failed = endpoint >= CircuitBreakerCallOutcome.FAILURE
+        # A handler that fails shows that its host is up.
+        of_host = CircuitBreakerCallOutcome.ALIVE if endpoint is CircuitBreakerCallOutcome.FAILURE else endpoint
+        target.breaker.end(call.epoch, endpoint, now_ms, retry_after_ms)
+        host.breaker.end(call.host_epoch, of_host, now_ms, retry_after_ms)
+        if has_failed:
+            target.failed_urls, target.has_responded = (*target.failed_urls[1 - FAILURES_MAX :], call.url), False
         elif endpoint is not CircuitBreakerCallOutcome.UNKNOWN:
-            host.failed.clear()
             target.failed_urls, target.has_responded = (), True
-            for breaker, epoch in ((target.breaker, call.epoch), (host.breaker, call.host_epoch)):
-                if (
-                    epoch == _BYPASSED
-                    and (call.is_trial or endpoint is CircuitBreakerCallOutcome.SUCCESS)
-                    and breaker.state is not BreakerState.CLOSED
-                ):
-                    breaker.reset()
+            if (
+                call.epoch == _BYPASSED
+                and endpoint is CircuitBreakerCallOutcome.SUCCESS
+                and target.breaker.state is not BreakerState.CLOSED
+            ):
+                target.breaker.reset()
+        if of_host > CircuitBreakerCallOutcome.FAILURE:
+            host.failed.add(target.key)
+        elif of_host is not CircuitBreakerCallOutcome.UNKNOWN:
+            host.failed.clear()
+            is_proof = call.host_epoch == _BYPASSED and (call.is_trial or endpoint is CircuitBreakerCallOutcome.SUCCESS)
+            if is_proof and host.breaker.state is not BreakerState.CLOSED:
+                host.breaker.reset()
+        if endpoint is CircuitBreakerCallOutcome.FAILURE and target.breaker.is_slowed:
+            target.newest_first_until_ms = now_ms + NEWEST_FIRST_MS
         if target in self._known:  # otherwise its tenant was deleted
             self._known[target] = self._known.pop(target)  # move it to the most recently called end
-            if target.key == target.pattern and target.breaker.state is BreakerState.OPEN:
+            if has_failed and target.key == target.pattern and target.breaker.state in (BreakerState.OPEN, BreakerState.PROBING):
                 self._split(target)
         self._judge(target, endpoint)
         self._touched[target] = None
-        return counts
+        return not (call.is_probe and endpoint is CircuitBreakerCallOutcome.UNAVAILABLE)
 
     def _split(self, shared: CallbackRouteState) -> None:
-        """Isolate the failing URLs in a group of URLs that share one circuit breaker, after that breaker has opened.
+        """Isolate the failing URLs in a group of URLs that share one circuit breaker, after that breaker has tripped.
 
-        Each URL that failed at least `SPLIT_AFTER` times becomes a separate `CallbackRouteState` with its own open breaker. The shared
+        Each URL that failed at least `SPLIT_AFTER` times becomes a separate `CallbackRouteState` with a copy of that breaker. The shared
         breaker then closes, so that the other URLs can be called again.
         """
         host = shared.host
@@ -520,8 +505,6 @@ class CallbackTargetLimiter:
         """Set a callback job aside because its endpoint has no capacity. `unpark` later returns its `record` to the ready queue `ref`."""
         target = self._route(tenant, origin, url)
         target.parked.add(ref, record)
-        if target.candidates is not None:
-            target.candidates.on_parked(url, ref, record)
         self._parked[target] = None
         self._parked_count += 1
         for oldest in (self._oldest, self._next_oldest):
@@ -571,7 +554,13 @@ class CallbackTargetLimiter:
         if BreakerState.PROBING in (target.breaker.state, target.host.breaker.state):
             count = self._unpark_probe(target, queues)
         else:
-            count = self._unpark_lane(target, TimingLane.PRECISE, capacity, queues)
+            count = 0
+            if self._now_ms() < target.newest_first_until_ms:
+                # A ready queue puts the oldest first, so a queue with a concurrency limit gets only as many as it can start next.
+                for queue in {ref.queue for ref in target.parked if ref.queue.limits.max_concurrency > 0 and not ref.queue.limits.paused}:
+                    capacity = min(capacity, max(queue.limits.max_concurrency - queue.callback_count, 0))
+                count = self._unpark_untried(target, capacity, queues, even_if_full=True)
+            count += self._unpark_lane(target, TimingLane.PRECISE, capacity - count, queues)
             count += self._unpark_lane(target, TimingLane.FLEXIBLE, capacity - count, queues)
         self._parked_count -= count
         target.returning += count
@@ -582,14 +571,23 @@ class CallbackTargetLimiter:
         return count > 0
 
     @staticmethod
-    def _unpark_probe(target: CallbackRouteState, queues: dict[QueueState, None]) -> int:
+    def _unpark_untried(target: CallbackRouteState, capacity: int, queues: dict[QueueState, None], *, even_if_full: bool = False) -> int:
+        """Requeue up to `capacity` of a target's newest waiting jobs that have never been tried, and return how many."""
+        refs = [ref for ref in target.parked if ref.is_untried and (not ref.queue.limits.paused if even_if_full else ref.queue.may_take())]
+        count = 0
+        for ref in sorted(refs, key=target.parked.newest, reverse=True):
+            if count < capacity:
+                count += target.parked.unpark_newest(ref, capacity - count)
+                queues[ref.queue] = None
+        return count
+
+    def _unpark_probe(self, target: CallbackRouteState, queues: dict[QueueState, None]) -> int:
         """Requeue one of a target's waiting jobs to probe its half-open circuit breaker. Return 1, or 0 if no job's queue has capacity.
 
-        A shared route first tries a URL that has not failed. Apart from that, successive probes come from different ready queues in turn.
-        Otherwise a job that itself makes the receiver fail could be used for every probe.
+        If every job has been tried, successive probes come from different ready queues in turn. Otherwise a job that itself makes the
+        receiver fail could be used for every probe.
         """
-        if target.candidates is not None and (queue := target.candidates.unpark_best(target.parked)) is not None:
-            queues[queue] = None
+        if self._unpark_untried(target, 1, queues):
             return 1
         for ref in list(target.parked):
             if ref.queue.may_take():

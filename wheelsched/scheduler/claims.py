@@ -101,7 +101,7 @@ class CallbackAdmissionHook(Protocol):
         """Note that a queue has newly ready callbacks, or has capacity for them again."""
         ...
 
-    def try_acquire_slot(self, queue: QueueState, job: ReservedJob) -> bool:
+    def try_acquire_slot(self, queue: QueueState, job: ReservedJob, state: JobState) -> bool:
         """Try to take one of the node's slots for concurrent HTTP calls for a callback job, and return whether that succeeded.
 
         If it did, the caller must later call `on_claimed` or `on_unclaimed`. If not, the job waits until its endpoint has capacity.
@@ -710,7 +710,8 @@ class ClaimBroker:
     def _acquire_slots(self, queue: QueueState, jobs: Sequence[ReservedJob]) -> list[ReservedJob]:
         """Return the callback jobs whose targets can take a call now. The others are set aside until then, and their reservations end."""
         assert self.callback_hook is not None
-        admitted = [job for job in jobs if self.callback_hook.try_acquire_slot(queue, job)]
+        cached = self._replicas.job_cache.by_id
+        admitted = [job for job in jobs if self.callback_hook.try_acquire_slot(queue, job, cached[job.job_id].state)]
         for _ in range(len(jobs) - len(admitted)):
             queue.drop_reserved()
         return admitted

@@ -5,22 +5,27 @@ They wait outside their ready queues, so that claims do not examine them again a
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from wheelsched.model.rows import TIMER, TIMER_BYTES
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.structures import without_partitions
 
+# Jobs are parked in order of their due times, except within one claim. So the newest is among this many that were parked last.
+_UNORDERED_MAX: Final = 512
+
 
 class ReadyQueueRef(NamedTuple):
     """Identifies one of a queue's ready queues.
 
-    `lane` is precise or flexible. `ready_index` encodes the priority, and whether the jobs are HTTP callbacks.
+    `lane` is precise or flexible. `ready_index` encodes the priority, and whether the jobs are HTTP callbacks. `is_untried` keeps
+    parked callbacks that have never been claimed apart from the others.
     """
 
     queue: QueueState
     lane: int
     ready_index: int
+    is_untried: bool = False
 
 
 class LimitBlockedJobs(dict[ReadyQueueRef, bytearray]):
@@ -47,17 +52,21 @@ class LimitBlockedJobs(dict[ReadyQueueRef, bytearray]):
         ref.queue.requeue(ref.lane, ref.ready_index, taken)
         return len(taken) // TIMER_BYTES
 
-    def unpark_record(self, ref: ReadyQueueRef, record: bytes) -> bool:
-        """Move one given record back to the ready queue `ref`. Return False if it is not here. The search begins with the latest."""
-        records = self.get(ref, bytearray())
-        start = records.rfind(record)
-        if start < 0 or start % TIMER_BYTES:
-            return False
-        del records[start : start + TIMER_BYTES]
+    def unpark_newest(self, ref: ReadyQueueRef, count: int) -> int:
+        """Move up to `count` records back to the ready queue `ref`, latest due time first. Return how many were moved."""
+        records = self[ref]
+        start = -(count + _UNORDERED_MAX) * TIMER_BYTES
+        records[start:] = b"".join([TIMER.pack(*record) for record in sorted(TIMER.iter_unpack(records[start:]))])
+        taken = bytes(records[-count * TIMER_BYTES :])
+        del records[-len(taken) :]
         if not records:
             del self[ref]
-        ref.queue.requeue(ref.lane, ref.ready_index, record)
-        return True
+        ref.queue.requeue(ref.lane, ref.ready_index, taken)
+        return len(taken) // TIMER_BYTES
+
+    def newest(self, ref: ReadyQueueRef) -> tuple[int, ...]:
+        """Return the unpacked record with the latest due time, among those that came from the ready queue `ref`."""
+        return max(TIMER.iter_unpack(self[ref][-_UNORDERED_MAX * TIMER_BYTES :]))
 
     def first(self, ref: ReadyQueueRef) -> tuple[int, int]:
         """Return (fire_at, serial) of the job that was set aside first, among those that came from the ready queue `ref`."""

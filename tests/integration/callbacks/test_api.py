@@ -226,7 +226,7 @@ async def test_a_target_that_fails_is_listed_and_can_be_called_again() -> None:
         for _ in range(10):
             jobs = await socket.claim()
             for job in jobs:
-                await socket.end(job, "retryable_failure", endpoint="failure", error={"type": "http-status", "message": "answered 500"})
+                await socket.end(job, "retryable_failure", endpoint="busy", error={"type": "http-status", "message": "answered 429"})
         (target,) = (await api.call("GET", "/v1/targets")).json["targets"]
         assert target.pop("next_probe_at") is not None
         assert target == {
@@ -235,7 +235,7 @@ async def test_a_target_that_fails_is_listed_and_can_be_called_again() -> None:
             "in_flight": 0,
             "waiting": 2,
             "failures": 10,
-            "last_error": "answered 500",
+            "last_error": "answered 429",
         }
         assert (await api.call("GET", "/v1/targets?state=closed")).json == {"targets": [], "next_cursor": None}
         assert (await api.call("GET", "/v1/targets?state=shut")).status == 400

@@ -38,7 +38,7 @@ from wheelsched.store.memory import MemoryStore
 
 def settings(node: FakeNode, **changes: Any) -> ExecutorStartupMessage:
     return ExecutorStartupMessage(
-        **{"socket": node.socket, "node": "n1", "max_concurrency": 1_000, "allow_networks": ("127.0.0.0/8",)} | changes
+        **{"socket": node.socket, "node": "n1", "max_concurrency": 1_000, "allow_networks": ("127.0.0.0/8",), "drain_s": 3} | changes
     )
 
 
@@ -77,7 +77,7 @@ async def test_callbacks_are_claimed_called_and_reported(tmp_path: Path) -> None
     assert second == {
         "outcome": "retryable_failure",
         "http_status": 503,
-        "endpoint": "failure",
+        "endpoint": "busy",
         "error": {"type": "http-status", "message": "the server returned 503", "http_status": 503},
     }
     assert node.claims[0] == {"max": 250, "wait_s": 1.0, "worker": "executor.n1"}
@@ -126,7 +126,7 @@ async def test_leases_are_kept_and_a_call_whose_lease_is_lost_is_broken_off(tmp_
     assert job.lease_token not in node.ends
 
 
-async def test_at_the_end_calls_may_finish_and_the_rest_is_given_back(tmp_path: Path) -> None:
+async def test_at_shutdown_calls_may_finish_and_an_aborted_one_uses_its_attempt(tmp_path: Path) -> None:
     begun: list[asyncio.StreamWriter] = []
 
     async def hold(writer: asyncio.StreamWriter) -> None:
@@ -134,19 +134,46 @@ async def test_at_the_end_calls_may_finish_and_the_rest_is_given_back(tmp_path: 
             begun.append(writer)
             node.changed.notify_all()
 
-    async with FakeNode(tmp_path) as node, Receiver([hold, silence]) as receiver:
+    async with FakeNode(tmp_path) as node, Receiver([hold]) as receiver:
         first, second, late = (a_callback(receiver.url, number=number) for number in range(3))
         async with executing(node, drain_s=0.3) as executor:
             await node.give(first)
             await node.until(lambda: len(begun) == 1)
             await node.give(second)
-            await node.until(lambda: not node.due)
+            await node.until(lambda: len(begun) == 2)
+            begun[0].write(OK)
+            await node.until(lambda: bool(node.ends))
             executor.stop()
             await node.give(late)
-            begun[0].write(OK)
-        assert [*node.ends] == [first.lease_token]
-        assert {*node.released} - {late.lease_token} == {second.lease_token}
-        assert len(receiver.received) <= 2, "what was claimed when it was asked to stop is not begun"
+        assert [end["outcome"] for end in node.ends.values()] == ["succeeded", "retryable_failure"]
+        assert node.ends[second.lease_token]["error"]["type"] == "aborted"
+        assert {*node.released} <= {late.lease_token}
+        assert len(receiver.received) == 2, "a job that is claimed after the stop is not sent"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("grace_s", "outcome"), [(0, "cancelled"), (600, "succeeded")])
+async def test_a_cancelled_call_may_finish_within_its_grace_and_is_then_closed(tmp_path: Path, monkeypatch, grace_s, outcome) -> None:
+    monkeypatch.setattr("wheelsched.executor.runner.CANCEL_GRACE_S", grace_s)
+    monkeypatch.setattr("wheelsched.executor.runner._BEAT_INTERVAL_S_MAX", 0)
+    closed = asyncio.Event()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"}")
+        node.cancelled.add(job.lease_token)
+        if grace_s:
+            beats = len(node.beats)
+            await node.until(lambda: len(node.beats) > beats + 1)
+            writer.write(answer(200, Connection="close"))
+        await reader.read()
+        writer.close()
+        closed.set()
+
+    async with FakeNode(tmp_path) as node, await asyncio.start_server(serve, "127.0.0.1") as server, executing(node):
+        await node.give(job := a_callback(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", timeout_s=3_600))
+        await node.until(lambda: bool(node.ends))
+        await closed.wait()
+    assert node.ends[job.lease_token]["outcome"] == outcome
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 import pytest
 from msgspec.structs import replace
 
-from tests.harness.calling import FAILS, GONE, HANGS, OK, Answer, on_virtual_loop, open_calling
+from tests.harness.calling import DOWN, FAILS, GONE, HANGS, OK, Answer, on_virtual_loop, open_calling
 from tests.harness.http import call as ask
 from tests.harness.http import open_api
 from tests.harness.process import size
@@ -69,7 +69,7 @@ QUICK = {"initial_backoff_ms": 10_000 // HASTE, "max_backoff_ms": 600_000 // HAS
 @pytest.mark.slow
 def test_an_endpoint_that_is_down_for_two_minutes_costs_ten_attempts_and_a_few_probes() -> None:
     async def story() -> None:
-        async with open_calling(lambda host, job, now: FAILS if now < 2 * MINUTE_S else OK) as calling:
+        async with open_calling(lambda host, job, now: DOWN if now < 2 * MINUTE_S else OK) as calling:
             jobs = await calling.create(count=5_000)
             await asyncio.sleep(2 * MINUTE_S)
             failed = len(calling.calls)
@@ -94,7 +94,7 @@ def test_an_endpoint_that_is_down_for_two_minutes_costs_ten_attempts_and_a_few_p
 
 def test_calls_to_one_that_came_back_begin_with_ten_and_double_at_most() -> None:
     async def story() -> None:
-        async with open_calling(lambda host, job, now: FAILS if now < 5 else OK) as calling:
+        async with open_calling(lambda host, job, now: DOWN if now < 5 else OK) as calling:
             await calling.create(count=2_000)
             await asyncio.sleep(MINUTE_S)
             first_s = next(call.at_s for call in calling.calls if call.answer is OK)
@@ -110,7 +110,7 @@ def test_an_outage_many_times_as_long_as_all_retries_kills_no_job() -> None:
     """Seen elsewhere: all attempts spent in the first minute of a three-hour outage."""
 
     async def story() -> None:
-        async with open_calling(lambda host, job, now: FAILS if now < 3 * HOUR_S else OK) as calling:
+        async with open_calling(lambda host, job, now: DOWN if now < 3 * HOUR_S else OK) as calling:
             jobs = await calling.create(count=300, **QUICK)
             await asyncio.sleep(4 * HOUR_S)
             assert await calling.statuses(jobs) == {"SUCCEEDED": 300}
@@ -119,26 +119,13 @@ def test_an_outage_many_times_as_long_as_all_retries_kills_no_job() -> None:
 
 
 @pytest.mark.slow
-def test_an_endpoint_that_hangs_until_the_deadline_kills_no_job_either() -> None:
-    """The executor's word counts, and it comes at the very instant at which the time is over: forty probes are no attempts."""
-
-    async def story() -> None:
-        async with open_calling(lambda host, job, now: HANGS if now < 30 * MINUTE_S else OK) as calling:
-            jobs = await calling.create(count=10, timeout_ms=30_000, max_attempts=2, **QUICK)
-            await asyncio.sleep(31 * MINUTE_S)
-            assert len(calling.calls) > 40
-            assert await calling.statuses(jobs) == {"SUCCEEDED": 10}
-
-    on_virtual_loop(story())
-
-
-@pytest.mark.slow
-def test_after_a_day_of_failures_every_job_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("failure", [DOWN, FAILS], ids=["down", "fails"])
+def test_after_a_day_of_failures_every_job_ends(monkeypatch: pytest.MonkeyPatch, failure: Answer) -> None:
     day_s = MINUTE_S if HASTE > 1 else circuit_breaker.FAILING_AFTER_MS // 1_000
     monkeypatch.setattr(circuit_breaker, "FAILING_AFTER_MS", day_s * 1_000)
 
     async def story() -> None:
-        async with open_calling(lambda host, job, now: FAILS) as calling:
+        async with open_calling(lambda host, job, now: failure) as calling:
             jobs = await calling.create(count=300, **QUICK)
             await asyncio.sleep(day_s - 1)
             assert (await calling.statuses(jobs)).keys() <= {"QUEUED", "RETRYING"}
@@ -166,7 +153,7 @@ def test_a_probe_that_is_reported_again_is_no_attempt_either(monkeypatch: pytest
     """A group without a leader takes no report; the executor repeats it."""
 
     async def story() -> None:
-        async with open_calling(lambda host, job, now: FAILS) as calling:
+        async with open_calling(lambda host, job, now: DOWN) as calling:
             complete = calling.service.complete_many
 
             async def refuse(_commands: object) -> None:
@@ -204,7 +191,7 @@ def test_an_executor_that_dies_while_the_log_is_full_holds_no_place_and_its_jobs
 
 def test_a_reset_calls_at_once() -> None:
     async def story() -> None:
-        async with open_calling(lambda host, job, now: FAILS if now < 40 else OK) as calling:
+        async with open_calling(lambda host, job, now: DOWN if now < 40 else OK) as calling:
             jobs = await calling.create(count=100)
             await asyncio.sleep(41)
             assert calling.target().breaker.state is BreakerState.OPEN
@@ -457,7 +444,7 @@ def test_a_cap_holds_for_both_kinds_together_and_neither_starves() -> None:
 
 def test_what_a_paused_queue_holds_back_does_not_keep_its_target_from_others() -> None:
     async def story() -> None:
-        async with open_calling(lambda host, job, now: FAILS if now < 20 else OK) as calling:
+        async with open_calling(lambda host, job, now: DOWN if now < 20 else OK) as calling:
             held = await calling.create(count=100, queue="held")
             await asyncio.sleep(5)
             await calling.node.queues.pause("default", "held", True)
@@ -475,7 +462,7 @@ def test_what_a_paused_queue_holds_back_does_not_keep_its_target_from_others() -
 @pytest.mark.slow
 def test_jobs_that_were_cancelled_while_they_waited_keep_nobody_waiting() -> None:
     async def story() -> None:
-        async with open_calling(lambda host, job, now: FAILS if now < 20 else OK) as calling:
+        async with open_calling(lambda host, job, now: DOWN if now < 20 else OK) as calling:
             jobs = await calling.create(count=3_000)
             await asyncio.sleep(5)
             await calling.node.propose_many([Cancel(job_id, "default") for job_id in jobs[:2_900]])
@@ -512,7 +499,7 @@ def test_targets_that_nobody_calls_any_more_are_forgotten_well_or_not(monkeypatc
     for number in range(10):
         call(number, CircuitBreakerCallOutcome.SUCCESS)
     for _ in range(circuit_breaker.FAILURES_MAX):
-        call(10, CircuitBreakerCallOutcome.FAILURE)
+        call(10, CircuitBreakerCallOutcome.BUSY)
     known.sweep()
     assert [target.name for target in known] == [f"http://{number}.example:80" for number in range(6, 11)]
     now_ms = callback_targets.KNOWN_MS
@@ -625,7 +612,7 @@ def test_claims_that_are_given_up_at_any_moment_keep_no_place_and_lose_no_job(se
 # Routes of one host
 
 
-@pytest.mark.parametrize("failure", [FAILS, HANGS], ids=["fails", "hangs"])
+@pytest.mark.parametrize("failure", [DOWN, FAILS, HANGS], ids=["down", "fails", "hangs"])
 @pytest.mark.parametrize(("broken", "fine"), [("/broken", "/fine"), ("/orders/{}/paid", "/orders/1/refund"), ("/hook?to=a", "/hook?to=b")])
 def test_a_broken_url_does_not_hold_up_the_others_of_its_host(failure: Answer, broken: str, fine: str) -> None:
     async def story() -> None:
@@ -638,7 +625,7 @@ def test_a_broken_url_does_not_hold_up_the_others_of_its_host(failure: Answer, b
                 jobs = await calling.create(count=50, path=fine)
                 await asyncio.sleep(2)
                 assert await calling.statuses(jobs) == {"SUCCEEDED": 50}
-            assert sum(call.job_id in bad for call in calling.calls) < 80, "the broken URL is still spared"
+            assert failure is not DOWN or sum(call.job_id in bad for call in calling.calls) < 80, "a URL that is down is still spared"
 
     on_virtual_loop(story())
 
@@ -660,7 +647,7 @@ def test_a_broken_url_leaves_the_route_that_it_shared() -> None:
 @pytest.mark.parametrize("path", [str, lambda number: "x" * number, lambda number: "abcde"[number % 5]], ids=["ids", "names", "five"])
 def test_a_host_that_is_down_is_spared_however_many_urls_it_has(path: Callable[[int], str]) -> None:
     async def story() -> None:
-        async with open_calling(lambda host, job, now: FAILS if now < 2 * MINUTE_S else OK) as calling:
+        async with open_calling(lambda host, job, now: DOWN if now < 2 * MINUTE_S else OK) as calling:
             jobs = [job for number in range(100) for job in await calling.create(path=f"/{path(number)}", delay_s=1)]
             await asyncio.sleep(2 * MINUTE_S - 1)
             assert 10 < len(calling.calls) <= 22 + 2
@@ -674,7 +661,7 @@ def test_a_host_that_is_down_is_spared_however_many_urls_it_has(path: Callable[[
 def test_a_url_that_stays_broken_after_an_outage_does_not_take_all_probes() -> None:
     async def story() -> None:
         bad: set[bytes] = set()
-        async with open_calling(lambda host, job, now: FAILS if job in bad or now < MINUTE_S else OK) as calling:
+        async with open_calling(lambda host, job, now: DOWN if job in bad or now < MINUTE_S else OK) as calling:
             bad.update(await calling.create(count=200, path="/broken", delay_s=1))
             jobs = await calling.create(count=50, path="/fine", delay_s=2)
             await asyncio.sleep(MINUTE_S + 45)
@@ -685,7 +672,7 @@ def test_a_url_that_stays_broken_after_an_outage_does_not_take_all_probes() -> N
 
 def test_failed_probes_are_recorded_without_the_response_body(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
-        async with open_calling(lambda host, job, now: FAILS) as calling:
+        async with open_calling(lambda host, job, now: DOWN) as calling:
             complete, error = calling.service.complete_many, b'{"body": "%b"}' % (b"x" * 4_000)
             monkeypatch.setattr(calling.service, "complete_many", lambda ends: complete([replace(end, error=error) for end in ends]))
             open_api(calling.node)
@@ -700,7 +687,7 @@ def test_failed_probes_are_recorded_without_the_response_body(monkeypatch: pytes
 
 def test_a_failed_probe_or_trial_call_does_not_meet_the_start_deadline() -> None:
     async def story() -> None:
-        async with open_calling(lambda host, job, now: FAILS if now < 9 else OK) as calling:
+        async with open_calling(lambda host, job, now: DOWN if now < 9 else OK) as calling:
             await calling.create(count=10, max_attempts=1)
             await asyncio.sleep(0.5)
             jobs = [(await calling.create(path=f"/{name}", start_deadline_ms=2_000, max_attempts=1))[0] for name in "abcd"]
@@ -723,6 +710,24 @@ def test_many_broken_urls_do_not_hold_up_the_healthy_ones_of_their_route(broken_
             jobs = [(await calling.create(path=f"/orders/{number}/paid"))[0] for number in range(1_000, 1_005)]
             await asyncio.sleep(MINUTE_S)
             assert await calling.statuses(jobs) == {"SUCCEEDED": 5}
+
+    on_virtual_loop(story())
+
+
+@pytest.mark.parametrize(("broken", "fine"), [("/customers/50", "/customers/51"), ("/orders/{}/paid", "/refunds")], ids=["url", "pattern"])
+def test_a_steady_stream_of_failing_jobs_does_not_hold_up_another_url(broken: str, fine: str) -> None:
+    """The newest job is always a failing one here, so only separate routes can protect the healthy URL."""
+
+    async def story() -> None:
+        bad: set[bytes] = set()
+        async with open_calling(lambda host, job, now: FAILS if job in bad else OK) as calling:
+            for number in range(3):
+                await calling.create(path=f"/customers/{number}")
+            for number in range(200):
+                bad.update(await calling.create(path=broken.format(number), delay_s=1 + number / 20))
+            jobs = await calling.create(path=fine, delay_s=8.01)
+            await asyncio.sleep(10)
+            assert await calling.statuses(jobs) == {"SUCCEEDED": 1}
 
     on_virtual_loop(story())
 

@@ -150,7 +150,9 @@ async def test_a_target_that_fails_and_a_hold_are_named(api: Callers) -> None:
     *_, last = await create(api, 12, target={"type": "http", "url": "https://example.com/"})
     dispatcher = api.node.node.dispatcher
     assert await why(api, last) == ["behind-others"]
-    for job in await dispatcher.callbacks.claim(jobs_max=10, wait_ms=0, worker="executor"):
+    claimed = await dispatcher.callbacks.claim(jobs_max=10, wait_ms=0, worker="executor")
+    assert "at its window of 10 concurrent requests" in str(await api.ok("GET", f"/v1/jobs/{last}/waiting"))
+    for job in claimed:
         dispatcher.callbacks.end(job.state.job_id, job.state.fencing, CircuitBreakerCallOutcome.FAILURE)
     assert await why(api, last) == ["breaker-open"]
     api.node.store.write({keys.META: {keys.HOLD_KEY: b"\x01"}})

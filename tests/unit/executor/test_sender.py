@@ -24,11 +24,12 @@ from tests.harness.certificates import need_openssl
 from tests.harness.process import size
 from tests.support.receivers import OK, SECRET, Receiver, a_callback, answer, secret
 from wheelsched.core.schemas.executor import ClaimedCallback
+from wheelsched.executor import connection_limits, dns
 from wheelsched.executor import sender as caller_module
 from wheelsched.executor.address_policy import networks
 from wheelsched.executor.dns import Addresses, DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
-from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallbackHttpResponse, CallbackOutcomeReport, CallbackTransportFailure, end_of
+from wheelsched.executor.outcomes import KEPT_BYTES_MAX, CallbackHttpResponse, CallbackOutcomeReport, CallbackTransportFailure, end_of
 from wheelsched.executor.sender import CallbackSender
 from wheelsched.webhooks import verify
 
@@ -159,6 +160,7 @@ async def test_a_receiver_gets_the_payload_as_it_came_signed_and_with_its_header
         "Wheelsched-Job-Id": job.job_id,
         "Wheelsched-Queue": "calls",
         "Wheelsched-Attempt": "3",
+        "Wheelsched-Max-Attempts": "6",
         "Wheelsched-Fencing-Token": "7",
         "Wheelsched-Fire-At": "2026-01-03T04:05:06.250Z",
         "Wheelsched-Schedule": "digest",
@@ -200,7 +202,11 @@ async def test_every_status_ends_an_attempt_as_the_table_says(caller: CallbackSe
             end = await called(caller, a_callback(receiver.url, retry_on=retry_on))
             if status < 300:
                 expected = ("succeeded", "success")
-            elif status >= 500 or status in (408, 425, 429):
+            elif status in (502, 503):
+                expected = ("retryable_failure", "unavailable")
+            elif status in (408, 425, 429):
+                expected = ("retryable_failure", "busy")
+            elif status >= 500:
                 expected = ("retryable_failure", "failure")
             else:
                 expected = ("retryable_failure" if status in retry_on else "fatal_failure", "alive")
@@ -222,7 +228,7 @@ async def test_every_status_ends_an_attempt_as_the_table_says(caller: CallbackSe
         (b"HTTP/1.1 200 OK\r\nContent-Le", "connection", None),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf", "connection", 200),
         (b"HTTP/1.1 404 No\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n", "connection", 404),
-        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nno size\r\n", "invalid-answer", None),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nno size\r\n", "invalid-answer", 200),
     ],
 )
 @pytest.mark.parametrize("reset", [False, True])
@@ -253,22 +259,85 @@ async def test_nothing_whole_until_the_deadline_is_a_timeout(caller: CallbackSen
         assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded"
 
 
-async def test_of_a_long_body_the_first_part_is_enough(caller: CallbackSender) -> None:
+@pytest.mark.parametrize("is_complete", [True, False])
+async def test_a_job_succeeds_only_once_its_response_has_ended(caller: CallbackSender, is_complete: bool) -> None:
+    async with Receiver([then_cut(answer(200, b"x" * 1_000_000)[: None if is_complete else -1])]) as receiver:
+        end = await called(caller, a_callback(receiver.url))
+    assert end.outcome == ("succeeded" if is_complete else "retryable_failure")
+    assert not is_complete or end.result["body"] == "x" * KEPT_BYTES_MAX
+
+
+async def test_an_endless_response_fails_at_the_size_limit(caller: CallbackSender, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(caller_module, "BODY_BYTES_MAX", 1_000_000)
+
     async def endless(writer: asyncio.StreamWriter) -> None:
-        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 10485760\r\n\r\n" + b"x" * BODY_BYTES_MAX)
-        await silence(writer)
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        while True:
+            writer.write(bytes(65_536))
+            await writer.drain()
 
     async with Receiver([endless, OK]) as receiver:
-        came = await caller.call(a_callback(receiver.url))
-        assert isinstance(came, CallbackHttpResponse) and len(came.body) == BODY_BYTES_MAX
+        end = await called(caller, a_callback(receiver.url, timeout_s=60))
+        assert (end.outcome, end.error["message"]) == ("retryable_failure", "the response's body exceeds 1,000,000 bytes")
         assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded"
-        assert receiver.connections == 2, "the rest of it is no answer to the next call"
+
+
+def in_parts(*parts: bytes) -> Any:
+    """Return a reply that writes each part separately, and then keeps the connection open."""
+
+    async def reply(writer: asyncio.StreamWriter) -> None:
+        for part in parts:
+            writer.write(part)
+            await asyncio.sleep(0.002)
+        await silence(writer)
+
+    return reply
+
+
+CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+
+
+@pytest.mark.parametrize("whole", [answer(200, b"ok"), answer(204), answer(100) + answer(200, b"ok"), CHUNKED + b"2\r\nok\r\n0\r\n\r\n"])
+async def test_bytes_after_a_complete_response_are_ignored(caller: CallbackSender, whole: bytes) -> None:
+    async with Receiver() as receiver:
+        for at in (0, *range(len(whole) - 8, len(whole))):
+            receiver.replies = [in_parts(whole[:at], whole[at:] + b'"}')]
+            assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded", at
+        assert receiver.connections == len(receiver.received)
+
+
+async def test_an_invalid_chunk_in_a_later_read_fails_without_waiting_for_the_timeout(caller: CallbackSender) -> None:
+    async with Receiver([in_parts(CHUNKED + b"2\r\nok\r\n", b"no size\r\n")]) as receiver:
+        assert (await called(caller, a_callback(receiver.url))).error["type"] == "invalid-answer"
+
+
+@pytest.mark.parametrize(("status", "endpoint"), [(502, "busy"), (503, "busy"), (504, "failure")])
+async def test_a_response_with_retry_after_may_have_come_from_the_handler(caller: CallbackSender, status: int, endpoint: str) -> None:
+    async with Receiver([answer(status, Retry_After="0")]) as receiver:
+        assert (await called(caller, a_callback(receiver.url))).endpoint == endpoint
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_explained"), [({"payload": b"null"}, True), ({}, False), ({"payload": b"null", "method": "GET"}, False)]
+)
+async def test_the_error_explains_a_400_for_a_null_body(caller: CallbackSender, fields: dict, is_explained: bool) -> None:
+    async with Receiver([answer(400)]) as receiver:
+        end = await called(caller, a_callback(receiver.url, **fields))
+    assert (end.outcome, "try the payload {}" in end.error["message"]) == ("fatal_failure", is_explained)
+
+
+async def test_a_407_from_our_own_proxy_is_retried() -> None:
+    async with Receiver([answer(407)]) as proxy, a_caller((), proxy=proxy.url) as caller:
+        for scheme in ("http", "https"):
+            end = await called(caller, a_callback(f"{scheme}://shop.example/"))
+            assert (end.outcome, end.endpoint) == ("retryable_failure", "unavailable")
+            assert end.error["message"].startswith("the proxy returned 407")
 
 
 async def test_a_compressed_body_stays_as_it_is(caller: CallbackSender) -> None:
-    async with Receiver([answer(200, gzip.compress(bytes(10**7)), Content_Encoding="gzip")]) as receiver:
+    async with Receiver([answer(200, gzip.compress(bytes(10**6)), Content_Encoding="gzip")]) as receiver:
         came = await caller.call(a_callback(receiver.url))
-    assert isinstance(came, CallbackHttpResponse) and gzip.decompress(came.body) == bytes(10**7)
+    assert isinstance(came, CallbackHttpResponse) and gzip.decompress(came.body) == bytes(10**6)
     assert "Accept-Encoding" not in receiver.received[0].headers
 
 
@@ -321,6 +390,7 @@ async def test_no_connection_and_no_such_name_are_told_apart(caller: CallbackSen
         bound.bind(("127.0.0.1", 0))
         refused = await caller.call(a_callback(f"http://127.0.0.1:{bound.getsockname()[1]}/"))
     assert isinstance(refused, CallbackTransportFailure) and refused.trouble == "connection" and "Connection refused" in refused.message
+    assert refused.is_unsent
 
     def nobody(_host: str) -> Addresses:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
@@ -334,15 +404,18 @@ async def test_a_connection_that_does_not_come_about_is_given_up_before_the_dead
     monkeypatch.setattr(caller_module, "CONNECT_S", 0.05)
     async with CallbackSender(allowed=(), hosts=CallbackHostSecretCache(""), names=DnsResolver(lambda _: time.sleep(0.3) or ())) as caller:
         came = await caller.call(a_callback("http://shop.example/", timeout_s=30))
-    assert came == CallbackTransportFailure("connection", "the connection attempt timed out after 0.05 s")
+    assert came == CallbackTransportFailure("connection", "the connection attempt timed out after 0.05 s", is_unsent=True)
 
 
 # Connections that are used again
 
 
 @pytest.mark.parametrize("method", ["POST", "GET"])
-async def test_a_call_on_a_connection_that_was_just_closed_is_made_again_on_a_new_one(caller: CallbackSender, method: str) -> None:
+async def test_a_call_on_a_connection_that_was_just_closed_is_made_again_on_a_new_one(
+    caller: CallbackSender, method: str, monkeypatch
+) -> None:
     """Of ten idle connections all are dead: one more call is made, not ten."""
+    monkeypatch.setattr(caller_module, "RESENT_WITHIN_S", 600)
     together = asyncio.Barrier(10)
 
     async def all_at_once(writer: asyncio.StreamWriter) -> None:
@@ -357,6 +430,36 @@ async def test_a_call_on_a_connection_that_was_just_closed_is_made_again_on_a_ne
         assert (await called(caller, a_callback(receiver.url, method=method))).outcome == "succeeded"
         assert (len(receiver.received), receiver.connections) == (2, 11)
         assert receiver.received[0].headers["webhook-signature"] == receiver.received[1].headers["webhook-signature"]
+
+
+@pytest.mark.parametrize("method", ["POST", "GET"])
+@pytest.mark.parametrize("reset", [False, True])
+@pytest.mark.parametrize(("sent", "within_s"), [(b"", 0), (b"HTTP/1.1 100 Continue\r\n\r\n", 600)], ids=["late", "after 100"])
+async def test_a_request_that_may_have_run_is_not_resent(caller: CallbackSender, monkeypatch, method, reset, sent, within_s) -> None:
+    monkeypatch.setattr(caller_module, "RESENT_WITHIN_S", within_s)
+    async with Receiver([OK, then_cut(sent, reset=reset and not sent), OK]) as receiver:
+        await caller.call(a_callback(receiver.url))
+        end = await called(caller, a_callback(receiver.url, method=method))
+    assert (end.outcome, end.endpoint, len(receiver.received)) == ("retryable_failure", "failure", 2)
+
+
+async def test_a_busy_target_follows_its_name_to_a_new_address(monkeypatch: pytest.MonkeyPatch, reachable: set[str]) -> None:
+    assert connection_limits.REUSED_S[1] + dns.FRESH_S < 60
+    monkeypatch.setattr(connection_limits, "REUSED_S", (0, 0))
+    monkeypatch.setattr(dns, "FRESH_S", 0)
+    reachable.add("127.0.0.2")
+    async with Receiver() as old, a_caller(names={"shop.example": ["127.0.0.1", "127.0.0.2"]}) as caller:
+        job = a_callback(f"http://shop.example:{old.port}/")
+        assert (await called(caller, job)).outcome == "succeeded"
+        assert (await called(caller, job)).endpoint == "unavailable", "nothing listens at the new address"
+    assert len(old.received) == 1
+
+
+async def test_connections_have_tcp_keep_alive(caller: CallbackSender) -> None:
+    progress = caller_module.HttpRequestProgress("default")
+    async with Receiver() as receiver:
+        await caller.call(a_callback(receiver.url), progress)
+        assert progress.handler.transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 
 
 async def test_calls_to_many_hosts_leave_files_to_open_for_the_next() -> None:
@@ -592,6 +695,17 @@ async def test_a_secret_goes_to_its_own_host_over_tls_and_nowhere_else(tmp_path:
         assert len(receiver.received) == 2 and not plain.received
 
 
+async def test_a_401_is_retried_only_if_the_secret_file_has_changed(tmp_path: Path, folder: Path, certificates: Path) -> None:
+    (folder / "key").write_text("old")
+    hosts = CallbackHostSecretCache(str(tmp_path), now_s=lambda: 100.0)
+    async with a_caller(hosts=hosts) as caller, Receiver([answer(401)], tls=tls_of(certificates)) as receiver:
+        job = a_callback(receiver.url, headers={"Authorization": secret("key")})
+        assert (await called(caller, job)).outcome == "fatal_failure"
+        (folder / "key").write_text("new")
+        assert [(await called(caller, job)).outcome for _ in range(2)] == ["retryable_failure", "fatal_failure"]
+    assert [request.headers["Authorization"] for request in receiver.received] == ["old", "old", "new"]
+
+
 @pytest.mark.parametrize(
     ("content", "value"),
     [
@@ -647,7 +761,7 @@ async def test_certificates_are_checked(tmp_path: Path, folder: Path, certificat
         end = await called(caller, a_callback(receiver.url))
         if told:
             assert isinstance(end.error, dict)
-            assert (end.outcome, end.endpoint, end.error["type"]) == ("retryable_failure", "failure", "tls")
+            assert (end.outcome, end.endpoint, end.error["type"]) == ("retryable_failure", "unavailable", "tls")
             assert told in end.error["message"]
         else:
             assert end.outcome == "succeeded"

@@ -16,8 +16,8 @@ from msgspec import UNSET, Raw, UnsetType
 from wheelsched.core.schemas.attempts import ClaimedJobInfo
 from wheelsched.core.schemas.callbacks import OutgoingWebhookRequest, StoredCallbackTarget
 
-# How a target's circuit breaker counts a request. "alive" means that the target responded, but rejected the request.
-Endpoint: TypeAlias = Literal["success", "failure", "alive"]
+# How a target's circuit breaker counts a request. `CircuitBreakerCallOutcome` explains the values.
+Endpoint: TypeAlias = Literal["success", "alive", "failure", "busy", "unavailable"]
 
 
 class ExecutorStartupMessage(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,7 +32,7 @@ class ExecutorStartupMessage(msgspec.Struct, frozen=True, kw_only=True):
     allow_networks: tuple[str, ...] = ()
     proxy: str = ""
     secrets_dir: str = ""
-    drain_s: float = 3.0
+    drain_s: float = 30.0
     version: str = ""
     log_level: str = "info"
     log_format: str = "text"
@@ -47,6 +47,7 @@ class ClaimedCallback(OutgoingWebhookRequest, frozen=True, kw_only=True):
     job_id: str
     queue: str
     attempt: int
+    max_attempts: int
     lease_token: str
     lease_expires_at: str
     fencing_token: int
@@ -79,7 +80,7 @@ class CallbackCompletion(msgspec.Struct, forbid_unknown_fields=True):
     """
 
     token: str
-    outcome: Literal["succeeded", "retryable_failure", "fatal_failure", "timed_out"]
+    outcome: Literal["succeeded", "retryable_failure", "fatal_failure", "timed_out", "cancelled"]
     endpoint: Endpoint | None = None
     http_status: int | None = None
     error: Raw = Raw()
@@ -94,9 +95,10 @@ class CallbackCompletionBatchRequest(msgspec.Struct, forbid_unknown_fields=True)
 
 
 class CallbackHeartbeat(msgspec.Struct, forbid_unknown_fields=True):
-    """The renewal of one callback's lease."""
+    """The renewal of one callback's lease. `progress` says whether its request has a connection."""
 
     token: str
+    progress: bool = False
 
 
 class CallbackHeartbeatBatchRequest(msgspec.Struct, forbid_unknown_fields=True):

@@ -96,6 +96,10 @@ class CallbackExecutorSession:
                 self._held[job_id, fencing] = (attempt, now_s)
         return replies
 
+    def on_running(self, job_id: bytes, fencing: int) -> None:
+        """Note that a callback has a connection, and is waiting for its response."""
+        self._callbacks.on_running(job_id, fencing)
+
     def _end_forgotten(self) -> None:
         """Stop counting a callback as in flight if the executor has sent no heartbeat for it in `SILENT_S_MAX` seconds.
 
@@ -111,10 +115,10 @@ class CallbackExecutorSession:
     async def complete_many(self, ends: Sequence[CallbackResult]) -> list[Reply]:
         """Record the results of callbacks and return the replies in order.
 
-        A probe is a callback sent to test whether a target with an open circuit breaker has recovered. A failed probe does not count as an
+        A probe is a callback sent to test whether a target has recovered. One that finds the target unavailable does not count as an
         attempt, so its job is released instead of completed, and keeps its start deadline.
         """
-        if all(end.endpoint is CircuitBreakerCallOutcome.FAILURE for end in ends):
+        if all(end.endpoint >= CircuitBreakerCallOutcome.FAILURE for end in ends):
             await self._callbacks.yield_to_due_jobs()  # failures come in thousands and only lead to a backoff, so they can wait
         commands: list[AnyCommand] = []
         for end in ends:
@@ -168,7 +172,7 @@ class CallbackExecutorSession:
         return counts
 
     async def release(self, job_id: bytes, attempt: int, fencing: int) -> Reply:
-        """Release a job whose request was aborted or never sent, without using up an attempt or meeting the start deadline."""
+        """Release a job whose request was never sent, without using up an attempt or meeting the start deadline."""
         self._finish_request(job_id, fencing)
         self._metrics.callbacks[Outcome.RELEASED] += 1
         (reply,) = await self._proposer.propose_many((ReleaseLease(job_id, attempt, fencing, undelivered=True),))

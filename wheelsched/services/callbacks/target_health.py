@@ -22,7 +22,7 @@ class CallbackTargetHealth(msgspec.Struct, array_like=True, frozen=True, gc=Fals
     """The health of one callback target, which is a server that callbacks are sent to.
 
     `target` is `scheme://host:port`, and `failures` counts consecutive failures.
-    `next_probe_at_ms` is when the next trial request is due while the target's circuit breaker is open, and otherwise -1.
+    `next_probe_at_ms` is when the next trial request is due while the target's circuit breaker is open or slowed, and otherwise -1.
     """
 
     target: str
@@ -67,7 +67,7 @@ class TargetHealthService:
     def _view(self, host: CallbackHostState) -> CallbackTargetHealth:
         breaker = host.worst_breaker
         next_at_ms = -1
-        if breaker.state is BreakerState.OPEN:
+        if breaker.state is BreakerState.OPEN or breaker.is_slowed:
             next_at_ms = self._clock.wall_ms() + max(breaker.opens_at_ms - self._callbacks.now_ms(), 0)
         waiting = sum(route.parked.count for route in host.routes.values())
         return CallbackTargetHealth(host.name, int(breaker.state), host.in_flight, waiting, breaker.failures, host.last_error, next_at_ms)

@@ -154,17 +154,28 @@ class WaitExplainer:
             if at_ms is not None:
                 yield "key-rate", f"its job key may start its next job at {format_instant(at_ms)} (rate_per_key_per_s)"
         if state.callback:
-            url = decode_target(record.spec.target).url
-            name = origin_of(url).name
-            target = self._dispatcher.callbacks.targets.get(state.tenant, name, url)
-            if target is not None and target.breaker.state in (BreakerState.OPEN, BreakerState.PROBING):
-                yield (
-                    "breaker-open",
-                    f"the circuit breaker for {name} is open because callbacks are failing; the job uses no attempts while it waits",
-                )
+            yield from self._target_reasons(record)
         cap = self._dispatcher.queues.limits(state.tenant)
         if cap is not None and tenant_running >= (limit := cap.max_concurrency):
             yield "quota", f"the tenant is at its concurrency limit, with {tenant_running:,} of {limit:,} jobs running (max_concurrency)"
+
+    def _target_reasons(self, record: JobRecord) -> Iterator[_Reason]:
+        url = decode_target(record.spec.target).url
+        name = origin_of(url).name
+        if (target := self._dispatcher.callbacks.targets.get(record.state.tenant, name, url)) is None:
+            return
+        if target.breaker.state in (BreakerState.OPEN, BreakerState.PROBING):
+            effect = "allows one request a second" if target.breaker.is_slowed else "is open"
+            yield (
+                "breaker-open",
+                f"the circuit breaker for {name} {effect} because callbacks are failing; the job uses no attempts while it waits",
+            )
+        elif target.in_flight >= target.breaker.window:
+            yield (
+                "behind-others",
+                f"{name} is at its window of {target.breaker.window:,} concurrent requests, which grows while none fails; "
+                "set the queue's max_concurrency to start with more",
+            )
 
 
 def _parent_reasons(record: JobRecord) -> Iterator[_Reason]:

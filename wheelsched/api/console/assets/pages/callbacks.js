@@ -10,7 +10,7 @@ const BEHIND_AFTER_S = 60;
 const BREAKERS = {
   open: { tone: "bad", meaning: "Calls are held back." },
   failing: { tone: "bad", meaning: "No response for a day." },
-  probing: { tone: "warn", meaning: "One call is testing it." },
+  probing: { tone: "warn", meaning: "Single calls are testing it." },
   closed: { tone: "good", meaning: "Calls go through." },
 };
 
