@@ -119,6 +119,10 @@ class Writer:
             self._checkpoint_and_log()
         if self._format > 3:
             self._number_checkpoints()
+            self._redrive_children()
+            self._abandon_children()
+            self._change_input()
+            self._start_late()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -179,6 +183,64 @@ class Writer:
             self.enter(DATA, c.SaveCheckpoint(*lease, b"%d" % self._rng.getrandbits(8), number=number))
         self.enter(DATA, c.ReleaseLease(*lease))
         self.enter(DATA, c.SaveCheckpoint(*self._start(lease[0]), b"", number=1))
+
+    def _create_in_fan_out(self, parent: bytes = b"", close_within_ms: int = 0, **options: Any) -> bytes:
+        job_id, spec = self._rng.randbytes(14) + bytes(2), encode_spec(JobSpec(start_deadline_ms=10_000))
+        command = c.CreateInFanOut(job_id, "a", "fan", 1, -1, 0, 0, 0, spec, b"1", parent=parent, close_within_ms=close_within_ms)
+        self.enter(DATA, msgspec.structs.replace(command, **options))
+        return job_id
+
+    def _redrive_children(self) -> None:
+        """Redrive one child while its parent runs and one while it waits for a retry, and use the parent's job key meanwhile."""
+        parent = self._create_in_fan_out(close_within_ms=MINUTE_MS, job_key="parent")
+        children = [self._create_in_fan_out(parent, minute_max=2) for _ in range(3)][:2]
+        self.enter(DATA, c.CloseParent(parent, "a"))
+        for child in children:
+            self._run(child, Outcome.FATAL_FAILURE)
+        lease = self._start(parent)
+        self.enter(DATA, c.SaveCheckpoint(*lease, b"1"), c.Redrive(children[0], "a"), c.Complete(*lease, Outcome.RETRYABLE_FAILURE, 0))
+        self.enter(DATA, c.Fire(self._now_ms), c.Claim([(parent, 0)], 45_000, "w"))
+        self._now_ms += 20_000
+        for on_conflict in (1, 2):
+            self._create_in_fan_out(close_within_ms=MINUTE_MS, job_key="parent", on_conflict=on_conflict)
+        self._run(children[0], Outcome.SUCCEEDED)
+        self._run(parent, Outcome.RETRYABLE_FAILURE, 50_000)
+        self.enter(DATA, c.Redrive(children[1], "a"))
+
+    def _abandon_children(self) -> None:
+        """Let an inner parent miss its close deadline, and cancel first such a parent and then the outer one."""
+        for cancels_inner in (True, False):
+            outer = self._create_in_fan_out(close_within_ms=MINUTE_MS)
+            inner = self._create_in_fan_out(outer, 1_000)
+            self._create_in_fan_out(inner)
+            self._now_ms += 1_000
+            self.enter(DATA, c.Fire(self._now_ms, [(inner, 1)]), c.Cancel(inner if cancels_inner else outer, "a"), c.CancelChildren(b"", 6))
+
+    def _change_input(self) -> None:
+        """Rerun the task before one that has a checkpoint. (`_checkpoint_and_log` changes the payload of such a job.)"""
+        spec, flow_id = encode_spec(JobSpec()), self._rng.randbytes(16)
+        graph = encode_graph([FlowTaskDefinition("extract", "extract", spec), FlowTaskDefinition("load", "load", spec, (0,))])
+        self.enter(DATA, c.CreateFlow(flow_id, "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec(graph=graph)), b"1"))
+        for _ in range(2):
+            self._run(next(job.job_id for job in self._jobs(Status.QUEUED) if job.queue == "extract"), Outcome.SUCCEEDED)
+            lease = self._start(next(job.job_id for job in self._jobs(Status.QUEUED) if job.queue == "load"))
+            self.enter(DATA, c.SaveCheckpoint(*lease, b"1"), c.Complete(*lease, Outcome.FATAL_FAILURE, 0))
+            self.enter(DATA, c.ClearTasks(flow_id, "a", ["extract"]))
+
+    def _start_late(self) -> None:
+        """Create jobs before and after their start deadlines, and fail for the first time after a retry period has ended."""
+        from wheelsched.core.job_logs import NumberedLine
+
+        spec = encode_spec(JobSpec(max_attempts=1_000_000, retry_for_ms=1_000, start_deadline_ms=MINUTE_MS))
+        in_time, too_late = self._rng.randbytes(16), self._rng.randbytes(16)
+        for job_id, age_ms in ((in_time, 1_000), (too_late, DAY_MS)):
+            self.enter(DATA, c.CreateBackdated(job_id, "a", "late", 1, self._now_ms - age_ms, 0, 0, 0, spec, b"1", minute_max=1_000))
+        self.enter(DATA, c.Fire(self._now_ms), c.Claim([(too_late, 0)], 45_000, "w"))
+        for _ in range(2):
+            lease = self._start(in_time)
+            self._now_ms += 2_000
+            log = c.AppendLog(*lease, [NumberedLine(0, self._now_ms, "info", "line")] * 2, omitted=(1, 5))
+            self.enter(DATA, log, c.Complete(*lease, Outcome.RETRYABLE_FAILURE, 0))
 
     def _replace_and_keep(self) -> None:
         """Replace a job that is overdue and one that waits for a retry. Keep a job with a short-lived key, but not a cancelled one."""

@@ -13,7 +13,7 @@ from tests.harness.node import DirectNode
 from wheelsched.core.ids import group_of, occurrence_id
 from wheelsched.model import keys
 from wheelsched.model.flows import flow_key, is_flow, is_parked_flow, is_running_flow
-from wheelsched.model.job_logs import LOG_LETTER, attempt_log_key
+from wheelsched.model.job_logs import LOG_LETTER, attempt_log_key, chunk_key, decode_attempt_log
 from wheelsched.model.rows import (
     JobState,
     decode_counts,
@@ -93,7 +93,9 @@ def check_stored_bytes(rows: Mapping[str, Mapping[bytes, bytes]]) -> None:
     for key, row, outcome_bytes in jobs:
         header = decode_header(row)
         group, (spec, payload) = int.from_bytes(key[:2]), split_job(row)
-        log_bytes = sum(len(logs.pop(attempt_log_key(group, key[-16:], fencing))) for fencing in decode_spec(spec).attempt_data.logs)
+        log_keys = [attempt_log_key(group, key[-16:], fencing) for fencing in decode_spec(spec).attempt_data.logs]
+        log_keys += [chunk_key(log_key, chunk) for log_key in log_keys for chunk in decode_attempt_log(logs[log_key]).chunks]
+        log_bytes = sum(len(logs.pop(log_key)) for log_key in log_keys)
         summed[keys.counts_key(group, header.tenant, header.queue)] += len(spec) + len(payload) + outcome_bytes + log_bytes
     assert not logs, "a log has outlived its job"
     assert {key: decode_counts(row).stored_bytes for key, row in rows[keys.COUNTS].items()} == summed

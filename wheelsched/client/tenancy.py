@@ -160,7 +160,7 @@ class Tenants:
             max_pending: How many unfinished jobs the tenant may have before creates are rejected.
             max_stored_bytes: How many bytes the tenant's jobs may occupy, including finished ones, before creates are rejected.
             max_due_per_minute: How many jobs the tenant may create for any one UTC minute.
-            reject_credentials: Reject payloads, labels and headers with an obvious credential.
+            reject_credentials: Reject payloads, labels, headers, checkpoints and broadcasts with an obvious credential.
         """
         body = given(
             weight=weight,

@@ -65,7 +65,7 @@ ERROR_BYTES_MAX = 4 * 1024
 PROGRESS_BYTES_MAX = 4 * 1024
 # What is kept of an attempt's log. A line counts as its message plus the overhead, so that empty lines are bounded too.
 LOG_BYTES_MAX, LOG_MESSAGE_BYTES_MAX, LOG_LINE_OVERHEAD_BYTES = 64 * 1024, 8 * 1024, 80
-LOG_LINES_MAX, LOG_REQUEST_BYTES_MAX = 1_000, 256 * 1024  # in one heartbeat, completion or release
+LOG_LINES_MAX = 2_000  # the first and last lines that a node reads of one request's log
 # The attempts of a job whose logs are kept. Escaping can make JSON six times as large, and the response must fit between nodes.
 LOGGED_ATTEMPTS_MAX = 10
 CHECKPOINT_NUMBER_MAX = 2**53 - 1
@@ -92,4 +92,4 @@ SETTING_MAX = 1 << 53  # for a limit without a natural maximum; every JSON parse
 assert PAYLOAD_BYTES_MAX * 2 <= COMMAND_BYTES_MAX, "a command holds a payload and a result"
 assert COMMAND_BYTES_MAX <= ENTRY_BYTES_MAX
 assert PAYLOAD_BYTES_DEFAULT <= PAYLOAD_BYTES_MAX < REQUEST_BYTES_MAX <= BATCH_BYTES_MAX
-assert LOG_BYTES_MAX // LOG_LINE_OVERHEAD_BYTES <= LOG_LINES_MAX, "a whole log fits into one request"
+assert LOG_BYTES_MAX // LOG_LINE_OVERHEAD_BYTES < LOG_LINES_MAX // 2, "the lines that are read from either end fill a log"

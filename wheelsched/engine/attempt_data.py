@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from wheelsched.core.job_logs import BoundedLog
 from wheelsched.core.limits import LOGGED_ATTEMPTS_MAX
-from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.context import DISCARDED, SUCCEEDED, ApplyContext
+from wheelsched.engine.job_logs import append_lines, delete_log
 from wheelsched.model import keys
 from wheelsched.model.commands import AppendLog
 from wheelsched.model.effects import RESIZE
-from wheelsched.model.job_logs import AttemptLogRow, attempt_log_key, decode_attempt_log, encode_attempt_log
+from wheelsched.model.job_logs import attempt_log_key
 from wheelsched.model.rows import (
     AttemptData,
     JobState,
@@ -23,6 +23,7 @@ from wheelsched.model.rows import (
     split_job,
     with_spec,
 )
+from wheelsched.model.states import LEASED
 
 
 def attempt_data_of(context: ApplyContext, job: JobState) -> AttemptData:
@@ -61,27 +62,25 @@ def put_checkpoint(context: ApplyContext, job: JobState, checkpoint: bytes, numb
     return put_attempt_data(context, job, replace(data, checkpoint=checkpoint))
 
 
+def drop_checkpoint(context: ApplyContext, job: JobState | None) -> None:
+    """Delete the checkpoint of a job whose input has changed, so that it starts afresh. Call this only from format 4 on.
+
+    A running attempt keeps its checkpoint, because it would save it again, and so does a job that has succeeded or was deleted.
+    """
+    if job is None or job.status in LEASED or job.status in (SUCCEEDED, DISCARDED):
+        return
+    if (data := attempt_data_of(context, job)).checkpoint:
+        put_attempt_data(context, job, replace(data, checkpoint=b""))
+
+
 def put_log_lines(context: ApplyContext, job: JobState, command: AppendLog) -> None:
     """Add the command's new lines to the log of the job's latest attempt. Delete the job's oldest log if it now has too many."""
     txn, key = context.txn, attempt_log_key(context.group, job.job_id, job.fencing)
-    old_row = txn.get(keys.META, key) or b""
-    before = decode_attempt_log(old_row) if old_row else AttemptLogRow(job.attempt, job.started_at_ms)
-    if command.dedup_id and command.dedup_id == before.dedup_id:
+    growth_bytes = append_lines(txn, key, job, command, context.group_state.format)
+    if growth_bytes is None:
         return
-    log, line_count = BoundedLog(before.lines), before.line_count
-    for line in command.lines:
-        if not line.number or line.number > line_count:
-            line_count = line.number or line_count + 1
-            if not command.is_over_quota:
-                log.add(replace(line, number=line_count))
-    if line_count == before.line_count:
-        return
-    row = encode_attempt_log(replace(before, lines=log.lines(), line_count=line_count, dedup_id=command.dedup_id))
-    txn.put(keys.META, key, row)
-    data, growth_bytes = attempt_data_of(context, job), len(row) - len(old_row)
-    logs = data.logs if old_row else (*data.logs, job.fencing)
+    data = attempt_data_of(context, job)
+    logs = data.logs if job.fencing in data.logs else (*data.logs, job.fencing)
     for fencing in logs[:-LOGGED_ATTEMPTS_MAX]:
-        oldest_key = attempt_log_key(context.group, job.job_id, fencing)
-        growth_bytes -= len(txn.get(keys.META, oldest_key) or b"")
-        txn.delete(keys.META, oldest_key)
+        growth_bytes -= delete_log(txn, attempt_log_key(context.group, job.job_id, fencing))
     put_attempt_data(context, job, replace(data, logs=logs[-LOGGED_ATTEMPTS_MAX:]), log_growth_bytes=growth_bytes)

@@ -28,6 +28,7 @@ from wheelsched.engine.context import (
     ApplyContext,
 )
 from wheelsched.engine.fan_out_index import with_current_counts
+from wheelsched.engine.fan_out_moves import wait_again
 from wheelsched.engine.fast_path import claim_batch
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
@@ -103,6 +104,8 @@ def _claim_one(context: ApplyContext, job_id: bytes, version: int, command: Clai
     if start_deadline_passed(context, before):
         _skip(context, before)
         return None
+    if before.run is not None and wait_again(context, before):
+        return None  # one of its children was redriven during its previous attempt
     group_state, now_ms = context.group_state, context.time_ms
     group_state.fencing += 1
     after = replace(
@@ -369,7 +372,9 @@ def _end_attempt(
     period_left_ms = _period_left_ms(context, before) if status == RETRYING else None
     if period_left_ms is not None:
         _drop_old_history(context, before)
-        if period_left_ms <= 0:
+        if period_left_ms <= 0 and before.attempt == before.attempt_base + 1 and context.group_state.format >= 4:
+            period_left_ms = None  # a first failure is always retried, however long the job has run or snoozed
+        elif period_left_ms <= 0:
             status, cause = DEAD, "exhausted"
     changes = {"version": before.version + 1, "outcome": outcome, "updated_at_ms": context.time_ms}
     if status == RETRYING:

@@ -13,6 +13,7 @@ from wheelsched.core.invariants import invariant
 from wheelsched.engine import fan_out_index
 from wheelsched.engine.blobs import free_blobs, keep_blobs
 from wheelsched.engine.job_key_index import JobKeyIndexUpdater
+from wheelsched.engine.job_logs import delete_log
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditAuthor, AuditRow
@@ -230,7 +231,7 @@ class ApplyContext:
         spec = split_job(job_row)[0]
         free_blobs(self.txn, before.job_id, spec)
         for fencing in decode_spec(spec).attempt_data.logs:
-            self.txn.delete(keys.META, attempt_log_key(self.group, before.job_id, fencing))
+            delete_log(self.txn, attempt_log_key(self.group, before.job_id, fencing))
         self.drop_run(before)
         if is_flow(before):
             self.txn.delete(keys.SCHEDULES, flow_key(self.group, before.job_id))
@@ -317,10 +318,7 @@ class ApplyContext:
         If a cancellation races with the job's completion, their order in the log decides the outcome. The children of a parent are
         cancelled later, in steps (`fan_out.py`).
         """
-        if link_of(before).stage and fan_out_index.request_cancellation(
-            self.txn, before, serial_of(self.group_state.order, before.job_id), actor
-        ):
-            self.effects.append(ParentCancelled())
+        self.cancel_descendants(before, actor)
         changes = {"version": before.version + 1, "updated_at_ms": self.time_ms}
         if before.status == RUNNING:
             after = replace(before, status=CANCEL_REQUESTED, **changes)
@@ -330,6 +328,11 @@ class ApplyContext:
         after = replace(before, status=CANCELLED, held=False, next_attempt_at_ms=0, finished_at_ms=self.time_ms, **changes)
         self.record_event("cancel", before, after, actor=actor, error=error, detail=detail)
         return self.finish("cancel", before, after, error=error)
+
+    def cancel_descendants(self, job: JobState, actor: str) -> None:
+        """Request the cancellation of a job's unfinished children, at any depth. Do nothing if the job is not a parent."""
+        if link_of(job).stage and fan_out_index.request_cancellation(self.txn, job, serial_of(self.group_state.order, job.job_id), actor):
+            self.effects.append(ParentCancelled())
 
     def done_row(self, state: JobState) -> FinishedJobRow:
         """Return the `FinishedJobRow` of a finished job."""

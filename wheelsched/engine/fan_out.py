@@ -12,8 +12,10 @@ from msgspec.structs import replace
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine import schedules
-from wheelsched.engine.context import CANCEL_REQUESTED, DEAD, ApplyContext, finished, not_found, placed
-from wheelsched.engine.fan_out_index import counts_of, parent_row
+from wheelsched.engine.attempt_data import drop_checkpoint
+from wheelsched.engine.context import CANCEL_REQUESTED, DEAD, SUCCEEDED, ApplyContext, finished, not_found, placed
+from wheelsched.engine.fan_out_index import counts_of, note_nested_parent, parent_row
+from wheelsched.engine.fan_out_moves import at_stage, move
 from wheelsched.engine.rules import rule
 from wheelsched.model import fan_out, keys
 from wheelsched.model.commands import CancelChildren, CloseParent, CreateInFanOut, Reply
@@ -27,16 +29,14 @@ def linked(context: ApplyContext, command: CreateInFanOut, state: JobState) -> J
     state = with_link(state, FanOutLink(command.parent, 0, command.close_within_ms))
     if not command.close_within_ms:
         return state
+    if command.parent and context.group_state.format >= 4:
+        note_nested_parent(context.txn, command.parent)
     # Replacing an overdue job extends the start deadline, which a parent does not need, because it gets a new `fire_at`.
     return _opened(context, replace(state, start_deadline_ms=decode_spec(command.spec).start_deadline_ms))
 
 
-def _at_stage(parent: JobState, stage: int) -> JobState:
-    return with_link(parent, replace(link_of(parent), stage=stage))
-
-
 def _opened(context: ApplyContext, parent: JobState) -> JobState:
-    return replace(_at_stage(parent, OPEN), held=True, fire_at_ms=context.stamp_ms + link_of(parent).close_within_ms)
+    return replace(at_stage(parent, OPEN), held=True, fire_at_ms=context.stamp_ms + link_of(parent).close_within_ms)
 
 
 # Closing a parent, and making it due.
@@ -54,10 +54,10 @@ def close(context: ApplyContext, command: CloseParent) -> Reply:
         return Reply(state=before, replayed=True)
     if is_final(before):
         return finished(before, "closed")
-    after = replace(_at_stage(before, CLOSED), fire_at_ms=max(before.run_at_ms, context.stamp_ms))
+    after = replace(at_stage(before, CLOSED), fire_at_ms=max(before.run_at_ms, context.stamp_ms))
     if not counts_of(context.txn, before).unfinished:
         after = _released(context, before, after)
-    return Reply(state=_move(context, "close", before, after, command.actor))
+    return Reply(state=move(context, "close", before, after, command.actor))
 
 
 def not_a_parent(job: JobState, verb: str) -> Reply:
@@ -65,14 +65,20 @@ def not_a_parent(job: JobState, verb: str) -> Reply:
 
 
 def child_ended(context: ApplyContext, child: JobState) -> None:
-    """Make a closed parent due if `child`, which has just finished, was its last unfinished child."""
+    """Make a closed parent due if `child`, which has just finished, was its last unfinished child.
+
+    If the parent has already had an attempt, a redriven child's result is new input, so the parent loses its checkpoint.
+    """
     parent_id = link_of(child).parent
     row = parent_row(context.txn, parent_id)
+    if row is not None and row.serial < child.serial and child.status == SUCCEEDED and context.group_state.format >= 4:
+        parent = context.txn.state(parent_id)
+        drop_checkpoint(context, parent if parent is not None and parent.fencing else None)
     if row is None or row.counts.unfinished:
         return
     parent = context.txn.state(parent_id)
     if parent is not None and is_closed_parent(parent):
-        _move(context, "children_finished", parent, _released(context, parent, parent), SCHEDULER)
+        move(context, "children_finished", parent, _released(context, parent, parent), SCHEDULER)
 
 
 def _released(context: ApplyContext, stored: JobState, closed: JobState) -> JobState:
@@ -81,18 +87,7 @@ def _released(context: ApplyContext, stored: JobState, closed: JobState) -> JobS
     _, due_ms = placed(closed.job_id, max(closed.fire_at_ms, context.stamp_ms), window_ms)
     fire_at_ms, held = context.settle_due(due_ms)
     context.wants_fire |= fire_at_ms <= context.stamp_ms
-    return replace(_at_stage(closed, RELEASED), fire_at_ms=fire_at_ms, held=held)
-
-
-def _move(context: ApplyContext, cause: str, before: JobState, after: JobState, actor: str) -> JobState:
-    """Store a waiting parent's new state under its next version, and move its rows to its new `fire_at`."""
-    after = replace(after, version=before.version + 1, updated_at_ms=context.time_ms)
-    spec, payload = split_job(context.job_row(before))
-    context.drop_job(before)
-    context.put_job(after, spec, payload)
-    context.record_event(cause, before, after, actor=actor)
-    context.change(cause, before, after)
-    return after
+    return replace(at_stage(closed, RELEASED), fire_at_ms=fire_at_ms, held=held)
 
 
 def miss_close_deadline(context: ApplyContext, before: JobState) -> None:
@@ -128,7 +123,7 @@ def redriven(context: ApplyContext, state: JobState) -> JobState:
     if stage == OPEN:
         return _opened(context, state)
     if stage and counts_of(context.txn, state).unfinished:
-        return replace(_at_stage(state, CLOSED), held=True)
+        return replace(at_stage(state, CLOSED), held=True)
     return state
 
 
@@ -151,6 +146,12 @@ def refuse_discard(context: ApplyContext, job: JobState) -> Reply | None:
 
 
 # Cancelling children.
+
+
+def has_abandoned_children(context: ApplyContext, job: JobState) -> bool:
+    """Return whether a job is a DEAD parent that may have unfinished children at some depth, which cancelling it must stop."""
+    row = parent_row(context.txn, job.job_id) if job.status == DEAD and context.group_state.format >= 4 else None
+    return row is not None and bool(row.counts.unfinished or (row.has_nested_parents and row.counts.dead))
 
 
 def cancel_first_children(context: ApplyContext, parent: JobState) -> None:
@@ -182,7 +183,8 @@ def cancel_children(context: ApplyContext, command: CancelChildren) -> Reply:
 def _cancel_children(context: ApplyContext, key: bytes, row: bytes, work_max: int) -> int:
     """Cancel the unfinished ones among a parent's next children, and return the work done, in jobs visited.
 
-    A child that is a parent itself only gets its own cancellation row, so the depth of the tree does not matter.
+    A child that is a parent itself only gets its own cancellation row, so the depth of the tree does not matter. From format 4 it gets
+    one even if it has finished, because its own children may not have.
     """
     txn, parent_id, pending = context.txn, fan_out.parent_id_in(key), fan_out.decode_cancellation_row(row)
     start, end = (fan_out.child_key(context.group, parent_id, serial + 1) for serial in (pending.after, pending.until))
@@ -194,11 +196,13 @@ def _cancel_children(context: ApplyContext, key: bytes, row: bytes, work_max: in
         if not is_final(child) and context.visible_status(child) != CANCEL_REQUESTED:
             schedules.cancel_job(context, child, actor=pending.actor, detail="its parent was cancelled")
             work += child.run.flow_size
+        elif context.group_state.format >= 4:
+            context.cancel_descendants(child, pending.actor)
         work += 1
         pending = replace(pending, after=child.serial)
         if work >= work_max:
             break
     parent = parent_row(txn, parent_id)
-    has_none_left = parent is not None and parent.serial == fan_out.serial_in(key) and not parent.counts.unfinished
+    has_none_left = parent is not None and parent.serial == fan_out.serial_in(key) and not parent.may_have_work
     txn.put(keys.SCHEDULES, key, None if work < work_max or has_none_left else fan_out.encode(pending))
     return max(work, 1)

@@ -9,11 +9,12 @@ from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.fan_out import not_a_parent
 from wheelsched.engine.fan_out_index import counts_of
 from wheelsched.engine.rules import rule
-from wheelsched.model.commands import CreateInFanOut, Reply
+from wheelsched.model.commands import CreateBackdated, CreateInFanOut, Reply
 from wheelsched.model.fan_out import is_waiting_parent, link_of
 from wheelsched.model.rows import decode_spec, is_final
 
 
+@rule(CreateBackdated)
 @rule(CreateInFanOut)
 def create_in_fan_out(context: ApplyContext, command: CreateInFanOut) -> Reply:
     """Create a job as the other create commands do, if its parent accepts it. `jobs.insert` links it to the fan-out.

@@ -52,7 +52,14 @@ def _add_to_counts(txn: Transaction, child: JobState, changes: dict[str, int]) -
     if row is None or row.serial > child.serial:
         return  # the parent has been deleted
     counts = replace(row.counts, **{name: getattr(row.counts, name) + change for name, change in changes.items()})
-    txn.put(keys.SCHEDULES, fan_out.parent_key(txn.group, parent_id), fan_out.encode(ParentRow(row.serial, counts)))
+    txn.put(keys.SCHEDULES, fan_out.parent_key(txn.group, parent_id), fan_out.encode(replace(row, counts=counts)))
+
+
+def note_nested_parent(txn: Transaction, parent_id: bytes) -> None:
+    """Record that one of a parent's children is a parent too."""
+    row = parent_row(txn, parent_id)
+    assert row is not None
+    txn.put(keys.SCHEDULES, fan_out.parent_key(txn.group, parent_id), fan_out.encode(replace(row, has_nested_parents=True)))
 
 
 def on_delete(txn: Transaction, state: JobState) -> None:
@@ -65,8 +72,9 @@ def on_delete(txn: Transaction, state: JobState) -> None:
 
 
 def request_cancellation(txn: Transaction, parent: JobState, last_serial: int, actor: str) -> bool:
-    """Note that the children of a cancelled parent must be cancelled too. Return False if it has no unfinished child."""
-    if not counts_of(txn, parent).unfinished:
+    """Note that the children of a cancelled parent must be cancelled too. Return False if none can be unfinished."""
+    children = parent_row(txn, parent.job_id)
+    if children is None or not children.may_have_work:
         return False
     row = ChildCancellationRow(parent.serial, last_serial, actor)
     txn.put(keys.SCHEDULES, fan_out.cancellation_key(txn.group, parent), fan_out.encode(row))

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine import schedules
 from wheelsched.engine.context import CANCELLED, DEAD, RETRYING, SCHEDULED, SKIPPED, SUCCEEDED, ApplyContext, not_found
+from wheelsched.engine.fan_out_moves import child_revived
 from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.engine.flows import FlowUpdater, flow_of, next_status
 from wheelsched.engine.rules import rule
@@ -205,6 +206,7 @@ def _resume(context: ApplyContext, flow: FlowUpdater, actor: str, dedup_id: int,
         # Keep `fire_at`, unless the flow was cancelled before that time: nothing may run before its `fire_at` (`never_early`).
         after = replace(after, status=SCHEDULED, held=True, finished_at_ms=0, fire_at_ms=min(before.fire_at_ms, context.stamp_ms))
         flow.state = context.revive(before, schedules.redriven(context, after), actor=actor)
+        child_revived(context, flow.state)
     else:
         flow.move("redrive", after, actor=actor)
     if not is_running_flow(before) and (slots := slots_of(context, flow.state)) is not None:

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.core.ids import flow_task_id
+from wheelsched.engine.attempt_data import drop_checkpoint
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, SUCCEEDED, ApplyContext, placed
 from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.model import keys
@@ -84,7 +85,21 @@ def task_ended(context: ApplyContext, job: JobState) -> None:
     if (found := flow_of(context, job)) is not None:
         flow, index = found
         flow.tasks[index] = _ended(job)
+        if job.status == SUCCEEDED and context.group_state.format >= 4:
+            _drop_later_checkpoints(context, flow, index)
         flow.advance(flow.graph.following[index])
+
+
+def _drop_later_checkpoints(context: ApplyContext, flow: FlowUpdater, index: int) -> None:
+    """Delete the checkpoints of all tasks that depend on the one at `index`, at any distance, because they predate its new result."""
+    later, left = set[int](), [index]
+    while left:
+        found = set(flow.graph.following[left.pop()]) - later
+        later |= found
+        left += found
+    for each in sorted(later):
+        if job_id := flow.tasks[each].job_id:
+            drop_checkpoint(context, context.txn.state(job_id))
 
 
 def flow_of(context: ApplyContext, job: JobState) -> tuple[FlowUpdater, int] | None:

@@ -15,10 +15,11 @@ from wheelsched.engine import jobs
 from wheelsched.engine.attempts import start_deadline_passed
 from wheelsched.engine.blobs import refuse_old_blobs
 from wheelsched.engine.context import DISCARDED, RETRYING, SCHEDULED, ApplyContext, created_again
+from wheelsched.engine.fan_out_index import counts_of
 from wheelsched.engine.idempotency import keep_answer
 from wheelsched.engine.rules import rule
 from wheelsched.model.commands import CreateWithKey, PutIdempotentBulkResponse, Reply
-from wheelsched.model.fan_out import is_open_parent
+from wheelsched.model.fan_out import OPEN, is_open_parent, is_waiting_parent, link_of
 from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import is_same_request, kept_at_least_until, kept_until_ms
 from wheelsched.model.job_keys import JobKeySummary, OnConflict
@@ -49,7 +50,7 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
     if command.on_conflict >= OnConflict.REPLACE:
         if row.job_count > limits.REPLACED_JOBS_MAX:
             return _too_many(row.job_count)
-        waiting = [job for job in context.key_index().newest_first(digest) if context.visible_status(job) in _WAITING][::-1]
+        waiting = [job for job in context.key_index().newest_first(digest) if _is_replaceable(context, job)][::-1]
     if refusal := refuse_old_blobs(context.stamp_ms, command.spec):
         return refusal
     state = replace(jobs.first_state(context, command), run=replace(NO_RUN, flow_task=command.job_key))
@@ -71,12 +72,21 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
     return replace(reply, others=tuple(job.job_id for job in waiting))
 
 
+def _is_replaceable(context: ApplyContext, job: JobState) -> bool:
+    """Return whether a job has yet to start or waits for a retry. A closed parent has started, because its children do its work."""
+    if context.group_state.format >= 4 and job.status == SCHEDULED and link_of(job).stage > OPEN and counts_of(context.txn, job).total:
+        return False
+    return context.visible_status(job) in _WAITING
+
+
 def _job_to_keep(context: ApplyContext, digest: bytes) -> JobState | None:
     """Return the key's newest job that can still do the requested work, or None if a new job is needed."""
     for job in islice(context.key_index().newest_first(digest), _KEEP_CANDIDATES_MAX):
         if context.group_state.format < 3:
             return job
         is_too_late = job.status == SCHEDULED and start_deadline_passed(context, job)
+        if is_waiting_parent(job) and context.group_state.format >= 4:
+            is_too_late = False  # its start deadline counts only from when its children have finished
         if context.visible_status(job) is not Status.CANCEL_REQUESTED and not is_too_late:
             return job
     return None
@@ -127,7 +137,8 @@ def _due_at(context: ApplyContext, state: JobState, fire_at_ms: int, run_at_ms: 
     context.wants_fire |= fire_at_ms <= context.stamp_ms
     deadline_ms = state.start_deadline_ms
     if deadline_ms >= 0 and context.group_state.format >= 3:
-        deadline_ms += max(context.stamp_ms - fire_at_ms, 0)
+        requested_ms = min(context.stamp_ms, state.fire_at_ms) if context.group_state.format >= 4 else context.stamp_ms
+        deadline_ms += max(requested_ms - fire_at_ms, 0)
     return replace(state, run_at_ms=run_at_ms, fire_at_ms=fire_at_ms, held=held, start_deadline_ms=deadline_ms)
 
 

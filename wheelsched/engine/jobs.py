@@ -23,6 +23,7 @@ from wheelsched.engine.context import (
     not_found,
     placed,
 )
+from wheelsched.engine.fan_out_moves import child_revived
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.engine.quotas import count_due, minute_of
 from wheelsched.engine.rules import rule
@@ -31,6 +32,7 @@ from wheelsched.model.commands import (
     Cancel,
     ClearTasks,
     Create,
+    CreateBackdated,
     CreateFlow,
     CreateInFanOut,
     DiscardJob,
@@ -88,12 +90,19 @@ def first_state(context: ApplyContext, command: Create) -> JobState:
     base_ms = command.run_at_ms if command.run_at_ms != -1 else context.stamp_ms + command.delay_ms
     if command.spread_ms > 0:
         base_ms += spread_hash(command.job_id) % command.spread_ms
-    return context.new_job(command, base_ms)
+    state = context.new_job(command, base_ms)
+    if type(command) is CreateBackdated:
+        return replace(state, fire_at_ms=placed(command.job_id, base_ms, command.window_ms)[1])
+    return state
 
 
 def count_in_minute(context: ApplyContext, command: Create, state: JobState) -> Reply | None:
     """Count a new job towards its tenant's `max_due_per_minute` quota. Return a rejection if that is used up, or None."""
-    return count_due(context, command.tenant, state.fire_at_ms, command.minute_max) if command.minute_max else None
+    if not command.minute_max:
+        return None
+    is_child = isinstance(command, CreateInFanOut) and bool(command.parent)
+    due_ms = max(state.fire_at_ms, context.stamp_ms) if type(command) is CreateBackdated else state.fire_at_ms
+    return count_due(context, command.tenant, due_ms, command.minute_max, is_child=is_child)
 
 
 def insert(context: ApplyContext, command: Create, state: JobState, tombstone: JobState | None) -> JobState:
@@ -105,7 +114,7 @@ def insert(context: ApplyContext, command: Create, state: JobState, tombstone: J
         context.txn.delete(keys.DONE, done_key_of(context.group, tombstone))
     if (spec := decode_spec(command.spec)).graph:
         state = flows.held(state, spec)
-    if type(command) is CreateInFanOut:
+    if isinstance(command, CreateInFanOut) and (command.parent or command.close_within_ms):
         state = fan_out.linked(context, command, state)
     context.put_job(state, command.spec, command.payload)
     context.change("create", None, state)
@@ -166,13 +175,16 @@ def update(context: ApplyContext, command: UpdateJob) -> Reply:
     is_counted = (
         command.minute_max and (is_manual or not waits_for_schedule) and minute_of(requested.fire_at_ms) != minute_of(before.fire_at_ms)
     )
-    if is_counted and (refusal := count_due(context, command.tenant, requested.fire_at_ms, command.minute_max)):
+    is_child = bool(link_of(before).parent)
+    if is_counted and (refusal := count_due(context, command.tenant, requested.fire_at_ms, command.minute_max, is_child=is_child)):
         return refusal
     is_set = _has_moved(before, after) and (waits_for_schedule or after.fire_at_ms > context.stamp_ms)
     if is_set and before.run is not None and before.run.schedule_id:
         if (run := schedules.move(context, before, command.successor)) is None:
             return Reply(schedules.OUTDATED, state=before)
         after = replace(after, held=True, run=run)
+    if (new_payload, new_spec.payload_ref) != (payload, spec.payload_ref) and context.group_state.format >= 4:
+        new_spec = replace(new_spec, attempt_data=replace(spec.attempt_data, checkpoint=b""))  # it was made from the old payload
     free_blobs(context.txn, before.job_id, spec_bytes)
     log_bytes = before.stored_bytes - len(spec_bytes) - len(payload) if spec.attempt_data.logs else 0
     spec_bytes = encode_spec(new_spec)
@@ -239,7 +251,7 @@ def _changed_state(context: ApplyContext, before: JobState, spec: JobSpec, new_s
 
 @rule(Cancel)
 def cancel(context: ApplyContext, command: Cancel) -> Reply:
-    """Make a waiting job CANCELLED, or a running job CANCEL_REQUESTED.
+    """Make a waiting job CANCELLED, or a running job CANCEL_REQUESTED. A DEAD parent stays DEAD, and only its children are cancelled.
 
     If a cancellation races with the job's completion, their order in the log decides the outcome.
     """
@@ -250,10 +262,14 @@ def cancel(context: ApplyContext, command: Cancel) -> Reply:
         return not_found(command.job_id)
     if context.visible_status(before) in (CANCEL_REQUESTED, CANCELLED):
         return Reply(state=before, replayed=True)
-    if is_final(before):
+    if is_final(before) and not fan_out.has_abandoned_children(context, before):
         return finished(before, "cancelled")
     if command.if_version and command.if_version != before.version:
         return _other_version(before, command.if_version)
+    if is_final(before):
+        context.cancel_descendants(before, command.actor)
+        fan_out.cancel_first_children(context, before)
+        return Reply(state=before)
     if schedules.is_ahead(context, before):
         before = schedules.detach_ahead(context, before, _NEXT)
     elif not schedules.take_away(context, before, command.successor):
@@ -357,6 +373,7 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
         elif (refusal := flow_rerun.task_redriven(context, before, command.author.name)) is not None:
             return refusal
     context.revive(before, after, actor=command.author.name)
+    child_revived(context, after)
     context.record_audit(command.author, before.tenant, format_job_id(before.job_id))
     return Reply(state=after)
 

@@ -4,6 +4,9 @@ Each count is an 8-byte row in the `meta` family, under the key `group d tenant 
 
 Each command carries the group's share of the limit. The rule cannot read it from the meta group, because replicas would see a change to it
 at different points in this group's log.
+
+A parent's children are all in one group, so their commands carry the whole limit. From format 4 they have a count of their own, under the
+same key with a suffix, so that they do not use up the share of the group's other jobs.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from wheelsched.model import keys
 from wheelsched.model.commands import Reply
 
 _MINUTE_MS: Final = 60_000
+_OF_CHILDREN: Final = b"c"
 _EXPIRED_ROWS_PER_WRITE: Final = 4
 
 
@@ -23,14 +27,14 @@ def minute_of(at_ms: int) -> int:
     return at_ms // _MINUTE_MS
 
 
-def count_due(context: ApplyContext, tenant: str, fire_at_ms: int, most: int) -> Reply | None:
+def count_due(context: ApplyContext, tenant: str, fire_at_ms: int, most: int, *, is_child: bool = False) -> Reply | None:
     """Count a job towards its tenant's quota of jobs due per minute. Call this when a job is created or rescheduled.
 
     `most` is the number of jobs that this group allows in the minute that contains `fire_at_ms`. Return None if the job fits. Otherwise
     return a rejection whose `detail` is the start of that minute.
     """
     prefix, minute = _prefix(context, tenant), minute_of(fire_at_ms)
-    key = prefix + keys.time_prefix(minute)
+    key = prefix + keys.time_prefix(minute) + (_OF_CHILDREN if is_child and context.group_state.format >= 4 else b"")
     count = int.from_bytes(context.txn.get(keys.META, key) or b"")
     if count >= most:
         return Reply("quota-exceeded", format_instant(minute * _MINUTE_MS))

@@ -102,7 +102,7 @@ class Create(Command, frozen=True, tag="c"):
     payload: bytes  # empty if the spec references a blob
     fingerprint: bytes = b""
     order: int = 0  # creation order on the node that received the request; 0 to use the entry's time
-    minute_max: int = 0  # this group's share of the tenant's `max_due_per_minute`; 0 for no limit
+    minute_max: int = 0  # this group's share of the tenant's `max_due_per_minute`, or all of it for a child; 0 for no limit
 
 
 @traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True)
@@ -134,6 +134,14 @@ class CreateInFanOut(CreateWithKey, frozen=True, tag="fan-out"):
 
     parent: bytes = b""  # the id of the new job's parent, or empty
     close_within_ms: int = 0  # makes the new job a parent, which must be closed within this time
+
+
+@traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True, since=4)
+class CreateBackdated(CreateInFanOut, frozen=True, tag="backdated"):
+    """Create a job whose `run_at_ms` is its due time even if that has passed, so that its start deadline counts from then.
+
+    The job may have a job key or be a child, but it is neither a flow nor a parent.
+    """
 
 
 @traits(RepeatSafety.SAFE, one_job=True, constant_work=True, since=3)
@@ -304,6 +312,7 @@ class AppendLog(Command, frozen=True, tag="log"):
     tenant: str = ""
     dedup_id: int = 0  # a random id that the log stores, so that a resent command adds its lines only once
     is_over_quota: bool = False  # the tenant's storage is full, so the lines are only counted
+    omitted: tuple[int, int] = (0, 0)  # (index, count): this many lines without numbers were left out before `lines[index]` (format 4)
 
 
 @traits(RepeatSafety.SAFE, one_job=True, needs_lease=True)

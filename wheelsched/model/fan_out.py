@@ -22,6 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.model import keys
+from wheelsched.model.appended_fields import used_fields
 from wheelsched.model.rows import FORMAT, JobState, encode_body, row_body
 from wheelsched.model.schedules import NO_RUN, ChildCounts, FanOutLink
 from wheelsched.model.states import Status
@@ -39,6 +40,12 @@ class ParentRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     serial: int
     counts: ChildCounts = ChildCounts()
+    has_nested_parents: bool = False  # one of the children is a parent too; since format 4
+
+    @property
+    def may_have_work(self) -> bool:
+        """Whether a child may be unfinished at some depth. A nested parent can finish before its own children do."""
+        return bool(self.counts.unfinished) or self.has_nested_parents
 
 
 class ChildCancellationRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -115,7 +122,7 @@ _decode_cancellation: Final = msgspec.msgpack.Decoder(ChildCancellationRow).deco
 
 
 def encode(row: ParentRow | ChildCancellationRow | bytes) -> bytes:
-    return FORMAT + encode_body(row)
+    return FORMAT + encode_body(used_fields(row, "counts") if isinstance(row, ParentRow) else row)
 
 
 def decode_child_id(row: bytes) -> bytes:

@@ -111,6 +111,7 @@ FLOW_MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
 # Additional transitions, for parents.
 PARENT_MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     *((Status.SCHEDULED, cause, after) for cause in ("close", "children_finished") for after in (Status.SCHEDULED, Status.QUEUED)),
+    *((before, "child_redriven", Status.SCHEDULED) for before in (Status.SCHEDULED, Status.QUEUED, Status.RETRYING)),
     (Status.SCHEDULED, "close_deadline", Status.DEAD),
 )
 

@@ -32,6 +32,7 @@ _BACKOFF: Final = Backoff(initial_s=0.5, cap_s=5.0)
 # Rows that are still leased when a process exits are sent again, so there is no need to wait for a stuck request.
 _STOP_S_MAX: Final = 5.0
 _LEASE_S_MAX: Final = 300
+_REQUESTED_AT: Final = "requested_at"
 
 
 class _Accepted(msgspec.Struct):
@@ -189,14 +190,22 @@ class Relay:
 
     def _send(self, rows: Sequence[PendingRow]) -> list[WheelschedError | None]:
         """Return the error of each row, or None if its job exists. Raise if the whole request failed for a reason that no row caused."""
+        errors = self._send_items(rows)
+        # A node of release 0.3.0 or earlier does not know `requested_at`.
+        if again := [index for index, error in enumerate(errors) if isinstance(error, InvalidRequest) and _REQUESTED_AT in error.detail]:
+            for index, error in zip(again, self._send_items([rows[index] for index in again], without=_REQUESTED_AT), strict=True):
+                errors[index] = error
+        return errors
+
+    def _send_items(self, rows: Sequence[PendingRow], *, without: str = "") -> list[WheelschedError | None]:
         try:
-            items = [finished(by_reference(self._calls, _encode_item(row))) for row in rows]
+            items = [finished(by_reference(self._calls, _encode_item(row, without))) for row in rows]
             return finished(self._calls.send_batch("/v1/jobs:batch", "jobs", items, _Accepted))
         except (InvalidRequest, PayloadTooLarge) as error:
             # One row can spoil a whole request, so find it by bisection.
             if len(rows) == 1:
                 return [error]
-            return self._send(rows[: len(rows) // 2]) + self._send(rows[len(rows) // 2 :])
+            return self._send_items(rows[: len(rows) // 2], without=without) + self._send_items(rows[len(rows) // 2 :], without=without)
 
 
 def _take(rows: Rows, chosen: Sequence[Sequence[ListedRow]], lease: Lease | None) -> list[list[PendingRow]]:
@@ -225,11 +234,12 @@ def _settle(rows: Rows, chains: Sequence[Sequence[PendingRow]], batch: _Batch, l
         rows.release(sorted(remaining), lease)
 
 
-def _encode_item(row: PendingRow) -> bytes:
+def _encode_item(row: PendingRow, without: str) -> bytes:
     try:
         members = decode(row.body.encode(), dict[str, msgspec.Raw])
     except (msgspec.DecodeError, RecursionError) as error:
         raise InvalidRequest(f"the row's body is not a JSON object: {error}") from error
+    members.pop(without, None)
     return encode_object({**members, "idempotency_key": row.idempotency_key})
 
 

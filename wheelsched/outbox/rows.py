@@ -29,6 +29,8 @@ def build_row(job: NewJob, now: datetime) -> NewRow:
             raise ValueError(f"delay_s {delay_s:g} is not between 0 and {DELAY_S_MAX}")
         if delay_s:
             body["run_at"] = format_instant(now + timedelta(seconds=delay_s))
+    if body.get("start_deadline_s") is not None and not body.get("wait_for_children"):
+        body["requested_at"] = format_instant(now)  # the deadline must not start again when the row is relayed
     key = str(uuid.uuid4()) if job.idempotency_key is None else job.idempotency_key
     if not isinstance(key, str):
         raise TypeError(f"idempotency_key must be a string, not {type(key).__name__}")

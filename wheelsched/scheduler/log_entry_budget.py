@@ -51,12 +51,14 @@ _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
     c.RotateToken: lambda _: _SCAN,
     c.PutSink: lambda _: _SCAN,
     c.SaveCheckpoint: lambda _: 2,  # it rewrites the job's payload too
-    c.AppendLog: lambda _: _SCAN,  # it rewrites a log of up to 800 lines
+    c.AppendLog: lambda _: _SCAN,  # it writes up to 800 lines
 }
 _ENDS: Final = (c.Complete, c.ExpireAttempt, c.ReleaseLease)
 _OF_ONE_JOB: Final = ONE_JOB - CONSTANT_WORK
 _OF_A_SCHEDULE: Final = (c.StartManualRun, c.BackfillSchedule, c.ProcessOccurrence)
-WEIGHED: Final = frozenset({*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSchedule, c.CreateWithKey, c.CreateInFanOut})
+WEIGHED: Final = frozenset(
+    {*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSchedule, c.CreateWithKey, c.CreateInFanOut, c.CreateBackdated}
+)
 # Ends of attempts come by the thousand, and they start nothing in a group where no flow runs.
 _WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}
 

@@ -21,7 +21,7 @@ from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Fire, Reply, RunNow, UpdateJob
 from wheelsched.model.fan_out import decode_parent_row, link_of, parent_key
 from wheelsched.model.flows import STARTED, FlowTaskProgressRecord, decode_graph, flow_key, flow_row
-from wheelsched.model.job_logs import AttemptLogRow, attempt_log_key, decode_attempt_log
+from wheelsched.model.job_logs import AttemptLogRow, attempt_log_key, chunk_key, decode_attempt_log
 from wheelsched.model.rows import (
     AttemptRow,
     FinishedJobRow,
@@ -157,7 +157,12 @@ class JobService:
         """Return the stored logs of a job's attempts, oldest first. Call this straight after reading `record`, without awaiting."""
         job, group = record.state, group_of(record.state.job_id, self._group_count)
         log_keys = [attempt_log_key(group, job.job_id, fencing) for fencing in record.spec.attempt_data.logs]
-        return [decode_attempt_log(self._row(keys.META, key, job)) for key in log_keys]
+        return [self._whole_log(key, job) for key in log_keys]
+
+    def _whole_log(self, key: bytes, job: JobState) -> AttemptLogRow:
+        log = decode_attempt_log(self._row(keys.META, key, job))
+        chunks = [decode_attempt_log(self._row(keys.META, chunk_key(key, chunk), job)) for chunk in log.chunks]
+        return replace(log, lines=[line for part in (*chunks, log) for line in part.lines], chunks=())
 
     def record_of(self, state: JobState) -> JobRecord | None:
         """Load the rest of a job (spec, payload, error, result) for its state row. Return None if the job was discarded."""

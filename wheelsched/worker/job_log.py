@@ -4,14 +4,9 @@ from __future__ import annotations
 
 import threading
 from datetime import UTC, datetime
-from typing import Final
 
 from wheelsched.client import LogLine
 from wheelsched.core.job_logs import BoundedLog, NumberedLine
-from wheelsched.core.limits import LOG_MESSAGE_BYTES_MAX
-
-_CUT: Final = " […] "
-_CUT_HALF_BYTES: Final = (LOG_MESSAGE_BYTES_MAX - len(_CUT.encode())) // 2
 
 
 class JobLog:
@@ -19,7 +14,7 @@ class JobLog:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()  # a signal handler may log while its thread holds this
-        self._unsent = BoundedLog()
+        self._unsent = BoundedLog[NumberedLine]()
         self._line_count = 0
 
     def add(self, at_ms: int, level: str, message: str) -> None:
@@ -36,13 +31,3 @@ class JobLog:
     def mark_sent(self, last_number: int) -> None:
         with self._lock:
             self._unsent = BoundedLog(line for line in self._unsent.lines() if line.number > last_number)
-
-
-def fitted(message: str) -> str:
-    """Return a message as valid Unicode of at most 8 KiB. A longer one loses its middle, because a traceback ends with its cause."""
-    if len(message) > 2 * LOG_MESSAGE_BYTES_MAX:
-        message = message[:LOG_MESSAGE_BYTES_MAX] + message[-LOG_MESSAGE_BYTES_MAX:]
-    encoded = message.encode(errors="backslashreplace")
-    if len(encoded) <= LOG_MESSAGE_BYTES_MAX:
-        return encoded.decode()
-    return encoded[:_CUT_HALF_BYTES].decode(errors="ignore") + _CUT + encoded[-_CUT_HALF_BYTES:].decode(errors="ignore")

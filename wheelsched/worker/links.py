@@ -13,8 +13,9 @@ from typing import Final, Literal, get_args
 
 from wheelsched.client import AsyncClient, Heartbeat, LogLine
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
+from wheelsched.core.job_logs import fitted
 from wheelsched.worker.job import Job, Signs
-from wheelsched.worker.job_log import JobLog, fitted
+from wheelsched.worker.job_log import JobLog
 from wheelsched.worker.log_capture import capture_logging
 from wheelsched.worker.outcomes import Stopped
 

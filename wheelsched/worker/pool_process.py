@@ -24,7 +24,8 @@ from msgspec.structs import replace
 
 from wheelsched import tracing
 from wheelsched.client.access import AccessOptions
-from wheelsched.worker import job_log, log_capture, logs, soft_timeout, system
+from wheelsched.core.job_logs import fitted
+from wheelsched.worker import log_capture, logs, soft_timeout, system
 from wheelsched.worker.failures import with_origin
 from wheelsched.worker.hooks import HookReference, Hooks
 from wheelsched.worker.job import Job
@@ -166,7 +167,7 @@ class _WorkerLink:
     def log(self, job: Job, level: str, message: str) -> None:
         if self._keeps_logs and os.getpid() == self._pid and threading.current_thread() is not self._thread:
             # Waiting bounds the memory, and the last lines before a crash are not lost.
-            self._submit(job, Logged(level, job_log.fitted(message))).exception()
+            self._submit(job, Logged(level, fitted(message))).exception()
 
     def _submit(self, job: Job, message: Logged | Request) -> Future[None]:
         future: Future[None] = Future()

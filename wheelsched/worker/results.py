@@ -20,7 +20,7 @@ def result_of(job: Job, schema: Schema) -> Any:
         raise ResultUnavailable(f"{job.job_id} succeeded, but its result is not a valid {schema.name}: {error}") from None
 
 
-async def upstream_result(client: AsyncClient, flow_run: str, task: str, schema: Schema, lease_token: str) -> Any:
+async def upstream_result(client: AsyncClient, flow_run: str, task: str, schema: Schema, lease_token: str | None = None) -> Any:
     """Return the result of a flow's task. A task that has not succeeded counts as having returned None."""
     tasks = (await client.jobs.get(flow_run, fetch_blob=False, lease_token=lease_token)).tasks
     if (found := tasks.get(task)) is None:

@@ -8,10 +8,13 @@ import pytest
 
 from tests.harness import node as direct
 from tests.harness.callers import Callers, open_callers
+from tests.harness.checks import check_rows
 from tests.support.backups import back_up, restored_node
 from wheelsched.client import Completion, Heartbeat, LogLine
 from wheelsched.core.errors import InvalidRequest, NotFound, PayloadTooLarge, StaleLease, Unavailable
+from wheelsched.engine import Transaction
 from wheelsched.model import keys
+from wheelsched.model.commands import RaiseFormat
 from wheelsched.model.job_logs import LOG_LETTER
 from wheelsched.model.rows import decode_counts
 from wheelsched.services.backup import verify
@@ -133,8 +136,8 @@ async def test_a_long_log_keeps_its_first_and_last_lines_and_counts_the_rest():
             await node.client.heartbeat(claimed.lease_token, log=[LogLine(f"{first + n + 1:<944}") for n in range(100)])
         await node.client.complete(claimed.lease_token, log=[LogLine(f"{1_000:<944}", number=1_000)])
         (log,) = await node.client.jobs.logs(claimed.job_id)
-        assert [line.number for line in log.lines] == [int(line.message) for line in log.lines] == [*range(1, 33), *range(570, 601), 1_000]
-        assert log.dropped == 1_000 - 64
+        assert [line.number for line in log.lines] == [int(line.message) for line in log.lines] == [*range(1, 33), *range(573, 601), 1_000]
+        assert log.dropped == 1_000 - 61
 
 
 @pytest.mark.parametrize("attempts_max", [1, 2])
@@ -176,9 +179,6 @@ async def test_logs_and_checkpoints_are_bounded_counted_and_deleted_with_the_job
     [
         ("checkpoint", {"state": "x" * 65_535}, PayloadTooLarge, "state has 65537 bytes, but the limit is 65536"),
         ("checkpoint", {}, InvalidRequest, "state is required"),
-        ("heartbeat", {"log": [{"message": ""}] * 1_001}, PayloadTooLarge, "1001 lines, but the limit is 1000"),
-        ("release", {"log": [{"message": "é" * 4_097}]}, PayloadTooLarge, "8194 bytes, but the limit is 8192"),
-        ("complete", {"log": [{"message": "x" * 8_000}] * 33}, PayloadTooLarge, "the limit is 262144"),
         ("complete", {"log": [{"message": "", "level": "loud"}]}, InvalidRequest, "expected one of debug, info"),
         ("complete", {"log": [{"message": "", "at": "today"}]}, InvalidRequest, "log.0.at"),
         ("complete", {"log": [{"message": "", "at": "9999-12-31T23:59:59-23:00"}]}, InvalidRequest, "log.0.at"),
@@ -269,3 +269,55 @@ async def test_a_backup_has_the_checkpoint_the_log_and_the_acknowledgement(tmp_p
             await callers.ok("POST", path + ":redrive", token=None)
         claimed = (await callers.ok("POST", "/v1/queues/q:claim", {"max": 10}, token=None))["jobs"]
         assert [job["checkpoint"] for job in claimed] == ["secret state"] * 4
+
+
+@pytest.mark.parametrize("is_numbered", [False, True])
+@pytest.mark.parametrize(("count", "width"), [(1, 9_000), (40, 8_000), (5_000, 5)])
+async def test_a_log_that_is_too_long_is_trimmed_and_its_outcome_is_recorded(count, width, is_numbered):
+    async with open_test_node() as node:
+        claimed = await start(node)
+        lines = [{"message": f"{n:<{width}}end"} | ({"number": n} if is_numbered else {}) for n in range(1, count + 1)]
+        await node.client.request("POST", f"/v1/attempts/{claimed.lease_token}:complete", {"outcome": "succeeded", "log": lines})
+        assert (await node.client.jobs.get(claimed.job_id)).status == "SUCCEEDED"
+        (log,) = await node.client.jobs.logs(claimed.job_id)
+        assert (log.lines[0].number, log.lines[-1].number, len(log.lines) + log.dropped) == (1, count, count)
+        for line in log.lines:
+            assert line.message.startswith(str(line.number)) and line.message.endswith("end") and len(line.message.encode()) <= 8_192
+
+
+async def test_adding_a_line_to_a_full_log_writes_little(monkeypatch):
+    async with open_test_node() as node:
+        claimed, written, put = await start(node), [], Transaction.put
+        await node.client.heartbeat(claimed.lease_token, log=[LogLine("x" * 60)] * 900)
+
+        def count(txn, family, key, row):
+            written.append(len(row or b""))
+            put(txn, family, key, row)
+
+        monkeypatch.setattr(Transaction, "put", count)
+        for number in range(100):
+            await node.client.heartbeat(claimed.lease_token, log=[LogLine(f"{number:<60}")])
+        assert 60 < sum(written) / 100 < 3_000
+        (lines,) = await messages(node, claimed)
+        assert [int(line) for line in lines[-100:]] == [*range(100)]
+        assert 56 * 1_024 < len(lines) * (60 + 80) <= 64 * 1_024
+        await node.client.complete(claimed.lease_token)
+        await node.client.jobs.discard(claimed.job_id, finished=True)
+        assert (log_row_count(node), stored_bytes(node)) == (0, 0)
+
+
+async def test_a_log_from_format_3_goes_on_after_the_switch():
+    async with direct.open_test_node(settings={"cluster": {"format_max": 3}}) as node:
+        api = Callers(node)
+        job = await api.ok("POST", "/v1/jobs", {"queue": "q"})
+        (claimed,) = (await api.ok("POST", "/v1/queues/q:claim"))["jobs"]
+        path, lines = f"/v1/attempts/{claimed['lease_token']}:heartbeat", [{"message": f"{number:<900}"} for number in range(40)]
+        await api.ok("POST", path, {"log": lines[:39]})
+        assert log_row_count(node) == 1
+        for group in range(node.node.group_count):
+            await node.while_running(node.node.leaders.propose_led(group, RaiseFormat(4)))
+        await api.ok("POST", path, {"log": lines[39:]})
+        (log,) = (await api.ok("GET", f"/v1/jobs/{job['job_id']}/logs"))["attempts"]
+        assert [int(line["message"]) for line in log["lines"]] == [*range(40)]
+        assert log_row_count(node) > 1
+        check_rows(node.store, node.node.group_count)

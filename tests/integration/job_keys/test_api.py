@@ -407,7 +407,7 @@ async def test_tenant_limits_do_not_reject_a_replay(api, on_conflict):
     assert (await api.refused(*request, Idempotency_Key="order-2"))[0] == 429
 
 
-@pytest.mark.parametrize("kind", ["payload", "body", "result"])
+@pytest.mark.parametrize("kind", ["payload", "body", "result", "checkpoint"])
 async def test_existing_jobs_in_a_batch_lose_their_content_beyond_a_byte_limit(api, kind, monkeypatch):
     monkeypatch.setattr(limits, "BATCH_EXISTING_BYTES_MAX", 200_000)
     large, item = "x" * 60_000, JOB | {"on_conflict": "keep"}
@@ -415,6 +415,9 @@ async def test_existing_jobs_in_a_batch_lose_their_content_beyond_a_byte_limit(a
         item = {"queue": "q", "idempotency_key": "once"}
         await api.good("POST", "/v1/jobs:batch", {"jobs": [item]})
         await end(api, (await api.http.claim("q"))[0], result=large)
+    elif kind == "checkpoint":
+        await create(api)
+        await api.good("POST", f"/v1/attempts/{(await api.http.claim('q'))[0]['lease_token']}:checkpoint", {"state": large})
     else:
         await create(api, **{"payload": large} if kind == "payload" else {"target": {"type": "http", "url": "http://h/", "body": large}})
     response = await api.call("POST", "/v1/jobs:batch", {"jobs": [item] * 50})

@@ -133,3 +133,40 @@ async def test_updates_manual_runs_and_sinks_are_checked(callers: Callers) -> No
         check_problem((await callers.call("PATCH", f"/v1/jobs/{job['job_id']}", CONTENTS[field], tenant="acme")).json, field)
     await callers.ok("PUT", "/v1/tenants/acme", {})
     await callers.ok("PATCH", f"/v1/jobs/{job['job_id']}", CONTENTS["/payload"], tenant="acme")
+
+
+async def start_attempt(callers: Callers, tenant: str) -> tuple[str, str]:
+    """Return the paths of a new job and of its running attempt."""
+    await callers.ok("POST", "/v1/jobs", {"queue": "attempts"}, tenant=tenant)
+    (claimed,) = (await callers.ok("POST", "/v1/queues/attempts:claim", tenant=tenant))["jobs"]
+    return f"/v1/jobs/{claimed['job_id']}", f"/v1/attempts/{claimed['lease_token']}"
+
+
+async def test_a_checkpoint_and_a_broadcast_are_checked(callers: Callers) -> None:
+    messages = [{"channel": "c", "payload": 1}, {"channel": "c", "payload": [KEY_ID]}]
+    await rejected(callers, "POST", "/v1/broadcasts", {"messages": messages}, "/messages/1/payload")
+    assert (await callers.ok("GET", "/v1/broadcasts?channel=c", tenant="acme"))["messages"] == []
+    job, attempt = await start_attempt(callers, "acme")
+    await callers.ok("POST", attempt + ":checkpoint", {"state": "harmless"}, tenant="acme")
+    check_problem((await callers.call("POST", attempt + ":checkpoint", {"state": {"key": KEY_ID}}, tenant="acme")).json, "/state")
+    assert (await callers.ok("GET", job, tenant="acme"))["checkpoint"] == "harmless"
+
+
+@pytest.mark.parametrize("way", ["complete", "batch", "claim", "heartbeat", "release"])
+async def test_a_log_loses_only_the_line_with_a_credential_and_its_request_takes_effect(callers: Callers, way: str) -> None:
+    log = {"log": [{"message": "before"}, {"message": f"the key is {KEY_ID}"}, {"message": "after"}]}
+    for tenant in ("acme", "bolt"):
+        job, attempt = await start_attempt(callers, tenant)
+        batch = {"completions": [log | {"outcome": "succeeded", "token": attempt.rpartition("/")[2]}]}
+        path, body, status = {
+            "complete": (attempt + ":complete", log | {"outcome": "succeeded"}, "SUCCEEDED"),
+            "batch": ("/v1/attempts:complete", batch, "SUCCEEDED"),
+            "claim": ("/v1/queues/attempts:claim", batch, "SUCCEEDED"),
+            "heartbeat": (attempt + ":heartbeat", log, "RUNNING"),
+            "release": (attempt + ":release", log, "QUEUED"),
+        }[way]
+        await callers.ok("POST", path, body, tenant=tenant)
+        stored = await callers.ok("GET", job + "/logs", tenant=tenant)
+        first, second, third = (line["message"] for line in stored["attempts"][0]["lines"])
+        assert (stored["status"], first, third) == (status, "before", "after")
+        assert (KEY_ID in second, "an AWS access key id" in second) == (tenant == "bolt", tenant == "acme")

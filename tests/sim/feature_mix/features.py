@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from itertools import takewhile
 from typing import Any, Final
 
 from tests.harness.calling import Answer, Calling
@@ -16,6 +17,7 @@ from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
 # Without a backoff there is no random jitter. A failure that should wait sets `retry_after_s`.
 RETRY: Final = {"max_attempts": 3, "initial_backoff_s": 0, "max_backoff_s": 0}
 SHORT_RETENTION: Final = {"retention_s": 1}
+FAILURES: Final = ("retryable_failure", "lease_expired", "timed_out")
 UNENDED: Final = frozenset({"BLOCKED", "SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED"})
 
 
@@ -359,10 +361,17 @@ class RetryPeriods(Feature):
         while self.changed:
             job = self.changed.pop()
             last = (await self.story.call("GET", f"{job.path}/attempts"))["attempts"][-1]
-            if last["outcome"] in ("retryable_failure", "lease_expired") and "worker_lost" not in str(last["error"]):
+            if last["outcome"] in FAILURES and "worker_lost" not in str(last["error"]):
                 elapsed_s = (instant_ms(last["ended_at"]) - job.ms("started_at")) / 1_000
-                is_right = (job["status"] == "DEAD") == (elapsed_s >= self.PERIOD_S)
-                self.story.expect("retries end with their period", is_right, f"{job.name} is {job['status']} after {elapsed_s} s")
+                details = [event["detail"] for event in (await self.story.call("GET", f"{job.path}/events"))["events"]]
+                since_redrive = takewhile(lambda detail: detail != "redrive", reversed(details))
+                is_dead, detail = job["status"] == "DEAD", f"{job.name} is {job['status']} after {elapsed_s} s"
+                if sum(each in FAILURES for each in since_redrive) == 1:
+                    self.story.expect("a first failure is always retried", not is_dead, detail)
+                elif elapsed_s < self.PERIOD_S:
+                    self.story.expect("a failure within the period is retried", not is_dead, detail)
+                else:
+                    self.story.expect("retries end with their period", is_dead, detail)
 
 
 class Flows(Feature):

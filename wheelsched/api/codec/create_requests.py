@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec import UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api.codec import blob_ref_checks, credential_detection, fan_out, fast_path, job_keys
+from wheelsched.api.codec import backdating, blob_ref_checks, credential_detection, fan_out, fast_path, job_keys
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding
 from wheelsched.api.codec.idempotency import checked_key, digest, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.codec.job_spec import (
@@ -179,8 +179,10 @@ def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key
     run_at_ms, delay_ms = time_of(node, model.run_at, model.delay_s, faults)
     if faults:
         raise refuse(faults)
+    body = backdating.body_to_fingerprint(model, body)
     draft = _from_fields(node, request, (model.queue, priority, run_at_ms, delay_ms, payload, spec), body, key, spread_ms, order)
     draft.command = fan_out.with_fan_out(node, model, job_keys.with_key(node, request, model, draft.command, key), key)
+    draft.command = backdating.backdated(node, model, draft.command)
     return draft
 
 

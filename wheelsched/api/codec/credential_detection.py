@@ -5,20 +5,27 @@ It guards against accidents, not against a client that sets out to hide somethin
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from msgspec.structs import replace
+
+from wheelsched.api.codec import content
 from wheelsched.api.context.request import Request
 from wheelsched.core.errors import CredentialInPayload
+from wheelsched.core.job_logs import NumberedLine
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.attempts import CheckpointRequest
+from wheelsched.core.schemas.broadcasts import BroadcastBatch
 from wheelsched.core.schemas.events import SinkPut
 from wheelsched.core.schemas.flows import FlowTask, RawFlowTasksSchema
 from wheelsched.core.schemas.jobs import CommonJobRequestFields, HttpTarget, JobPatch, JobTemplate
 from wheelsched.core.schemas.schedules import RunCreate
 from wheelsched.node import Node
 
-Checked = CommonJobRequestFields | JobPatch | RunCreate | SinkPut
+Checked = CommonJobRequestFields | JobPatch | RunCreate | SinkPut | CheckpointRequest | BroadcastBatch
 
 # Each pattern starts with a literal, which is searched for quickly. Each repeat is bounded, or stops at the slash that the next
 # candidate must contain, so a search takes linear time. A quote ends a match, so none spans two JSON strings.
@@ -47,8 +54,8 @@ def find_credential(text: bytes) -> str:
     return next((kind for kind, pattern in _KINDS.items() if pattern.search(text)), "")
 
 
-def _is_enabled(node: Node, request: Request) -> bool:
-    settings = node.access.settings_of(request.tenant)
+def _is_enabled(node: Node, tenant: str) -> bool:
+    settings = node.access.settings_of(tenant)
     return settings is not None and settings.reject_credentials
 
 
@@ -57,7 +64,7 @@ def needs_check(node: Node, request: Request) -> bool:
 
     If so, the caller must decode the whole body and pass it to `check`, which decides.
     """
-    return _is_enabled(node, request) and bool(find_credential(request.body))
+    return _is_enabled(node, request.tenant) and bool(find_credential(request.body))
 
 
 def check(node: Node, request: Request, model: Checked) -> None:
@@ -65,7 +72,7 @@ def check(node: Node, request: Request, model: Checked) -> None:
 
     If the body describes a flow, validate its `tasks` before calling this.
     """
-    if not _is_enabled(node, request):
+    if not _is_enabled(node, request.tenant):
         return
     for pointer, text in _fields(model):
         if kind := find_credential(text):
@@ -76,14 +83,30 @@ def check(node: Node, request: Request, model: Checked) -> None:
             raise CredentialInPayload(detail, errors=({"pointer": pointer, "detail": detail},))
 
 
+async def masked(node: Node, tenant: str, lines: list[NumberedLine]) -> list[NumberedLine]:
+    """Return a log's lines with a notice in place of each that contains a credential, if the tenant has `reject_credentials` set.
+
+    A log is never rejected, because it travels with an attempt's outcome.
+    """
+    if not _is_enabled(node, tenant):
+        return lines
+    await asyncio.sleep(0)  # a batch may have a thousand logs
+    notice = "[This line was removed, because it contained {} and the tenant has reject_credentials set.]"
+    return [replace(line, message=notice.format(kind)) if (kind := find_credential(line.message.encode())) else line for line in lines]
+
+
 def _fields(model: Checked) -> Iterator[tuple[str, bytes]]:
     """Yield the JSON pointer and content of each request field that must be searched for credentials."""
     if isinstance(model, SinkPut):
         yield from _pairs("/headers", model.headers or {})
         return
-    if model.payload:
-        yield "/payload", bytes(model.payload)
-    if not isinstance(model, RunCreate):
+    if isinstance(model, BroadcastBatch):
+        yield from ((f"/messages/{index}/payload", bytes(message.payload)) for index, message in enumerate(model.messages))
+        return
+    for field in content.CHECKED_REQUEST_FIELDS:
+        if value := getattr(model, field, None):
+            yield f"/{field}", bytes(value)
+    if not isinstance(model, RunCreate | CheckpointRequest):
         yield from _pairs("/labels", model.labels or {})
     if isinstance(model, CommonJobRequestFields) and isinstance(model.target, HttpTarget):
         yield from _pairs("/target/headers", model.target.headers or {})

@@ -116,6 +116,8 @@ class _StatusHistoryBuilder:
             self._due_ms = self._record.state.fire_at_ms
         elif row.cause in ("redrive", "run"):
             self._due_ms = row.at_ms
+        elif row.cause == "children_finished":
+            self._due_ms = max(self._due_ms, row.at_ms)
         self._attempt = row.attempt
         self._version = self._versions[index] - 1
         self._move(row.at_ms, self._seen, Status(row.after), actor=row.actor_shown, detail=row.detail_shown)
@@ -141,8 +143,9 @@ class _StatusHistoryBuilder:
         if self._seen in (Status.SCHEDULED, Status.RETRYING):
             cause = "fire" if self._seen is Status.SCHEDULED else "timer"
             state = self._record.state
-            # With `replace_payload`, a job's `fire_at` may be earlier than the job itself.
-            at_ms = max(self._due_ms, state.created_at_ms) if state.job_key else self._due_ms
+            # With `replace_payload` or `requested_at`, a job's `fire_at` may be earlier than the job itself.
+            may_be_backdated = state.job_key or state.start_deadline_ms >= 0
+            at_ms = max(self._due_ms, state.created_at_ms) if may_be_backdated else self._due_ms
             self._move(at_ms, self._seen, Status.QUEUED, actor=SCHEDULER, detail=cause, counts=False)
 
     def _claim(self, index: int) -> None:

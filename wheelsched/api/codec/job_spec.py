@@ -212,11 +212,15 @@ def spec_fields(node: Node, model: CommonJobRequestFields | JobPatch, faults: li
     labels = given(model.labels, None)
     if labels:
         check_labels(labels, faults)
+    max_attempts = given(retry.max_attempts, None)
+    if retry.for_s is not UNSET or (max_attempts or 0) > limits.RETRY_PERIOD_ATTEMPTS:
+        # A larger number is already among the faults, but the spec is encoded before they are raised.
+        max_attempts = limits.RETRY_PERIOD_ATTEMPTS
     timeout_s, target = model.timeout_s, None
     if isinstance(model, CommonJobRequestFields) and isinstance(model.target, HttpTarget):
         target, timeout_s = store_target(model.target, timeout_s, faults)
     fields = {
-        "max_attempts": given(retry.max_attempts, None) if retry.for_s is UNSET else limits.RETRY_PERIOD_ATTEMPTS,
+        "max_attempts": max_attempts,
         "retry_for_ms": ms_of(retry.for_s, None),
         "initial_backoff_ms": ms_of(retry.initial_backoff_s, None),
         "max_backoff_ms": ms_of(retry.max_backoff_s, None),

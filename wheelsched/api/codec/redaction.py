@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Hashable
 
 from msgspec import UNSET
 
-from wheelsched.api.codec import responses
+from wheelsched.api.codec import content, responses
 from wheelsched.api.context.request import Request, Response
 from wheelsched.core.limits import PAYLOAD_PREVIEW_BYTES
 from wheelsched.core.schemas.jobs import Job
@@ -80,7 +80,8 @@ def job(node: Node, request: Request, record: JobRecord, *, view: str = "full") 
     rendered = responses.job(record)
     is_hidden = hides(node, request, record.state.queue, record.spec)
     if is_hidden or view != "full":
-        rendered.payload = rendered.result = rendered.progress = rendered.checkpoint = rendered.last_error = UNSET
+        for name in content.JOB_FIELDS:
+            setattr(rendered, name, UNSET)
         if record.spec.target:
             rendered.target = responses.target_of(record.spec, has_content=False)
         if is_hidden:

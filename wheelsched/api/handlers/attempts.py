@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar, cast
 
 from msgspec import UNSET, Raw, UnsetType
 
-from wheelsched.api.codec import fast_path, responses
+from wheelsched.api.codec import credential_detection, fast_path, responses
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding, error_result
 from wheelsched.api.codec.job_spec import too_large
 from wheelsched.api.context.request import Request, Response, ok
@@ -182,9 +182,11 @@ async def checkpoint(node: Node, request: Request) -> Response:
     token = parse_token(request.name)
     strict_json.check_utf8(request.body)
     strict_json.check_depth(request.body)
-    state = bytes(strict_json.decode_part(CheckpointRequest, request.body, _CHECKPOINT_OPAQUE).state)
+    model = strict_json.decode_part(CheckpointRequest, request.body, _CHECKPOINT_OPAQUE)
+    state = bytes(model.state)
     if len(state) > (most := node.settings.limits.payload_bytes):
         raise too_large("state", len(state), most)
+    credential_detection.check(node, request, model)
     command = SaveCheckpoint(*token, b"" if state == b"null" else state, request.tenant, _checkpoint_number(request))
     return ok(_attempt_info(await node.propose(command)))
 
@@ -229,8 +231,10 @@ def _completion(node: Node, model: Completion) -> tuple[int, bytes, bytes, int]:
 def _ended(reply: Reply) -> CompletionInfo:
     state = reply.state
     assert state is not None
-    # If the job was redriven after the original completion, repeat the status that the original response had.
-    status = Status.DEAD if reply.replayed and state.status == Status.SCHEDULED else state.status
+    status = state.status
+    if reply.replayed and status == Status.SCHEDULED:
+        # The job has since been redriven, or is a parent that waits again. Repeat the status that the original response had.
+        status = Status.DEAD if state.attempt == state.attempt_base else Status.RETRYING
     return CompletionInfo(
         job_id=ids.format_job_id(state.job_id),
         status=responses.STATUS_NAMES[status],

@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 import msgspec
 from msgspec.structs import replace
 
-from wheelsched.api.codec import fast_path, legacy_fingerprints, responses
+from wheelsched.api.codec import content, fast_path, legacy_fingerprints, responses
 from wheelsched.api.codec.batch_items import error_result, results_json
 from wheelsched.api.codec.create_requests import ITEMS_AT_ONCE, parse_batch, parse_job
 from wheelsched.api.codec.idempotency import job_exists
@@ -229,7 +229,7 @@ class _ExistingJobBudget:
         self._left -= len(job)
         if self._left >= 0:
             return job
-        fields = decode_with_halves(_decode_members, _without(job, "payload", "result", "progress", "last_error"))
+        fields = decode_with_halves(_decode_members, _without(job, *content.JOB_FIELDS))
         return encode(fields | {"target": msgspec.Raw(_without(bytes(fields["target"]), "body"))})
 
 

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import redaction, responses
+from wheelsched.api.codec import credential_detection, redaction, responses
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers import jobs
 from wheelsched.cluster.routing.router import AGAIN
 from wheelsched.core import limits
-from wheelsched.core.errors import Forbidden, OutcomeUnknown, PayloadTooLarge, QuotaExceeded, Unavailable, WheelschedError
+from wheelsched.core.errors import Forbidden, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.instants import INSTANT_MS_MAX, format_instant, parse_instant
-from wheelsched.core.job_logs import NumberedLine
+from wheelsched.core.job_logs import BoundedLog, NumberedLine, fitted
 from wheelsched.core.schemas.attempts import AttemptLog, JobLogs, LogLine, LogLineInfo
 from wheelsched.core.schemas.base import given
 from wheelsched.core.schemas.problem import invalid, refusal
@@ -27,33 +27,30 @@ from wheelsched.node import Node
 def parse(node: Node, token: tuple[bytes, int, int], log: list[LogLine] | UnsetType) -> AppendLog | None:
     """Validate the `log` field of a request, and return the command that stores it, or None if there is nothing to store.
 
-    Before format 3 the lines are ignored. Rejecting them would hold up the outcome that they come with.
+    A log that is too long is trimmed, and before format 3 it is ignored. Rejecting it would hold up the outcome that it comes with.
     """
     if isinstance(log, UnsetType) or not log:
         return None
-    if len(log) > limits.LOG_LINES_MAX:
-        raise _too_large("/log", f"log has {len(log)} lines, but the limit is {limits.LOG_LINES_MAX}; send the first and the last ones")
-    lines = [_parse_line(node, index, line) for index, line in enumerate(log)]
-    if (size := sum(line.size_bytes for line in lines)) > limits.LOG_REQUEST_BYTES_MAX:
-        raise _too_large("/log", f"log has {size} bytes, but the limit is {limits.LOG_REQUEST_BYTES_MAX}; send fewer lines")
-    return AppendLog(*token, lines, dedup_id=node.rng.getrandbits(62) + 1) if node.upgrade.format >= 3 else None
+    # Each line counts for at least its overhead, so no line from the middle of a longer log could be kept.
+    half = limits.LOG_LINES_MAX // 2
+    indexes = range(len(log)) if len(log) <= 2 * half else [*range(half), *range(len(log) - half, len(log))]
+    # While it is trimmed, a line's number is its index in the request.
+    kept = BoundedLog(_parse_line(node, index, log[index]) for index in indexes).lines()
+    gap_at = next((position for position, line in enumerate(kept) if line.number != position), len(kept))
+    omitted_count = sum(line.number is UNSET for line in log[gap_at : gap_at + len(log) - len(kept)])
+    lines = [replace(line, number=given(log[line.number].number, 0)) for line in kept]
+    command = AppendLog(*token, lines, dedup_id=node.rng.getrandbits(62) + 1, omitted=(gap_at, omitted_count))
+    return command if node.upgrade.format >= 3 else None
 
 
 def _parse_line(node: Node, index: int, line: LogLine) -> NumberedLine:
-    if (size := len(line.message.encode())) > limits.LOG_MESSAGE_BYTES_MAX:
-        detail = f"log.{index}.message has {size} bytes, but the limit is {limits.LOG_MESSAGE_BYTES_MAX}; shorten it"
-        raise _too_large(f"/log/{index}/message", detail)
     try:
         at_ms = node.clock.wall_ms() if isinstance(line.at, UnsetType) else parse_instant(line.at)
     except ValueError as error:
         raise invalid(f"/log/{index}/at", f"log.{index}.at {shown(line.at)} {error}") from None
     if not 0 <= at_ms <= INSTANT_MS_MAX:
         raise invalid(f"/log/{index}/at", f"log.{index}.at {shown(line.at)} is not between the years 1970 and 9999")
-    return NumberedLine(given(line.number, 0), at_ms, given(line.level, "info"), line.message)
-
-
-def _too_large(pointer: str, detail: str) -> PayloadTooLarge:
-    return PayloadTooLarge(detail, errors=({"pointer": pointer, "detail": detail},))
+    return NumberedLine(index, at_ms, given(line.level, "info"), fitted(line.message))
 
 
 async def store_many(node: Node, tenant: str, logs: Mapping[int, AppendLog]) -> dict[int, WheelschedError]:
@@ -62,12 +59,12 @@ async def store_many(node: Node, tenant: str, logs: Mapping[int, AppendLog]) -> 
     A stale lease is not reported here, because the item's own heartbeat or completion reports it. If the tenant's storage is full, the
     lines are only counted.
     """
+    commands = [replace(log, tenant=tenant, lines=await credential_detection.masked(node, tenant, log.lines)) for log in logs.values()]
     try:
         try:
             await node.quotas.check_stored(tenant)
-            commands = [replace(command, tenant=tenant) for command in logs.values()]
         except QuotaExceeded:
-            commands = [replace(command, tenant=tenant, is_over_quota=True) for command in logs.values()]
+            commands = [replace(command, is_over_quota=True) for command in commands]
         replies = await node.propose_many(commands)
     except (Unavailable, OutcomeUnknown) as error:
         return dict.fromkeys(logs, error)

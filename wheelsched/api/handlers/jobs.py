@@ -42,6 +42,7 @@ from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
 from wheelsched.core.schemas.queues import Discarded
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Cancel, ClearTasks, CloseParent, DiscardJob, Redrive, Reply, RunNow, UpdateJob
+from wheelsched.model.fan_out import link_of
 from wheelsched.model.flows import decode_graph
 from wheelsched.model.rows import AttemptRow, encode_spec, status_of
 from wheelsched.model.states import Status
@@ -187,7 +188,10 @@ async def patch(node: Node, request: Request) -> Response:
         await blob_ref_checks.check_ref(node, request.tenant, command.payload_ref)
     if command.payload:
         await _check_storage_quota(node, request, job_id, command.payload)
-    command = replace(command, if_version=await _required_version(node, request, job_id), minute_max=node.quotas.minute_max(request.tenant))
+    minute_max = node.quotas.minute_max(request.tenant)
+    if minute_max and link_of((await record_of(node, request, job_id)).state).parent:
+        minute_max = node.quotas.children_minute_max(request.tenant)
+    command = replace(command, if_version=await _required_version(node, request, job_id), minute_max=minute_max)
     reply = await node.jobs.change(command)
     if reply.refusal == QuotaExceeded.code:
         raise node.quotas.minute_is_full(request.tenant, reply.detail)

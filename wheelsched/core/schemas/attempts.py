@@ -67,16 +67,13 @@ _LineNumber = Annotated[
 
 
 class LogLine(RequestModel, kw_only=True):
-    message: Annotated[str, Meta(description="Up to 8 KiB of text.")]
+    message: Annotated[str, Meta(description="The text. If it is longer than 8 KiB, its middle is cut out.")]
     at: Instant | UnsetType = UNSET
     level: LogLevelName | UnsetType = UNSET
     number: _LineNumber | UnsetType = UNSET
 
 
-_Log = Annotated[
-    list[LogLine],
-    Meta(description="Lines to add to the attempt's log, up to 256 KiB.", extra_json_schema={"maxItems": limits.LOG_LINES_MAX}),
-]
+_Log = Annotated[list[LogLine], Meta(description="Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB.")]
 
 
 class Heartbeat(RequestModel, kw_only=True):

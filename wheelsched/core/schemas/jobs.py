@@ -186,6 +186,13 @@ JobId = Annotated[str, Meta(extra_json_schema={"pattern": JOB_ID_PATTERN})]
 class JobCreate(JobTemplate, kw_only=True):
     run_at: Instant | UnsetType = UNSET
     delay_s: DelayS | UnsetType = UNSET
+    requested_at: (
+        Annotated[
+            Instant,
+            Meta(description="When the job was requested, if it is sent later. `start_deadline_s` counts as if it had been sent then."),
+        ]
+        | UnsetType
+    ) = UNSET
     job_key: JobKey | UnsetType = UNSET
     on_conflict: (
         Annotated[OnConflictName, Meta(description="What to do if an unfinished job has this `job_key`. The default is `allow`.")]

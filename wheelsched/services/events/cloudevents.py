@@ -39,6 +39,7 @@ _TYPE_BY_CAUSE: Final = {
     "release": "released",
     "close": "changed",
     "children_finished": "changed",
+    "child_redriven": "changed",
 }
 # (previous status, detail) for the event types that may have no history row.
 _PLAIN: Final[dict[str, tuple[StatusName | None, str | None]]] = {

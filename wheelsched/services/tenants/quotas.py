@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import QuotaExceeded, WheelschedError
-from wheelsched.model.commands import Create
+from wheelsched.model.commands import Create, CreateInFanOut
 from wheelsched.model.effects import Effect, TenantChanged
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.tenants import TenantRow
@@ -196,9 +196,16 @@ class QuotaEnforcer:
         row = self._limits_of(tenant)
         return 0 if row is None or row.max_due_per_minute < 0 else math.ceil(row.max_due_per_minute * 11 / (10 * self._group_count))
 
+    def children_minute_max(self, tenant: str) -> int:
+        """Return `minute_max` for children. They get the whole limit, because they all share their parent's group."""
+        row = self._limits_of(tenant)
+        return 0 if row is None else max(row.max_due_per_minute, 0)
+
     def with_minute_max(self, tenant: str, creates: list[Create]) -> list[Create]:
-        part = self.minute_max(tenant)
-        return [replace(create, minute_max=part) for create in creates] if part else creates
+        if not (share := self.minute_max(tenant)):
+            return creates
+        whole = self.children_minute_max(tenant)
+        return [replace(each, minute_max=whole if isinstance(each, CreateInFanOut) and each.parent else share) for each in creates]
 
     def minute_is_full(self, tenant: str, minute: str) -> QuotaExceeded:
         """Return the error for a job that was rejected because the tenant already has `max_due_per_minute` jobs due in `minute`.

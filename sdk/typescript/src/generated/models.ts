@@ -132,7 +132,7 @@ export interface BatchCompletion {
   /** Any JSON value. It is returned byte for byte. */
   result?: unknown | undefined;
   retryAfterS?: number | undefined;
-  /** Lines to add to the attempt's log, up to 256 KiB. */
+  /** Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. */
   log?: ReadonlyArray<LogLine> | undefined;
   token: string;
 }
@@ -142,7 +142,7 @@ export interface BatchHeartbeat {
   leaseS?: number | undefined;
   /** Any JSON value. It is returned byte for byte. */
   progress?: unknown | undefined;
-  /** Lines to add to the attempt's log, up to 256 KiB. */
+  /** Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. */
   log?: ReadonlyArray<LogLine> | undefined;
   token: string;
 }
@@ -171,6 +171,8 @@ export interface BatchJob {
   runAt?: Date | string | undefined;
   /** Seconds to wait after the request is accepted. */
   delayS?: number | undefined;
+  /** When the job was requested, if it is sent later. `startDeadlineS` counts as if it had been sent then. */
+  requestedAt?: Date | string | undefined;
   /** Your name for what the job is about, scoped to its queue: 1 to 255 characters, and no control characters. */
   jobKey?: string | undefined;
   /** What to do if an unfinished job has this `jobKey`. The default is `allow`. */
@@ -467,7 +469,7 @@ export interface Completion {
   /** Any JSON value. It is returned byte for byte. */
   result?: unknown | undefined;
   retryAfterS?: number | undefined;
-  /** Lines to add to the attempt's log, up to 256 KiB. */
+  /** Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. */
   log?: ReadonlyArray<LogLine> | undefined;
 }
 
@@ -766,7 +768,7 @@ export interface Heartbeat {
   leaseS?: number | undefined;
   /** Any JSON value. It is returned byte for byte. */
   progress?: unknown | undefined;
-  /** Lines to add to the attempt's log, up to 256 KiB. */
+  /** Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. */
   log?: ReadonlyArray<LogLine> | undefined;
 }
 
@@ -953,6 +955,8 @@ export interface JobCreate {
   runAt?: Date | string | undefined;
   /** Seconds to wait after the request is accepted. */
   delayS?: number | undefined;
+  /** When the job was requested, if it is sent later. `startDeadlineS` counts as if it had been sent then. */
+  requestedAt?: Date | string | undefined;
   /** Your name for what the job is about, scoped to its queue: 1 to 255 characters, and no control characters. */
   jobKey?: string | undefined;
   /** What to do if an unfinished job has this `jobKey`. The default is `allow`. */
@@ -1113,7 +1117,7 @@ export interface LatenessInfo {
 }
 
 export interface LogLine {
-  /** Up to 8 KiB of text. */
+  /** The text. If it is longer than 8 KiB, its middle is cut out. */
   message: string;
   /** An RFC 3339 timestamp with an offset or Z. */
   at?: Date | string | undefined;
@@ -1379,7 +1383,7 @@ export interface ReleaseInfo {
 export interface ReleaseRequest {
   /** Snooze the job for this many seconds. */
   delayS?: number | undefined;
-  /** Lines to add to the attempt's log, up to 256 KiB. */
+  /** Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. */
   log?: ReadonlyArray<LogLine> | undefined;
 }
 
@@ -1812,7 +1816,7 @@ export interface TenantPut {
   maxStoredBytes?: number | null | undefined;
   /** How many jobs the tenant may create for any one UTC minute. */
   maxDuePerMinute?: number | null | undefined;
-  /** Reject payloads, labels and headers with an obvious credential. */
+  /** Reject payloads, labels, headers, checkpoints and broadcasts with an obvious credential. */
   rejectCredentials?: boolean | undefined;
 }
 

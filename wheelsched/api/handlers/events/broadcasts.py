@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.api.codec import cursors, idempotency
+from wheelsched.api.codec import credential_detection, cursors, idempotency
 from wheelsched.api.codec.query_params import choice_in
 from wheelsched.api.context.long_polls import TIMER_SLACK_S, wait_at_leader
 from wheelsched.api.context.request import Request, Response, ok
@@ -26,7 +26,9 @@ _decode_position: Final = msgspec.msgpack.Decoder(Position).decode
 
 async def publish(node: Node, request: Request) -> Response:
     key = idempotency.header_key(request) or f"{node.rng.getrandbits(128):x}"
-    messages = strict_json.decode(BroadcastBatch, request.body).messages
+    batch = strict_json.decode(BroadcastBatch, request.body)
+    credential_detection.check(node, request, batch)
+    messages = batch.messages
     for index, message in enumerate(messages):
         _check_channel(request, message.channel, f"/messages/{index}/channel")
         if len(message.payload) > limits.BROADCAST_BYTES_MAX:

@@ -148,6 +148,7 @@ function eventText({ at, from, to, attempt, actor, detail }, following, job) {
     update: `changed${by}`,
     close: `closed${by}`,
     children_finished: "its last child finished",
+    child_redriven: "waits again for a redriven child",
     close_deadline: "dead: it was not closed in time",
     run: `made due${by}`,
     redrive: `redriven${by}`,
