@@ -1,5 +1,5 @@
 # make setup | test | test-slow | soak | demo | chaos | bench | peers | conformance | generate | lint | docs |
-# release-record | dist | image | image-test | chart | clean.
+# lock | fuzz | release-record | dist | image | image-test | chart | clean.
 # Everything lives in .venv and two node_modules folders; nothing outside the tree is touched.
 
 # Not .SHELLFLAGS: the make of macOS (3.81) does not know it.
@@ -14,13 +14,20 @@ PYTHON := $(VENV)/bin/python
 STAMP := $(VENV)/.setup-done
 # Python 3.11 or later; PYTHON3=python3.12 make setup chooses another.
 PYTHON3 ?= python3
-BUILD_INPUTS := pyproject.toml $(wildcard setup.py native/*.pyx native/*.pxd)
+# The versions of Python that pyproject.toml lists. CI tests the first and the last.
+PYTHONS := $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)",/\1/p' pyproject.toml)
+PYTHON_VERSION := $(shell "$$(command -v $(PYTHON) || echo $(PYTHON3))" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null)
+IS_SUPPORTED := $(filter $(PYTHON_VERSION),$(PYTHONS))
+# A later Python gets the latest packages instead, because the locked ones may have no wheels for it.
+LOCK_URL = $(shell $(PYTHON3) -c 'import pathlib; print(pathlib.Path("requirements.lock").resolve().as_uri())')
+LOCKED = $(if $(IS_SUPPORTED),PIP_CONSTRAINT=$(LOCK_URL) PIP_BUILD_CONSTRAINT=$(LOCK_URL))
+BUILD_INPUTS := pyproject.toml requirements.lock $(wildcard setup.py native/*.pyx native/*.pxd)
 TESTS := $(wildcard tests/e2e tests/sim tests/public tests/unit tests/integration tests/contract)
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
 PURE_TESTS := tests/integration/claims/test_long_polls.py tests/integration/scheduler/test_rebuild.py tests/integration/sdk/test_test_node.py
 # Four workers keep two cores busy, because tests that start processes mostly wait.
 LANES := -n 4 --dist loadgroup
-PIP_INSTALL := $(PYTHON) -m pip install --quiet --disable-pip-version-check --no-input
+PIP_INSTALL = $(LOCKED) $(PYTHON) -m pip install --quiet --disable-pip-version-check --no-input
 # Names of package hosts are nobody's business in a build log.
 WITHOUT_HOSTS := 2>&1 | sed -E '/is ignored: it is neither/d; s,(https?|file)://[^ ]*,(index),g' >&2
 TYPESCRIPT := sdk/typescript
@@ -32,13 +39,15 @@ VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py
 IMAGE ?= wheelsched:$(VERSION)
 ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
-.PHONY: setup test test-slow soak demo chaos bench peers conformance cron-year generate lint docs release-record dist image image-test chart clean
+.PHONY: setup test test-slow soak demo chaos bench peers conformance cron-year generate lint lock fuzz docs release-record dist image image-test chart clean
 
 setup: $(STAMP)
 
 $(STAMP): $(BUILD_INPUTS)
 	@$(PYTHON3) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo "wheelsched needs Python 3.11 or later; $(PYTHON3) is $$($(PYTHON3) --version 2>&1 || echo missing). PYTHON3=python3.12 make setup chooses another." >&2; exit 1; }
+	@test -n "$(IS_SUPPORTED)" || echo "warning: wheelsched supports Python $(firstword $(PYTHONS)) to $(lastword $(PYTHONS)), and this is $(PYTHON_VERSION)." \
+	  "Its dependencies may fail to install. To choose another Python: rm -rf $(VENV); PYTHON3=python$(lastword $(PYTHONS)) make setup" >&2
 	@test -x $(PYTHON) || $(PYTHON3) -m venv $(VENV) >/dev/null || { rm -rf $(VENV); \
 	  echo "$(PYTHON3) cannot make a virtual environment; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
 	@command -v cc >/dev/null || command -v gcc >/dev/null || \
@@ -124,6 +133,15 @@ lint: $(VENV)/.extra-test $(VENV)/.extra-dev $(NODE_STAMP)
 	$(PYTHON) -m mypy
 	@$(if $(NODE_STAMP),$(NPM) run lint,$(NO_NODE))
 
+# Pins the packages that pyproject.toml adds, and keeps the other pins. make lock ARGS=--upgrade moves them all to the latest versions.
+lock: $(VENV)/.extra-lock
+	@$(PYTHON) -m uv pip compile --quiet --universal --all-extras --no-annotate --python-version $(firstword $(PYTHONS)) $(ARGS) \
+	  --custom-compile-command 'make lock' -o requirements.lock pyproject.toml $(WITHOUT_HOSTS)
+
+# Needs clang. make fuzz MINUTES=30
+fuzz: $(VENV)/.extra-test $(VENV)/.extra-fuzz
+	@VENV=$(VENV) .ci/address-sanitizer fuzz $(or $(MINUTES),10)
+
 docs: $(VENV)/.extra-docs
 	@$(PYTHON) docs/build_site.py
 
@@ -138,8 +156,8 @@ dist image-test: export TESTS_USE_NETWORK := 1
 # The sdist, and from it the wheel for this machine; then both are tried.
 dist: $(VENV)/.extra-test $(VENV)/.extra-release
 	rm -rf dist
-	@$(PYTHON) -m build --quiet $(WITHOUT_HOSTS)
-	$(PYTHON) -m pytest -q --durations=2 tests/release/check_dist.py
+	@$(LOCKED) $(PYTHON) -m build --quiet $(WITHOUT_HOSTS)
+	@$(LOCKED) $(PYTHON) -m pytest -q --durations=2 tests/release/check_dist.py
 
 # make image IMAGE=registry.example.org/wheelsched:1 BASE=python:3.14-slim
 image:

@@ -59,7 +59,8 @@ def test_a_program_written_for_a_release_works_with_todays_node(release, sdk, tm
     try:
         node.start()
         program = Path(__file__).with_name("programs") / f"for_{release}.py"
-        check = f"import runpy, wheelsched; assert wheelsched.__file__.startswith({str(tree)!r}); runpy.run_path({str(program)!r})"
+        check = f"import runpy, wheelsched; assert wheelsched.__file__.startswith({str(tree)!r}); "
+        check += f"runpy.run_path({str(program)!r}, run_name='__main__')"
         done = subprocess.run(
             [sys.executable, "-W", "error::DeprecationWarning:wheelsched", "-c", check, node.url],
             cwd=tmp_path,

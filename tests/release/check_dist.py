@@ -45,7 +45,7 @@ def test_a_tag_is_the_version_and_has_its_date_in_the_changelog() -> None:
         assert re.search(rf"^## {re.escape(__version__)}, \d{{4}}-\d\d-\d\d$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
 
 
-@pytest.mark.parametrize(("package", "said"), [(WHEEL, "native"), (SDIST, "pure Python")], ids=["wheel", "sdist"])
+@pytest.mark.parametrize(("package", "said"), [(WHEEL, "native wheel"), (SDIST, "pure Python")], ids=["wheel", "sdist"])
 def test_the_readme_works_after_an_install_without_a_compiler(package: Path, said: str, tmp_path: Path) -> None:
     run(sys.executable, "-m", "venv", tmp_path)
     run(tmp_path / "bin/pip", "install", "--no-cache-dir", package, CC="no-compiler")
