@@ -85,7 +85,7 @@ test-slow: $(VENV)/.extra-test $(NODE_STAMP)
 	$(PYTHON) -m pytest -q --maxfail=5 --durations=10 $(LANES) -m slow $(TESTS)
 
 # The same at length: an hour or so. ROUNDS of kills; all seeds and zones; thousands of examples; all units without the compiled parts.
-soak: $(VENV)/.extra-test
+soak: $(VENV)/.extra-test $(if $(NODE_STAMP),benchmarks/peers/node_modules/.installed)
 	WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(LANES) tests/unit tests/integration tests/contract
 	HYPOTHESIS_PROFILE=thorough WHEELSCHED_TEST_ALL=1 WHEELSCHED_TEST_ZONES=1 $(PYTHON) -m pytest --maxfail=5 $(LANES) tests/unit tests/integration tests/contract tests/sim
 	E2E_CRASH_ROUNDS=$(or $(ROUNDS),60) E2E_SCHEMA_EXAMPLES=100 E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 E2E_SOCKET_ROUNDS=20000 \

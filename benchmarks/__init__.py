@@ -2,7 +2,7 @@
 
 run.py      runs everything in `micro/` and writes one results file (`make bench`)
 micro/      short measurements of one layer each, beside a baseline
-scenarios/  long runs on whole nodes, with bounds that `--check` enforces
+scenarios/  long runs on whole nodes, which `python -m benchmarks.scenarios --help` lists
 baselines/  the systems that wheelsched is compared with
 peers/      the producers and workers for the comparison with BullMQ and Graphile Worker (`make peers`)
 harness/    the load generator, node processes and result tables that all of them share

@@ -20,7 +20,8 @@ from tests.harness.cluster_process import ClusterProcesses
 TENANTS, QUEUES, BATCH_JOBS = 100, 10, 1_000
 # What a job may take on disk, with room for compactions.
 DISK_BYTES_PER_JOB: Final = 1_200
-_SETTINGS: Final = {"logging.level": "warning", "scheduler.loop_lag_max_ms": 60_000}
+# The background check for damage would fill the caches and add its CPU time.
+_SETTINGS: Final = {"logging.level": "warning", "scheduler.loop_lag_max_ms": 60_000, "store.check_interval_s": 0}
 _WORDS: Final = ["invoice", "reminder", "payment", "seat", "hold", "release", "merchant", "settlement", "report", "order", "amount"]
 
 
@@ -39,9 +40,7 @@ class Setup:
             needed, free = copies * self.jobs * DISK_BYTES_PER_JOB + 4 * 1024**3, shutil.disk_usage(folder).free
             if free < needed:
                 raise BenchmarkFailed(f"{folder.parent} has {free / 1e9:.0f} GB free, but needs {needed / 1e9:.0f} GB; set BENCH_DIR")
-            # The background check would fill the caches and add its CPU time. Release 0.2 has neither the check nor its setting.
-            unchecked = {"store.check_interval_s": 0} if (self.tree / "wheelsched/node/damage_check.py").exists() else {}
-            given = {**_SETTINGS, **unchecked, **(settings or {}), **self.settings}
+            given = {**_SETTINGS, **(settings or {}), **self.settings}
             cluster = ClusterProcesses(folder, 1, group_count=self.groups, settings=given)
             cluster.nodes["n1"].release = self.tree
             try:

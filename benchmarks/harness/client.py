@@ -10,7 +10,6 @@ import asyncio
 import itertools
 import json
 import random
-import ssl
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
@@ -140,12 +139,9 @@ def completion_request(jobs: Sequence[Claimed]) -> bytes:
 class Connection(asyncio.Protocol):
     """Keep-alive, one request at a time. `on_answer(status, body)` is called for each answer, `on_lost()` where there comes none."""
 
-    __slots__ = ("_buffer", "_header", "_needed", "_transport", "head", "on_answer", "on_lost", "refused")
+    __slots__ = ("_buffer", "_needed", "_transport", "head", "on_answer", "on_lost")
 
-    def __init__(self, header: str = "") -> None:
-        """`header`: a line that every request gets."""
-        self._header = f"\r\n{header}\r\n".encode() if header else b""
-        self.refused = 0  # answers after which `ask` asked again
+    def __init__(self) -> None:
         self.head = b""  # the status line and headers of the last response
         self._buffer = b""
         self._needed = 0
@@ -165,7 +161,7 @@ class Connection(asyncio.Protocol):
             raise BenchmarkFailed("the node has closed the connection")
         if _SERIAL in request:
             request = request.replace(_SERIAL, b"%028x" % next(_serials))
-        self._transport.write(request.replace(b"\r\n", self._header, 1) if self._header else request)
+        self._transport.write(request)
 
     def data_received(self, data: bytes) -> None:
         if self._buffer:
@@ -212,7 +208,6 @@ class Connection(asyncio.Protocol):
                 return body
             if status not in (429, 503):
                 raise BenchmarkFailed(f"status {status}: {body[:500]!r}")
-            self.refused += 1
             await asyncio.sleep(RETRY_S)
 
     def close(self) -> None:
@@ -238,13 +233,13 @@ def _content_length(head: bytes) -> int:
 
 
 @asynccontextmanager
-async def connections(port: int, count: int, *, tls: ssl.SSLContext | None = None, header: str = "") -> AsyncIterator[list[Connection]]:
+async def connections(port: int, count: int) -> AsyncIterator[list[Connection]]:
     """Open connections to a node of this machine; closed at the end."""
     loop = asyncio.get_running_loop()
     opened: list[Connection] = []
     try:
         for _ in range(count):
-            _, connection = await loop.create_connection(lambda: Connection(header), "127.0.0.1", port, ssl=tls)
+            _, connection = await loop.create_connection(Connection, "127.0.0.1", port)
             opened.append(connection)
         yield opened
     finally:
@@ -511,11 +506,3 @@ async def meanwhile(*loops: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
         yield
         for task in running:
             task.cancel()
-
-
-async def poll(port: int, path: str, every_s: float, *, after_s: float = 0) -> None:
-    """Ask again and again, until cancelled."""
-    async with connections(port, 1) as (line,):
-        await asyncio.sleep(after_s)
-        while True:
-            await asyncio.gather(line.ask(get(path)), asyncio.sleep(every_s))

@@ -30,7 +30,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 START_S_MAX: Final = 120.0
 STOP_S_MAX: Final = 30.0
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
-_WIDTH_PIPED: Final = 140
+_WIDTH_PIPED: Final = 400  # so that each row of a table stays on one line
 
 
 class BenchmarkFailed(RuntimeError):
@@ -327,12 +327,9 @@ class Node:
         return int(Path(f"/proc/{self.pid}/statm").read_text().split()[1]) * _PAGE_BYTES
 
     def rss_peak_bytes(self) -> int:
-        """Since the process began, or since `reset_peak`."""
+        """Since the process began."""
         lines = Path(f"/proc/{self.pid}/status").read_text().splitlines()
         return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM"))
-
-    def reset_peak(self) -> None:
-        Path(f"/proc/{self.pid}/clear_refs").write_text("5")
 
     def cpu_s(self) -> float:
         return process_cpu_s(self.pid)
@@ -374,11 +371,6 @@ def temporary_directory() -> Iterator[Path]:
 def process_cpu_s(pid: int) -> float:
     """User and system time of all threads of a process."""
     return time.clock_gettime(~pid << 3 | 2)  # what clock_getcpuclockid(3) gives on Linux; /proc counts in steps of 10 ms
-
-
-def stolen_s() -> float:
-    """For how long the host has kept this virtual machine's cores waiting: from a hundredth of the time on, a p99 tells of that."""
-    return int(Path("/proc/stat").read_text().split()[8]) / os.sysconf("SC_CLK_TCK")
 
 
 def directory_bytes(path: Path) -> int:

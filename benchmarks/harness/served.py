@@ -12,7 +12,6 @@ from pathlib import Path
 
 from benchmarks.harness.common import ROOT, BenchmarkFailed, temporary_directory
 from tests.harness.cluster_process import ClusterProcesses
-from tests.harness.machines import Machines
 from wheelsched.core.ids import GROUP_COUNT_DEFAULT
 from wheelsched.core.settings import SchedulerSettings
 
@@ -37,20 +36,6 @@ def served_cluster(
             yield cluster
         finally:
             cluster.kill()
-
-
-@contextmanager
-def served_machine(processes: int) -> Iterator[Machines]:
-    """Run a single machine with several node processes, and yield it once each holds its share of the groups."""
-    with temporary_directory() as folder:
-        machine = Machines(folder, 1, processes, group_count=GROUP_COUNT_DEFAULT, settings=_SETTINGS)
-        try:
-            machine.start()
-            machine.wait_settled()
-            yield machine
-            machine.nodes["n1"].terminate()  # after a kill, its processes could still be writing while the folder is deleted
-        finally:
-            machine.kill()
 
 
 def _are_leaders_spread(cluster: ClusterProcesses) -> bool:

@@ -1,4 +1,4 @@
-"""What the benchmarks of zones and regions share: a steady load with an SDK worker, and the nodes' logs as events."""
+"""For a cluster that spans zones: a steady load with an SDK worker, and the nodes' logs as events."""
 
 from __future__ import annotations
 

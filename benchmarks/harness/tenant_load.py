@@ -36,7 +36,6 @@ class TenantLoad:
     def __init__(self, cluster: ClusterProcesses) -> None:
         self.late_ms: dict[str, list[float]] = {PRECISE: [], FLEXIBLE: []}
         self.rejected: Counter[str] = Counter()
-        self.completed_count = 0
         self._ports = list(cluster.http_ports.values())
         self._rng = random.Random(1)
         self._numbers = itertools.count()
@@ -139,7 +138,6 @@ class TenantLoad:
                             self.rejected[f"claim {status}"] += 1
                             await asyncio.sleep(1)
                             continue
-                        self.completed_count += len(jobs)
                         jobs, wait_s = decode_claims(response), 30
                         for job in jobs:
                             self.note_start(job.payload.number, job.payload.kind, job.fire_at)

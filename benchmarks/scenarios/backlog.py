@@ -8,11 +8,11 @@
           in the page cache, and measure their lateness and how much the event loop itself reads from disk. Then do so for a listing.
 `sweep`   Restart a node with 200,000 jobs and about 8,000 queues. Compare the lateness of precise jobs in the first five seconds, while
           the new leader looks through all queues for expired jobs, with that afterwards.
-`backup`  Back up 2 million jobs to a directory, give 1% of them a new payload, bring the backup up to date, and restore it. A release
-          without continuous backups takes a one-off backup each time.
+`backup`  Back up 2 million jobs to a directory, give 1% of them a new payload, bring the backup up to date, and restore it.
 
 The jobs belong to 100 tenants, and have the caller's own keys and 500-byte payloads. The data goes to `$BENCH_DIR` or the temporary
 directory, which must be on a disk. Everything is measured for the working tree, or for `--commit`, and with `--beside` for a second tree.
+Both must be release 0.3.0 or later.
 """
 
 from __future__ import annotations
@@ -61,7 +61,6 @@ PROBE_RATE, PROBE_ALONE_S = 40, 20
 SWEPT_QUEUES, SWEEP_S = 9_000, 5
 START_UP_S: Final = 16  # a node has done its periodic work once by then
 RECEIVING_BYTES_MIN: Final = 10_000_000  # in two seconds
-WRITTEN: Final = "bytes written per job"
 
 
 def fill(setup: Setup) -> list[Figure]:
@@ -81,7 +80,7 @@ def fill(setup: Setup) -> list[Figure]:
         with_load(cluster, measure)
         disk_bytes = directory_bytes(cluster.nodes["n1"].data_dir / "db")
     return [
-        Figure(WRITTEN, sum(written) / 20, "bytes"),
+        Figure("bytes written per job", sum(written) / 20, "bytes"),
         Figure("the same in the last twentieth", written[-1], "bytes"),
         Figure("disk per job", disk_bytes / (20 * step), "bytes"),
         Figure("CPU per job", sum(cpu_us) / 20, "us"),
@@ -115,8 +114,6 @@ def copy(setup: Setup) -> list[Figure]:
         await load.wait_started(expected)
         return load.take_lateness()[PRECISE], *spent
 
-    # Release 0.2 keeps its first replication factor, so it moves a share of the groups to a new node instead of copying all.
-    shares = {"n2": 1, "n3": 1} if (setup.tree / "wheelsched/store/sorted_files.py").exists() else {"n2": 0.5, "n3": 0.25}
     written: dict[str, int] = {}
 
     def groups() -> list[Any]:
@@ -128,7 +125,7 @@ def copy(setup: Setup) -> list[Figure]:
         if written[name] - before > RECEIVING_BYTES_MIN:
             return False
         arrived = sum(any(one["node"] == name and one["role"] == "voter" for one in group["replicas"]) for group in groups())
-        return arrived >= setup.groups * shares[name]
+        return arrived >= setup.groups
 
     def is_balanced() -> bool:
         return sum(group["leader"] == "n2" for group in groups()) >= setup.groups // 2 - 1
@@ -162,16 +159,15 @@ def copy(setup: Setup) -> list[Figure]:
         await asyncio.to_thread(cluster.wait, "both nodes lead half of the groups", is_balanced, 300, pause_s=2)
         pair, _, _ = await probe_alone(load)
         third, _, _ = await probe_while_adding(load, "n3")
-        copied_jobs = setup.jobs * shares["n2"]
         # Replication makes the precise jobs more expensive, and covers half of the groups on average during the copy.
-        copy_us = (copy_cpu_s - (before_cpu_s + after_cpu_s) / (before_s + after_s) * copy_s) * 1e6 / copied_jobs
+        copy_us = (copy_cpu_s - (before_cpu_s + after_cpu_s) / (before_s + after_s) * copy_s) * 1e6 / setup.jobs
         before_ms, during_ms, pair_ms, third_ms = (percentile(late_ms, 0.99) for late_ms in (before, during, pair, third))
         return [
             Figure("CPU to create a job", create_us, "us"),
             Figure("CPU to copy a job, on both sides", copy_us, "us", note="without that of the precise jobs"),
             Figure("CPU to copy, to that to create", copy_us / create_us, "x", 0.25),
-            Figure("rate of the copy", copied_jobs / copy_s, "jobs/s"),
-            Figure("disk per job at the second node", disk_bytes / copied_jobs, "bytes"),
+            Figure("rate of the copy", setup.jobs / copy_s, "jobs/s"),
+            Figure("disk per job at the second node", disk_bytes / setup.jobs, "bytes"),
             Figure("precise p99 of one node", before_ms, "ms"),
             Figure("precise p99 while it copies to a second", during_ms, "ms"),
             Figure(
@@ -296,13 +292,10 @@ def sweep(setup: Setup) -> list[Figure]:
 
 
 def backup(setup: Setup) -> list[Figure]:
-    is_continuous, timeout_s = (setup.tree / "wheelsched/services/backup/continuous").is_dir(), 600 + setup.jobs / 1_000
+    timeout_s = 600 + setup.jobs / 1_000
 
-    def back_up(name: str) -> tuple[Path, float]:
-        """Wait until a backup has everything up to now. Return its directory, and all bytes that were written to it."""
-        if not is_continuous:
-            run_command(setup.tree, "backup", folder / name, "--url", node.url)
-            return folder / name, sum(map(directory_bytes, folder.iterdir()))
+    def back_up() -> float:
+        """Wait until the backup has everything up to now. Return all bytes that were written to it."""
         until_ms = now_ms()
 
         def is_current() -> bool:
@@ -312,7 +305,7 @@ def backup(setup: Setup) -> list[Figure]:
         cluster.wait("the backup is current", is_current, timeout_s, pause_s=0.5)
         with urllib.request.urlopen(f"{node.url}/metrics") as response:
             samples = (sample for family in text_string_to_metric_families(response.read().decode()) for sample in family.samples)
-            return folder, next(sample.value for sample in samples if sample.name == "wheelsched_backup_uploaded_bytes_total")
+            return next(sample.value for sample in samples if sample.name == "wheelsched_backup_uploaded_bytes_total")
 
     async def change(load: TenantLoad) -> None:
         await for_each(payloads, lambda job: load.must("PATCH", f"/v1/jobs/{job[1]}", job[0], {"payload": payloads[job]}))
@@ -333,19 +326,18 @@ def backup(setup: Setup) -> list[Figure]:
         wait_until_quiet(cluster)
         node.terminate(120)
         folder.mkdir()
-        if is_continuous:
-            node.settings |= {"backups.url": folder.as_uri(), "backups.lag_max_s": 10}
+        node.settings |= {"backups.url": folder.as_uri(), "backups.lag_max_s": 10}
         cluster.start()
         cpu_before, start_s = cpu_s(cluster), time.monotonic()
-        _, base_bytes = back_up("first")
+        base_bytes = back_up()
         base_s = time.monotonic() - start_s
         base_cpu_s = cpu_s(cluster) - cpu_before
         with_load(cluster, change)
-        latest, all_bytes = back_up("second")
+        all_bytes = back_up()
         node.kill()
         shutil.rmtree(node.data_dir)
         start_s = time.monotonic()
-        run_command(setup.tree, "restore", latest, "--config", cluster.file, temporary=cluster.folder)
+        run_command(setup.tree, "restore", folder, "--config", cluster.file, temporary=cluster.folder)
         restore_s = time.monotonic() - start_s
         node.settings.pop("backups.url", None)
         cluster.start()
@@ -399,8 +391,6 @@ def main() -> int:
         report(f"{arguments.part}, before measuring {arguments.beside}", figures, check=False)
         others = {figure.name: figure.value for figure in part(replace(setup, tree=tree_of(arguments.beside)))}
         figures = [replace(figure, note=f"{arguments.beside}: {others[figure.name]:,.2f}") for figure in figures]
-        if WRITTEN in others:
-            figures.append(Figure(f"bytes written, to those of {arguments.beside}", figures[0].value / others[WRITTEN], "x", 0.5))
     return report(f"{arguments.part}, {setup.jobs:,} jobs", figures, check=arguments.check)
 
 

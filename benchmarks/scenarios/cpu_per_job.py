@@ -1,6 +1,6 @@
-"""Compares the server's CPU time per job with that of an earlier commit, and with a minimal PostgreSQL queue.
+"""The server's CPU time per job, beside a minimal PostgreSQL queue and optionally an earlier commit.
 
-`python -m benchmarks.scenarios.cpu_per_job [--against 9f19729] [--nodes 1 3] [--only LOAD] [--rounds 5] [--own-keys] [--check]`.
+`python -m benchmarks.scenarios.cpu_per_job [--against COMMIT] [--nodes 1 3] [--only LOAD] [--rounds 5] [--own-keys] [--check]`.
 
 All servers run at the same time, and each load goes to them in turn in short blocks, so a change in the machine's speed affects them
 alike. Nodes have 32 groups. Every job has a 500-byte payload and an idempotency key, which is made as the SDK makes it. CPU time covers
@@ -30,8 +30,7 @@ from benchmarks.harness.served import built_tree
 
 CALLERS: Final = 32
 TRICKLE_PER_S: Final = 200
-MEMORY_RATIO_MAX: Final = 1.1
-# With the caller's own keys, and for lateness, the goal is "no worse". The margin allows for noise.
+# Against an earlier commit, the goal is "no worse". The margin allows for noise.
 NO_WORSE: Final = 1.1
 _DAY_MS: Final = 86_400_000
 _QUEUES: Final = (f"q{number}" for number in itertools.count())
@@ -39,14 +38,13 @@ _QUEUES: Final = (f"q{number}" for number in itertools.count())
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """A workload and its goals. `run` returns the lateness of the claims, in milliseconds, if the load measures that.
+    """A workload and its goal. `run` returns the lateness of the claims, in milliseconds, if the load measures that.
 
-    `ratio_max` bounds CPU time relative to the earlier commit, by number of nodes. `table_ratio_max` bounds one node against PostgreSQL.
+    `table_ratio_max` bounds one node's CPU time relative to that of PostgreSQL.
     """
 
     run: Callable[[Sequence[Caller], int], Awaitable[list[float]]]
     jobs: int
-    ratio_max: Mapping[int, float]
     table_ratio_max: float
 
 
@@ -85,11 +83,11 @@ async def _trickle(callers: Sequence[Caller], jobs: int) -> list[float]:
 
 
 LOADS: Final = {
-    "single-create": Load(partial(_creates, 1, 32), 2_000, {3: 0.55, 1: 0.8}, 1.1),
-    "single-life": Load(partial(_lives, 1, 16), 1_000, {3: 0.6, 1: 0.8}, 1.0),
-    "batch-create": Load(partial(_creates, 100, 8), 20_000, {3: 0.6, 1: 0.9}, 1.8),
-    "batch-life": Load(partial(_lives, 100, 4), 12_000, {3: 0.6, 1: 0.75}, 1.2),
-    "trickle": Load(_trickle, 400, {3: 0.8, 1: 0.8}, 1.6),
+    "single-create": Load(partial(_creates, 1, 32), 2_000, 1.1),
+    "single-life": Load(partial(_lives, 1, 16), 1_000, 1.0),
+    "batch-create": Load(partial(_creates, 100, 8), 20_000, 1.8),
+    "batch-life": Load(partial(_lives, 100, 4), 12_000, 1.2),
+    "trickle": Load(_trickle, 400, 1.6),
 }
 
 
@@ -112,37 +110,39 @@ async def measure(servers: Mapping[str, Server], load: Load, rounds: int, scale:
 def compare(size: int, given: argparse.Namespace) -> list[Figure]:
     """Measure every chosen load on clusters of `size` nodes."""
     title = "one node" if size == 1 else f"{size} nodes"
-    earlier_tree = built_tree(given.against)
+    earlier_tree = built_tree(given.against) if given.against else None
     with ExitStack() as stack:
-        servers = {
-            "now": stack.enter_context(alternatives.node(size, own_keys=given.own_keys)),
-            "earlier": stack.enter_context(alternatives.node(size, earlier_tree)),
-        }
+        servers = {"now": stack.enter_context(alternatives.node(size, own_keys=given.own_keys))}
+        if earlier_tree:
+            servers["earlier"] = stack.enter_context(alternatives.node(size, earlier_tree, own_keys=given.own_keys))
+        rss_mib = {name: server.rss_bytes() / 2**20 for name, server in servers.items()}
+        figures = _figures(f"{title}: idle memory", rss_mib, "MiB")
         if size == 1 and not given.own_keys and (table := stack.enter_context(alternatives.table())):
             servers["table"] = table
-        now_mib, earlier_mib = (servers[name].rss_bytes() / 2**20 for name in ("now", "earlier"))
-        figures = [_ratio(f"{title}: idle memory", now_mib, earlier_mib, "MiB", MEMORY_RATIO_MAX)]
         for name in given.only or LOADS:
             load = LOADS[name]
             found = run_loop(measure(servers, load, given.rounds, given.scale))
             cpu_us = {server: median(samples.cpu_us) for server, samples in found.items()}
-            bound = NO_WORSE if given.own_keys else load.ratio_max.get(size)
-            figures.append(_ratio(f"{title}: {name}", cpu_us["now"], cpu_us["earlier"], "us", bound))
-            if "table" in cpu_us:
-                figures.append(_ratio(f"{title}: {name}, against the table", cpu_us["now"], cpu_us["table"], "us", load.table_ratio_max))
+            figures += _figures(f"{title}: {name}", cpu_us, "us", load.table_ratio_max)
             if found["now"].late_ms:
-                now_p99, earlier_p99 = (percentile(found[server].late_ms, 0.99) for server in ("now", "earlier"))
-                figures.append(_ratio(f"{title}: {name}, p99 lateness", now_p99, earlier_p99, "ms", NO_WORSE))
+                p99_ms = {server: percentile(samples.late_ms, 0.99) for server, samples in found.items()}
+                figures += _figures(f"{title}: {name}, p99 lateness", p99_ms, "ms")
     return figures
 
 
-def _ratio(name: str, value: float, reference: float, unit: str, bound: float | None) -> Figure:
-    return Figure(name, value / reference, "times", bound, f"{value:,.1f} {unit} against {reference:,.1f}")
+def _figures(name: str, values: Mapping[str, float], unit: str, table_ratio_max: float | None = None) -> list[Figure]:
+    """Return the working tree's figure, and its ratio to that of each other server."""
+    figures = [Figure(name, values["now"], unit)]
+    for server, label, bound in (("earlier", "the earlier commit", NO_WORSE), ("table", "the table", table_ratio_max)):
+        if server in values:
+            note = f"it has {values[server]:,.1f} {unit}"
+            figures.append(Figure(f"{name}, against {label}", values["now"] / values[server], "times", bound, note))
+    return figures
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--against", default="9f19729", metavar="COMMIT", help="the commit to compare with; the goals assume the default")
+    parser.add_argument("--against", metavar="COMMIT", help="also run the nodes of this commit, which takes minutes to compile")
     parser.add_argument("--nodes", type=int, nargs="+", default=[1, 3], help="cluster sizes")
     parser.add_argument("--only", action="append", choices=LOADS, help="run only this load; may be repeated")
     parser.add_argument("--rounds", type=int, default=5)
@@ -151,7 +151,7 @@ def main() -> int:
     parser.add_argument("--check", action="store_true", help="exit with 1 if a goal is missed")
     given = parser.parse_args()
     figures = [figure for size in given.nodes for figure in compare(size, given)]
-    return report(f"server CPU per job, against {given.against}", figures, check=given.check)
+    return report("server CPU per job", figures, check=given.check)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Leaders that go: `python -m benchmarks.scenarios.failover [--kills 50] [--groups 8] [--rolls 2] [--check]`.
+"""Killed leaders and rolling restarts: `python -m benchmarks.scenarios.failover [--kills 50] [--groups 8] [--rolls 2] [--check]`.
 
 Three nodes as processes of this machine. In every group a precise job comes due each 50 ms, created long before, and workers with long
 polls on all nodes take them.

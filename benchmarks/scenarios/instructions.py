@@ -1,4 +1,4 @@
-"""Machine instructions a job, which do not depend on what else the machine does.
+"""Machine instructions that the server spends on a job, which do not depend on what else the machine does.
 
 `python -m benchmarks.scenarios.instructions [jobs] [groups] [--own-keys]`. Without the option, keys are placed as the SDK's are.
 
@@ -8,6 +8,7 @@ the timers of the slowed run would count in. Counts underrate what waits for mem
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import os
 import re
@@ -135,4 +136,8 @@ def _batch(size: int) -> bytes:
 
 
 if __name__ == "__main__":
-    main(*(int(word) for word in sys.argv[1:] if word != "--own-keys"), own_keys="--own-keys" in sys.argv)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("jobs", type=int, nargs="?", default=4_000, help="a multiple of 100 (4,000)")
+    parser.add_argument("groups", type=int, nargs="?", default=32, help="Raft groups (32)")
+    parser.add_argument("--own-keys", action="store_true", help="send keys that the caller chose, which the server hashes")
+    main(**vars(parser.parse_args()))

@@ -11,9 +11,6 @@ import argparse
 import asyncio
 import random
 import sys
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, nullcontext
-from statistics import median
 
 from benchmarks.harness.client import (
     Claimed,
@@ -35,14 +32,11 @@ from benchmarks.harness.common import BenchmarkFailed, Figure, Node, percentile,
 
 AHEAD_MS = 2_000.0
 STEP_MS = 100.0
-ROUNDS = 5
 
 
-async def create_ahead(
-    line: Connection, queue: str, *, rate: float, seconds: float, kind: str = "", seed: int = 1, ahead_ms: float = AHEAD_MS
-) -> int:
-    """Create `rate` jobs a second for so long, each due at a random ms of the 100 that begin `ahead_ms` later; how many."""
-    rng = random.Random(seed)
+async def create_ahead(line: Connection, queue: str, *, rate: float, seconds: float) -> int:
+    """Create `rate` jobs a second for so long, each due at a random ms of the 100 that begin `AHEAD_MS` later; how many."""
+    rng = random.Random(1)
     began, created, debt = now_ms(), 0, 0.0
     for step in range(int(seconds * 1000 / STEP_MS)):
         at_ms = began + step * STEP_MS
@@ -50,14 +44,14 @@ async def create_ahead(
         debt += rate * STEP_MS / 1000
         count, debt = int(debt), debt % 1
         if count:
-            due = [at_ms + ahead_ms + rng.random() * STEP_MS for _ in range(count)]
-            jobs = [a_job(queue, created + place, run_at_ms=run_at, kind=kind) for place, run_at in enumerate(due)]
+            due = [at_ms + AHEAD_MS + rng.random() * STEP_MS for _ in range(count)]
+            jobs = [a_job(queue, created + place, run_at_ms=run_at) for place, run_at in enumerate(due)]
             await line.ask(batch_request(jobs))
             created += count
     return created
 
 
-async def lateness_ms(node: Node, seconds: float, *, rate: float = 200, workers: int = 32, ahead_ms: float = AHEAD_MS) -> list[float]:
+async def lateness_ms(node: Node, seconds: float, *, rate: float, workers: int) -> list[float]:
     """Of each job, at its worker."""
     late_ms: list[float] = []
     worked = Worked()
@@ -67,28 +61,11 @@ async def lateness_ms(node: Node, seconds: float, *, rate: float = 200, workers:
 
     async with connections(node.port, workers + 1) as (creating, *lines), asyncio.timeout(seconds * 4 + 120), asyncio.TaskGroup() as tasks:
         working = [tasks.create_task(work(line, "late", worked, jobs_max=1, wait_s=20.0, on_jobs=on_jobs)) for line in lines]
-        created = await create_ahead(creating, "late", rate=rate, seconds=seconds, ahead_ms=ahead_ms)
+        created = await create_ahead(creating, "late", rate=rate, seconds=seconds)
         await stop_when(working, lambda: worked.jobs >= created)
     if worked.numbers != created * (created - 1) // 2:
         raise BenchmarkFailed(f"{worked.jobs} jobs came, not one of each of {created}")
     return late_ms
-
-
-async def felt(
-    node: Node, name: str, other: Callable[[], AbstractAsyncContextManager[object]], seconds: float, *, times_max: float | None = None
-) -> list[Figure]:
-    """What precise jobs feel of something else: p99 without it and within `other()`, medians of rounds in turns, for one slow fsync
-    makes a round's p99. The bound is `times_max` times that without; None: the noise, which is the worst round without."""
-    alone: list[float] = []
-    beside: list[float] = []
-    for found, meanwhile in ((alone, nullcontext), (beside, other)) * ROUNDS:
-        async with meanwhile():
-            found.append(percentile(await lateness_ms(node, seconds / ROUNDS, ahead_ms=300), 0.99))
-    bound = max(alone) if times_max is None else times_max * median(alone)
-    return [
-        Figure(f"lateness p99, {how} {name}", median(found), "ms", most, f"rounds: {min(found):.1f} to {max(found):.1f}")
-        for how, found, most in (("without", alone, None), ("beside", beside, bound))
-    ]
 
 
 async def measure(node: Node, *, rate: float, seconds: float, workers: int) -> list[Figure]:

@@ -3,7 +3,6 @@
 `burst`     1,500 precise and 18,500 flexible jobs are due in the same second. Compare their lateness and cost for 1,000 tenants with the
             same burst for one tenant, and with the precise jobs alone.
 `idle`      Compare the CPU time of idle nodes with 9,000 queues, each with a waiting worker, with that for 10 queues.
-`overload`  Offer 1,000 queues twice the jobs that the nodes can run, and then a quarter of them.
 `target`    One node's share of the target load: 3,000 tenants, 300,000 schedules, and nine callbacks for each worker's job. Once a minute,
             20,000 of the schedules are due at once. Find the highest rate of steady creates at which precise p99 stays under a second.
 
@@ -32,6 +31,7 @@ from tests.harness.cluster_process import ClusterProcesses
 
 T = TypeVar("T")
 
+PARTS: Final = ("burst", "idle", "target")
 PRECISE_JOBS, BURST_JOBS = 1_500, 20_000
 TARGET_RATES: Final = (50, 100, 200, 400, 800, 1_600, 3_200)
 PERIOD_MS: Final = 60_000
@@ -174,49 +174,7 @@ def idle(setup: Setup) -> list[Figure]:
     ]
 
 
-def overload(setup: Setup) -> list[Figure]:
-    tenants, seconds = setup.scaled(1_000), 15
-
-    async def measure(_cluster: ClusterProcesses, load: TenantLoad) -> list[Figure]:
-        accepted = 0
-
-        async def create() -> bool:
-            nonlocal accepted
-            tenant = random.randrange(tenants)
-            is_accepted = await load.try_create(tenant, load.job(tenant, PRECISE, now_ms()))
-            accepted += is_accepted
-            return is_accepted
-
-        async def start_rate(phase: Awaitable[object]) -> float:
-            before, start_ms = load.started_count, now_ms()
-            await phase
-            return (load.started_count - before) * 1000 / (now_ms() - start_ms)
-
-        async def create_until(end_ms: float) -> None:
-            while now_ms() < end_ms:
-                await create()
-
-        for tenant in range(tenants):
-            load.add_worker(tenant, after_s=random.random() * 2)
-        await asyncio.sleep(3)
-        peak = await start_rate(for_each([now_ms() + seconds * 1000] * 128, create_until, 128))
-        await load.wait_started(accepted)
-        overloaded = await start_rate(create_steadily(load, 2 * peak, seconds, create))
-        await create_steadily(load, peak / 4, 10, create)
-        load.take_lateness()
-        await create_steadily(load, peak / 4, 5, create)
-        await load.wait_started(accepted)
-        return [
-            Figure("peak rate, with 128 producers that wait for responses", peak, "jobs/s"),
-            Figure("rate under twice that load", overloaded, "jobs/s", note=f"rejected: {dict(+load.rejected)}"),
-            Figure("share of the peak rate that is lost", max(1 - overloaded / peak, 0) * 100, "%", 20),
-            Figure("p99 lateness from 10 s after the overload", percentile(load.late_ms[PRECISE], 0.99), "ms", 1_000),
-        ]
-
-    return setup.run(tenants, measure)
-
-
-def target(setup: Setup) -> list[Figure]:
+def target(setup: Setup, rates: list[int]) -> list[Figure]:
     tenants, schedule_count, due_count = setup.scaled(3_000), setup.scaled(300_000), setup.scaled(BURST_JOBS)
 
     def is_callback(tenant: int) -> bool:
@@ -248,7 +206,7 @@ def target(setup: Setup) -> list[Figure]:
             return load.try_create(tenant, load.job(tenant, PRECISE, now_ms() + 1_000, is_callback=is_callback(tenant)))
 
         figures, best, expected = [], 0, 0
-        for rate in TARGET_RATES:
+        for rate in rates:
             if now_ms() > top_ms - 5_000:
                 break  # the nodes are still busy with the previous step
             await sleep_until(top_ms - 5_000)
@@ -271,17 +229,18 @@ def target(setup: Setup) -> list[Figure]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("part", choices=("burst", "idle", "overload", "target"))
+    parser.add_argument("part", choices=PARTS)
     parser.add_argument("--nodes", type=int, nargs="+", default=[1], help="the sizes of cluster to measure")
     parser.add_argument("--kinds", nargs="+", choices=("workers", "callbacks"), default=["workers", "callbacks"], help="for burst")
     parser.add_argument("--rounds", type=int, default=3, help="for burst: report the median of this many runs with many tenants")
+    parser.add_argument("--rates", type=int, nargs="+", default=TARGET_RATES, help="for target: the creates a second to try, a minute each")
     parser.add_argument("--commit", help="run the nodes of this commit instead of the working tree")
     parser.add_argument("--scale", type=float, default=1.0, help="multiply the numbers of tenants, queues, schedules and jobs")
     parser.add_argument("--check", action="store_true", help="exit with 1 if a goal is missed")
     arguments = parser.parse_args()
     tree = built_tree(arguments.commit) if arguments.commit else ROOT
     bursts = partial(burst, kinds=arguments.kinds, rounds=arguments.rounds)
-    part = {"burst": bursts, "idle": idle, "overload": overload, "target": target}[arguments.part]
+    part = {"burst": bursts, "idle": idle, "target": partial(target, rates=arguments.rates)}[arguments.part]
     setups = [Setup(nodes, tree, arguments.scale) for nodes in arguments.nodes]
     return max(report(f"{arguments.part}, {setup.nodes} node(s)", part(setup), check=arguments.check) for setup in setups)
 

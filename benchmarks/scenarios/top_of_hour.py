@@ -1,4 +1,4 @@
-"""Everybody's jobs at the same second: `python -m benchmarks.scenarios.top_of_hour [--flexible 1000000] [--precise 10000] [--check]`.
+"""A burst of jobs in one queue: `python -m benchmarks.scenarios.top_of_hour [--flexible 1000000] [--precise 10000] [--check]`.
 
 Flexible jobs with a window of one second and precise ones at random ms of the same second, in one queue, created beforehand. Workers claim
 and complete batches of 100. Every precise job has to be started within a second of its time although a hundred times as many others

@@ -1,4 +1,4 @@
-"""Hosts in network namespaces of their own, each linked to every other by a cable that can delay packets or drop them silently.
+"""Hosts in network namespaces of their own, each linked to every other by a cable that can drop packets silently.
 
 A namespace lives as long as a process that waits on a pipe from the test, so none outlasts it. Every `ip` command runs inside one of
 them, and the machine's own namespace is never changed. Needs root, and Debian's `iproute2` and `util-linux`.
@@ -7,17 +7,13 @@ them, and the machine's own namespace is never changed. Needs root, and Debian's
 from __future__ import annotations
 
 import ctypes
-import fcntl
 import os
 import shutil
-import struct
 import subprocess
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from itertools import combinations, permutations
-from pathlib import Path
 from subprocess import PIPE, STDOUT
 from typing import Final, TypeVar
 
@@ -26,7 +22,6 @@ import pytest
 T = TypeVar("T")
 
 _CLONE_NEWNET: Final = 0x40000000
-_TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 # No interface has this hardware address, so frames sent to it vanish without an error.
 _NOWHERE: Final = "02:00:00:00:00:99"
 
@@ -44,7 +39,6 @@ class Hosts:
     def __init__(self, pids: dict[str, int]) -> None:
         self._pids = pids
         self._dropped: set[tuple[str, str]] = set()
-        self._delayed: set[tuple[str, str]] = set()
         # These addresses are reserved for documentation (RFC 5737).
         self.addresses = {name: f"192.0.2.{number}" for number, name in enumerate(pids, 1)}
 
@@ -79,42 +73,12 @@ class Hosts:
         """Drop every packet that `source` sends to `target`."""
         self._ip(source, f"neigh replace {self.addresses[target]} lladdr {_NOWHERE} dev to-{target} nud permanent")
         self._dropped.add((source, target))
-        self._route(source, target)
 
     def restore(self) -> None:
         """Undo every `drop`."""
         while self._dropped:
             source, target = self._dropped.pop()
             self._ip(source, f"neigh del {self.addresses[target]} dev to-{target}")
-            self._route(source, target)
-
-    @contextmanager
-    def delayed(self, one: str, other: str, delay_s: float) -> Iterator[None]:
-        """Make every packet between two hosts take `delay_s` longer while the block runs. Skip the test if there are no TUN devices."""
-        pairs = ((one, other), (other, one))
-        with ExitStack() as stack:
-            devices = []
-            for host, peer in pairs:
-                try:
-                    device = stack.enter_context(self.run(host, lambda: open("/dev/net/tun", "r+b", buffering=0)))  # noqa: SIM115
-                    fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", f"far-{peer}".encode(), _IFF_TUN | _IFF_NO_PI))
-                except OSError as error:
-                    pytest.skip(f"cannot create a TUN device: {error}")
-                self._ip(host, f"link set far-{peer} mtu 9000 txqueuelen 10000 up")
-                devices.append(device.fileno())
-            command = [sys.executable, "-I", Path(__file__).with_name("packet_delay.py"), *map(str, devices), str(delay_s)]
-            stack.enter_context(subprocess.Popen(command, stdin=PIPE, pass_fds=devices))
-            for pair in pairs:
-                self._delayed.add(pair)
-                stack.callback(self._route, *pair)
-                stack.callback(self._delayed.remove, pair)
-                self._route(*pair)
-            yield
-
-    def _route(self, source: str, target: str) -> None:
-        """Send packets through the delaying device if there is one. Only the plain cable can drop them."""
-        device = "far" if (source, target) in self._delayed - self._dropped else "to"
-        self._ip(source, f"route replace {self.addresses[target]} dev {device}-{target} src {self.addresses[source]}")
 
     def _connect(self) -> None:
         for one, other in combinations(self._pids, 2):

@@ -1,4 +1,4 @@
-"""The manual's procedures for a running cluster, step by step. Tests check that they lose no job, and a benchmark times them."""
+"""The manual's procedures for a running cluster, step by step. Tests check that they lose no job."""
 
 from __future__ import annotations
 

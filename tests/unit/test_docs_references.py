@@ -79,15 +79,6 @@ def test_source_files_and_folders_named_in_pages_exist(page: Path) -> None:
     assert not [name for name in named if not (ROOT / name).exists() and not (package / name).exists()]
 
 
-def test_the_manual_names_every_benchmark_scenario() -> None:
-    """A page must give the scenario's command, or the table under "Run the benchmarks" must have a row for it."""
-    commands = re.findall(r"benchmarks[./]scenarios[./](\w+)", "".join(page.read_text(encoding="utf-8") for page in PAGES))
-    section = (ROOT / "docs/performance.md").read_text(encoding="utf-8").partition("\n## Run the benchmarks\n")[2]
-    scenarios = {path.stem for path in (ROOT / "benchmarks/scenarios").glob("[a-z]*.py")}
-    assert scenarios
-    assert not scenarios - {*commands, *re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)}
-
-
 def test_the_readme_lists_every_page() -> None:
     """Its table is the navigation of the site."""
     table = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Documentation\n")[2]

@@ -1,8 +1,7 @@
-"""The small size of every benchmark runs, so that none of them rots; figures are not judged, work done is."""
+"""The small size of every micro benchmark runs, so that none of them rots; figures are not judged, work done is."""
 
 from __future__ import annotations
 
-import importlib
 import json
 import subprocess
 import sys
@@ -18,7 +17,6 @@ from benchmarks.harness import client, common  # noqa: E402  # they lie beside t
 from benchmarks.run import names  # noqa: E402
 
 FIELDS = {"name", "n", "value", "unit", "baseline", "baseline_value", "ratio"}
-LOADS = sorted(path.stem for path in (ROOT / "benchmarks/scenarios").glob("[a-z]*.py") if path.stem != "instructions")
 
 
 @pytest.mark.slow
@@ -40,35 +38,6 @@ def test_small_size_runs_and_writes_its_rows(name: str, tmp_path: Path) -> None:
         assert set(line) >= FIELDS
         assert isinstance(line["value"], int | float)
         assert line["unit"]
-
-
-@pytest.mark.parametrize("name", LOADS)
-def test_load_scripts_explain_themselves(name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(sys, "argv", [name, "--help"])
-    with pytest.raises(SystemExit, match=r"^0$"):
-        importlib.import_module(f"benchmarks.scenarios.{name}").main()
-    assert "--check" in capsys.readouterr().out
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(120)
-@pytest.mark.linux
-def test_a_load_script_measures_and_checks_its_bounds() -> None:
-    """One of them end to end, tiny; its figures on a busy machine are nobody's fault, so without `--check`."""
-    command = [sys.executable, "-m", "benchmarks.scenarios.lateness", "--rate", "20", "--seconds", "1", "--workers", "4"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "lateness at the worker, p99" in done.stdout
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-@pytest.mark.linux
-def test_a_worker_copes_with_every_kind_of_faulty_handler() -> None:
-    """None of this script's bounds is a time, so they hold on a busy machine too."""
-    command = [sys.executable, "-m", "benchmarks.scenarios.worker_faults", "--jobs", "2000", "--abandon-s", "1", "--check"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=550, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_a_broken_bound_is_an_exit_code_only_when_asked(capsys: pytest.CaptureFixture[str]) -> None:

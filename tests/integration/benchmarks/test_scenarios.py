@@ -1,0 +1,217 @@
+"""Every scenario runs at a tiny size and prints its figures. Speed and memory goals are not judged.
+
+A run is marked `soak` if it takes long, needs an extra program, or fails when a busy machine cannot create its jobs before they are due.
+"""
+
+import importlib
+import math
+import re
+import runpy
+import shutil
+import subprocess
+import sys
+from typing import NamedTuple
+
+import pytest
+
+from benchmarks.harness.common import ROOT, end_group
+from benchmarks.scenarios import peers, scripts
+from tests.harness.hosts import open_hosts
+
+NAMES = [script.stem for script in scripts()]
+RUN_S_MAX = 900
+
+
+def need_program(name):
+    def need():
+        if shutil.which(name) is None:
+            pytest.skip(f"needs {name}")
+
+    return need
+
+
+def need_peers():
+    if missing := list(peers.find_missing()):
+        pytest.skip(f"needs {'; '.join(missing)}")
+
+
+def need_namespaces():
+    with open_hosts(["one", "other"]):
+        pass
+
+
+class Run(NamedTuple):
+    """`figures` maps the name of a row to its first value, or to `POSITIVE` if that depends on the machine. `need` may skip the run."""
+
+    command: str
+    figures: dict
+    soak: bool = False
+    need: object = None
+
+
+POSITIVE = object()
+
+
+def measured(*names):
+    return dict.fromkeys(names, POSITIVE)
+
+
+RUNS = [
+    Run("backlog fill --jobs 20000 --groups 2", measured("disk per job", "CPU per job", "CPU per job in the last twentieth")),
+    Run(
+        "backlog backup --jobs 5000 --groups 2",
+        measured("rate of the first backup", "size of the first backup, per job", "rate of the restore"),
+    ),
+    Run(
+        "backlog copy --jobs 20000 --groups 4",
+        measured("CPU to create a job", "rate of the copy", "precise p99 of two nodes", "precise p99 while they copy to a third"),
+        soak=True,
+    ),
+    Run(
+        "backlog cold --jobs 5000 --groups 2",
+        measured("precise p99", "the same without the flexible jobs", "first page of one tenant's jobs"),
+        soak=True,
+    ),
+    Run("backlog sweep --jobs 5000 --groups 2", measured("precise p99 just after a restart", "precise p99 later"), soak=True),
+    Run(
+        "celery_brokers --tasks 50 --probes 5 --rounds 1 --concurrency 1",
+        measured("published per s", "run per s", "latency p50, ms", "latency p99, ms"),
+        soak=True,
+        need=need_program("redis-server"),
+    ),
+    Run("conversion --jobs 5000", measured("elapsed time", "CPU time")),
+    Run(
+        "cpu_per_job --nodes 1 --rounds 1 --scale 0.02",
+        measured(*(f"one node: {row}" for row in ("idle memory", "single-create", "single-life", "batch-create", "batch-life", "trickle"))),
+    ),
+    Run(
+        "cpu_per_job --nodes 3 --rounds 1 --scale 0.02 --own-keys",
+        measured("3 nodes: single-life", "3 nodes: batch-life", "3 nodes: trickle, p99 lateness"),
+        soak=True,
+    ),
+    Run(
+        "failover --kills 1 --rolls 1 --groups 2",
+        measured("kill to the last group's, max", "lateness in a rolling restart, max") | {"exit codes that are not 0": 0},
+        soak=True,
+    ),
+    Run(
+        "instructions 200 2",
+        measured(*(f"{phase}, {way}" for phase in ("create", "claim and complete") for way in ("batches of 100", "one by one"))),
+        soak=True,
+        need=need_program("valgrind"),
+    ),
+    Run(
+        "job_keys --jobs 2000 --seconds 1",
+        measured("lookup of a key with one job, 2,000 jobs", "another key's job from create to claim, max", "RSS, max"),
+        soak=True,
+    ),
+    Run("lateness --rate 20 --seconds 1 --workers 4", measured("lateness at the worker, p99") | {"jobs": 20}),
+    Run(
+        "many_tenants burst --scale 0.01 --rounds 1",
+        measured(
+            *(f"{kind}: {row}, 10 tenants" for kind in ("workers", "callbacks") for row in ("precise p99", "CPU per job")),
+            "callbacks: precise p99, one tenant with a known host",
+        ),
+        soak=True,
+    ),
+    Run("many_tenants idle --scale 0.01", measured("idle CPU of a node, 90 queues", "memory, 90 queues"), soak=True),
+    Run(
+        "many_tenants target --scale 0.01 --rates 10",
+        measured("precise p99 at 10 creates a second", "memory of the largest node"),
+        soak=True,
+    ),
+    Run(
+        "peers --rounds 1 --jobs 1000 --single-jobs 100 --burst-jobs 100",
+        measured("enqueue in batches of 100", "enqueue one at a time, and run", "start 100 jobs that are due at once"),
+        soak=True,
+        need=need_peers,
+    ),
+    Run("restart --kill --jobs 1000", measured("start to /readyz", "start to the last precise job", "RSS when loaded")),
+    Run("restart --mode due --jobs 1000", measured("start to the last precise job") | {"exit code of SIGTERM": 0}),
+    Run(
+        "scale --nodes 4 --groups 4 --only load",
+        measured("idle, 4 nodes: messages per node", "burst, 4 nodes: entries per job", "lost zone: growth of messages per job"),
+    ),
+    Run(
+        "scale --nodes 4 --groups 4 --queues 12 --only upgrade --only tenants",
+        measured("rolling upgrade, 4 nodes: jobs acknowledged and completed", "tenants' burst, 4 nodes: messages per job"),
+    ),
+    Run(
+        "sdk_instructions --jobs 100",
+        measured("create, one blocking caller", "create in batches of 100", "work, 400 slots"),
+        soak=True,
+        need=need_program("valgrind"),
+    ),
+    Run("top_of_hour --flexible 1000 --precise 100", measured("precise started late by, p99", "rate of work") | {"jobs": 1_100}, soak=True),
+    Run(
+        "top_of_hour --schedules 200 --schedules-per-s 50 --interval --lead-s 5",
+        measured("last run claimable after", "other jobs meanwhile late by, max") | {"schedules": 200},
+        soak=True,
+    ),
+    # This run has `--check`, because its limits describe how a worker must behave, and hold on a busy machine too.
+    Run("worker_faults --jobs 2000 --abandon-s 1 --check", measured("jobs that had to fail") | {"jobs with the wrong outcome": 0}),
+    Run(
+        "zones --groups 4 --rate 10 --outage-s 5",
+        measured("time to spread") | {"groups without one voter in each zone": 0, "zones lost: jobs lost": 0},
+        soak=True,
+        need=need_namespaces,
+    ),
+]
+
+
+def output_of(command):
+    """Run a scenario and return what it printed. It gets its own process group, so that a timeout also ends the servers in that group."""
+    name, *arguments = command.split()
+    line = [sys.executable, "-m", f"benchmarks.scenarios.{name}", *arguments]
+    with subprocess.Popen(line, cwd=ROOT, stdout=subprocess.PIPE, text=True, start_new_session=True) as process:
+        try:
+            printed, _ = process.communicate(timeout=RUN_S_MAX)
+        finally:
+            end_group(process)
+    print(printed)
+    assert process.returncode == 0
+    return printed
+
+
+def first_values(printed):
+    """Return the first value of each table row, by the row's name."""
+    rows = re.findall(r"^ *(\S.*?) {2,}(-?[\d,.]+|-?inf|nan)(?: |$)", printed, re.MULTILINE)
+    return {name: float(value.replace(",", "")) for name, value in rows}
+
+
+def marks_of(run):
+    # The soak runs take turns on one xdist worker, or they would starve each other.
+    return [pytest.mark.soak, pytest.mark.xdist_group("scenarios")] if run.soak else []
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+@pytest.mark.timeout(RUN_S_MAX + 60)
+@pytest.mark.parametrize("run", [pytest.param(run, id=run.command, marks=marks_of(run)) for run in RUNS])
+def test_a_scenario_produces_its_figures(run):
+    if run.need:
+        run.need()
+    values = first_values(output_of(run.command))
+    assert set(run.figures) <= set(values)
+    for name, expected in run.figures.items():
+        assert 0 < values[name] < math.inf if expected is POSITIVE else values[name] == expected, name
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_every_scenario_and_each_of_its_parts_has_a_run(name):
+    words = {word for run in RUNS if run.command.split()[0] == name for word in run.command.split()}
+    assert {name, *getattr(importlib.import_module(f"benchmarks.scenarios.{name}"), "PARTS", ())} <= words
+
+
+def test_the_help_lists_every_scenario_with_a_summary(capsys):
+    runpy.run_module("benchmarks.scenarios", run_name="__main__")
+    assert re.findall(r"^  (\w+) +\S", capsys.readouterr().out, re.MULTILINE) == NAMES
+
+
+@pytest.mark.parametrize("script", scripts(), ids=NAMES)
+def test_a_scenario_explains_its_options(script, monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", [script.stem, "--help"])
+    monkeypatch.delitem(sys.modules, f"benchmarks.scenarios.{script.stem}", raising=False)
+    with pytest.raises(SystemExit, match=r"^0$"):
+        runpy.run_module(f"benchmarks.scenarios.{script.stem}", run_name="__main__")
+    assert "options:" in capsys.readouterr().out
