@@ -36,7 +36,7 @@ from wheelsched.worker import App, Fatal, Snooze
 app = App(slots=1, lease_s=600, processes=os.environ["KIND"] == "process")
 log = logging.getLogger("shop")
 log.propagate = False
-log.addHandler(logging.NullHandler())
+log.addHandler(logging.FileHandler(os.devnull))
 
 def wait_for(name):
     while not Path(name).exists():

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from itertools import islice
+from itertools import count, islice
 from operator import attrgetter
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypedDict, Unpack
@@ -25,12 +26,15 @@ from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page
 from wheelsched.core.attempt_headers import LEASE_HEADER
 from wheelsched.core.error_line import error_line
-from wheelsched.core.errors import InvalidRequest, JobFinished, NotFound, OutcomeUnknown, Unavailable, WheelschedError
-from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX, PAYLOAD_BYTES_DEFAULT
+from wheelsched.core.errors import InvalidRequest, JobFinished, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
+from wheelsched.core.limits import BATCH_ITEMS_MAX, CLOSE_WITHIN_S_DEFAULT, PAGE_MAX, PAYLOAD_BYTES_DEFAULT
+from wheelsched.core.placed_keys import new_keys
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName, PriorityName
 
 if TYPE_CHECKING:
     from wheelsched.client.auto_batch import AutoBatcher
+
+log = logging.getLogger("wheelsched.client")
 
 
 class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
@@ -272,6 +276,8 @@ _ERROR_SHOWN_MAX: Final = 500
 # One long poll for a result. It is shorter than the idle timeout of most proxies.
 _WAIT_STEP_S: Final = 20.0
 _WAIT_GRACE_S: Final = 2.0
+# The pause before children that a quota has rejected are sent again. It grows by this much each time, up to five times as long.
+_ROOM_PAUSE_S: Final = 0.5
 _DEFAULTS: Final = {"window_s": 0, "priority": "default", "labels": {}}
 
 
@@ -340,8 +346,9 @@ def _path(job_id: str) -> str:
 class FanOut:
     """A parent job and the means to add its children, for use in `async with`. `jobs.fan_out` and a task's `fan_out` return one.
 
-    Entering the block creates the parent, and leaving it closes the parent. An exception in the block cancels the parent and its children
-    instead.
+    Entering the block creates the parent, and leaving it closes the parent. After an exception in the block, a parent with an
+    `idempotency_key` stays open, so that running the block again continues it. A parent without one is cancelled with its children,
+    unless the exception comes from a quota.
 
     Attributes:
         job: The parent as it was created or, after the block, as it was closed.
@@ -355,6 +362,7 @@ class FanOut:
             raise ValueError("fan_out cannot be used with on_conflict='keep', because it might close or cancel another producer's parent")
         self._parent = parent.replace(wait_for_children=True)
         self._send = send
+        self._close_by_s = 0.0
 
     @property
     def job_id(self) -> str:
@@ -363,11 +371,17 @@ class FanOut:
 
     async def __aenter__(self) -> Self:
         self.job = await self._create(self._parent)
+        self._close_by_s = time.monotonic() + (seconds(self._parent.close_within_s) or CLOSE_WITHIN_S_DEFAULT)
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if error is None:
             self.job = await self._send(lambda jobs: jobs.close(self.job_id))
+            return
+        if self._parent.idempotency_key is not None:
+            return
+        if _is_over_quota(error):
+            error.add_note(f"the parent {self.job_id} was not closed, and keeps the children that were accepted")
             return
         try:
             await self._send(lambda jobs: jobs.cancel(self.job_id))
@@ -377,26 +391,75 @@ class FanOut:
             error.add_note(f"cancelling the parent {self.job_id} failed too, so it will become DEAD at its close deadline: {failure}")
 
     async def add(self, child: NewJob) -> Job:
-        """Create one `child`, given as a `NewJob` or as the result of a task's `new`, and return it."""
-        return await self._create(child.replace(parent=self.job_id))
+        """Create one `child`, given as a `NewJob` or as the result of a task's `new`, and return it. It waits for room like `add_many`."""
+        child = self._as_child(child).replace(parent=self.job_id)
+        tries = count(1)
+        while True:
+            try:
+                return await self._create(child)
+            except QuotaExceeded as error:
+                if not self._can_wait(child, error):
+                    raise
+                await self._wait_for_room(error, next(tries))
 
     async def add_many(self, children: Iterable[NewJob | Mapping[str, Any]]) -> int:
         """Create any number of `children`, and return how many. They are read and sent 1,000 at a time, so a generator needs little memory.
 
-        Raises `BatchFailed` if a child was not created.
+        If the tenant has reached its quota of pending jobs or of jobs per second or minute, this waits for room, up to the parent's
+        `close_within_s`. Raises `BatchFailed` if a child was not created.
         """
-        count, remaining = 0, iter(children)
-        while batch := [self._as_child(child) for child in islice(remaining, BATCH_ITEMS_MAX)]:
-            await self._send(lambda jobs: jobs.create_many(batch))
-            count += len(batch)
-        return count
+        added, remaining = 0, map(self._as_child, children)
+        while batch := list(islice(remaining, BATCH_ITEMS_MAX)):
+            # Each child has a key from its first try, because a batch that is sent again may have been stored in part.
+            keyed = zip(batch, new_keys("", len(batch)), strict=True)
+            await self._add_batch([new.replace(parent=self.job_id, idempotency_key=_key_of(new, key)) for new, key in keyed])
+            added += len(batch)
+        return added
 
-    def _as_child(self, child: NewJob | Mapping[str, Any]) -> NewJob | Mapping[str, Any]:
-        return {**child, "parent": self.job_id} if isinstance(child, Mapping) else child.replace(parent=self.job_id)
+    async def _add_batch(self, batch: Sequence[NewJob]) -> None:
+        results = list(await self._create_many(batch))
+        for tries in count(1):
+            errors = {index: result for index, result in enumerate(results) if isinstance(result, WheelschedError)}
+            if not errors:
+                return
+            if not all(self._can_wait(batch[index], error) for index, error in errors.items()):
+                raise BatchFailed(results)
+            await self._wait_for_room(next(iter(errors.values())), tries)
+            for index, result in zip(errors, await self._create_many([batch[index] for index in errors]), strict=True):
+                results[index] = result
+
+    def _can_wait(self, child: NewJob, error: WheelschedError) -> bool:
+        """Return whether `error` is a quota that may have room for `child` before the parent must be closed."""
+        if not isinstance(error, QuotaExceeded) or time.monotonic() >= self._close_by_s:
+            return False
+        # A child with a fixed time would ask for the same full minute again.
+        return error.quota in ("max_pending", "creates_per_s") or (error.quota == "max_due_per_minute" and child.run_at is None)
+
+    async def _wait_for_room(self, error: WheelschedError, tries: int) -> None:
+        if tries == 1:
+            log.warning("the fan-out of %s is waiting for room: %s", self.job_id, error.detail)
+        await self._send(lambda jobs: jobs._calls.transport.pause(_ROOM_PAUSE_S * min(tries, 5)))
+
+    def _as_child(self, child: NewJob | Mapping[str, Any]) -> NewJob:
+        return child if isinstance(child, NewJob) else NewJob(**child)
 
     async def _create(self, new: NewJob) -> Job:
         job: Job = await self._send(lambda jobs: jobs.create(**{name: getattr(new, name) for name in new.__struct_fields__}))
         return job
+
+    async def _create_many(self, batch: Sequence[NewJob]) -> Sequence[Job | WheelschedError]:
+        results: Sequence[Job | WheelschedError] = await self._send(lambda jobs: jobs.create_many(batch, return_errors=True))
+        return results
+
+
+def _key_of(child: NewJob, automatic: str) -> str:
+    return automatic if child.idempotency_key is None else child.idempotency_key
+
+
+def _is_over_quota(error: BaseException) -> bool:
+    if isinstance(error, BatchFailed):
+        return all(isinstance(result, Job | QuotaExceeded) for result in error.results)
+    return isinstance(error, QuotaExceeded)
 
 
 class Jobs:
@@ -465,7 +528,8 @@ class Jobs:
     def fan_out(self, queue: str, payload: Any = None, **options: Unpack[JobOptions]) -> FanOut:
         """Return a block that creates a parent, which runs once all the children that are added in the block have finished.
 
-        Use it in `async with`, or in `with` on a blocking client. An exception in the block cancels the parent and its children.
+        Use it in `async with`, or in `with` on a blocking client. An exception in the block cancels the parent and its children, unless the
+        parent has an `idempotency_key`, with which the block can be run again.
 
         Args:
             queue: The parent's queue.

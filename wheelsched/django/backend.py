@@ -27,7 +27,7 @@ from wheelsched.core.errors import InvalidRequest, NotFound
 from wheelsched.core.limits import LABEL_VALUE_LENGTH_MAX
 from wheelsched.django.conf import get_client
 from wheelsched.worker import App, Fatal, Job, ResultUnavailable, Retry, Snooze, Stopped
-from wheelsched.worker.outcomes import describe, lost_result_reason
+from wheelsched.worker.outcomes import ArgumentsMismatch, describe, lost_result_reason
 from wheelsched.worker.task import DJANGO_LABEL, NAME_LABEL
 
 # A project may keep using the package after it has moved to Django 6.
@@ -89,10 +89,7 @@ class Backend(_BaseBackend):
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Create the task's job at once, outside any database transaction."""
         self.validate_task(task)
-        try:
-            inspect.signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs)
-        except TypeError as error:
-            raise TypeError(f"task {task.module_path}: {error}") from None
+        _check_arguments(task, args, kwargs)
         payload = {"task": task.module_path, "args": _normalize_json(args), "kwargs": _normalize_json(kwargs), "priority": task.priority}
         if task.run_after is not None:
             payload |= {"run_after": task.run_after.astimezone(), "enqueued_at": timezone.now().astimezone()}  # naive if USE_TZ is off
@@ -166,6 +163,10 @@ class _TaskRunner:
             task = _find_task(job.payload, self._alias, job.queue)
         except TypeError as error:
             raise Fatal(str(error)) from None
+        try:
+            _check_arguments(task, job.payload["args"], job.payload["kwargs"])
+        except TypeError as error:
+            raise ArgumentsMismatch(str(error)) from None
         now = timezone.now()
         times = {"enqueued_at": _time_in(job.payload, "enqueued_at") or _local(job.run_at), "started_at": now, "last_attempted_at": now}
         # The workers of earlier attempts are not known here, but `context.attempt` counts `worker_ids`.
@@ -188,6 +189,13 @@ class _TaskRunner:
             raise Fatal(describe(error)) from error
         _finish(backend, result, "SUCCESSFUL", value)
         return value
+
+
+def _check_arguments(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    try:
+        inspect.signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs)
+    except TypeError as error:
+        raise TypeError(f"task {task.module_path}: {error}") from None
 
 
 def _backend(alias: str) -> Any:

@@ -11,6 +11,7 @@ import msgspec
 
 from wheelsched.client.encoding import decode
 from wheelsched.worker.job import Job
+from wheelsched.worker.outcomes import ArgumentsMismatch
 from wheelsched.worker.schema import Schema
 from wheelsched.worker.signature import HandlerTypes
 
@@ -78,7 +79,7 @@ class ArgumentsSchema(Schema):
             # Binding each argument's position or keyword, instead of its value, shows which parameter receives it.
             bound = self._signature.bind(*range(len(args)), **{keyword: keyword for keyword in kwargs})
         except TypeError as error:
-            raise ValueError(str(error)) from None
+            raise ArgumentsMismatch(str(error)) from None
         given: dict[int | str, Any] = dict([*enumerate(args), *kwargs.items()])
         for name, places in bound.arguments.items():
             for place in places if isinstance(places, tuple | dict) else [places]:

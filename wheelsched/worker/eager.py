@@ -63,7 +63,7 @@ class _EagerClient:
         self._eager.open_parents[claimed.job_id], self._eager.children[claimed.job_id] = claimed, []
         return client.Job(job_id=claimed.job_id, queue=queue, status="SCHEDULED", fire_at=datetime.now(UTC), children=Children())
 
-    async def create_many(self, jobs: Iterable[NewJob | Mapping[str, Any]]) -> tuple[client.Job, ...]:
+    async def create_many(self, jobs: Iterable[NewJob | Mapping[str, Any]], **_: Any) -> tuple[client.Job, ...]:
         return tuple([await self.create(**(msgspec.structs.asdict(job) if isinstance(job, NewJob) else job)) for job in jobs])
 
     async def close(self, job_id: str) -> client.Job:

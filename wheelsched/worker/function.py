@@ -99,11 +99,11 @@ class Function(Generic[A, R]):
 
     def fan_out(self, /, *args: A.args, **kwargs: A.kwargs) -> client.FanOut:
         """Return an `async with` block that enqueues a call with these `args` and `kwargs` as a parent, like `Task.fan_out`."""
-        return self.task._producer.fan_out(self.new(*args, **kwargs))
+        return self.task.fan_out(self._payload(args, kwargs), **self._options)
 
     def fan_out_blocking(self, /, *args: A.args, **kwargs: A.kwargs) -> client.BlockingFanOut:
         """Return a `with` block that enqueues a call with these `args` and `kwargs` as a parent, in synchronous code."""
-        return self.task._producer.fan_out_blocking(self.new(*args, **kwargs))
+        return self.task.fan_out_blocking(self._payload(args, kwargs), **self._options)
 
     def _payload(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         return {"task": self.name, "args": args, "kwargs": kwargs}

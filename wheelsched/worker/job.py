@@ -384,8 +384,8 @@ class Job(Generic[P_co]):
     def acknowledge(self) -> Coroutine[Any, Any, None]:
         """Keep the job from running again if this attempt is cut short. Await this before work that must not be repeated.
 
-        Afterwards a crash, a timeout or a shutdown makes the job DEAD with the error type `worker_lost`. An exception is still retried.
-        Raises `Stopped` if the lease is lost or the job has been cancelled.
+        Afterwards a crash, a hard or soft timeout or a shutdown makes the job DEAD with the error type `worker_lost`. The handler's own
+        exceptions are still retried. Raises `Stopped` if the lease is lost or the job has been cancelled.
         """
         self._require_loop("acknowledge")
         return _wait(self._send(None))
@@ -406,18 +406,29 @@ class Job(Generic[P_co]):
         It replaces the whole checkpoint, including any steps. Raises `Stopped` if the lease is lost.
         """
         self._require_loop("save_checkpoint")
-        return _wait(self._own_checkpoints().save(state, self._send))
+        checkpoints = self._own_checkpoints()
+        with checkpoints.saving(None):
+            saving = checkpoints.save(state, self._send)
+
+        async def wait() -> None:
+            with checkpoints.saving(None):
+                await _wait(saving)
+
+        return wait()
 
     def save_checkpoint_blocking(self, state: Any) -> None:
         """Durably store `state`, like `save_checkpoint`, in a plain function."""
         self._require_thread("save_checkpoint")
-        self._own_checkpoints().save(state, self._send).result()
+        checkpoints = self._own_checkpoints()
+        with checkpoints.saving(None):
+            checkpoints.save(state, self._send).result()
 
     def step(self, name: str, function: Callable[[], Any | Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
         """Call `function` and save its result in the checkpoint, unless an earlier attempt has done so. Await this to get the result.
 
         The result is always returned as plain JSON values, so that every attempt sees the same. A step runs again if the worker dies
-        before it is saved. Instead of starting a step, this raises `Stopped` if `should_stop` is True.
+        before it is saved. Instead of starting a step, this raises `Stopped` if `should_stop` is True. If the result cannot be saved, this
+        raises, and a failure of the attempt then makes the job DEAD, because a retry would call `function` again.
 
         Args:
             name: Identifies the step in every attempt. Using it twice in one attempt raises ValueError.
@@ -433,8 +444,10 @@ class Job(Generic[P_co]):
                 return results[name]
             self.raise_if_stopped()
             returned = function()
-            result = encode_result(await returned if inspect.isawaitable(returned) else returned)
-            await _wait(checkpoints.save_step(name, result, self._send))
+            if inspect.isawaitable(returned):
+                returned = await returned
+            with checkpoints.saving(name):
+                await _wait(checkpoints.save_step(name, result := encode_result(returned), self._send))
             return decode_json(result)
 
     def step_blocking(self, name: str, function: Callable[[], Any]) -> Any:
@@ -445,8 +458,9 @@ class Job(Generic[P_co]):
             if name in results:
                 return results[name]
             self.raise_if_stopped()
-            result = encode_result(function())
-            checkpoints.save_step(name, result, self._send).result()
+            returned = function()
+            with checkpoints.saving(name):
+                checkpoints.save_step(name, result := encode_result(returned), self._send).result()
             return decode_json(result)
 
     def _own_checkpoints(self) -> Checkpoints:

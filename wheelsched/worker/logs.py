@@ -12,7 +12,7 @@ import os
 import sys
 from collections.abc import Iterable
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, Final
+from typing import Any, Final, TextIO
 
 import structlog
 from structlog.typing import EventDict, WrappedLogger
@@ -20,7 +20,7 @@ from structlog.typing import EventDict, WrappedLogger
 from wheelsched.client import ClaimedJob
 from wheelsched.logformat import LEVELS, configure_structlog, formatter, lasting
 from wheelsched.worker.job import Job
-from wheelsched.worker.log_capture import capture_event
+from wheelsched.worker.log_capture import WORKER_FORMATTERS, EventCapture
 
 # Holds "LEVEL:FORMAT", which is how pool processes learn the command's options. Without it, logging is left alone.
 _VARIABLE: Final = "_WHEELSCHED_WORKER_LOGS"
@@ -72,7 +72,8 @@ def before_import() -> None:
     level, _, format = os.environ[_VARIABLE].partition(":")
     _add_job_to_records()
     if not structlog.is_configured():
-        configure_structlog(LEVELS[level or "info"], format, lasting(sys.stderr), adding=[capture_event])
+        configure_structlog(LEVELS[level or "info"], format, lasting(sys.stderr), adding=[capture := EventCapture()])
+        capture.note_configuration()
     if level or (logging.root.level == logging.WARNING and not logging.root.handlers):
         logging.root.setLevel(LEVELS[level or "info"])
     logging.lastResort = _handler(format)
@@ -90,18 +91,25 @@ def after_import() -> None:
     if not logging.root.handlers:
         fallback = _handler(format)
         fallback.addFilter(_has_no_other_handler)
+        fallback.is_wheelsched_fallback = True  # type: ignore[attr-defined]
         logging.root.addHandler(fallback)
     for handler in logging.root.handlers:
         # A bare `basicConfig(level=...)` chooses a level, not a format.
-        if type(handler) is logging.StreamHandler and getattr(handler.formatter, "_fmt", None) == logging.BASIC_FORMAT:
-            handler.setFormatter(formatter(format, handler.stream, adding=[_add_extras]))
+        is_bare = type(handler.formatter) is logging.Formatter and handler.formatter._fmt == logging.BASIC_FORMAT
+        if type(handler) is logging.StreamHandler and is_bare:
+            handler.setFormatter(_formatter(format, handler.stream))
 
 
 def _handler(format: str) -> logging.Handler:
     stream = lasting(sys.stderr)
     handler = logging.StreamHandler(stream)
-    handler.setFormatter(formatter(format, stream, adding=[_add_extras]))
+    handler.setFormatter(_formatter(format, stream))
     return handler
+
+
+def _formatter(format: str, stream: TextIO) -> logging.Formatter:
+    WORKER_FORMATTERS.add(made := formatter(format, stream, adding=[_add_extras]))
+    return made
 
 
 def _has_no_other_handler(record: logging.LogRecord) -> bool:

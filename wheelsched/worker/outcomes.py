@@ -99,6 +99,10 @@ class InvalidPayload(TypeError, ValueError):
     """A payload does not match the type that its task's handler declares. The message names the task and the field."""
 
 
+class ArgumentsMismatch(ValueError):
+    """A call has more or fewer arguments than its function takes. The job is retried, because another version of the app may take them."""
+
+
 class ResultUnavailable(LookupError):
     """A job succeeded, but its result was not stored or does not match the expected type."""
 
@@ -151,9 +155,18 @@ def is_failure(completion: Completion) -> bool:
 
 def worker_lost(completion: Completion) -> Completion:
     """Return the outcome of an acknowledged attempt that was cut short. The retry in `completion` would repeat its work."""
+    return _made_fatal(completion, "worker_lost", "The attempt was acknowledged")
+
+
+def not_saved(completion: Completion, what: str) -> Completion:
+    """Return the outcome of an attempt that has failed after it could not save `what`. The retry in `completion` would repeat its work."""
+    return _made_fatal(completion, "CheckpointNotSaved", f"The work is done but {what} could not be saved")
+
+
+def _made_fatal(completion: Completion, kind: str, reason: str) -> Completion:
     cause = completion.error.get("message") if isinstance(completion.error, Mapping) else completion.error
-    message = f"{cause or 'the handler was stopped'}. The attempt was acknowledged, so the job runs again only if it is redriven"
-    return Completion(completion.token, "fatal_failure", error={"type": "worker_lost", "message": message})
+    message = f"{cause or 'the handler was stopped'}. {reason}, so the job runs again only if it is redriven"
+    return Completion(completion.token, "fatal_failure", error={"type": kind, "message": message})
 
 
 def timed_out(timeout_s: float | None) -> dict[str, str]:
@@ -217,6 +230,8 @@ def failed(token: str, error: BaseException) -> Completion:
             case Retry(after_s=after_s):
                 wait_s = None if after_s is None else _checked_s(after_s)
                 return Completion(token, "retryable_failure", error=_given(error.error, error), retry_after_s=wait_s)
+            case ArgumentsMismatch():
+                return Completion(token, "retryable_failure", error={"type": "InvalidPayload", "message": str(error)})
             case Fatal():
                 return Completion(token, "fatal_failure", error=_given(error.error, error))
     except Exception:  # attributes that a subclass has changed, a `__repr__` that raises

@@ -31,7 +31,8 @@ from wheelsched.worker.hooks import HookReference, Hooks
 from wheelsched.worker.job import Job
 from wheelsched.worker.loading import LoadableApp, load
 from wheelsched.worker.outcomes import Fatal, Postponement, Retry, Snooze, Stopped, UnstorableResult, failed, lost_result_reason, succeeded
-from wheelsched.worker.scope import Scope, contain
+from wheelsched.worker.retry_rules import without_repeating
+from wheelsched.worker.scope import POOL_JOB, Scope, contain
 from wheelsched.worker.task import Task
 
 HEADER: Final = struct.Struct("!Q")
@@ -185,6 +186,7 @@ class _WorkerLink:
         except Exception as error:
             future.set_exception(error)
         else:
+            job._signs.is_acknowledged |= isinstance(message, Request) and message.checkpoint is None
             future.set_result(None)
 
 
@@ -240,7 +242,7 @@ def _run(call: Call, hooks: Hooks) -> tuple[Any, BaseException | None]:
     if call.exports_traces and not tracing.is_exporting():
         tracing.start_export("wheelsched-worker")
     logs.bind(job)
-    log_capture.POOL_JOB.set(job)
+    POOL_JOB.set(job)
     raised: BaseException | None = None
     handler: Any = None
     try:
@@ -253,7 +255,7 @@ def _run(call: Call, hooks: Hooks) -> tuple[Any, BaseException | None]:
         return None, Stopped()
     except BaseException as error:
         raised = contain(error)
-        end = failed(job.lease_token, raised)
+        end = without_repeating(failed(job.lease_token, raised), job, raised)
         if isinstance(handler, Task) and not handler._retry.retries(raised, job):  # the worker does not get the exception's class
             end = replace(end, outcome="fatal_failure")
     finally:

@@ -8,10 +8,9 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeAlias, TypeVar
 
-from wheelsched.client import AsyncClient, BlockingFanOut, Client, FanOut, NewJob
+from wheelsched.client import AsyncClient, Client, NewJob
 from wheelsched.client.access import AccessOptions
 from wheelsched.client.blocking import finished
-from wheelsched.client.jobs import Jobs
 
 T = TypeVar("T")
 
@@ -83,12 +82,3 @@ class Producer:
                 f"{blocking_method or method + '_blocking'} would deadlock the event loop; await `{method}`, or call it in a thread"
             )
         return asyncio.run_coroutine_threadsafe(call(client), loop).result()
-
-    def fan_out(self, parent: NewJob) -> FanOut:
-        return FanOut(parent, lambda call: self.call(lambda client: call(client.jobs)))
-
-    def fan_out_blocking(self, parent: NewJob) -> BlockingFanOut:
-        async def send(call: Callable[[Jobs], Coroutine[Any, Any, T]]) -> T:
-            return self.call_blocking("fan_out", lambda client: call(client.jobs))
-
-        return BlockingFanOut(FanOut(parent, send))

@@ -13,19 +13,59 @@ from msgspec.structs import replace
 from wheelsched.client import ClaimedJob, Completion
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
 from wheelsched.worker.job import Job
-from wheelsched.worker.outcomes import Postponement, Retry, Snooze, Stopped, WorkerProcessDied, worker_lost
+from wheelsched.worker.outcomes import (
+    ArgumentsMismatch,
+    Postponement,
+    Retry,
+    Snooze,
+    SoftTimeout,
+    Stopped,
+    WorkerProcessDied,
+    is_failure,
+    not_saved,
+    worker_lost,
+)
 
 # Marks a job whose own policy would otherwise be taken for a default.
 OWN_POLICY_LABEL: Final = "wheelsched.retry"
 SERVER_POLICY: Final = {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 600}
 # These say that the worker has ended the attempt.
 _CUT_SHORT: Final = (Stopped, WorkerProcessDied, CancelledError)
-_ALWAYS_RETRIED: Final = (Retry, Snooze, *_CUT_SHORT)
+_ALWAYS_RETRIED: Final = (Retry, Snooze, ArgumentsMismatch, *_CUT_SHORT)
 
 
 def attempts_of(policy: Mapping[str, Any]) -> int:
     """Return the `max_attempts` that claims show for a job with this retry policy."""
     return RETRY_PERIOD_ATTEMPTS if "for_s" in policy else int(policy.get("max_attempts", SERVER_POLICY["max_attempts"]))
+
+
+def without_repeating(end: Completion, job: Job[Any], error: BaseException | None) -> Completion:
+    """Return `end`, or a fatal failure if its retry would repeat work that must run once. `error` is what the handler raised."""
+    if end.outcome != "retryable_failure" or isinstance(end, Postponement):
+        return end
+    is_acknowledged = job._signs.is_acknowledged
+    if is_acknowledged and (error is None or job.timed_out or isinstance(error, _CUT_SHORT) or _follows_interruption(error, job)):
+        return worker_lost(end)
+    if (checkpoints := job._checkpoints) is not None and is_failure(end):
+        if checkpoints.unsaved_steps:
+            return not_saved(end, f"the result of step {min(checkpoints.unsaved_steps)[:100]!r}")
+        if is_acknowledged and checkpoints.has_unsaved_state:
+            return not_saved(end, "the checkpoint")
+    return end
+
+
+def _follows_interruption(error: BaseException, job: Job[Any]) -> bool:
+    """Return whether `error` is, wraps or results from the worker's interruption. `Retry` and `Snooze` are the handler's own choice."""
+    if isinstance(error, Retry | Snooze):
+        return False
+    pending, seen = [error], set()
+    while pending:
+        if isinstance(each := pending.pop(), SoftTimeout | Stopped):
+            return True
+        seen.add(id(each))
+        inner = (each.__cause__, each.__context__, *(each.exceptions if isinstance(each, BaseExceptionGroup) else ()))
+        pending += [other for other in inner if other is not None and id(other) not in seen]
+    return job._signs.shutting_down
 
 
 @dataclass(slots=True)
@@ -63,8 +103,8 @@ class RetryRules:
         """Return the outcome to report in place of `end`. `error` is what the handler raised."""
         if end.outcome != "retryable_failure" or isinstance(end, Postponement):
             return end
-        if job._signs.is_acknowledged and (error is None or job.timed_out or isinstance(error, _CUT_SHORT)):
-            return worker_lost(end)
+        if (end := without_repeating(end, job, error)).outcome == "fatal_failure":
+            return end
         if error is not None and not self.retries(error, job):
             return replace(end, outcome="fatal_failure")
         if not self._replaces(claimed):

@@ -37,12 +37,19 @@ _STACKS_MAX: Final = 5
 _LOOK_AGAIN_S: Final = 0.01
 
 _CURRENT: Final[ContextVar[Scope | None]] = ContextVar("wheelsched_scope", default=None)
+# The job that a pool process is running. Elsewhere, the current scope has the job.
+POOL_JOB: Final[ContextVar[Job | None]] = ContextVar("wheelsched_pool_job", default=None)
 
 
 def current() -> Scope | None:
     """Return the scope of the attempt that the calling code belongs to, or None if there is none or the attempt has ended."""
     scope = _CURRENT.get()
     return None if scope is None or scope.is_closed else scope
+
+
+def running_job() -> Job | None:
+    """Return the job of the attempt that the calling code belongs to, or None."""
+    return POOL_JOB.get() if (scope := current()) is None else scope.job
 
 
 class Scope:

@@ -19,11 +19,12 @@ from wheelsched.client.jobs import work_of
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
 from wheelsched.worker.job import Job
-from wheelsched.worker.outcomes import Fatal, InvalidPayload
+from wheelsched.worker.outcomes import ArgumentsMismatch, Fatal, InvalidPayload
 from wheelsched.worker.producer import Call, Producer
 from wheelsched.worker.results import result_of
 from wheelsched.worker.retry_rules import OWN_POLICY_LABEL, RetryRules, attempts_of
 from wheelsched.worker.signature import HandlerTypes
+from wheelsched.worker.task_fan_out import TaskFanOut
 from wheelsched.worker.task_options import check_names
 
 if TYPE_CHECKING:
@@ -162,6 +163,8 @@ class Task(Generic[R, P]):
         if (schema := self._types.payload) is not None:
             try:
                 job._payload = (schema.decode(job.payload_raw),)
+            except ArgumentsMismatch as error:
+                raise ArgumentsMismatch(self._mismatch(error)) from None
             except ValueError as error:
                 raise Fatal({"type": "InvalidPayload", "message": self._mismatch(error)}) from None
 
@@ -256,11 +259,11 @@ class Task(Generic[R, P]):
 
         The job runs with the given `payload` once the children that the block adds have finished. `queue` and the options are as for `new`.
         """
-        return self._producer.fan_out(self.new(payload, queue=queue, **options))
+        return TaskFanOut(self.new(payload, queue=queue, **options), self._producer, is_blocking=False)
 
     def fan_out_blocking(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> BlockingFanOut:
         """Return a `with` block that enqueues a parent with the given `payload` and `queue`, like `fan_out`, in synchronous code."""
-        return self._producer.fan_out_blocking(self.new(payload, queue=queue, **options))
+        return BlockingFanOut(TaskFanOut(self.new(payload, queue=queue, **options), self._producer, is_blocking=True))
 
     @staticmethod
     def _creating(new: NewJob) -> Call[client.Job]:

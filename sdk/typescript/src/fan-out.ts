@@ -1,8 +1,20 @@
 /** The parent that `jobs.fanOut` passes to its callback. */
 
+import { pause } from "./backoff.js";
+import { WheelschedError } from "./error.js";
+import { BatchFailedError } from "./errors.js";
+import { QuotaExceededError } from "./generated/errors.js";
 import type { AnyPayloads, Job, JobOptions, Jobs, NewJob } from "./jobs.js";
 
 const CHILDREN_AT_ONCE = 1000;
+// The pause before children that a quota has rejected are sent again. It grows by this much each time, up to five times as long.
+const ROOM_PAUSE_MS = 500;
+
+/** How long children may wait for room under a quota. */
+export interface WaitLimit {
+  untilMs: number;
+  signal: AbortSignal | undefined;
+}
 
 /** Adds children to a parent. The parent is closed only once every call has ended, even one that was not awaited. */
 export class FanOut<Payloads = AnyPayloads> {
@@ -10,24 +22,45 @@ export class FanOut<Payloads = AnyPayloads> {
   readonly jobId: string;
   readonly #jobs: Jobs<Payloads>;
   readonly #track: <T>(adding: Promise<T>) => Promise<T>;
+  readonly #limit: WaitLimit;
 
   /** @param track Is given every call's promise, and returns it. */
-  constructor(jobs: Jobs<Payloads>, jobId: string, track: <T>(adding: Promise<T>) => Promise<T>) {
+  constructor(
+    jobs: Jobs<Payloads>,
+    jobId: string,
+    track: <T>(adding: Promise<T>) => Promise<T>,
+    limit: WaitLimit = { untilMs: 0, signal: undefined },
+  ) {
+    this.#limit = limit;
     this.#jobs = jobs;
     this.jobId = jobId;
     this.#track = track;
   }
 
-  /** Creates one child and returns it. Concurrent calls share requests. */
+  /** Creates one child and returns it. Concurrent calls share requests. It waits for room like `addMany`. */
   add<Queue extends keyof Payloads & string>(
     queue: Queue,
     payload: Payloads[Queue],
     options: JobOptions = {},
   ): Promise<Job<Payloads[Queue]>> {
-    return this.#track(this.#jobs.create(queue, payload, { ...options, parent: this.jobId }));
+    const add = async () => {
+      for (let tries = 1; ; tries++) {
+        try {
+          return await this.#jobs.create(queue, payload, { ...options, parent: this.jobId });
+        } catch (error) {
+          if (!this.#canWait(options, error)) throw error;
+        }
+        await this.#waitForRoom(tries);
+      }
+    };
+    return this.#track(add());
   }
 
-  /** Creates any number of children and returns how many. They are read and sent 1,000 at a time, so a generator needs little memory. */
+  /**
+   * Creates any number of children and returns how many. They are read and sent 1,000 at a time, so a generator needs little memory.
+   *
+   * If the tenant has reached its quota of pending jobs or of jobs per second or minute, this waits for room, up to `closeWithinS`.
+   */
   addMany(children: Iterable<NewJob<Payloads>> | AsyncIterable<NewJob<Payloads>>): Promise<number> {
     return this.#track(this.#addMany(children));
   }
@@ -37,10 +70,45 @@ export class FanOut<Payloads = AnyPayloads> {
     const batch: Array<NewJob<Payloads>> = [];
     for await (const child of children) {
       batch.push({ ...child, parent: this.jobId });
-      if (batch.length === CHILDREN_AT_ONCE) count += (await this.#jobs.createMany(batch.splice(0))).length;
+      if (batch.length === CHILDREN_AT_ONCE) count += await this.#addBatch(batch.splice(0));
     }
-    return count + (await this.#jobs.createMany(batch)).length;
+    return count + (await this.#addBatch(batch));
   }
+
+  async #addBatch(batch: Array<NewJob<Payloads>>): Promise<number> {
+    const results: Array<Job | WheelschedError> = [];
+    let unsent = [...batch.entries()];
+    for (let tries = 1; ; tries++) {
+      const created = await this.#jobs.createMany(unsent.map(([, child]) => child)).catch((error) => {
+        if (error instanceof BatchFailedError) return error.results;
+        throw error;
+      });
+      for (const [position, [index]] of unsent.entries()) results[index] = created[position] as Job | WheelschedError;
+      unsent = unsent.filter(([index]) => results[index] instanceof WheelschedError);
+      if (unsent.length === 0) return batch.length;
+      if (!unsent.every(([index, child]) => this.#canWait(child, results[index]))) throw new BatchFailedError(results);
+      await this.#waitForRoom(tries);
+    }
+  }
+
+  /** Returns whether `error` is a quota that may have room for `child` before the parent must be closed. */
+  #canWait(child: JobOptions, error: unknown): boolean {
+    if (!(error instanceof QuotaExceededError) || performance.now() >= this.#limit.untilMs) return false;
+    // A child with a fixed time would ask for the same full minute again.
+    if (error.quota === "max_due_per_minute") return child.runAt === undefined;
+    return error.quota === "max_pending" || error.quota === "creates_per_s";
+  }
+
+  async #waitForRoom(tries: number): Promise<void> {
+    await pause(ROOM_PAUSE_MS * Math.min(tries, 5));
+    this.#limit.signal?.throwIfAborted();
+  }
+}
+
+/** Returns whether children were rejected only because of a quota. */
+export function isOverQuota(error: unknown): boolean {
+  const errors = error instanceof BatchFailedError ? error.results.filter((result) => result instanceof WheelschedError) : [error];
+  return errors.every((each) => each instanceof QuotaExceededError);
 }
 
 /** Calls `addChildren`, and waits for every child that it began to add. Throws if it throws, or if a child was not created. */
@@ -48,6 +116,7 @@ export async function addAllChildren<Payloads>(
   jobs: Jobs<Payloads>,
   jobId: string,
   addChildren: (parent: FanOut<Payloads>) => unknown,
+  limit: WaitLimit,
 ): Promise<void> {
   const pending = new Set<Promise<unknown>>();
   const errors: unknown[] = [];
@@ -56,7 +125,12 @@ export async function addAllChildren<Payloads>(
     pending.add(ended);
     return adding;
   };
-  await addChildren(new FanOut(jobs, jobId, track));
+  try {
+    await addChildren(new FanOut(jobs, jobId, track, limit));
+  } catch (error) {
+    limit.untilMs = 0; // Calls that were not awaited must stop waiting for room.
+    throw error;
+  }
   while (pending.size > 0) await Promise.all(pending);
   if (errors.length > 0) throw errors[0];
 }

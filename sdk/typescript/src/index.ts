@@ -12,6 +12,7 @@ export * from "./generated/errors.js";
 export type * as api from "./generated/models.js";
 export type {
   AnyPayloads,
+  FanOutOptions,
   Job,
   JobFilter,
   JobOptions,

@@ -6,7 +6,7 @@ import { encode } from "./codec.js";
 import { CreateBatcher } from "./create-batcher.js";
 import { WheelschedError } from "./error.js";
 import { BatchFailedError, JobFailedError, WaitTimeoutError } from "./errors.js";
-import { addAllChildren, type FanOut } from "./fan-out.js";
+import { addAllChildren, type FanOut, isOverQuota } from "./fan-out.js";
 import { InvalidRequestError, OutcomeUnknownError, UnavailableError } from "./generated/errors.js";
 import type * as api from "./generated/models.js";
 import { parse } from "./json.js";
@@ -18,6 +18,7 @@ const FINAL_STATUSES: ReadonlySet<JobStatus> = new Set(["SUCCEEDED", "DEAD", "CA
 // One long poll for a result. It is shorter than the idle timeout of most proxies.
 const WAIT_STEP_S = 20;
 const WAIT_GRACE_MS = 2_000;
+const CLOSE_WITHIN_S_DEFAULT = 3_600;
 
 export type JobStatus = api.Job["status"];
 
@@ -36,6 +37,11 @@ export interface JobOptions extends Omit<api.JobCreate, "queue" | "payload"> {
   name?: string | undefined;
   /** Makes the job unique: a repeated create with this key returns the first job. */
   idempotencyKey?: string | undefined;
+}
+
+export interface FanOutOptions extends JobOptions {
+  /** Ends the wait for room under a quota. In a handler, pass the handler's signal. */
+  signal?: AbortSignal | undefined;
 }
 
 /** One job for `createMany`: its queue, its payload and its options. */
@@ -143,23 +149,26 @@ export class Jobs<Payloads = AnyPayloads> {
   /**
    * Creates a parent, calls `addChildren`, and closes the parent, which then runs once all its children have finished. Returns the parent.
    *
-   * If `addChildren` throws or a child is not created, the parent and its children are cancelled, and the error is thrown.
+   * If `addChildren` throws or a child is not created, the error is thrown. A parent with an `idempotencyKey` then stays open, so that
+   * calling this again continues it. A parent without one is cancelled with its children, unless the error comes from a quota.
    */
   async fanOut<Queue extends keyof Payloads & string>(
     queue: Queue,
     payload: Payloads[Queue],
     addChildren: (parent: FanOut<Payloads>) => unknown,
-    options: JobOptions = {},
+    { signal, ...options }: FanOutOptions = {},
   ): Promise<Job> {
     if (typeof addChildren !== "function") throw new TypeError(`addChildren must be a function, not ${typeof addChildren}`);
     if (options.onConflict === "keep") {
       throw new TypeError("fanOut cannot be used with onConflict keep, because it might close or cancel another producer's parent");
     }
     const { jobId } = await this.create(queue, payload, { ...options, waitForChildren: true });
+    const untilMs = performance.now() + 1000 * (options.closeWithinS ?? CLOSE_WITHIN_S_DEFAULT);
     try {
-      await addAllChildren(this, jobId, addChildren);
+      await addAllChildren(this, jobId, addChildren, { untilMs, signal });
     } catch (error) {
-      await this.cancel(jobId).catch(() => {}); // A parent that stays open never runs, and becomes DEAD at its close deadline.
+      // A parent that stays open never runs, and becomes DEAD at its close deadline.
+      if (options.idempotencyKey === undefined && !isOverQuota(error)) await this.cancel(jobId).catch(() => {});
       throw error;
     }
     return this.close(jobId);

@@ -239,3 +239,40 @@ test("a failed job shows its error in words", async (t) => {
   const node = await fakeNode(t, () => ({ body: { job_id: "job_1", status: "DEAD", last_error: error } }));
   await assert.rejects(clientOf(t, node.url).jobs.wait("job_1"), { message: "job_1 is DEAD: KeyError: 'ada'" });
 });
+
+/** Starts a node that has room for one child at every second request, or for only the first child if `isFull`. */
+async function nodeWithQuota(t: Parameters<typeof fakeNode>[0], quota: string, isFull = false) {
+  const accepted: unknown[] = [];
+  let createCount = 0;
+  const node = await fakeNode(t, ({ path, body }) => {
+    if (!path.startsWith("/v1/jobs:batch") && !body?.parent) return { body: { job_id: "parent" } };
+    const hasRoom = createCount++ % 2 === 0 && !(isFull && accepted.length > 0);
+    const results = (body.jobs ?? [body]).map((job: { payload: unknown }, index: number) =>
+      hasRoom && index === 0 && accepted.push(job.payload)
+        ? { status: 201, job: { job_id: "child" } }
+        : { status: 429, problem: problem(429, "quota-exceeded", { quota }).body },
+    );
+    return body.jobs ? { body: { results } } : { status: results[0].status, body: results[0].job ?? results[0].problem };
+  });
+  return { accepted, requests: node.requests, jobs: clientOf(t, node.url, { retries: 0 }).jobs };
+}
+
+test("children wait for room under a quota", async (t) => {
+  const { accepted, requests, jobs } = await nodeWithQuota(t, "max_pending");
+  await jobs.fanOut("parents", null, async (parent) => {
+    assert.equal(await parent.addMany([1, 2].map((payload) => ({ queue: "children", payload }))), 2);
+    await parent.add("children", 3);
+  });
+  assert.deepEqual([accepted, requests.at(-1)?.path], [[1, 2, 3], "/v1/jobs/parent:close"]);
+});
+
+test("a quota that will never have room cancels nothing, and a signal ends the wait for one that may", async (t) => {
+  const { requests, jobs } = await nodeWithQuota(t, "max_due_per_minute", true);
+  const children = [1, 2].map((payload) => ({ queue: "children", payload, runAt: "2027-01-01T00:00:00Z" }));
+  const fanningOut = jobs.fanOut("parents", null, (parent) => parent.addMany(children));
+  await assert.rejects(fanningOut, sdk.BatchFailedError);
+  assert.ok(!requests.some(({ method }) => method === "DELETE"));
+  const signal = AbortSignal.abort(new Error("shutting down"));
+  const waiting = jobs.fanOut("parents", null, (parent) => parent.add("children", 3), { signal });
+  await assert.rejects(waiting, /shutting down/);
+});

@@ -142,6 +142,45 @@ test("an error or a rejected child cancels the parent and its children", async (
   }
 });
 
+test("a retry continues a fan-out whose parent has a key", async (t) => {
+  const ran: unknown[] = [];
+  let parentId = "";
+  start(t, {
+    monthly: (job) => {
+      const addChildren = async (parent: sdk.FanOut) => {
+        parentId = parent.jobId;
+        for (const customer of [0, 1, 2, 3]) {
+          if (customer === 2 && job.attempt === 1) throw new sdk.RetryError("no connection", { afterS: 0 });
+          await parent.add("invoices", customer, { idempotencyKey: `${customer}` });
+        }
+      };
+      return client.jobs.fanOut("summaries", null, addChildren, { idempotencyKey: job.idempotencyKey });
+    },
+    invoices: (job) => ran.push(job.payload),
+    summaries: () => [...ran].sort(),
+  });
+  await client.jobs.wait(await client.jobs.create("monthly", null, { retry: { maxAttempts: 2 } }));
+  assert.deepEqual((await client.jobs.wait(parentId)).result, [0, 1, 2, 3]);
+});
+
+test("work whose step or checkpoint cannot be saved runs once", async (t) => {
+  const charges: unknown[] = [];
+  const charge = (kind: string) => charges.push(kind) && (kind === "not JSON" ? () => {} : "x".repeat(70_000));
+  start(t, {
+    async unsaved(job) {
+      if (job.payload !== "acknowledged") return job.step("charge", () => charge(job.payload));
+      await job.acknowledge();
+      return job.saveCheckpoint(charge(job.payload));
+    },
+  });
+  const kinds = ["not JSON", "too large", "acknowledged"];
+  for (const kind of kinds) {
+    const job = await client.jobs.create("unsaved", kind, { retry: { initialBackoffS: 0, maxBackoffS: 0 } });
+    await assert.rejects(client.jobs.wait(job), /DEAD: CheckpointNotSaved/);
+  }
+  assert.deepEqual(charges, kinds);
+});
+
 test("a blob that is not JSON reaches the handler as bytes", async (t) => {
   start(t, {
     bytes: (job) => {

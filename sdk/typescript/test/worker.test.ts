@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { type TestContext, test } from "node:test";
-import { byName, FatalError, type Handler, RetryError, Snooze, Worker, type WorkerOptions } from "wheelsched";
+import { byName, FatalError, type Handler, RetryError, Snooze, StoppedError, Worker, type WorkerOptions } from "wheelsched";
 import { clientOf, fakeNode, problem, type Received, type Reply, until } from "./fake-node.js";
 
 interface Completion {
@@ -73,6 +73,29 @@ test("what a handler throws decides the outcome", async (t) => {
       ["retryable_failure", "Error", "undefined", undefined],
     ],
   );
+});
+
+test("errors from another copy of the package decide the outcome too", async (t) => {
+  const loaded = { ...require.cache };
+  for (const path of Object.keys(loaded)) delete require.cache[path];
+  const other: typeof import("wheelsched") = require("wheelsched");
+  Object.assign(require.cache, loaded);
+  assert.notEqual(other.FatalError, FatalError);
+  class Declined extends other.FatalError {}
+  const namesake = Object.assign(new Error("from another library"), { name: "FatalError" });
+  const thrown = [new Declined("no"), new other.RetryError("later", { afterS: 7 }), new other.Snooze(9), namesake];
+  const jobs = thrown.map((_, payload) => ({ payload }));
+  const { outcomes } = await work(t, jobs, (job) => Promise.reject(thrown[job.payload as number]));
+  assert.deepEqual(
+    (await outcomes()).map(({ outcome, retry_after_s }) => [outcome, retry_after_s]),
+    [
+      ["fatal_failure", undefined],
+      ["retryable_failure", 7],
+      ["retryable_failure", 9],
+      ["retryable_failure", undefined],
+    ],
+  );
+  assert.ok(new other.StoppedError("timeout") instanceof StoppedError && !(new FatalError("no") instanceof Declined));
 });
 
 test("a huge error with broken text is cut to what the server keeps", async (t) => {

@@ -36,6 +36,10 @@ def divide(dividend, divisor=1):
     return dividend / divisor
 
 
+def divide_and_round(dividend, divisor=1, digits=2):
+    return round(dividend / divisor, digits)
+
+
 @tasks.task
 async def count_all():
     return await Order.objects.acount()
@@ -158,6 +162,13 @@ class TasksApi(WithNode, TestCase):
     def test_wrong_arguments_are_rejected_when_enqueued(self):
         with self.assertRaisesRegex(TypeError, "count_orders.*'email'"):
             count_orders.enqueue()
+
+    def test_a_call_with_a_surplus_argument_waits_for_a_worker_that_takes_it(self):
+        get_client().jobs.create("default", {"task": divide.module_path, "args": [6], "kwargs": {"digits": 1}})
+        self.assertEqual([end.status for end in self.node.work_off()], ["RETRYING"])
+        self.node.advance(s=60)
+        with patch(divide.module_path, replace(divide, func=divide_and_round)):
+            self.assertEqual([end.result for end in self.node.work_off()], [6.0])
 
     def test_a_payload_can_name_only_a_task_of_the_project(self):
         for path in ("os.getpid", "this.s", "shop.models.Order"):

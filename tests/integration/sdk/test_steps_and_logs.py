@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import logging
 from datetime import date
 
@@ -129,8 +130,8 @@ async def test_job_logs_chooses_the_attempts_that_send_their_log(job_logs, expec
 
 async def test_the_log_has_what_the_application_s_filters_let_through():
     private = logging.getLogger(f"{__name__}.private")
-    private.propagate, masking = False, logging.NullHandler()
-    masking.handle = lambda record: setattr(record, "msg", record.msg.replace("hunter2", "***"))
+    private.propagate, masking = False, logging.StreamHandler(io.StringIO())
+    masking.addFilter(lambda record: setattr(record, "msg", record.msg.replace("hunter2", "***")) or True)
     private.addHandler(masking)
 
     def handle(job: Job) -> None:

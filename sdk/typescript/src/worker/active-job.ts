@@ -31,7 +31,8 @@ export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobIn
    * Calls `run` and saves its result in the checkpoint, unless an earlier attempt has done so. An attempt may use each `name` once.
    *
    * The result always makes the trip through JSON, so that every attempt sees the same. A step runs again if the worker dies before it
-   * is saved, and does not start once the handler's signal is aborted.
+   * is saved, and does not start once the handler's signal is aborted. If the result cannot be saved, this throws, and a failure of the
+   * attempt then makes the job DEAD, because a retry would call `run` again.
    */
   step<Result>(name: string, run: () => Result): Promise<Awaited<Result>>;
   /** In a flow, returns the result of another task, or `undefined` unless that task has succeeded. */
@@ -56,6 +57,8 @@ export interface JobServices {
   log(token: string, level: LogLevel, message: string): void;
   /** Stores a checkpoint, given as JSON, or acknowledges the attempt if there is none. */
   store(token: string, checkpoint?: string): Promise<void>;
+  /** Gives the attempt its checkpoints, because a failed save affects its outcome. Returns them. */
+  keep(token: string, checkpoints: Checkpoints): Checkpoints;
   throwIfStopped(token: string): void;
   taskResult(token: string, flowRun: string, task: string): Promise<unknown>;
   iterate(token: string, filter: JobFilter): AsyncIterable<Job>;
@@ -67,7 +70,7 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
   let checkpoints: Checkpoints | undefined;
   /** Runs `action`, and then shows the checkpoint that it has saved. */
   async function withCheckpoints<Result>(action: (own: Checkpoints) => Promise<Result>): Promise<Result> {
-    checkpoints ??= new Checkpoints(claimed.checkpoint, (json) => services.store(leaseToken, json));
+    checkpoints ??= services.keep(leaseToken, new Checkpoints(claimed.checkpoint, (json) => services.store(leaseToken, json)));
     const result = await action(checkpoints);
     fields.checkpoint = checkpoints.value;
     return result;

@@ -4,6 +4,7 @@ import type { Blobs } from "../blobs.js";
 import type { ClaimedJobInfo } from "../generated/models.js";
 import { parse } from "../json.js";
 import type { ActiveJob, Handler } from "./active-job.js";
+import type { Checkpoints } from "./checkpoints.js";
 import type { JobLog } from "./job-log.js";
 import { StoppedError, type StopReason } from "./outcomes.js";
 
@@ -21,6 +22,8 @@ export class Attempt {
   isAcknowledged = false;
   /** Present once the handler has logged something. */
   log: JobLog | undefined;
+  /** Present once the handler has used a step or saved a checkpoint. */
+  checkpoints: Checkpoints | undefined;
   readonly #abort = new AbortController();
   readonly #timers: NodeJS.Timeout[] = [];
   #resume: (() => void) | undefined;

@@ -1,6 +1,7 @@
 /** The checkpoint of a running attempt, and the steps that are recorded in it as `{"steps": {name: result}}`, as in the Python SDK. */
 
 import { parse, stringify } from "../json.js";
+import { StoppedError } from "./outcomes.js";
 
 type Steps = Record<string, unknown>;
 
@@ -9,6 +10,10 @@ export class Checkpoints {
   #saved: string;
   readonly #send: (json: string) => Promise<void>;
   readonly #stepNames = new Set<string>();
+  /** The steps that have run, but whose results could not be saved. */
+  readonly unsavedSteps = new Set<string>();
+  /** Whether the latest `save` has failed. */
+  hasUnsavedState = false;
   #lastSave: Promise<unknown> = Promise.resolve();
 
   constructor(checkpoint: unknown, send: (json: string) => Promise<void>) {
@@ -21,8 +26,14 @@ export class Checkpoints {
   }
 
   async save(state: unknown): Promise<void> {
-    const json = stringify(state ?? null);
-    await this.#saveInOrder(() => json);
+    try {
+      const json = stringify(state ?? null);
+      await this.#saveInOrder(() => json);
+      this.hasUnsavedState = false;
+    } catch (error) {
+      this.hasUnsavedState ||= !(error instanceof StoppedError);
+      throw error;
+    }
   }
 
   async step(name: string, run: () => unknown): Promise<unknown> {
@@ -34,14 +45,24 @@ export class Checkpoints {
     try {
       const { steps } = this.#stateWithSteps();
       if (Object.hasOwn(steps, name)) return steps[name];
-      const result = stringify((await run()) ?? null);
+      return await this.#saveStep(name, await run());
+    } catch (error) {
+      this.#stepNames.delete(name);
+      throw error;
+    }
+  }
+
+  async #saveStep(name: string, returned: unknown): Promise<unknown> {
+    try {
+      const result = stringify(returned ?? null);
       await this.#saveInOrder(() => {
         const state = this.#stateWithSteps();
         return stringify({ ...state, steps: { ...state.steps, [name]: parse(result) } });
       });
+      this.unsavedSteps.delete(name);
       return parse(result);
     } catch (error) {
-      this.#stepNames.delete(name);
+      if (!(error instanceof StoppedError)) this.unsavedSteps.add(name);
       throw error;
     }
   }

@@ -10,6 +10,21 @@ import { checkRange } from "../transport.js";
 const MESSAGE_LENGTH_MAX = 500;
 const INNER_ERRORS_MAX = 5;
 
+/**
+ * Makes `instanceof kind` also recognise the errors of the same class in another copy of this package. A monorepo may have two versions,
+ * and a program that mixes `import` and `require` may load one version twice.
+ */
+function shareBetweenCopies(kind: { prototype: object }, name: string): void {
+  const mark = Symbol.for(`wheelsched.${name}`);
+  Object.defineProperty(kind.prototype, mark, { value: true });
+  Object.defineProperty(kind, Symbol.hasInstance, {
+    value(this: object, error: unknown): boolean {
+      if (Function.prototype[Symbol.hasInstance].call(this, error)) return true;
+      return this === kind && typeof error === "object" && error !== null && mark in error;
+    },
+  });
+}
+
 /** Throw this in a handler to make the job DEAD without further attempts. */
 export class FatalError extends Error {
   override readonly name: string = "FatalError";
@@ -56,6 +71,8 @@ export class StoppedError extends Error {
     super(STOP_MESSAGES[reason]);
   }
 }
+
+for (const [name, kind] of Object.entries({ FatalError, RetryError, Snooze, StoppedError })) shareBetweenCopies(kind, name);
 
 /** How an attempt ended. `json` is the item for a batch of completions, encoded at once so that later changes cannot affect it. */
 export interface Outcome {
@@ -104,6 +121,12 @@ export function failed(token: string, error: unknown, stopReason: StopReason | u
 export function workerLost(token: string): Outcome {
   const message = `${STOP_MESSAGES.timeout}. The attempt was acknowledged, so the job runs again only if it is redriven`;
   return outcome({ token, outcome: "fatal_failure", error: { type: "worker_lost", message } });
+}
+
+/** Returns the outcome of an attempt that has failed with `error` after it could not save `what`. A retry would repeat its work. */
+export function notSaved(token: string, error: unknown, what: string): Outcome {
+  const message = `${describe(error).message}. The work is done but ${what} could not be saved, so the job runs again only if it is redriven`;
+  return outcome({ token, outcome: "fatal_failure", error: { type: "CheckpointNotSaved", message: clean(message, ERROR_BYTES_MAX) } });
 }
 
 /** Returns an outcome that also carries the lines in `logJson`. */

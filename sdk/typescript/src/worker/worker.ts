@@ -19,6 +19,7 @@ import {
   FatalError,
   failed,
   isDeliberate,
+  notSaved,
   type Outcome,
   Snooze,
   StoppedError,
@@ -127,6 +128,11 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
         if (this.#settings.jobLogs === "always") this.#sendLogsSoon();
       },
       store: async (token, checkpoint) => store(this.#transport, this.#attemptOf(token), checkpoint),
+      keep: (token, checkpoints) => {
+        const attempt = this.#running.get(token);
+        if (attempt) attempt.checkpoints = checkpoints;
+        return checkpoints;
+      },
       throwIfStopped: (token) => {
         const { stopReason } = this.#attemptOf(token);
         if (stopReason) throw new StoppedError(stopReason);
@@ -304,7 +310,9 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     } else {
       const isLost = isAcknowledged && stopReason === "timeout" && !(error instanceof FatalError);
       const hasFailed = stopReason !== "cancelled" && !(error instanceof Snooze);
-      this.#report(attempt, isLost ? workerLost(token) : failed(token, error, stopReason), hasFailed);
+      const unsaved = hasFailed && !(error instanceof FatalError) ? unsavedWork(attempt) : undefined;
+      const outcome = unsaved === undefined ? failed(token, error, stopReason) : notSaved(token, error, unsaved);
+      this.#report(attempt, isLost ? workerLost(token) : outcome, hasFailed);
       if (hasFailed && !this.#emit("failed", job, error)) log(`${titleOf(job)} failed: ${stackOf(error)}`);
     }
   }
@@ -368,6 +376,13 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     }
     return true;
   }
+}
+
+/** Names what an attempt could not save, if a retry would therefore repeat work that must run once. */
+function unsavedWork({ checkpoints, isAcknowledged }: Attempt): string | undefined {
+  const [step] = checkpoints?.unsavedSteps ?? [];
+  if (step !== undefined) return `the result of step ${JSON.stringify(step.slice(0, 100))}`;
+  return isAcknowledged && checkpoints?.hasUnsavedState ? "the checkpoint" : undefined;
 }
 
 function titleOf(job: ActiveJob): string {

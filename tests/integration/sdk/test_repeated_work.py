@@ -1,0 +1,215 @@
+"""What handlers see when an attempt is interrupted, a step cannot be saved, or two versions of an application run side by side."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+
+import pytest
+
+from tests.integration.sdk.test_functions import statuses
+from tests.integration.sdk.test_tasks import served, working
+from tests.support import unsaved_work
+from wheelsched.client import JobFailed
+from wheelsched.core.errors import PayloadTooLarge
+from wheelsched.testing import SyncTestNode
+from wheelsched.worker import App, Retry, SoftTimeout, current_job
+
+pytestmark = pytest.mark.blocking_allowed
+
+
+@pytest.fixture
+def node():
+    with SyncTestNode(settings={"cluster": {"group_count": 2}}) as node:
+        yield node
+
+
+def billing(app):
+    """Register a child and a parent, and return them with the list of their runs."""
+    ran = []
+    invoice = app.function("invoices", name="invoice")(lambda customer: ran.append(customer))
+    return invoice, app.function("summaries", name="summary")(lambda: ran.append(("summary", current_job().children.total))), ran
+
+
+@pytest.mark.parametrize("kind", ["async", "plain"])
+def test_a_retry_continues_a_fan_out_whose_parent_has_a_key(node, kind):
+    app = App()
+    invoice, summary, ran = billing(app)
+
+    def children(job):
+        for customer in range(4):
+            if (customer, job.attempt) == (2, 1):
+                raise ConnectionError
+            yield invoice.options(idempotency_key=str(customer)).new(customer)
+
+    async def with_await(job):
+        async with summary.options(idempotency_key=job.idempotency_key).fan_out() as parent:
+            for child in children(job):
+                await parent.add(child)
+
+    def plain(job):
+        with summary.options(idempotency_key=job.idempotency_key).fan_out_blocking() as parent:
+            for child in children(job):
+                parent.add_many([child])
+
+    app.task("monthly")(with_await if kind == "async" else plain).create_blocking()
+    statuses(node, app)
+    assert (sorted(ran[:-1]), ran[-1:]) == ([0, 1, 2, 3], [("summary", 4)])
+
+
+async def test_the_next_worker_continues_a_fan_out_that_a_shutdown_has_interrupted():
+    async with served() as (server, client, _):
+        app, half_done = App(server.url, wait_s=0.1, grace_s=0), asyncio.Event()
+        invoice, summary, ran = billing(app)
+
+        @app.task("monthly")
+        async def monthly(job):
+            async with summary.options(idempotency_key=job.idempotency_key).fan_out() as parent:
+                for customer in range(4):
+                    await parent.add(invoice.options(idempotency_key=str(customer), delay_s=1).new(customer))
+                    if customer == 1 and not job.redelivered:
+                        half_done.set()
+                        await asyncio.Event().wait()
+
+        await client.jobs.create("monthly")
+        async with working(app):
+            await half_done.wait()
+        for _ in range(2):
+            await server.work_off(app)
+            await server.advance(s=10)
+        assert (sorted(ran[:-1]), ran[-1:]) == ([0, 1, 2, 3], [("summary", 4)])
+
+
+@pytest.mark.parametrize("result", [object(), "x" * 70_000], ids=["not JSON", "too large"])
+@pytest.mark.parametrize("kind", ["async", "plain", "wrapped"])
+def test_a_step_whose_result_cannot_be_saved_runs_once(node, kind, result):
+    app, charges = App(), []
+
+    def charge():
+        charges.append(1)
+        return result
+
+    async def with_await(job):
+        await job.step("charge", charge)
+
+    def wrapped(job):
+        try:
+            job.step_blocking("charge", charge)
+        except Exception as error:
+            raise Retry(after_s=1) from error
+
+    handlers = {"async": with_await, "plain": lambda job: job.step_blocking("charge", charge), "wrapped": wrapped}
+    job = app.task("q")(handlers[kind]).create_blocking()
+    assert (statuses(node, app), charges) == (["DEAD"], [1])
+    error = node.client.jobs.get(job.job_id).last_error
+    assert error["type"] == "CheckpointNotSaved" and "step 'charge' could not be saved" in error["message"]
+
+
+def test_a_step_that_raises_or_is_saved_on_a_second_try_is_still_retried(node):
+    app, calls = App(), []
+
+    @app.task("q")
+    def handle(job):
+        if job.attempt == 1:
+            job.step_blocking("charge", lambda: calls.append("raises") or 1 / 0)
+        with suppress(PayloadTooLarge):
+            job.step_blocking("charge", lambda: calls.append("large") or "x" * 70_000)
+        if job.attempt == 2:
+            job.step_blocking("charge", lambda: calls.append("small"))
+            raise ConnectionError
+
+    handle.create_blocking()
+    assert (statuses(node, app), calls) == (["RETRYING", "RETRYING", "SUCCEEDED"], ["raises", "large", "small"])
+
+
+@pytest.mark.parametrize(("acknowledges", "runs"), [(True, 1), (False, 6)])
+def test_a_checkpoint_that_cannot_be_saved_does_not_repeat_acknowledged_work(node, acknowledges, runs):
+    app, charges = App(), []
+
+    @app.task("q")
+    async def handle(job):
+        if acknowledges:
+            await job.acknowledge()
+        charges.append(1)
+        await job.save_checkpoint("x" * 70_000)
+
+    handle.create_blocking()
+    statuses(node, app)
+    assert len(charges) == runs
+
+
+@pytest.mark.parametrize("kind", ["async", "plain", "wrapped"])
+def test_a_soft_timeout_does_not_repeat_acknowledged_work(node, kind):
+    app, charges = App(), []
+
+    def plain(job):
+        job.acknowledge_blocking()
+        charges.append(1)
+        while True:
+            job.raise_if_stopped()
+            time.sleep(0.005)
+
+    def wrapped(job):
+        try:
+            plain(job)
+        except SoftTimeout as error:
+            raise OSError("the provider is slow") from error
+
+    async def with_await(job):
+        acknowledging = asyncio.ensure_future(job.acknowledge())
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await acknowledging  # On a busy machine, the deadline may come before the node's response.
+            charges.append(1)
+
+    job = app.task("q", soft_timeout_s=0.01)({"async": with_await, "plain": plain, "wrapped": wrapped}[kind]).create_blocking()
+    assert (statuses(node, app), charges) == (["DEAD"], [1])
+    assert node.client.jobs.get(job.job_id).last_error["type"] == "worker_lost"
+
+
+def test_a_timeout_of_the_handlers_own_is_retried_after_an_acknowledgement(node):
+    app = App()
+
+    @app.task("q")
+    async def handle(job):
+        await job.acknowledge()
+        async with asyncio.timeout(0 if job.attempt == 1 else None):
+            await asyncio.sleep(0.001)
+
+    handle.create_blocking()
+    assert statuses(node, app) == ["RETRYING", "SUCCEEDED"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("queue", "error_type"), [("unsaved", "CheckpointNotSaved"), ("slow", "worker_lost")])
+async def test_a_pool_process_does_not_repeat_such_work_either(tmp_path, queue, error_type):
+    app, charges = unsaved_work.app, tmp_path / "charges"
+    async with served() as (server, client, _):
+        job = await client.jobs.create(queue, str(charges), retry={"max_attempts": 2, "max_backoff_s": 0, "initial_backoff_s": 0})
+        run = asyncio.create_task(app.serve(url=server.url))
+        try:
+            with pytest.raises(JobFailed) as failed:
+                await client.jobs.wait(job, timeout_s=120)
+        finally:
+            app.stop()
+            await run
+    assert (charges.read_text(), failed.value.job.last_error["type"]) == ("charged\n", error_type)
+
+
+@pytest.mark.parametrize(
+    ("old", "args", "kwargs"),
+    [(lambda order: "old", [1], {"locale": "de"}), (lambda order: "old", [1, "de"], {}), (lambda order, locale: "old", [1], {})],
+    ids=["surplus keyword", "surplus position", "newly optional"],
+)
+def test_a_call_that_only_the_new_version_takes_waits_for_a_new_worker(node, old, args, kwargs):
+    old_app, new_app = App(), App()
+    old_app.function(name="mail", retry_on=OSError)(old)
+    new_app.function(name="mail")(lambda order, locale="en": locale).delay(*args, **kwargs)
+    (first,) = node.work_off(old_app)
+    node.advance(s=60)
+    assert (first.error["type"], [end.result for end in node.work_off(new_app)]) == (
+        "InvalidPayload",
+        ["de" if args[1:] or kwargs else "en"],
+    )
