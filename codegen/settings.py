@@ -16,9 +16,13 @@ from wheelsched.core.schemas.tenants import TenantPut
 Settings = Sequence[DeclaredField]
 
 # The types of the settings that are models, in a response, in the SDK's options and in the SDK's record.
-_RESPONSE_TYPES: Final = {"weights": "WeightsInfo", "retry": "DefaultRetryInfo | UnsetType = UNSET"}
-_OPTION_TYPES: Final = {"weights": "Mapping[str, int]", "retry": "RetryPolicy | Mapping[str, Any]"}
-_RECORD_TYPES: Final = {"weights": "Mapping[str, int] = {}", "retry": "Mapping[str, Any] | None = None"}
+_RESPONSE_TYPES: Final = {
+    "weights": "WeightsInfo",
+    "retry": "DefaultRetryInfo | UnsetType = UNSET",
+    "retry_on": "list[int] | UnsetType = UNSET",
+}
+_OPTION_TYPES: Final = {"weights": "Mapping[str, int]", "retry": "RetryPolicy | Mapping[str, Any]", "retry_on": "Sequence[int]"}
+_RECORD_TYPES: Final = {"weights": "Mapping[str, int] = {}", "retry": "Mapping[str, Any] | None = None", "retry_on": "tuple[int, ...] = ()"}
 _LINE_LENGTH: Final = 140
 
 

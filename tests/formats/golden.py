@@ -123,6 +123,7 @@ class Writer:
             self._abandon_children()
             self._change_input()
             self._start_late()
+            self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(retry_on=(404, 409)))))
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:

@@ -137,7 +137,8 @@ class ExecutorRequestHandler:
         for job in jobs:
             if job.state.tenant in signing:
                 with LogAndSuppressErrors("callback encoding", tenant=job.state.tenant, queue=job.state.queue):
-                    encoded.append(encode(_render_callback(job, signing[job.state.tenant])))
+                    retry_on = self._node.queues.settings(job.state.tenant, job.state.queue).retry_on
+                    encoded.append(encode(_render_callback(job, signing[job.state.tenant], retry_on)))
                     handed_out.append(job)
                     continue
                 self._service.abandon(job.state.job_id, job.state.attempt, job.state.fencing)
@@ -191,8 +192,10 @@ def _decoded(raw: bytes, kind: type[T]) -> T:
         raise InvalidRequest(str(error)) from None
 
 
-def _render_callback(job: ClaimedJob, signing: Sequence[SigningKey]) -> ClaimedCallbackInfo:
+def _render_callback(job: ClaimedJob, signing: Sequence[SigningKey], queue_retry_on: Sequence[int]) -> ClaimedCallbackInfo:
     target = decode_target(job.spec.target)
+    if queue_retry_on:
+        target = msgspec.structs.replace(target, retry_on=[*target.retry_on, *queue_retry_on])
     host = origin_of(target.url).host
     return ClaimedCallbackInfo(
         tenant=job.state.tenant,

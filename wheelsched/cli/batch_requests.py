@@ -18,6 +18,7 @@ from typing import IO, Any, Final, Generic, TypeVar, cast
 from wheelsched.cli.errors import INTERRUPTED, OK, USAGE, CommandFailed, exit_code_of, failure_of
 from wheelsched.cli.node_client import TEMPORARY_ERRORS, BatchItemResult, NodeConnection
 from wheelsched.cli.options import CommandContext
+from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, PayloadTooLarge, WheelschedError
 from wheelsched.core.json_documents import load_json, load_one_json
@@ -213,8 +214,8 @@ def lines_of(source: IO[bytes], least: str) -> Iterator[tuple[int, bytes, dict[s
 def _twice(source: IO[bytes], name: str, least: str) -> Iterator[tuple[int, bytes, dict[str, Any]]]:
     begin = source.tell()
     try:
-        for _ in _items(source, least):
-            pass
+        for _, _, item in _items(source, least):
+            warn_of_unsendable(item)
     except TextFileReadError as error:
         place = f"{name}:{error.line}" if error.line else name
         raise CommandFailed(f"{place}: {error.message}; nothing was sent", exit_code=USAGE, code="usage") from error

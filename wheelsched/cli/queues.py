@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import click
 
+from wheelsched.cli.callback_options import parse_statuses
 from wheelsched.cli.errors import OK
 from wheelsched.cli.options import DURATION, CommandContext, ParamType, remote_options
 from wheelsched.cli.setting_options import setting_options
@@ -174,6 +175,7 @@ def _retry(ctx: click.Context, param: click.Parameter, value: str | None) -> dic
 _OWN_SYNTAX: Final[dict[str, dict[str, Any]]] = {
     "weights": {"callback": _weights, "metavar": "C,D,B"},
     "retry": {"callback": _retry, "metavar": "N[,FIRST[,MAX]]|none", "help": "Give attempts or a period, then backoffs: 10,1s,5m or 24h."},
+    "retry_on": {"callback": parse_statuses, "metavar": "STATUS,...|none"},
 }
 
 
@@ -219,6 +221,8 @@ def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
 def _told(value: Any) -> str:
     if isinstance(value, dict):
         return "/".join(map(str, value.values()))
+    if isinstance(value, list):
+        return "/".join(map(str, value))
     return "none" if value is None else str(value)
 
 

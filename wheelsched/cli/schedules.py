@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
+from functools import partial
 from typing import IO, Any, Final, get_args
 
 import click
 
 from wheelsched.cli.batch_requests import each, lines_of, once, report_lines, send
-from wheelsched.cli.callback_options import callback_options
+from wheelsched.cli.callback_options import UNSETTABLE_TARGET_FIELDS, callback_options, merge_target
 from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.flows import tasks_option
@@ -41,6 +42,7 @@ UNSETTABLE: Final = (
     "window_s",
     "start_deadline_s",
     "tasks",
+    *UNSETTABLE_TARGET_FIELDS,
 )
 
 
@@ -111,7 +113,7 @@ def _timing_options(command: Any) -> Any:
     return command
 
 
-def _spec_options(command: Any) -> Any:
+def _spec_options(command: Any, *, needs_url: bool = True) -> Any:
     """Add the options that `create`, `put` and `set` share."""
     for option in reversed(
         (
@@ -134,7 +136,7 @@ def _spec_options(command: Any) -> Any:
         )
     ):
         command = option(command)
-    return _timing_options(callback_options(tasks_option(work_options(command))))
+    return _timing_options(callback_options(tasks_option(work_options(command)), needs_url=needs_url))
 
 
 def _whole(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -200,7 +202,7 @@ def _put_many(session: CommandContext, source: IO[bytes]) -> int:
 
 @schedules.command("set")
 @click.argument("name")
-@_spec_options
+@partial(_spec_options, needs_url=False)
 @click.option("--unset", multiple=True, type=click.Choice(UNSETTABLE), help="Reset this option to its default; may be repeated.")
 @click.option("--if-version", type=click.IntRange(min=1), help="Only if the schedule still has this version.")
 @remote_options
@@ -211,8 +213,16 @@ def set_(session: CommandContext, name: str, unset: tuple[str, ...], if_version:
     Example:
       wheelsched schedules set report --cron "30 9 * * MON-FRI"
       wheelsched schedules set poll --timeout 10m --unset end_at
+      wheelsched schedules set sync --callback https://api.example.com/v2/sync --retry-on 404
     """
-    changes: dict[str, Any] = given_options(options) | dict.fromkeys(unset)
+    changes: dict[str, Any] = given_options(options) | {name: None for name in unset if name not in UNSETTABLE_TARGET_FIELDS}
+    of_target = [name for name in unset if name in UNSETTABLE_TARGET_FIELDS]
+    if of_target or "target" in changes:
+        current = session.remote.call_json(session.client.schedules.get, name)
+        if changes.keys() & {"payload", "payload_ref"}:
+            of_target.append("body")  # a payload takes its place
+        changes["target"] = merge_target(current["job_template"].get("target", {}), changes.get("target", {}), of_target)
+        if_version = if_version or current["version"]
     if not changes:
         raise click.UsageError('nothing to change; give at least one option, such as --cron "30 9 * * *"')
     _report(session, session.remote.call_json(session.client.schedules.set, name, if_version=if_version, **changes))

@@ -17,6 +17,7 @@ import msgspec
 
 from wheelsched import tracing
 from wheelsched.client.blobs import as_sent, by_reference, holding
+from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, paging
 from wheelsched.client.creating import create_alone, create_in_batches
 from wheelsched.client.durations import Seconds, in_seconds, seconds
@@ -257,7 +258,10 @@ class NewJob(_TimedWork, frozen=True):
         if self.parent is not None or self.wait_for_children or self.close_within_s is not None:
             members |= given(parent=self.parent, wait_for_children=self.wait_for_children, close_within_s=self.close_within_s)
         if (work := _work_values(self)) != _NO_WORK:
-            members |= work_of({name: value for name, value in zip(WORK, work, strict=True) if value is not None})
+            options = {name: value for name, value in zip(WORK, work, strict=True) if value is not None}
+            if self.target is not None or self.tasks is not None:
+                warn_of_unsendable(options | {"payload": self.payload})
+            members |= work_of(options)
         return members
 
     def _encode(self) -> bytes:

@@ -36,6 +36,8 @@ class QueueOptions(TypedDict, total=False):
         late_after_s: How long a job may be overdue before the queue reports `late` or `no-worker`. The default is 60.
         private: Show payloads, results, progress and errors only to tokens with the `operate` scope.
         retry: The retry policy of new jobs, flow tasks and schedule templates that have none of their own. The default is none.
+        retry_on: Additional 4xx statuses after which the queue's callbacks are retried, including those that are already waiting. The
+            default is none.
     """
 
     max_concurrency: int | None
@@ -49,6 +51,7 @@ class QueueOptions(TypedDict, total=False):
     late_after_s: Seconds | None
     private: bool | None
     retry: RetryPolicy | Mapping[str, Any] | None
+    retry_on: Sequence[int] | None
     # END GENERATED
 
 

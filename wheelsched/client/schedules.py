@@ -10,6 +10,7 @@ import msgspec
 
 from wheelsched import tracing
 from wheelsched.client.blobs import as_sent, by_reference
+from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import BatchFailed, Calls, at_version, decoded, given, item_error, paging
 from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
@@ -111,6 +112,7 @@ class NewSchedule(_RecurringWork, frozen=True):
         """Return the fields of the request. Raises ValueError or TypeError for an invalid field."""
         own = _own(given(**{name: getattr(self, name) for name in _OWN}))
         missed = given(policy=self.missed_runs, starting_deadline_s=self.starting_deadline_s)
+        warn_of_unsendable({name: getattr(self, name) for name in (*WORK, "payload")})
         template = {"queue": self.queue, **work_of({name: getattr(self, name) for name in WORK}), **payload_of(self.payload)}
         return {"name": self.name, **own, **({"missed_runs": missed} if missed else {}), "job_template": _raw(template)}
 
@@ -163,6 +165,9 @@ class _Current(msgspec.Struct):
             if "payload" in named:
                 fresh["payload"] = msgspec.Raw(encode_json(named["payload"]))
             body["job_template"] = _raw({**kept, **fresh})
+            described = {name: value for name, value in kept.items() if name in ("payload", "payload_ref") and bytes(value) != b"null"}
+            target = {"target": decoded(bytes(kept["target"]), dict[str, Any])} if "target" in kept else {}
+            warn_of_unsendable({**described, **target, **named})
         return body
 
 

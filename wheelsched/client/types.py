@@ -239,6 +239,7 @@ class QueueSettings(_Record, frozen=True, kw_only=True):
     late_after_s: float | None = None
     private: bool = False
     retry: Mapping[str, Any] | None = None
+    retry_on: tuple[int, ...] = ()
     # END GENERATED
 
 

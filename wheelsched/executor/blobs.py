@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -12,6 +13,9 @@ from aiohttp.abc import AbstractStreamWriter
 
 # Each read holds 1 to 2 MiB in the node. The limit is per tenant, so that one tenant's slow receivers cannot delay the others.
 _READS_MAX: Final = 16
+# An upload whose receiver takes nothing for this long gives up its read, and later starts another. The time doubles with each stall,
+# so that a slow receiver causes only a few more reads.
+STALL_S = 1.0
 
 
 class BlobUnavailable(Exception):
@@ -23,35 +27,61 @@ class ExecutorBlobReader:
 
     def __init__(self, socket: str) -> None:
         self._session = aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket, limit=0), timeout=aiohttp.ClientTimeout())
-        self._read_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._slots: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
 
     async def close(self) -> None:
         await self._session.close()
 
-    async def read(self, tenant: str, ref: str, take: Callable[[bytes], Awaitable[None]]) -> int:
-        """Pass each piece of a blob to `take`, and return the blob's size. Raise `BlobUnavailable`, or whatever `take` raises."""
-        place = self._read_slots.setdefault(tenant, asyncio.Semaphore(_READS_MAX))
-        async with place, self._session.get(f"http://node/v1/blobs/{ref}", headers={"Wheelsched-Tenant": tenant}) as response:
+    def _slot(self, *owner: str) -> asyncio.Semaphore:
+        return self._slots.setdefault(owner, asyncio.Semaphore(_READS_MAX))
+
+    async def pieces(self, tenant: str, ref: str, start: int = 0) -> AsyncGenerator[bytes, None]:
+        """Yield a blob from the offset `start`, or raise `BlobUnavailable`. This holds one of the tenant's reads until it is closed."""
+        async with self._slot(tenant), self._session.get(f"http://node/v1/blobs/{ref}", headers={"Wheelsched-Tenant": tenant}) as response:
             if response.status != 200:
                 raise BlobUnavailable((await response.json(content_type=None))["detail"])
             try:
                 async for piece in response.content.iter_any():
-                    await take(piece)
+                    if start < len(piece):
+                        yield piece[start:]
+                    start = max(start - len(piece), 0)
             except aiohttp.ClientPayloadError:
                 raise BlobUnavailable(f"blob storage (blobs.url) failed while reading {ref}") from None
-            return response.content.total_bytes
+
+    async def upload(self, tenant: str, ref: str, origin: str, writer: AbstractStreamWriter) -> None:
+        """Write a blob to the receiver `origin`. A receiver that stops reading holds up only the uploads to itself."""
+        sent, stall_s = 0, STALL_S
+        writing: asyncio.Task[None] | None = None
+        try:
+            async with self._slot(tenant, origin):
+                while True:
+                    async with aclosing(self.pieces(tenant, ref, sent)) as pieces:
+                        async for piece in pieces:
+                            sent += len(piece)
+                            # This is a task, because aiohttp cannot write again after a write has been cancelled.
+                            writing = asyncio.create_task(writer.write(piece), name="blob upload")
+                            await asyncio.wait({writing}, timeout=stall_s)
+                            if not writing.done():
+                                break
+                            writing.result()
+                        else:
+                            return
+                    await writing
+                    stall_s *= 2
+        finally:
+            if writing is not None:
+                writing.cancel()
 
 
 class BlobBody(aiohttp.Payload):
     """An aiohttp request body that streams a blob (a large payload) of `size` bytes.
 
-    `read` fetches the blob, and passes each piece to the function that it is given. It is `ExecutorBlobReader.read` with the first two
-    arguments bound.
+    `upload` is `ExecutorBlobReader.upload`, with all arguments bound except the last.
     """
 
-    def __init__(self, read: Callable[[Callable[[bytes], Awaitable[None]]], Awaitable[int]], size: int) -> None:
-        super().__init__(read)
-        self._read = read
+    def __init__(self, upload: Callable[[AbstractStreamWriter], Awaitable[None]], size: int) -> None:
+        super().__init__(upload)
+        self._upload = upload
         self._byte_count = size
 
     @property
@@ -59,7 +89,7 @@ class BlobBody(aiohttp.Payload):
         return self._byte_count
 
     async def write(self, writer: AbstractStreamWriter) -> None:
-        await self._read(writer.write)
+        await self._upload(writer)
 
     def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
         raise TypeError("a blob is not held whole")

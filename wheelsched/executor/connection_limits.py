@@ -50,6 +50,12 @@ class BoundedResponseHandler(ResponseHandler):
         self.has_received = False  # whether any byte has arrived since the current request got this connection
         self._heads_bytes = 0
 
+    def close(self) -> None:
+        """Close the connection, dropping any unsent data. Otherwise a receiver that reads nothing would keep it open for ever."""
+        if self.transport is not None and self.transport.get_write_buffer_size():
+            self.abort()
+        super().close()
+
     def set_response_params(self, **params: Any) -> None:
         """Reset the count of header bytes. aiohttp calls this before each request."""
         self._heads_bytes = 0

@@ -9,6 +9,7 @@ import re
 import socket
 import time
 from collections.abc import Callable, Sequence
+from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -267,15 +268,14 @@ class CallbackSender:
             signer.update(body := job.target.body.encode() if isinstance(job.target.body, str) else bytes(job.payload))
             return body
 
-        async def sign(piece: bytes) -> None:
-            signer.update(piece)
-
         assert self._blobs is not None
-        read = partial(self._blobs.read, job.tenant, job.payload_ref)
-        progress.is_signing_blob = True
-        size = await read(sign)
+        progress.is_signing_blob, size = True, 0
+        async with aclosing(self._blobs.pieces(job.tenant, job.payload_ref)) as pieces:
+            async for piece in pieces:
+                signer.update(piece)
+                size += len(piece)
         progress.is_signing_blob = False
-        return BlobBody(read, size)
+        return BlobBody(partial(self._blobs.upload, job.tenant, job.payload_ref, origin_of(job.target.url).name), size)
 
     def _headers(self, job: OutgoingWebhookRequest, host: CallbackHostCredentials | None, now_s: float) -> CIMultiDict[str]:
         """Build the HTTP headers of a callback or sink request.

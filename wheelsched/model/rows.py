@@ -242,6 +242,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     retry: RetryDefault | None = None  # for new jobs that have no policy (format 2)
     rate_per_key_per_s: float = -1.0  # since format 3
     paused_until_ms: int = 0  # when the pause ends by itself; 0 for never (format 3)
+    retry_on: tuple[int, ...] = ()  # 4xx statuses after which callbacks are retried (format 4)
 
     @property
     def key_interval_ms(self) -> int:

@@ -1,5 +1,6 @@
 /** Blobs: payloads that are kept in object storage because they are too large to store with the job. */
 
+import { warnOfUnsendable } from "./callback-warnings.js";
 import { decode, encode } from "./codec.js";
 import { NotFoundError, PayloadTooLargeError } from "./generated/errors.js";
 import { BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT } from "./generated/limits.js";
@@ -36,6 +37,7 @@ export class Blobs {
 
 /** Encodes a job, a schedule or a change to one, after uploading its large payloads as blobs. */
 export async function encodeWithBlobs(transport: Transport, body: object): Promise<string> {
+  warnOfUnsendable(body);
   const text = encode(body);
   if (Buffer.byteLength(text) <= PAYLOAD_BYTES_DEFAULT) return text;
   const copy = decode<WithPayloads>(text);

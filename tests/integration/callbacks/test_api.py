@@ -8,14 +8,18 @@ import stat
 import tempfile
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
 from structlog.testing import capture_logs
 
+from tests.harness.callers import open_callers
+from tests.harness.node import open_test_node
 from tests.harness.serving import Serving, serving
 from wheelsched.api.server import serve_executor
+from wheelsched.core.errors import Unavailable
 from wheelsched.core.schemas.callbacks import StoredCallbackTarget, decode_target
 from wheelsched.model.commands import ExpireAttempt
 from wheelsched.model.keys import META_GROUP
@@ -298,3 +302,37 @@ async def test_a_callback_that_cannot_be_encoded_uses_an_attempt_and_the_others_
         with capture_logs():
             assert [job["job_id"] for job in await socket.claim()] == [good["job_id"]]
         assert [f"job_{command.job_id.hex()}" for command in expired] == [bad["job_id"]]
+
+
+async def test_a_queue_s_retry_on_applies_to_jobs_that_are_already_waiting() -> None:
+    async with serving() as api, executor(api) as socket:
+        await create(api, target={"retry_on": [409]})
+        assert (await api.call("PUT", "/v1/queues/hooks", {"retry_on": [404, 401, 404]})).json["settings"]["retry_on"] == [401, 404]
+        (job,) = await socket.claim()
+        assert sorted(job["target"]["retry_on"]) == [401, 404, 409]
+        assert "retry_on" not in (await api.call("PUT", "/v1/queues/hooks", {"retry_on": []})).json["settings"]
+        for statuses in ([500], [404] * 21, 404):
+            assert (await api.call("PUT", "/v1/queues/hooks", {"retry_on": statuses})).status == 400
+
+
+async def test_a_queue_s_retry_on_needs_format_4() -> None:
+    async with open_test_node(settings={"cluster": {"format_max": 3}}) as node:
+        await node.client.queues.set("q", retry_on=[])
+        with pytest.raises(Unavailable, match="retry_on needs data format 4"):
+            await node.client.queues.set("q", retry_on=[404])
+
+
+async def test_a_private_queue_hides_header_values_and_the_query(tmp_path: Path) -> None:
+    target = {"type": "http", "url": "http://a.example/in?key=confidential", "headers": {"A": "confidential", "B": {"secret": "name"}}}
+    job = {"queue": "hooks", "target": target}
+    async with open_callers(tmp_path) as callers:
+        reader, operator = await callers.token("read"), await callers.token("read", "operate")
+        await callers.ok("PUT", "/v1/queues/hooks", {"private": True}, tenant="acme")
+        job_id = (await callers.ok("POST", "/v1/jobs", job, tenant="acme"))["job_id"]
+        for name, template in (("plain", job), ("flow", {"queue": "flows", "tasks": {"call": job}})):
+            await callers.ok("PUT", f"/v1/schedules/{name}", {"job_template": template}, tenant="acme")
+        await callers.ok("POST", "/v1/schedules/plain/runs", tenant="acme")
+        for path in (f"jobs/{job_id}", "jobs", "jobs?view=basic", "schedules", "schedules/plain", "schedules/flow", "schedules/plain/runs"):
+            hidden, shown = [(await callers.call("GET", f"/v1/{path}", token=token)).text for token in (reader, operator)]
+            assert "/in?hidden" in hidden and '{"A":"hidden","B":{"secret":"name"}}' in hidden and "confidential" not in hidden, path
+            assert "key=confidential" in shown and '"A":"confidential"' in shown, path

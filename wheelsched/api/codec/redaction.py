@@ -1,4 +1,4 @@
-"""Hides the content of private queues (payloads, callback bodies, and all that workers report) from callers without the `operate` scope.
+"""Hides the content of private queues (payloads, callback requests, and all that workers report) from callers without `operate`.
 
 A worker still gets the payload of a job that it claims, and the response to a create still echoes what was sent.
 """
@@ -83,7 +83,7 @@ def job(node: Node, request: Request, record: JobRecord, *, view: str = "full") 
         for name in content.JOB_FIELDS:
             setattr(rendered, name, UNSET)
         if record.spec.target:
-            rendered.target = responses.target_of(record.spec, has_content=False)
+            rendered.target = responses.target_of(record.spec, has_content=False, is_private=is_hidden)
         if is_hidden:
             rendered.payload_ref = UNSET
         elif record.error:

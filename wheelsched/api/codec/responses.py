@@ -143,7 +143,7 @@ def _option_fields(spec: JobSpec, has_content: bool = True) -> dict[str, Any]:
     """Return the response fields for a job's options: timing, target, retry policy, timeouts and labels."""
     fields: dict[str, Any] = {
         "timing": _timing(spec.window_ms),
-        "target": target_of(spec, has_content=has_content) if spec.target else _TASK,
+        "target": target_of(spec, has_content=has_content, is_private=not has_content) if spec.target else _TASK,
         "retry": _retry(spec.max_attempts, spec.initial_backoff_ms, spec.max_backoff_ms, spec.retry_for_ms),
         "timeout_s": to_seconds(spec.timeout_ms),
     }
@@ -153,22 +153,30 @@ def _option_fields(spec: JobSpec, has_content: bool = True) -> dict[str, Any]:
     return fields
 
 
-def target_of(spec: JobSpec, *, has_content: bool) -> Raw:
-    """Return the JSON of a job's HTTP callback target. If `has_content` is False, omit its text body, which is as private as a payload."""
+def target_of(spec: JobSpec, *, has_content: bool, is_private: bool) -> Raw:
+    """Return the JSON of a job's HTTP callback target. If `has_content` is False, omit its text body, as for a payload.
+
+    If `is_private` is True, hide the URL's query and the values of plain headers, which may be credentials.
+    """
     show = _cached_target if len(spec.target) <= CACHED_TARGET_BYTES_MAX else _target
-    return show(spec.target, spec.timeout_ms, has_content)
+    return show(spec.target, spec.timeout_ms, has_content, is_private)
 
 
-def _target(row: bytes, timeout_ms: int, has_content: bool) -> Raw:
+def _target(row: bytes, timeout_ms: int, has_content: bool, is_private: bool) -> Raw:
     """Render a stored HTTP target. Its `timeout_s` repeats the job's timeout."""
     target = decode_target(row)
+    url, headers = target.url, target.headers
+    if is_private:
+        base, _, query = url.partition("?")
+        url = f"{base}?hidden" if query else url
+        headers = {name: "hidden" if isinstance(value, str) else value for name, value in headers.items()}
     return Raw(
         encode(
             {
                 "type": "http",
-                "url": target.url,
+                "url": url,
                 "method": target.method,
-                "headers": target.headers,
+                "headers": headers,
                 "timeout_s": to_seconds(timeout_ms),
                 "retry_on": target.retry_on,
                 **({"body": target.body} if has_content and target.body is not UNSET else {}),
@@ -324,7 +332,7 @@ def lateness(quantiles: Quantiles | None) -> LatenessInfo:
 
 
 def schedule(record: ScheduleRecord, *, has_content: bool = True) -> schedule_schemas.Schedule:
-    """Render a schedule. If `has_content` is False, omit the payload and callback body of its template."""
+    """Render a schedule. If `has_content` is False, omit the payload of its template, and hide the private parts of its callback."""
     definition, course = record.definition, record.course
     deadline_ms = definition.starting_deadline_ms
     rendered = schedule_schemas.Schedule(

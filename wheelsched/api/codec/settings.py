@@ -115,8 +115,8 @@ QUEUE_SETTINGS: Final = SettingsCodec(
     QueuePut,
     QueueSettings,
     QueueSettingsInfo,
-    store={"weights": _store_weights, "retry": _store_retry},
-    show={"weights": _show_weights, "retry": _show_retry, "rate_burst": _show_burst},
+    store={"weights": _store_weights, "retry": _store_retry, "retry_on": lambda statuses: tuple(sorted(set(statuses)))},
+    show={"weights": _show_weights, "retry": _show_retry, "rate_burst": _show_burst, "retry_on": lambda statuses: list(statuses) or UNSET},
 )
 TENANT_SETTINGS: Final = SettingsCodec(TenantPut, TenantRow, TenantSettings)
 

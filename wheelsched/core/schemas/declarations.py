@@ -49,7 +49,8 @@ class DeclaredField:
 
     @property
     def is_struct(self) -> bool:
-        return issubclass(self.kind, msgspec.Struct)
+        """Whether the field is a model or a list, and so has its own converters."""
+        return issubclass(self.kind, msgspec.Struct | list)
 
     def is_used(self, model: msgspec.Struct) -> bool:
         """Return whether a request gives this field a value that has an effect: not null, false, empty or the default."""
@@ -77,7 +78,7 @@ def setting(
     choices: tuple[str, str] = ("Off", "On"),
     details: str = "",
 ) -> Meta:
-    """Return the annotation that declares a setting. Its type is `int`, `float`, `bool`, or a model that has its own converters.
+    """Return the annotation that declares a setting. Its type is `int`, `float`, `bool`, or a model or list that has its own converters.
 
     Args:
         description: What the setting does, for the OpenAPI document, the SDKs, `--help` and the manual.

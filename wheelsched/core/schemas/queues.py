@@ -80,6 +80,11 @@ class QueuePut(RequestModel, kw_only=True):
         title="Retries", default_text="none", since=2, feature="a default retry policy", waits=True,
         details="It has the same fields as a job's, and responses omit it if it is unset. Existing jobs and schedules keep their policy.",
     )] | UnsetType | None = UNSET
+    retry_on: Annotated[list[Annotated[int, Meta(ge=400, le=499)]], Meta(max_length=limits.RETRY_ON_MAX), setting(
+        "Additional 4xx statuses after which the queue's callbacks are retried, including those that are already waiting.",
+        title="Retried statuses", default_text="none", since=4, waits=True,
+        details="It holds up to 20, which add to each target's own `retry_on`. Responses omit it if it is empty.",
+    )] | UnsetType | None = UNSET
     # fmt: on
 
 
@@ -138,6 +143,7 @@ class QueueSettingsInfo(ResponseModel, kw_only=True):
     late_after_s: float
     private: bool
     retry: DefaultRetryInfo | UnsetType = UNSET
+    retry_on: list[int] | UnsetType = UNSET
     # END GENERATED
 
 

@@ -1336,6 +1336,8 @@ export interface QueuePut {
   /** Show payloads, results, progress and errors only to tokens with the `operate` scope. */
   private?: boolean | undefined;
   retry?: Retry | null | undefined;
+  /** Additional 4xx statuses after which the queue's callbacks are retried, including those that are already waiting. */
+  retryOn?: ReadonlyArray<number> | null | undefined;
 }
 
 export interface QueueSettingsInfo {
@@ -1350,6 +1352,7 @@ export interface QueueSettingsInfo {
   lateAfterS: number;
   private: boolean;
   retry?: DefaultRetryInfo;
+  retryOn?: Array<number>;
 }
 
 export interface Ready {

@@ -1,0 +1,32 @@
+/** Warns of HTTP callbacks that the server accepts but cannot send as they are written. */
+
+interface Work {
+  payload?: unknown;
+  payloadRef?: unknown;
+  target?: { url?: unknown; method?: unknown; headers?: object };
+  jobTemplate?: Work;
+  tasks?: Record<string, Work>;
+}
+
+const emitted = new Set<string>();
+
+/** Emits a process warning if a job, a schedule or a flow's task has such a target. */
+export function warnOfUnsendable(work: Work | undefined): void {
+  if (!work) return;
+  warnOfUnsendable(work.jobTemplate);
+  if (work.tasks) for (const task of Object.values(work.tasks)) warnOfUnsendable(task);
+  if (!work.target) return;
+  const { url, method, headers } = work.target;
+  if ((method === "GET" || method === "DELETE") && (work.payload ?? work.payloadRef ?? null) !== null) {
+    warnOnce(`a ${method} callback has no body, so its payload will not be sent; put the data in the URL, or use POST, PUT or PATCH`);
+  }
+  if (headers && /^http:/i.test(String(url)) && Object.values(headers).some((value) => typeof value === "object")) {
+    warnOnce("a secret header is sent only over https, so every attempt to call this http URL will fail; use an https URL");
+  }
+}
+
+/** Emits a message only once in a process, because a program may create millions of such jobs. */
+function warnOnce(message: string): void {
+  if (!emitted.has(message)) process.emitWarning(message, "WheelschedWarning");
+  emitted.add(message);
+}

@@ -1,0 +1,55 @@
+"""Blobs are streamed from the node to receivers, some of which stop reading."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import AsyncExitStack, closing, suppress
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+
+from tests.support.receivers import OK, Receiver, a_callback
+from wheelsched.executor import blobs
+from wheelsched.executor.address_policy import networks
+from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.host_secrets import CallbackHostSecretCache
+from wheelsched.executor.outcomes import CallbackHttpResponse
+from wheelsched.executor.sender import CallbackSender
+
+
+@pytest.mark.slow
+async def test_stuck_uploads_hold_up_no_other_host_and_resume_intact(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(blobs, "_READS_MAX", 2)
+    blob = random.Random(1).randbytes(12_000_000)
+    stuck, may_read, are_intact = asyncio.Barrier(3), asyncio.Event(), []
+
+    async def download(_request: web.Request) -> web.Response:
+        return web.Response(body=blob)
+
+    async def read_later(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError, asyncio.IncompleteReadError):
+            await reader.readuntil(b"\r\n\r\n")
+            await stuck.wait()
+            await may_read.wait()
+            are_intact.append(await reader.readexactly(len(blob)) == blob)
+            writer.write(OK)
+
+    app, path = web.Application(), str(tmp_path / "node.sock")
+    app.router.add_get("/v1/blobs/b", download)
+    runner = web.AppRunner(app, shutdown_timeout=0)
+    await runner.setup()
+    await web.UnixSite(runner, path).start()
+    sender = CallbackSender(
+        allowed=networks(["127.0.0.0/8"]), hosts=CallbackHostSecretCache(""), names=DnsResolver(), blobs=blobs.ExecutorBlobReader(path)
+    )
+    async with AsyncExitStack() as stack, sender, Receiver() as healthy, await asyncio.start_server(read_later, "127.0.0.1") as server:
+        stack.push_async_callback(runner.cleanup)
+        job = a_callback(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", payload_ref="b", timeout_s=600)
+        uploads = asyncio.gather(sender.call(job), sender.call(job))
+        await stuck.wait()
+        response = await sender.call(a_callback(healthy.url, payload_ref="b", timeout_s=30))
+        may_read.set()
+        assert [*await uploads, response] == [CallbackHttpResponse(200, b"ok", "text/plain")] * 3
+    assert [*are_intact, healthy.received[0].body == blob] == [True] * 3

@@ -1,0 +1,91 @@
+"""The command line's options for callbacks, and the warnings that it shares with the SDK."""
+
+from __future__ import annotations
+
+import json
+import shlex
+
+import pytest
+
+from tests.harness.commands import Call, ScriptedNode
+from wheelsched.client import NewJob, NewSchedule, callback_warnings
+
+JOB = {"job_id": "job_2", "queue": "q", "status": "QUEUED", "fire_at": "2026-01-01T00:00:00Z"}
+HEADERS = {"X-Key": "a=b:c", "Authorization": {"secret": "token"}}
+TARGET = {"type": "http", "url": "https://a.example/old", "method": "PUT", "headers": HEADERS, "retry_on": [404, 409]}
+
+
+@pytest.fixture
+def warnings(caplog: pytest.LogCaptureFixture):
+    """Return a function that lists the first words of each warning so far."""
+    callback_warnings._warn_once.cache_clear()
+    return lambda: [record.getMessage().split(",")[0] for record in caplog.records if record.name == "wheelsched.client"]
+
+
+@pytest.mark.parametrize("header", ["X-Key=a=b:c", "X-Key: a=b:c"])
+def test_the_options_build_the_target(call: Call, fake: ScriptedNode, header: str) -> None:
+    fake.answers["POST", "/v1/jobs"] = (201, JOB)
+    line = f"jobs create q --callback {TARGET['url']} --method PUT --secret-header Authorization=token --retry-on 404,409 --url {fake.url}"
+    assert call(*line.split(), "--header", header)[0] == 0
+    assert fake.asked[-1][2]["target"] == TARGET
+    for bad in (("--header", "X-Key"), ("--retry-on", "500"), ("--retry-on", "404,"), ("--method", "HEAD")):
+        assert call(*line.split(), *bad)[0] == 2
+    assert call("jobs", "create", "q", "--method", "PUT", "--url", fake.url)[0] == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "changed"),
+    [
+        ("--callback https://A.example/new", {"url": "https://A.example/new"}),
+        ("--method PATCH --timeout 5m", {"method": "PATCH"}),
+        ("--header x-key=new --retry-on none", {"headers": {"Authorization": {"secret": "token"}, "x-key": "new"}, "retry_on": []}),
+        ("--callback https://b.example/ --header 'X-Key=a=b:c'", {"url": "https://b.example/"}),
+        ("--callback https://b.example/ --unset headers", {"url": "https://b.example/", "headers": {}}),
+        ("--callback https://b.example/", None),
+        ("--callback http://a.example/old", None),
+    ],
+)
+def test_schedules_set_changes_only_what_it_is_given(call: Call, fake: ScriptedNode, options: str, changed: dict | None) -> None:
+    template = {"queue": "q", "target": TARGET | {"timeout_s": 30}, "timeout_s": 30}
+    schedule = {"name": "s", "version": 3, "job_template": template, "missed_runs": {}}
+    fake.answers |= dict.fromkeys([("GET", "/v1/schedules/s"), ("PATCH", "/v1/schedules/s")], (200, schedule))
+    code, _, error = call("schedules", "set", "s", *shlex.split(options), "--json", "--url", fake.url)
+    if changed is None:
+        assert (code, fake.asked[-1][0]) == (2, "GET") and "a=b:c" not in error
+    else:
+        assert (code, fake.asked[-1][2]["job_template"]["target"]) == (0, TARGET | changed)
+
+
+def test_queues_set_takes_retry_on(call: Call, fake: ScriptedNode) -> None:
+    queue = {"name": "q", "settings": {"retry_on": [401]}}
+    fake.answers |= dict.fromkeys([("GET", "/v1/queues/q"), ("PUT", "/v1/queues/q")], (200, queue))
+    for options, statuses in (("--retry-on 404,409", [404, 409]), ("--retry-on none", []), ("--rate 5", [401])):
+        assert call("queues", "set", "q", *options.split(), "--url", fake.url)[0] == 0
+        assert fake.asked[-1][2]["retry_on"] == statuses
+
+
+UNSENDABLE = TARGET | {"url": "http://a.example/", "method": "DELETE"}
+BOTH = ["a DELETE callback has no body", "a secret header is sent only over https"]
+
+
+@pytest.mark.parametrize(
+    "new",
+    [
+        NewJob("q", 0, target=UNSENDABLE),
+        NewJob("q", payload_ref="blob_1", target=UNSENDABLE),
+        NewJob("q", tasks={"a": {"payload": 1, "target": UNSENDABLE}}),
+        NewSchedule(name="s", queue="q", payload=1, target=UNSENDABLE),
+    ],
+)
+def test_the_sdk_warns_once_of_a_request_that_cannot_be_sent_as_written(new, warnings) -> None:
+    NewJob("q", target=TARGET | {"method": "DELETE"}).body()
+    assert warnings() == []
+    assert new.body() == new.body()
+    assert warnings() == BOTH
+
+
+def test_jobs_from_a_file_cause_the_same_warnings(call: Call, fake: ScriptedNode, warnings, tmp_path) -> None:
+    fake.answers["POST", "/v1/jobs:batch"] = (200, {"results": [{"status": 201, "job": JOB}]})
+    (path := tmp_path / "jobs.jsonl").write_text(json.dumps({"queue": "q", "payload": 1, "target": UNSENDABLE}))
+    assert call("jobs", "create", "--from", str(path), "--url", fake.url)[0] == 0
+    assert warnings() == BOTH
