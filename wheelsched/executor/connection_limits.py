@@ -27,6 +27,8 @@ _HEADS_BYTES_MAX: Final = 2 * HEADER_BYTES_MAX
 # The limit on unread response heads: the final one, and a few 1xx responses before it.
 _HEADS_MAX: Final = 8
 _PARSED_AT_ONCE: Final = 8 * 1024
+# aiohttp stops parsing a body once twice this many bytes, or a sixteenth as many chunks, are waiting to be read.
+_BUFFERED_BYTES: Final = 32 * 1024
 # The blank line that ends a response's head. The line before it may have ended in the previous read.
 _HEAD_END: Final = re.compile(rb"^\r?\n", re.MULTILINE)
 # A connection is reused for a random time in this range. With `dns.FRESH_S`, requests follow a change of address within a minute.
@@ -48,6 +50,7 @@ class BoundedResponseHandler(ResponseHandler):
         super().__init__(loop)
         self.reused_until_s = time.monotonic() + random.uniform(*REUSED_S)
         self.has_received = False  # whether any byte has arrived since the current request got this connection
+        self.parse_s = 0.0  # CPU time spent on parsing, until its reader resets this
         self._heads_bytes = 0
 
     def close(self) -> None:
@@ -59,11 +62,16 @@ class BoundedResponseHandler(ResponseHandler):
     def set_response_params(self, **params: Any) -> None:
         """Reset the count of header bytes. aiohttp calls this before each request."""
         self._heads_bytes = 0
+        params["read_bufsize"] = _BUFFERED_BYTES
         super().set_response_params(**params)
 
     def data_received(self, data: bytes) -> None:
+        self.has_received, began_s = True, time.thread_time()
+        self._parse(data)
+        self.parse_s += time.thread_time() - began_s
+
+    def _parse(self, data: bytes) -> None:
         """Parse a response's head apart from its body. Otherwise aiohttp drops a complete response if invalid bytes follow it."""
-        self.has_received = True
         end = -1
         while end < len(data):  # empty data tells the parser to resume
             start, body = max(end, 0), self._payload
@@ -119,7 +127,7 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         connection = await super().connect(*arguments, **options)
         handler = connection.protocol
         assert isinstance(handler, BoundedResponseHandler)
-        handler.has_received = False
+        handler.has_received, handler.parse_s = False, 0.0
         self._on_connected(handler)
         return connection
 

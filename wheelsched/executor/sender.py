@@ -8,7 +8,7 @@ import os
 import re
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -43,13 +43,15 @@ log = structlog.get_logger("wheelsched.executor")
 CONNECT_S: Final = 10.0
 # A reused connection that closes within this time, without a byte of response, is taken to have been closed while it was idle.
 RESENT_WITHIN_S = 1.0
-# A long response is read in parts with a pause after each, so that it leaves the event loop to other requests.
-_READ_BYTES, _READ_PAUSE_S = 256 * 1024, 0.01
+# A tenant's long responses may take this share of the CPU to parse. Each one pauses whenever it has used `_PARSE_SLICE_S`.
+_PARSE_SHARE, _PARSE_SLICE_S = 0.1, 0.001
 # TCP keep-alive, where the system has these options. It keeps a NAT from dropping the connection of a long call.
 _KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 8}
 _NULL_HINT: Final = "the body was null because the job has no payload, and some JSON parsers reject that; try the payload {}"
 _RETRIED_BY_AIOHTTP: Final = frozenset({"GET", "PUT", "DELETE"})
 _AUTHORITY: Final = re.compile(r"^\w+://[^/?]*")
+
+_Pause = Callable[[str, float], Awaitable[None]]
 
 
 @dataclass(slots=True)
@@ -124,6 +126,7 @@ class CallbackSender:
         self._agent = f"wheelsched/{version}" if version else "wheelsched"
         self._connections_max = connections_max
         self._wall_s = wall_s
+        self._parse_resumes_at_s: dict[str, float] = {}  # by tenant
 
     async def __aenter__(self) -> Self:
         self._kept = self._session()
@@ -225,12 +228,12 @@ class CallbackSender:
             if self._proxy is None and not isinstance(body, BlobBody) and len(body or b"") <= PLAIN_BODY_BYTES_MAX:
                 response = await self._exchange_plain(place, request, progress)
             else:
-                response = await _exchange(self._kept, request, progress)
+                response = await _exchange(self._kept, request, progress, self._pause_parsing)
         except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError):
             # This is the only case in which one attempt sends two requests. After any other disconnect the handler may have run.
             if not progress.met_idle_close:
                 raise
-            response = await _exchange(self._fresh, request, progress)
+            response = await _exchange(self._fresh, request, progress, self._pause_parsing)
         if isinstance(response, CallbackHttpResponse) and response.status >= 400:
             return self._explain(response, job, host, body)
         return response
@@ -258,10 +261,16 @@ class CallbackSender:
         connection, is_complete = await self._plain.connect(place.origin, request["ssl"]), False
         try:
             head, content = await self._plain.send(connection, request["method"], place.url, request["headers"], request["data"])
-            response, is_complete = await _read_response(head.code, head.headers, content, progress)
+            response, is_complete = await _read_response(head.code, head.headers, content, progress, self._pause_parsing)
             return response
         finally:
             self._plain.finish(connection, is_complete=is_complete)
+
+    async def _pause_parsing(self, tenant: str, used_s: float) -> None:
+        """Wait until the tenant may parse more of its long responses, now that it has used `used_s` of CPU time on one."""
+        now_s = time.monotonic()
+        until_s = self._parse_resumes_at_s[tenant] = max(self._parse_resumes_at_s.get(tenant, 0.0), now_s) + used_s / _PARSE_SHARE
+        await asyncio.sleep(until_s - now_s)
 
     async def _signed_body(self, job: OutgoingWebhookRequest, signer: Signer, progress: HttpRequestProgress) -> bytes | BlobBody:
         if job.payload_ref is None:
@@ -359,35 +368,36 @@ async def _prevent_retry(request: aiohttp.ClientRequest, handler: aiohttp.Client
 
 
 async def _exchange(
-    session: aiohttp.ClientSession, request: dict[str, Any], progress: HttpRequestProgress
+    session: aiohttp.ClientSession, request: dict[str, Any], progress: HttpRequestProgress, pause: _Pause
 ) -> CallbackHttpResponse | CallbackTransportFailure:
     try:
         response = await session.request(**request)
     except _NotRetried as carried:
         raise carried.error from carried.error.__cause__
     async with response:
-        result, is_complete = await _read_response(response.status, response.headers, response.content, progress)
+        result, is_complete = await _read_response(response.status, response.headers, response.content, progress, pause)
         if not is_complete:
             response.close()
         return result
 
 
 async def _read_response(
-    status: int, headers: CIMultiDictProxy[str], content: aiohttp.StreamReader, progress: HttpRequestProgress
+    status: int, headers: CIMultiDictProxy[str], content: aiohttp.StreamReader, progress: HttpRequestProgress, pause: _Pause
 ) -> tuple[CallbackHttpResponse | CallbackTransportFailure, bool]:
     """Read a response to its end, and keep the start of its body. Also return whether the connection can be reused."""
     if not 200 <= status <= 599:
         return CallbackTransportFailure("invalid-answer", f"the server returned {status}, which is not a valid final HTTP status"), False
     progress.status = status
-    body, size, pause_at = b"", 0, _READ_BYTES
+    body, size, handler = b"", 0, progress.handler
+    assert handler is not None
     while not content.at_eof() and (part := await content.readany()):
         body += part[: KEPT_BYTES_MAX + 1 - len(body)]  # one byte more shows that the body was cut
         size += len(part)
         if size > BODY_BYTES_MAX:
             return CallbackTransportFailure("invalid-answer", f"the response's body exceeds {BODY_BYTES_MAX:,} bytes", status), False
-        if size >= pause_at:
-            pause_at = size + _READ_BYTES
-            await asyncio.sleep(_READ_PAUSE_S)
+        if not content.is_eof() and handler.parse_s >= _PARSE_SLICE_S:
+            used_s, handler.parse_s = handler.parse_s, 0.0
+            await pause(progress.tenant, used_s)
     content_type, location = _plain(headers.get("Content-Type")), _plain(headers.get("Location"))
     return CallbackHttpResponse(status, body, content_type, location, tuple(headers.getall("Retry-After", ()))), True
 
