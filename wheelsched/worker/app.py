@@ -41,6 +41,7 @@ from wheelsched.worker.router import check_vacant, joined, members_of
 from wheelsched.worker.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
 from wheelsched.worker.schedules import SchedulePolicy
 from wheelsched.worker.settings import Limits, WorkerSettings
+from wheelsched.worker.stored_jobs import StoredJobs
 from wheelsched.worker.task import Kind, Producer, Task, kind_of
 from wheelsched.worker.task_options import checked_task_options
 
@@ -139,7 +140,8 @@ class App(LoadableApp):
             ),
         )
         self._tasks: dict[str, Task[Any]] = {}
-        self._producer = Producer(self._settings.base_urls, access)
+        self._hooks = Hooks()
+        self._producer = Producer(self._settings.base_urls, access, self._hooks.on_enqueue, StoredJobs(self._hooks))
         self._runner: Runner | None = None
         self._signalled = False
         self._first_signal = (0, 0.0)
@@ -147,7 +149,6 @@ class App(LoadableApp):
         # The worker command sets this. Running the command line again is safe only if it is known to do nothing else.
         self._restart_command: handover.Command | None = None
         self._processes = processes
-        self._hooks = Hooks()
         self._on_dead: list[dead_jobs.DeadHook] = []
         self._retry, self._time_zone = checked_task_options("*", {"retry": retry})["retry"], time_zone
         if eager:
@@ -297,11 +298,12 @@ class App(LoadableApp):
         """Register `hook`, a plain function that takes each `NewJob` of the app's tasks and returns `job.replace(...)`, or None to keep it.
 
         Hooks run in the order of registration, in the code that enqueues, after the payload has been checked. If one raises, no job is
-        created. They do not see the runs of a schedule, or jobs that are created through a client.
+        created. They also see the children of a task's fan-out and the payloads of a flow's steps, but not the runs of a schedule or jobs
+        that are created through a client. A hook whose change to the payload an `around` hook undoes also encodes checkpoints.
         """
         if not callable(hook) or inspect.iscoroutinefunction(hook) or inspect.isgeneratorfunction(hook):
             raise TypeError(f"the on_enqueue hook {hook!r} must be a plain function, because synchronous code enqueues too")
-        self._producer.on_enqueue.append(hook)
+        self._hooks.on_enqueue.append(hook)
         return hook
 
     @contextmanager

@@ -20,8 +20,9 @@ from wheelsched.client import AsyncClient, NewJob
 from wheelsched.client.events import FOLLOW_WAIT_S
 from wheelsched.core.errors import CursorExpired, Forbidden, NotFound, WheelschedError
 from wheelsched.core.limits import NAME_LENGTH_MAX, PAGE_MAX
-from wheelsched.worker.hooks import resolve_blocking
+from wheelsched.worker.hooks import Hooks, resolve_blocking
 from wheelsched.worker.job import Job
+from wheelsched.worker.stored_jobs import decoded_job
 from wheelsched.worker.task import Kind, Task
 
 log = structlog.get_logger("wheelsched.worker")
@@ -52,7 +53,8 @@ def check_hook(hook: DeadHook) -> None:
 class DeadJobs:
     """Watches `queues` for dead jobs. `tasks` has the handlers of their notices, by queue, and is empty if there are no hooks."""
 
-    def __init__(self, client: AsyncClient, queues: Collection[str], hooks: Sequence[DeadHook]) -> None:
+    def __init__(self, client: AsyncClient, queues: Collection[str], hooks: Sequence[DeadHook], app_hooks: Hooks) -> None:
+        self._app_hooks = app_hooks
         self._client = client
         self._queues = list(queues)
         self._hooks = hooks
@@ -114,6 +116,7 @@ class DeadJobs:
             return
         # A job that has been redriven is not dead any more. If it has died again, that death has its own notice.
         if dead.status == "DEAD" and dead.version == int(notice.labels[_VERSION_LABEL]):
+            dead = decoded_job(self._app_hooks, dead, lambda: self._loop)
             for hook in self._hooks:
                 resolve_blocking(hook(dead), lambda: self._loop)
 

@@ -21,9 +21,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
 import structlog
+from msgspec import Raw
+from msgspec.structs import replace
 
+from wheelsched.client import ClaimedJob, NewJob
 from wheelsched.worker import scope
-from wheelsched.worker.job import Job
+from wheelsched.worker.checkpoint_codec import CheckpointCodec, encoded_part, payload_or_bytes
+from wheelsched.worker.enqueue_hooks import EnqueueHook
+from wheelsched.worker.job import Job, Signs
 from wheelsched.worker.outcomes import Stopped
 from wheelsched.worker.scope import contain, contained
 
@@ -53,6 +58,9 @@ class Hooks:
     on_start: list[Hook] = field(default_factory=list)
     on_stop: list[Hook] = field(default_factory=list)
     around: list[Hook] = field(default_factory=list)
+    on_enqueue: list[EnqueueHook] = field(default_factory=list)
+    # The ids of the `around` hooks that are known to call `job.replace_payload`.
+    _decoder_ids: set[int] = field(default_factory=set)
     # Surrounds the synchronous part of each start and stop hook in the worker. A framework may replace it.
     lifecycle_context: Callable[[], AbstractContextManager[None]] = nullcontext
 
@@ -71,7 +79,12 @@ class Hooks:
         except TypeError as error:
             wanted = "one argument, the job" if arguments else "no arguments"
             raise TypeError(f"the {kind} hook {_name_of(hook)} must take {wanted}: {error}") from None
+        self._append(kind, hook)
+
+    def _append(self, kind: HookKind, hook: Hook) -> None:
         getattr(self, kind).append(hook)
+        if kind == "around" and _mentions_replace_payload(hook):
+            self._decoder_ids.add(id(hook))
 
     async def start(self) -> None:
         """Run the start hooks in the worker. An exception propagates, and the remaining hooks do not run."""
@@ -102,6 +115,7 @@ class Hooks:
     async def call(self, handler: Callable[[Job], Any], job: Job) -> Any:
         """Run an `async def` handler inside the around hooks, all in the current task."""
         result = None  # It stays so if a hook suppresses the handler's exception.
+        payloads = [job._claimed.payload_raw]
         async with AsyncExitStack() as stack:
             for hook in self.around:
                 manager = _manager_of(hook(job))
@@ -109,18 +123,63 @@ class Hooks:
                     await stack.enter_async_context(manager)
                 else:
                     stack.enter_context(manager)
+                self._note_decoder(hook, job, payloads)
+            loop = asyncio.get_running_loop()
+            if (encoded := self._add_codec(job, lambda: loop, is_payload_decoded=len(payloads) > 1)) is not None:
+                job._resume_from(await self.decoding(is_certain=True).decode(job._claimed, encoded))
             result = await resolve(handler(job))
         return result
 
     def call_blocking(self, handler: Callable[[Job], Any], job: Job, get_loop: GetLoop) -> Any:
         """Run a plain function inside the around hooks, in the current thread. Async hooks run on the event loop."""
         result = None
+        payloads = [job._claimed.payload_raw]
         with ExitStack() as stack:
             for hook in self.around:
                 manager = _manager_of(hook(job))
                 stack.enter_context(_bridge(manager, get_loop()) if isinstance(manager, AbstractAsyncContextManager) else manager)
+                self._note_decoder(hook, job, payloads)
+            if (encoded := self._add_codec(job, get_loop, is_payload_decoded=len(payloads) > 1)) is not None:
+                job._resume_from(self.decoding(is_certain=True).decode_blocking(job._claimed, encoded, get_loop))
             result = resolve_blocking(handler(job), get_loop)
         return result
+
+    def decoding(self, *, is_certain: bool = False) -> Hooks:
+        """Return only the `around` hooks that replace payloads. If none is known but one `is_certain` to exist, return all of them."""
+        decoders = [hook for hook in self.around if id(hook) in self._decoder_ids]
+        return Hooks(around=self.around if is_certain and not decoders else decoders)
+
+    async def decode(self, claimed: ClaimedJob, raw: bytes) -> bytes:
+        """Return the payload that a handler would get if the job `claimed` had the payload `raw`."""
+        await self.call(lambda _: None, job := _stand_in(claimed, raw))
+        return job.payload_raw
+
+    def decode_blocking(self, claimed: ClaimedJob, raw: bytes, get_loop: GetLoop) -> bytes:
+        """Return the payload that a handler would get, like `decode`, in a thread."""
+        contextvars.copy_context().run(self.call_blocking, lambda _: None, job := _stand_in(claimed, raw), get_loop)
+        return job.payload_raw
+
+    def _note_decoder(self, hook: Hook, job: Job, payloads: list[Raw]) -> None:
+        """If `hook` has just replaced the last of the job's `payloads`, remember the hook and append the new payload."""
+        if job._claimed.payload_raw is not payloads[-1]:
+            payloads.append(job._claimed.payload_raw)
+            self._decoder_ids.add(id(hook))
+
+    def _add_codec(self, job: Job, get_loop: GetLoop, *, is_payload_decoded: bool) -> bytes | None:
+        """Make the job encode its checkpoints if the app encodes payloads. Return the stored checkpoint's encoded part, if it has one."""
+        if not self.around:
+            return None
+        encoded = encoded_part(bytes(job._claimed.checkpoint_raw))
+        if self.on_enqueue and (self._decoder_ids or encoded is not None):
+            claimed, decoding = job._claimed, self.decoding(is_certain=True)
+            job._codec = CheckpointCodec(
+                self.on_enqueue,
+                lambda: NewJob(claimed.queue, payload_or_bytes(bytes(claimed.payload_raw)), labels=dict(job.labels), job_key=job.job_key),
+                lambda raw: decoding.decode(claimed, raw),
+                lambda raw: decoding.decode_blocking(claimed, raw, get_loop),
+                is_payload_decoded=is_payload_decoded,
+            )
+        return encoded
 
     def references(self) -> list[HookReference]:
         """Return what a pool process needs to find the same hooks."""
@@ -132,7 +191,7 @@ class Hooks:
         A hook that the import of the application has registered is preferred to a pickled copy, which for a bound method would act on a
         copy of its object.
         """
-        found = Hooks()
+        found = Hooks(on_enqueue=self.on_enqueue)
         unused = [(kind, hook) for kind in _KINDS for hook in getattr(self, kind)]
         for reference in references:
             keys = [(kind, _name_of(hook)) for kind, hook in unused]
@@ -144,7 +203,7 @@ class Hooks:
                 raise LookupError(
                     f"a pool process cannot import the {reference.kind} hook {reference.name}; define it at the top level of a module"
                 )
-            getattr(found, reference.kind).append(hook)
+            found._append(reference.kind, hook)
         return found
 
 
@@ -206,6 +265,17 @@ def _bridge(manager: AbstractAsyncContextManager[Any], loop: asyncio.AbstractEve
     else:
         ended.set_result(None)
     held.result()
+
+
+def _stand_in(claimed: ClaimedJob, payload: bytes) -> Job:
+    return Job(replace(claimed, payload_raw=Raw(payload), payload_ref=None, checkpoint_raw=Raw(b"null")), Signs(None, lambda _: None))
+
+
+def _mentions_replace_payload(hook: Hook) -> bool:
+    """Return whether a hook's own code replaces payloads. Watching it run is not enough, because it may skip a job that has no payload."""
+    function = inspect.unwrap(getattr(hook, "func", hook))  # functools.partial
+    code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
+    return code is not None and Job.replace_payload.__name__ in code.co_names
 
 
 def _manager_of(generator: Any) -> Any:

@@ -21,6 +21,7 @@ from wheelsched.client import Children, ClaimedJob, DataInterval
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.limits import PAGE_MAX, PROGRESS_BYTES_MAX
 from wheelsched.core.schemas.enums import LogLevelName
+from wheelsched.worker.checkpoint_codec import CheckpointCodec, encoded_part
 from wheelsched.worker.checkpoints import Checkpoints
 from wheelsched.worker.outcomes import SoftTimeout, Stopped, encode_result
 from wheelsched.worker.producer import Call, Producer
@@ -128,7 +129,7 @@ class Job(Generic[P_co]):
     instead.
     """
 
-    __slots__ = ("_checkpoints", "_claimed", "_payload", "_producer", "_signs", "_state")
+    __slots__ = ("_checkpoints", "_claimed", "_codec", "_payload", "_producer", "_signs", "_state")
 
     def __init__(self, claimed: ClaimedJob, signs: Signs) -> None:
         self._claimed = claimed
@@ -136,6 +137,7 @@ class Job(Generic[P_co]):
         self._payload: tuple[Any, ...] = ()  # the decoded payload, once it is needed
         self._producer: Producer | None = None
         self._checkpoints: Checkpoints | None = None
+        self._codec: CheckpointCodec | None = None
         self._state: SimpleNamespace | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -155,7 +157,7 @@ class Job(Generic[P_co]):
     def replace_payload(self, payload: Any) -> None:
         """In an `@app.around` hook, give the handler another `payload`, such as a decrypted one. Bytes are taken as encoded JSON.
 
-        The stored job does not change.
+        The stored job does not change. A hook that calls this is also given encoded checkpoints, and dead jobs for `on_dead`.
         """
         self._claimed, self._payload = replace(self._claimed, payload_raw=Raw(encode_json(payload))), ()
 
@@ -406,13 +408,16 @@ class Job(Generic[P_co]):
         It replaces the whole checkpoint, including any steps. Raises `Stopped` if the lease is lost.
         """
         self._require_loop("save_checkpoint")
-        checkpoints = self._own_checkpoints()
+        checkpoints, codec = self._own_checkpoints(), self._codec
         with checkpoints.saving(None):
-            saving = checkpoints.save(state, self._send)
+            raw = encode_json(state)
+            saving = checkpoints.save(raw, self._send) if codec is None else None
 
         async def wait() -> None:
             with checkpoints.saving(None):
-                await _wait(saving)
+                if codec is not None:
+                    await codec.prepare()
+                await _wait(saving or checkpoints.save(raw, self._send))
 
         return wait()
 
@@ -421,6 +426,8 @@ class Job(Generic[P_co]):
         self._require_thread("save_checkpoint")
         checkpoints = self._own_checkpoints()
         with checkpoints.saving(None):
+            if self._codec is not None:
+                self._codec.prepare_blocking()
             checkpoints.save(state, self._send).result()
 
     def step(self, name: str, function: Callable[[], Any | Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
@@ -442,6 +449,8 @@ class Job(Generic[P_co]):
         with checkpoints.step(name) as results:
             if name in results:
                 return results[name]
+            if self._codec is not None:
+                await self._codec.prepare()
             self.raise_if_stopped()
             returned = function()
             if inspect.isawaitable(returned):
@@ -457,6 +466,8 @@ class Job(Generic[P_co]):
         with checkpoints.step(name) as results:
             if name in results:
                 return results[name]
+            if self._codec is not None:
+                self._codec.prepare_blocking()
             self.raise_if_stopped()
             returned = function()
             with checkpoints.saving(name):
@@ -466,12 +477,21 @@ class Job(Generic[P_co]):
     def _own_checkpoints(self) -> Checkpoints:
         with _CREATING_CHECKPOINTS:
             if self._checkpoints is None:
-                self._checkpoints = Checkpoints(bytes(self._claimed.checkpoint_raw))
+                if encoded_part(stored := bytes(self._claimed.checkpoint_raw)) is not None:
+                    raise RuntimeError(f"the checkpoint of {self.job_id} is encoded, and no around hook of this worker has decoded it")
+                self._checkpoints = Checkpoints(stored)
             return self._checkpoints
+
+    def _resume_from(self, decoded: bytes) -> None:
+        """Use the checkpoint that the hooks have decoded, unless they have left it as it is stored."""
+        if decoded != encoded_part(bytes(self._claimed.checkpoint_raw)):
+            self._checkpoints = Checkpoints(decoded)
 
     def _send(self, checkpoint: bytes | None) -> concurrent.futures.Future[None]:
         if self._signs.link is None:
             raise RuntimeError("a copy of a job cannot reach the node; use the job that the handler received")
+        if checkpoint is not None and self._codec is not None:
+            checkpoint = self._codec.encode(checkpoint)
         return self._signs.link.send(self, checkpoint)
 
     def _require_loop(self, method: str) -> None:

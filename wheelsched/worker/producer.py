@@ -6,16 +6,26 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
-from wheelsched.client import AsyncClient, Client, NewJob
+from wheelsched.client import AsyncClient, Client, Job, NewJob
 from wheelsched.client.access import AccessOptions
 from wheelsched.client.blocking import finished
+from wheelsched.core.errors import IdempotencyKeyReused
+from wheelsched.worker.enqueue_hooks import EnqueueHook
 
 T = TypeVar("T")
 
 # One or more requests, written once for both kinds of client. It must await nothing but the client's methods.
 Call: TypeAlias = Callable[[AsyncClient], Coroutine[Any, Any, T]]
+
+
+class PayloadReader(Protocol):
+    """Reads stored payloads through an app's hooks. `StoredJobs` describes the methods."""
+
+    async def original_of(self, client: AsyncClient, new: NewJob, error: IdempotencyKeyReused) -> Job | None: ...
+
+    def payload_blocking(self, job: Job, raw: bytes) -> bytes: ...
 
 
 class Producer:
@@ -28,12 +38,28 @@ class Producer:
         eager: In eager mode, a function that returns a stand-in for the client. Its argument says whether the caller is synchronous.
     """
 
-    def __init__(self, base_urls: Sequence[str], access: AccessOptions) -> None:
+    def __init__(
+        self, base_urls: Sequence[str], access: AccessOptions, on_enqueue: Sequence[EnqueueHook] = (), reader: PayloadReader | None = None
+    ) -> None:
         self.turn_to(base_urls, access)
         self._given: tuple[AsyncClient, asyncio.AbstractEventLoop] | None = None
         self._thread_id = 0
-        self.on_enqueue: list[Callable[[NewJob], NewJob | None]] = []
+        self.on_enqueue = on_enqueue
+        self.reader = reader
         self.eager: Callable[[bool], AsyncClient] | None = None
+
+    async def create(self, client: AsyncClient, new: NewJob) -> Job:
+        """Create a job that has passed the hooks. A repeat with the same idempotency key returns the first job, however it is encoded."""
+        try:
+            return await client.jobs.create(**{name: getattr(new, name) for name in NewJob.__struct_fields__})
+        except IdempotencyKeyReused as error:
+            if (original := await self.original_of(client, new, error)) is None:
+                raise
+            return original
+
+    async def original_of(self, client: AsyncClient, new: NewJob, error: IdempotencyKeyReused) -> Job | None:
+        """Return the job that `new` repeats, if it was rejected only because the hooks have encoded its payload differently."""
+        return None if self.reader is None else await self.reader.original_of(client, new, error)
 
     def turn_to(self, base_urls: Sequence[str], access: AccessOptions) -> None:
         """Send later requests to these nodes."""

@@ -85,7 +85,7 @@ class Runner:
         self._settings = settings
         self._tasks = tasks
         self._client = AsyncClient(settings.base_urls, timeout_s=settings.timeout_s, retries=2, **settings.access)
-        self._dead_jobs = DeadJobs(self._client, tasks, on_dead)
+        self._dead_jobs = DeadJobs(self._client, tasks, on_dead, hooks)
         tasks = {**tasks, **self._dead_jobs.tasks}
         lanes = lanes_of(tasks.values(), settings.slots)
         self._claimers = [claimer for lane in lanes for claimer in claimers_of(lane, strict_order=settings.strict_order)]

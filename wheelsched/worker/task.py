@@ -18,6 +18,7 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.jobs import work_of
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
+from wheelsched.worker.enqueue_hooks import PreparedJob, apply_hooks, prepared
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import ArgumentsMismatch, Fatal, InvalidPayload
 from wheelsched.worker.producer import Call, Producer
@@ -208,12 +209,8 @@ class Task(Generic[R, P]):
                 payload = schema.prepare(payload)
             except (TypeError, ValueError) as error:
                 raise InvalidPayload(self._mismatch(error)) from None
-        new = self._labelled(NewJob(queue or self.queue, payload, **merged))
-        for hook in self._producer.on_enqueue:
-            if not isinstance(changed := hook(new), NewJob | None):
-                raise TypeError(f"the on_enqueue hook {hook!r} returned a {type(changed).__name__}; return job.replace(...), or None")
-            new = new if changed is None else self._labelled(changed)
-        return new
+        new = self._labelled(PreparedJob(queue or self.queue, payload, **merged))
+        return prepared(apply_hooks(self._producer.on_enqueue, new, self._labelled), self)
 
     def _labelled(self, new: NewJob) -> NewJob:
         """Return the job with the labels that the worker needs."""
@@ -265,10 +262,8 @@ class Task(Generic[R, P]):
         """Return a `with` block that enqueues a parent with the given `payload` and `queue`, like `fan_out`, in synchronous code."""
         return BlockingFanOut(TaskFanOut(self.new(payload, queue=queue, **options), self._producer, is_blocking=True))
 
-    @staticmethod
-    def _creating(new: NewJob) -> Call[client.Job]:
-        options = {name: getattr(new, name) for name in JobOptions.__annotations__}
-        return lambda client: client.jobs.create(new.queue, new.payload, **options)
+    def _creating(self, new: NewJob) -> Call[client.Job]:
+        return lambda client: self._producer.create(client, new)
 
     async def find(self, *, job_key: str) -> list[client.Job]:
         """Return this task's unfinished jobs that have the given `job_key`, in order of `fire_at`. This needs the `read` scope."""

@@ -1,0 +1,249 @@
+"""The hooks that encrypt payloads cover flows, fan-outs, checkpoints and dead jobs, and other hooks are left alone."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from contextvars import ContextVar
+
+import pytest
+
+from tests.integration.sdk.test_functions import statuses
+from tests.integration.sdk.test_tasks import served, working
+from tests.support import vault
+from tests.support.vault import CARD, KEY, decrypt, encrypting
+from wheelsched.client import BatchFailed, NewJob
+from wheelsched.client.jobs import Jobs
+from wheelsched.core.errors import Forbidden, IdempotencyKeyReused
+from wheelsched.testing import SyncTestNode
+from wheelsched.worker import App, Fatal, Retry
+
+pytestmark = pytest.mark.blocking_allowed
+
+
+@pytest.fixture
+def node():
+    with SyncTestNode(settings={"cluster": {"group_count": 2}}) as node:
+        yield node
+
+
+async def decrypt_async(job):
+    await asyncio.sleep(0)
+    if job.payload is not None:
+        job.replace_payload(KEY.decrypt(job.payload["encrypted"]))
+    yield
+
+
+def decrypt_through_a_helper(job):
+    yield from decrypt(job)
+
+
+def stored(node):
+    """Return every payload and checkpoint that the node has, as text."""
+    jobs = [node.client.jobs.get(job.job_id) for job in node.jobs()]
+    return str([(job.payload, job.checkpoint) for job in jobs])
+
+
+def test_a_flow_steps_own_payload_is_encrypted(node):
+    app, seen = encrypting(App()), {}
+    app.task("steps")(lambda job: seen.update({job.flow_task: job.payload}))
+    tasks = {"own": {"queue": "steps", "payload": CARD}, "inherited": {"queue": "steps"}}
+    app.task("flows")(lambda job: None).create_blocking([CARD], tasks=tasks)
+    node.work_off(app)
+    assert seen == {"own": CARD, "inherited": [CARD]} and CARD not in stored(node)
+
+
+def test_every_child_of_a_tasks_fan_out_is_encrypted_once(node):
+    app, seen = encrypting(App()), []
+    child = app.task("children")(lambda job: seen.append(job.payload))
+    with app.task("parents")(lambda job: None).fan_out_blocking() as parent:
+        parent.add(NewJob("children", CARD))
+        parent.add(child.new(CARD).replace(priority="bulk"))
+        parent.add_many([NewJob("children", CARD), {"queue": "children", "payload": CARD}, pickle.loads(pickle.dumps(child.new(CARD)))])
+    node.work_off(app)
+    assert seen == [CARD] * 5 and CARD not in stored(node)
+
+
+def test_a_child_of_another_app_keeps_its_own_encoding(node):
+    child = App().task("children")(lambda job: None)
+    with encrypting(App()).task("parents")(lambda job: None).fan_out_blocking() as parent:
+        assert parent.add(child.new(7)).payload == 7
+    assert (child.new(7), repr(child.new(7))) == (NewJob("children", 7), repr(NewJob("children", 7)))
+
+
+@pytest.mark.parametrize("decoder", [decrypt, decrypt_async, decrypt_through_a_helper])
+@pytest.mark.parametrize("kind", ["async", "plain"])
+def test_steps_and_checkpoints_are_encrypted_and_resumed(node, kind, decoder):
+    app, charges, snapshots = encrypting(App(), decoder), [], []
+
+    def finish(job, card):
+        snapshots.append(stored(node))
+        if job.attempt < 3:
+            raise Retry(after_s=1)
+        return [card == CARD, job.checkpoint["note"] == CARD]
+
+    async def with_await(job):
+        card = await job.step("charge", lambda: charges.append(1) or CARD)
+        if job.attempt == 2:
+            await job.save_checkpoint({**job.checkpoint, "note": CARD})
+        return finish(job, card)
+
+    def plain(job):
+        card = job.step_blocking("charge", lambda: charges.append(1) or CARD)
+        if job.attempt == 2:
+            job.save_checkpoint_blocking({**job.checkpoint, "note": CARD})
+        return finish(job, card)
+
+    task = app.task("q")(with_await if kind == "async" else plain)
+    job = task.create_blocking(7)
+    assert statuses(node, app) == ["RETRYING", "RETRYING", "SUCCEEDED"]
+    assert (task.wait_blocking(job), charges) == ([True, True], [1]) and CARD not in str(snapshots)
+
+
+def test_the_steps_of_a_job_without_a_payload_are_encrypted(node):
+    app = encrypting(App())
+    app.task("monthly")(lambda job: job.step_blocking("charge", lambda: CARD) and 1 / 0)
+    job = node.client.jobs.create("monthly")
+    node.work_off(app)
+    assert node.client.jobs.get(job.job_id).checkpoint is not None and CARD not in stored(node)
+
+
+def test_a_plain_checkpoint_of_an_earlier_release_is_resumed(node):
+    app = encrypting(App())
+    app.task("q")(lambda job: job.step_blocking("charge", lambda: "charged again")).create_blocking(7)
+    (claimed,) = node.client.claim("q")
+    node.client.checkpoint(claimed.lease_token, {"steps": {"charge": CARD}})
+    node.client.release(claimed.lease_token)
+    assert [end.result for end in node.work_off(app)] == [CARD]
+
+
+@pytest.mark.parametrize("has_other_hook", [False, True])
+def test_a_worker_that_cannot_decode_a_checkpoint_does_not_repeat_its_steps(node, has_other_hook):
+    app, bare, charges = encrypting(App()), App(), []
+    if has_other_hook:
+        bare.around(lambda job: (yield))
+    bare.task("q")(handle := lambda job: job.step_blocking("charge", lambda: charges.append(1)) or 1 / 0)
+    app.task("q")(handle).create_blocking(7)
+    node.work_off(app)
+    node.advance(s=60)
+    (end,) = node.work_off(bare)
+    assert (charges, end.status) == ([1], "RETRYING") and "is encoded" in end.error["message"]
+
+
+@pytest.mark.parametrize("error", [ConnectionError, KeyError])
+def test_a_step_does_not_start_while_its_result_could_not_be_encrypted(node, error):
+    app, charges = App(), []
+    app.around(decrypt)
+
+    @app.on_enqueue
+    def without_key(job):
+        raise error
+
+    app.task("q")(lambda job: job.step_blocking("charge", lambda: charges.append(1)))
+    node.client.jobs.create("q")
+    assert ([end.status for end in node.work_off(app)], charges) == (["RETRYING"], [])
+
+
+def test_hooks_that_do_not_encode_never_see_a_checkpoint(node):
+    app, calls = App(), []
+    app.on_enqueue(lambda job: calls.append("enqueue"))
+    app.around(lambda job: (yield calls.append("around")))
+    app.task("q")(lambda job: job.step_blocking("charge", lambda: 1)).create_blocking()
+    assert (statuses(node, app), calls) == (["SUCCEEDED"], ["enqueue", "around"])
+
+
+@pytest.mark.parametrize("change", [lambda payload: {**payload, "version": 2}, lambda payload: {"order": payload["order"]}])
+def test_hooks_that_are_not_inverses_leave_checkpoints_intact(node, change):
+    app, seen = App(), []
+    app.on_enqueue(lambda job: job.replace(payload=change(job.payload)))
+    app.around(lambda job: (yield job.replace_payload(job.payload["order"])))
+    app.task("q")(lambda job: seen.append(job.step_blocking("charge", lambda: job.attempt)) or 1 / 0).create_blocking({"order": 7})
+    statuses(node, app)
+    assert seen == [1] * 6
+
+
+def test_a_hook_that_needs_the_callers_context_does_not_stop_encryption(node):
+    app, tenant = App(), ContextVar("tenant")
+    app.on_enqueue(lambda job: job.replace(labels={"tenant": tenant.get()}))
+    task = encrypting(app).task("q")(lambda job: job.step_blocking("charge", lambda: CARD) and 1 / 0)
+    token = tenant.set("acme")
+    task.create_blocking(7)
+    tenant.reset(token)
+    assert type(node.work_off(app)[0].exception) is ZeroDivisionError and CARD not in stored(node)
+
+
+@pytest.mark.parametrize("decoder", [decrypt, decrypt_async])
+async def test_on_dead_receives_the_decrypted_job(decoder):
+    async with served() as (_, client, app):
+        seen = asyncio.Queue()
+
+        @encrypting(app, decoder).task("q")
+        async def handle(job):
+            await job.save_checkpoint([CARD])
+            raise Fatal("declined")
+
+        app.on_dead(lambda job: seen.put((job.payload, job.checkpoint)))
+        async with working(app), asyncio.timeout(60):
+            await handle.create(CARD)
+            assert await seen.get() == (CARD, [CARD])
+            await client.jobs.create("q", "not encrypted", retry={"max_attempts": 1})
+            assert await seen.get() == ("not encrypted", None)
+
+
+@pytest.mark.parametrize("may_read", [True, False])
+@pytest.mark.parametrize("kind", ["async", "plain"])
+def test_a_retry_continues_an_encrypted_fan_out(node, monkeypatch, kind, may_read):
+    app, ran = encrypting(App(), decrypt_async if kind == "async" else decrypt), []
+    child = app.task("children")(lambda job: ran.append(job.payload))
+    summary = app.task("parents")(lambda job: ran.append((job.payload, job.children.total)))
+
+    def children(job):
+        yield child.new(0, idempotency_key="0")
+        yield NewJob("children", 1, idempotency_key="1")
+        if job.attempt == 1:
+            raise ConnectionError
+        yield child.new(2, idempotency_key="2")
+
+    async def with_await(job):
+        async with summary.fan_out(CARD, idempotency_key=job.idempotency_key) as parent:
+            for each in children(job):
+                await parent.add(each)
+
+    def plain(job):
+        with summary.fan_out_blocking(CARD, idempotency_key=job.idempotency_key) as parent:
+            for each in children(job):
+                parent.add_many([each])
+
+    async def forbidden(*_, **__):
+        raise Forbidden("this needs the scope read")
+
+    app.task("monthly")(with_await if kind == "async" else plain).create_blocking()
+    if not may_read:
+        monkeypatch.setattr(Jobs, "get", forbidden)
+    statuses(node, app)
+    assert (sorted(ran[:-1]), ran[-1:]) == ([0, 1, 2], [(CARD, 3)])
+
+
+def test_an_idempotency_key_still_rejects_another_payload(node):
+    task = encrypting(App()).task("q")(lambda job: None)
+    assert task.create_blocking(1, idempotency_key="k").job_id == task.create_blocking(1, idempotency_key="k").job_id
+    with pytest.raises(IdempotencyKeyReused):
+        task.create_blocking(2, idempotency_key="k")
+    with pytest.raises(BatchFailed, match="different body"), task.fan_out_blocking() as parent:
+        parent.add_many([task.new(1, idempotency_key="k"), task.new(2, idempotency_key="k")])
+
+
+@pytest.mark.slow
+async def test_a_pool_process_encrypts_and_resumes_steps(tmp_path):
+    async with served() as (server, client, _):
+        (job,) = await client.jobs.create_many([vault.charge.options(retry={"max_attempts": 2}).new(str(ledger := tmp_path / "ledger"))])
+        checkpoints, checkpoint = [], type(client).checkpoint
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(type(client), "checkpoint", lambda *args, **kwargs: checkpoints.append(args[2]) or checkpoint(*args, **kwargs))
+            run = asyncio.create_task(vault.app.serve(url=server.url))
+            try:
+                done = await client.jobs.wait(job, timeout_s=120)
+            finally:
+                vault.app.stop()
+                await run
+    assert (done.result, ledger.read_text(), len(checkpoints)) == (True, "charged\n", 1) and CARD not in str(checkpoints)

@@ -1,0 +1,70 @@
+"""Passes new jobs through an app's `on_enqueue` hooks, once each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import asdict, astuple
+
+from wheelsched.client import NewJob
+
+EnqueueHook = Callable[[NewJob], NewJob | None]
+
+
+class PreparedJob(NewJob, frozen=True, dict=True):
+    """A `NewJob` that a task has made, so that a fan-out must not pass it to the hooks again. It equals a `NewJob` with the same fields."""
+
+    @property
+    def task(self) -> Any:
+        """The `Task` that made the job, or None after pickling."""
+        return self.__dict__.get("task")
+
+    def replace(self, **changes: Any) -> NewJob:
+        return prepared(super().replace(**changes), self.task)
+
+    def __eq__(self, other: object) -> bool:
+        return astuple(self) == astuple(other) if isinstance(other, NewJob) else NotImplemented
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(NewJob(**asdict(self)))
+
+    def __repr__(self) -> str:
+        return repr(NewJob(**asdict(self)))
+
+
+def prepared(new: NewJob, task: Any) -> PreparedJob:
+    """Mark `new` as made by `task`."""
+    marked = new if isinstance(new, PreparedJob) else PreparedJob(**asdict(new))
+    marked.__dict__["task"] = task
+    return marked
+
+
+def call_hook(hook: EnqueueHook, new: NewJob) -> NewJob:
+    """Return the job that `hook` makes of `new`."""
+    if not isinstance(changed := hook(new), NewJob | None):
+        raise TypeError(f"the on_enqueue hook {hook!r} returned a {type(changed).__name__}; return job.replace(...), or None")
+    return new if changed is None else changed
+
+
+def apply_hooks(hooks: Sequence[EnqueueHook], new: NewJob, repair: Callable[[NewJob], NewJob] = lambda new: new) -> NewJob:
+    """Return the job after all hooks, which also see each payload of a flow's steps. `repair` follows each hook that makes a change."""
+    given = new.tasks or {}
+    for hook in hooks:
+        if (changed := call_hook(hook, new)) is not new:
+            new = repair(changed)
+    if not hooks or not new.tasks:
+        return new
+    # A hook that has changed a step's payload itself must not get that payload a second time.
+    untouched = {name for name, step in new.tasks.items() if name in given and step.get("payload") is given[name].get("payload")}
+    return new.replace(tasks={name: _hooked_step(hooks, new, step) if name in untouched else step for name, step in new.tasks.items()})
+
+
+def _hooked_step(hooks: Sequence[EnqueueHook], flow: NewJob, step: Mapping[str, Any]) -> Mapping[str, Any]:
+    if step.get("payload") is None or step.get("target"):
+        return step
+    labels = {**(flow.labels or {}), **(step.get("labels") or {})}
+    return {**step, "payload": apply_hooks(hooks, NewJob(step.get("queue") or flow.queue, step["payload"], labels=labels)).payload}
