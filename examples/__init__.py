@@ -1,0 +1,1 @@
+"""Example applications. Each folder has its own README."""

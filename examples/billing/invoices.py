@@ -1,0 +1,60 @@
+"""The monthly run invoices every customer, and then sends one summary."""
+
+import asyncio
+from datetime import date
+
+from sqlalchemy import select
+
+from wheelsched.worker import Fatal
+
+from . import provider, settings
+from .app import app, customers, engine, this_job
+from .payments import charge
+
+
+class InvoicesMissing(Fatal):
+    """Some invoices are dead letters. Redrive them, and then the summary."""
+
+
+def monthly_prices() -> dict[int, int]:
+    with engine.connect() as db:
+        return {customer.id: customer.monthly_cents for customer in db.execute(select(customers))}
+
+
+@app.function("months", name="start", cron="0 0 1 * *", timeout_s=settings.TIMEOUT_S)
+async def start_month() -> None:
+    """Invoice the month that has just ended."""
+    interval = this_job().data_interval
+    if interval is None:
+        raise Fatal("a manual run needs the month, as in `wheelsched schedules run months.start --covers FROM TO`")
+    month = interval.from_at.date().replace(day=1)
+    prices = await asyncio.to_thread(monthly_prices)
+    # With these keys, a retry continues the same fan-out instead of starting a second one.
+    async with send_summary.options(idempotency_key=f"summary-{month}").fan_out(month) as summary:
+        await summary.add_many(
+            invoice.options(idempotency_key=f"customer-{customer_id}").new(customer_id, month, cents)
+            for customer_id, cents in prices.items()
+        )
+
+
+@app.function("invoices", name="invoice", timeout_s=settings.TIMEOUT_S)
+async def invoice(customer_id: int, month: date, cents: int) -> int:
+    """Charge the card, render the invoice and mail it. A retry skips the steps that are saved."""
+    job, reference = this_job(), f"invoice-{month:%Y-%m}-{customer_id}"
+    # A step runs again if the worker dies before it is saved, so each also passes a key that is the same on every attempt.
+    key = job.idempotency_key
+    charge_id = await job.step("charge", lambda: asyncio.to_thread(charge, customer_id, reference, cents, key=key))
+    job.log(f"{reference} was paid by {charge_id}")
+    document = await job.step("render", lambda: asyncio.to_thread(provider.post, "documents", reference, cents, key=key))
+    await job.step("mail", lambda: asyncio.to_thread(provider.post, "mail", reference, cents, key=key, attachment=document))
+    return cents
+
+
+@app.function("summaries", name="summary", timeout_s=settings.TIMEOUT_S)
+def send_summary(month: date) -> None:
+    """Mail the month's total. This runs once all its invoices have finished, even if some have failed."""
+    job = this_job()
+    if job.children is not None and job.children.dead:
+        raise InvoicesMissing(f"{job.children.dead} invoices have failed; redrive them, and then this job")
+    cents = sum(child.result for child in job.iterate_children_blocking(status="SUCCEEDED"))
+    provider.post("mail", f"summary-{month:%Y-%m}", cents, key=job.idempotency_key)

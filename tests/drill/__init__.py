@@ -1,0 +1,15 @@
+"""The drill runs `examples/billing` on real processes, does ordinary things to it, and audits what the application recorded.
+
+docs/contributing/correctness.md says how to run it.
+
+| file | job |
+| --- | --- |
+| `actions.py` | What happens to the application. Add an action here. |
+| `audit.py` | The rules. It reads only the record and the provider's books. |
+| `record.py`, `faults.py` | The record that all processes append to, and the faults that wait for a handler. |
+| `deployment.py`, `processes.py` | The nodes, the tenants and the application's processes. |
+| `load_balancer.py`, `receivers.py` | What lies between the application and the nodes, and the customers' servers. |
+| `operators.py` | The operator's calls, such as starting a month and redriving dead letters. |
+| `run.py`, `report.py` | One run from start to end, and its table. |
+| `programs/` | The application's processes, which also run on the SDK of an earlier release. |
+"""

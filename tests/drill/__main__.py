@@ -1,0 +1,58 @@
+"""Run the drill, and exit with 1 if its audit finds a violation."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.drill import report
+from tests.drill.audit import audit
+from tests.harness.isolation import isolate_network
+from tests.harness.releases import release_tree
+from tests.harness.seeds import fresh_seed
+from tests.harness.typescript import need_node
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.drill", description=__doc__)
+    parser.add_argument("--seed", type=int, default=fresh_seed(1_000_000), help="chooses the actions and their order (default: a new one)")
+    parser.add_argument("--minutes", type=float, default=2.5, help="how long to go on with actions; each happens at least once")
+    parser.add_argument("--release", help="run the server and SDKs of this commit or source folder, instead of upgrading to this checkout")
+    parser.add_argument(
+        "--folder", type=Path, help="a new folder to keep the record, logs and data in (default: kept only after a failure)"
+    )
+    options = parser.parse_args()
+    isolate_network(fresh=True)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("the drill was terminated"))  # so that its processes are stopped
+    from tests.drill.run import run_drill  # only now, because a process that has threads cannot isolate itself
+
+    try:
+        need_node()
+        release = options.release and (Path(options.release).resolve() if Path(options.release).is_dir() else release_tree(options.release))
+        folder = (options.folder or Path(tempfile.mkdtemp(prefix="drill-"))).resolve()
+        folder.mkdir(parents=True, exist_ok=options.folder is None)
+        print(f"seed {options.seed}; the record and the logs are in {folder}", flush=True)
+        evidence = run_drill(folder, options.seed, options.minutes, release)
+    except (pytest.skip.Exception, pytest.fail.Exception, FileExistsError) as error:
+        parser.exit(2, f"error: {error}\n")
+    findings = audit(evidence)
+    has_failed = any(findings.values())
+    if has_failed:
+        print(*report.failure(evidence, findings), sep="\n")
+    print(*report.table(evidence, findings), sep="\n")
+    if has_failed:
+        release_option = f" RELEASE={options.release}" if options.release else ""
+        print(f"\nFAILED. To play the same actions again: make drill SEED={options.seed} MINUTES={options.minutes:g}{release_option}")
+    elif options.folder is None:
+        shutil.rmtree(folder)
+    return int(has_failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,209 @@
+"""The audit's rules. They read the record and the provider's books, import nothing from wheelsched, and put no bound on any delay."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from tests.drill import faults
+from tests.drill.record import Event
+
+CARD: Final = "4242424242424242"
+# Due times travel in whole milliseconds.
+ROUNDING_S: Final = 0.002
+# The example's handlers end a job with these on purpose.
+_OWN_FATAL_ERRORS: Final = re.compile("TransferFailed|InvoicesMissing")
+_QUOTA_ERRORS: Final = re.compile("quota", re.IGNORECASE)
+_ACKNOWLEDGING_QUEUES: Final = ("transfer", "celery")
+
+
+class Finding(NamedTuple):
+    """One breach of a rule. `problem` is the same for all findings of a kind, and `subject` is a job or a reference."""
+
+    problem: str
+    subject: str
+    detail: str = ""
+
+
+@dataclass
+class Run:
+    """One call of a handler or request to a receiver, with what was recorded of it."""
+
+    started: Event
+    events: list[Event] = field(default_factory=list)
+
+    def outcome(self, kind: str) -> str | None:
+        """Return the outcome of the run's `ended` or `reported` event, or None if it has none."""
+        return next((event.outcome for event in self.events if event.kind == kind), None)
+
+    def has(self, kind: str) -> bool:
+        return any(event.kind == kind for event in self.events)
+
+    def steps(self, state: str) -> set[str]:
+        return {event.step for event in self.events if event.kind == "step" and event.state == state}
+
+
+class Evidence:
+    """The record and the books, indexed. `books` has a service, a reference and an amount for each thing that the provider has done."""
+
+    def __init__(self, events: Sequence[Event], books: Sequence[tuple[str, str, int]]) -> None:
+        self.books = books
+        self.of_kind: dict[str, list[Event]] = defaultdict(list)
+        self.of_job: dict[str, list[Event]] = defaultdict(list)
+        self.runs: dict[str, list[Run]] = defaultdict(list)  # by job, in the order in which they were claimed
+        latest: dict[tuple[str, int], Run] = {}
+        for event in events:
+            self.of_kind[event.kind].append(event)
+            self.of_job[event.job].append(event)
+            if event.kind == "started":
+                latest[event.job, event.token] = Run(event)
+                self.runs[event.job].append(latest[event.job, event.token])
+            elif run := latest.get((event.job, event.token)):
+                run.events.append(event)
+        for runs in self.runs.values():
+            # A stalled worker may record its run after its successor has.
+            runs.sort(key=lambda run: run.started.token if run.started.is_fenced else 0)
+
+    def redrives(self, job: str, *, after: int = -1, before: int) -> int:
+        """Return how often a job was redriven between two positions in the record."""
+        return sum(event.kind == "redriven" and after < event.index < before for event in self.of_job[job])
+
+
+def books_balance(evidence: Evidence) -> Iterator[Finding]:
+    """1. No customer is charged twice, and every summary equals the sum of its invoices. The next rule finds a missing charge."""
+    invoiced: Counter[str] = Counter()
+    for service, reference, cents in evidence.books:
+        if service == "charges":
+            invoiced[reference.rpartition("-")[0].replace("invoice", "summary")] += cents
+    for (service, reference), count in Counter(entry[:2] for entry in evidence.books).items():
+        if count > 1 and service not in ("transfers", "declined"):
+            yield Finding("charged twice" if service == "charges" else "done twice", reference, f"{count} entries in {service}")
+    for _, reference, cents in evidence.books:
+        if "summary" in reference and cents != invoiced[reference]:
+            yield Finding("wrong summary", reference, f"it says {cents}, but {invoiced[reference]} was charged")
+
+
+def accepted_work_happened(evidence: Evidence) -> Iterator[Finding]:
+    """2. Everything that was accepted has happened, unless someone cancelled it."""
+    done: dict[str, set[str]] = defaultdict(set)
+    for service, reference, _ in evidence.books:
+        done[reference].add(service)
+    waived = {event.reference for event in evidence.of_kind["waived"]}
+    for event in evidence.of_kind["expected"]:
+        if event.reference not in waived and not any(done[event.reference] >= set(services) for services in event.any_of):
+            yield Finding("never happened", event.reference, f"missing: {', '.join(sorted(set(event.any_of[0]) - done[event.reference]))}")
+    for event in evidence.of_kind["unfinished"]:
+        yield Finding("never finished", event.job, f"still {event.error} in {event.queue}")
+
+
+def nothing_ran_early_or_cancelled(evidence: Evidence) -> Iterator[Finding]:
+    """3. Nothing ran early, and no new attempt started after a cancellation had returned 200."""
+    due_at = {event.reference: event.due_at for event in evidence.of_kind["due"]}
+    cancelled = {event.job or event.reference: event for event in evidence.of_kind["cancelled"]}
+    for run in evidence.of_kind["started"]:
+        if (early_s := max(run.due_at or 0, due_at.get(run.reference, 0)) - run.at) > ROUNDING_S:
+            yield Finding("ran early", run.job, f"by {early_s:.3f} s")
+        cancellation = cancelled.get(run.job) or cancelled.get(run.reference)
+        if cancellation and run.index > cancellation.index and run.attempt > cancellation.attempt:
+            yield Finding("started after its cancellation", run.job, f"attempt {run.attempt}")
+
+
+def cause_of_repeat(evidence: Evidence, earlier: Run, later: Run) -> str | None:
+    """Return which of the causes in docs/guarantees.md made a job run again, or None if none did."""
+    if evidence.redrives(later.started.job, after=earlier.started.index, before=later.started.index):
+        return "redrive"
+    if earlier.outcome("reported") in ("succeeded", "fatal_failure", "cancelled"):
+        return None
+    if earlier.has("released"):
+        return "graceful shutdown"
+    causes = {"raised": "retry after an error", "stopped": "timeout or lost lease", None: "worker or receiver died"}
+    return causes.get(earlier.outcome("ended"), "outcome was lost")
+
+
+def repeats_have_causes(evidence: Evidence) -> Iterator[Finding]:
+    """4. Every repeated run or step has a documented cause, the same idempotency key, and a higher fencing token."""
+    for job, runs in evidence.runs.items():
+        saved: set[str] = set()
+        for earlier, later in pairwise(runs):
+            cause, first, second = cause_of_repeat(evidence, earlier, later), earlier.started, later.started
+            if cause is None:
+                yield Finding("ran again after a confirmed outcome", job, earlier.outcome("reported") or "")
+            if first.key != second.key:
+                yield Finding("idempotency key changed", job, f"{first.key}, then {second.key}")
+            if first.is_fenced and first.token == second.token:
+                yield Finding("fencing token repeated", job, str(first.token))
+            elif first.is_fenced and first.attempt > second.attempt and not evidence.redrives(job, before=max(first.index, second.index)):
+                yield Finding("fencing token fell", job, f"{second.token} in attempt {second.attempt}, {first.token} in {first.attempt}")
+            saved |= earlier.steps("saved")
+            for step in sorted(saved & later.steps("started")):
+                yield Finding("a saved step ran again", job, step)
+            if earlier.outcome("reported") == "retryable_failure" and cause != "redrive":
+                for step in sorted(earlier.steps("rejected") & later.steps("started")):
+                    yield Finding("a step that cannot be saved ran again", job, step)
+
+
+def retry_policies_held(evidence: Evidence) -> Iterator[Finding]:
+    """5. No handler or receiver ran more often than its retry policy allows, and acknowledged work ran at most once."""
+    for job, runs in evidence.runs.items():
+        counted = sorted((run.started for run in runs if run.started.max_attempts and not run.has("released")), key=lambda run: run.index)
+        if any(count > run.max_attempts * (1 + evidence.redrives(job, before=run.index)) for count, run in enumerate(counted, 1)):
+            yield Finding(
+                "more runs than attempts", job, f"{len(counted)} runs in {counted[0].queue}, max_attempts {counted[0].max_attempts}"
+            )
+        # A handler that raises an error after acknowledging asks for its own retry.
+        acknowledged = [run for run in runs if run.has("acknowledged") and run.outcome("ended") != "raised"]
+        if len(acknowledged) > 1 + evidence.redrives(job, before=max(run.started.index for run in runs)):
+            yield Finding("acknowledged work ran again", job, f"{len(acknowledged)} runs")
+    for reference, count in Counter(reference for service, reference, _ in evidence.books if service == "transfers").items():
+        if count > 1:
+            yield Finding("acknowledged work ran again", reference, f"{count} transfers")
+
+
+def dead_letters_are_deserved(evidence: Evidence) -> Iterator[Finding]:
+    """6. No job with a correct handler became a dead letter, apart from acknowledged work whose worker was lost."""
+    for death in evidence.of_kind["dead"]:
+        history = [event for event in evidence.of_job[death.job] if event.index < death.index]
+        # An operator's redrive may fail, and leave the same death to be found again.
+        redriven = max((a.index for a, b in pairwise(history) if a.kind == "redriven" and b.kind == "started"), default=-1)
+        since_redrive = [event for event in history if event.index > redriven]
+        errors = " ".join(str(event.error) for event in since_redrive if event.kind == "ended")
+        has_faulty_handler = any(
+            event.fault in (faults.BUG, faults.TOO_LARGE, faults.NOT_JSON) or event.point == "receiver" for event in since_redrive
+        )
+        is_lost = death.queue in _ACKNOWLEDGING_QUEUES and death.error.startswith("worker_lost")
+        # docs/guarantees.md warns that a single attempt can be used up by any one failure.
+        if not (
+            has_faulty_handler or is_lost or death.max_attempts == 1 or _OWN_FATAL_ERRORS.search(errors) or _QUOTA_ERRORS.search(errors)
+        ):
+            yield Finding(f"a correct handler's job died in {death.queue}", death.job, death.error)
+
+
+def logs_hide_the_card(evidence: Evidence) -> Iterator[Finding]:
+    """7. The card number, which the application's logging masks, appears in no job log."""
+    for log in evidence.of_kind["log"]:
+        if CARD in log.text:
+            yield Finding("card number in a job log", log.job)
+
+
+RULES: Final[tuple[Callable[[Evidence], Iterator[Finding]], ...]] = (
+    books_balance,
+    accepted_work_happened,
+    nothing_ran_early_or_cancelled,
+    repeats_have_causes,
+    retry_policies_held,
+    dead_letters_are_deserved,
+    logs_hide_the_card,
+)
+
+
+def audit(evidence: Evidence) -> dict[int, list[Finding]]:
+    """Return the findings of each rule, by its number."""
+    return {number: list(rule(evidence)) for number, rule in enumerate(RULES, 1)}
+
+
+def repeats_by_cause(evidence: Evidence) -> Counter[str]:
+    return Counter(cause_of_repeat(evidence, *pair) or "no cause" for runs in evidence.runs.values() for pair in pairwise(runs))

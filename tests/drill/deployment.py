@@ -1,0 +1,218 @@
+"""Everything that runs during a drill: three nodes with tokens and backups, two tenants, and the application's processes."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final, TypeVar
+
+from examples.billing import sample, settings
+from examples.billing.payments import limit_callbacks
+from examples.billing.stand_in import StandIn
+from tests.drill.load_balancer import running_load_balancer
+from tests.drill.processes import EXIT_S_MAX, Process, install_sdks
+from tests.drill.receivers import Receiver
+from tests.drill.record import FOLDER_VARIABLE, Record
+from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.releases import ROOT
+from wheelsched.client import Client, RetryPolicy
+from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, Unavailable
+
+T = TypeVar("T")
+
+# The first tenant runs the example, and the second the TypeScript worker and Celery.
+TENANTS: Final = ("acme", "globex")
+PRICES: Final = (900, 1900, 2900, 4900, 9900)
+LEASE_S: Final = 6
+TIMEOUT_S: Final = 10
+BACKOFF_S: Final = 0.25
+RETRY: Final = RetryPolicy(max_attempts=settings.RETRY.max_attempts, initial_backoff_s=BACKOFF_S, max_backoff_s=10 * BACKOFF_S)
+# How long the drill waits for something that it cannot go on without. This only keeps a broken run from hanging.
+STUCK_S: Final = 600
+
+
+class Stuck(RuntimeError):
+    """The drill cannot go on."""
+
+
+class Deployment:
+    """Starts the nodes and the application from the source tree `tree`. Closing `stack` stops everything."""
+
+    def __init__(self, folder: Path, seed: int, tree: Path, stack: ExitStack) -> None:
+        self.folder, self._seed = folder, seed
+        (folder / "faults").mkdir()
+        self.record = Record(folder)
+        self.is_aborted = threading.Event()
+        self._sdks: dict[Path, dict[str, str]] = {}
+        self._start_nodes(tree, stack)
+        self.token_ids = {tenant: self._create_tenant(tenant) for tenant in TENANTS}
+        self.stand_in = StandIn(folder / "provider.sqlite3", self.insist(lambda: self.acme.signing_secrets.get("127.0.0.1"))[0].secret)
+        self._provider_url = stack.enter_context(self.stand_in.serving())
+        # The second gets only callbacks that have one attempt, and has a circuit breaker of its own.
+        self.receiver, self.strict_receiver = (Receiver(self.stand_in, self.record, count) for count in (RETRY.max_attempts, 1))
+        for receiver in (self.receiver, self.strict_receiver):
+            receiver.start()
+            stack.callback(receiver.stop)
+        self.load_balancer = stack.enter_context(running_load_balancer([node.url for node in self.cluster.nodes.values()], self.record))
+        settings.DATABASE = str(folder / "billing.sqlite3")
+        sample.create_customers(*PRICES, webhooks_url=self.receiver.url)
+        self.insist(lambda: limit_callbacks(self.acme))
+        self._define_processes()
+        for process in self.processes:
+            stack.callback(process.kill)
+            self.use_sdks(process, tree)
+        self._generation = 0
+
+    def _start_nodes(self, tree: Path, stack: ExitStack) -> None:
+        admin_token = "wst_" + os.urandom(32).hex()[:43]
+        (self.folder / "admin-token").write_text(admin_token)
+        (self.folder / "backups").mkdir()
+        self.cluster = ClusterProcesses(self.folder / "cluster", group_count=4)
+        self.cluster.write_file(
+            {
+                "auth": {"mode": "token", "admin_token_file": str(self.folder / "admin-token")},
+                "backups": {"url": (self.folder / "backups").as_uri(), "lag_max_s": 10},
+                "executor": {"allow_networks": ["127.0.0.1/32"]},
+            }
+        )
+        stack.callback(self.cluster.kill)
+        for node in self.cluster.nodes.values():
+            node.release = None if tree == ROOT else tree
+            node.spawn()
+        self.wait_for_nodes()
+        urls = [node.url for node in self.cluster.nodes.values()]
+        self.admin = stack.enter_context(Client(urls, token=admin_token, timeout_s=10))
+        self.clients = {tenant: stack.enter_context(Client(urls, token=admin_token, tenant=tenant, timeout_s=10)) for tenant in TENANTS}
+        self.acme, self.globex = self.clients.values()
+
+    def _create_tenant(self, tenant: str) -> str:
+        self.insist(lambda: self.admin.tenants.put(tenant))
+        token = self.insist(lambda: self.admin.tokens.create("application", scopes=["work", "produce", "read", "operate"], tenant=tenant))
+        self.token_file(tenant).write_text(token.token)
+        return token.token_id
+
+    def token_file(self, tenant: str) -> Path:
+        return self.folder / f"{tenant}-token"
+
+    def _define_processes(self) -> None:
+        urls = self.load_balancer.urls
+        retry = {"maxAttempts": RETRY.max_attempts, "initialBackoffS": RETRY.initial_backoff_s, "maxBackoffS": RETRY.max_backoff_s}
+        shared = {
+            FOLDER_VARIABLE: self.folder,
+            "BILLING_DATABASE": settings.DATABASE,
+            "BILLING_PROVIDER_URL": self._provider_url,
+            "BILLING_LEASE_S": LEASE_S,
+            "BILLING_TIMEOUT_S": TIMEOUT_S,
+            "BILLING_BACKOFF_S": BACKOFF_S,
+            "DRILL_VERSION": "current",
+            "DRILL_JOB_OPTIONS": json.dumps({"retry": retry, "timeoutS": TIMEOUT_S}),
+            "DRILL_BROKER_URL": ";".join(url.replace("http", "wheelsched", 1) for url in urls),
+            "DRILL_BROKER_TOKEN_FILE": self.token_file("globex"),
+            "C_FORCE_ROOT": 1,
+        }
+
+        def define(name: str, tenant: str, first_node: int, *command: str) -> Process:
+            own = {"WHEELSCHED_URL": ",".join(urls[first_node:] + urls[:first_node]), "WHEELSCHED_TOKEN_FILE": self.token_file(tenant)}
+            return Process(name, command, {name: str(value) for name, value in (shared | own).items()}, self.folder)
+
+        python, programs = (sys.executable, "-P", "-m"), "tests.drill.programs"
+        worker = (*python, "wheelsched.worker", f"{programs}.python_worker:app", "--outbox", f"{programs}.python_worker:outbox")
+        self.python_workers = [define(f"python-{number + 1}", "acme", number, *worker) for number in range(2)]
+        self.typescript = define("typescript", "globex", 2, "node", str(Path(__file__).with_name("programs") / "typescript_worker.cjs"))
+        self.celery = define(
+            "celery", "globex", 0, *python, "celery", "-A", f"{programs}.celery_app", "worker", "-c", "2", "--without-mingle"
+        )
+        self.customers = define("customers", "acme", 2, *python, f"{programs}.customers")
+        self.workers = [*self.python_workers, self.typescript, self.celery]
+        self.processes = [*self.workers, self.customers]
+
+    def use_sdks(self, process: Process, tree: Path) -> None:
+        """Make the next start of a process use the SDKs of a source tree."""
+        if tree not in self._sdks:
+            self._sdks[tree] = install_sdks(tree, self.folder / f"sdk-{len(self._sdks)}")
+        process.environment |= self._sdks[tree]
+
+    def start(self, *processes: Process, grace_s: float = 1, job_logs: str = "failed") -> None:
+        """Start processes, and wait until they run."""
+        since = self.record.count()
+        for process in processes:
+            process.environment["DRILL_GRACE_S"] = str(grace_s)
+            if process in self.python_workers:
+                process.start("--grace", f"{grace_s}s", "--job-logs", job_logs)
+            elif process is self.customers:
+                self._generation += 1
+                process.start(str(self._seed), str(self._generation * 1_000_000), str(len(PRICES)))
+            else:
+                process.start()
+        for process in processes:
+            self.wait(
+                f"{process.name} starts",
+                lambda process=process: process.exit_code is not None or self.record.find(since, kind="ready", pid=process.pid),
+            )
+
+    def restart_exited(self) -> None:
+        """Start each process that has exited by itself, as a service manager would."""
+        for process in self.processes:
+            if process.lock.acquire(blocking=False):
+                try:
+                    if (code := process.exit_code) is not None:
+                        self.record.add("exited", name=process.name, code=code)
+                        process.kill()
+                        self.start(process)
+                finally:
+                    process.lock.release()
+
+    def wait_for_nodes(self) -> None:
+        """Wait until all nodes are ready, and restart any that has exited by itself, as one does after a long stall."""
+
+        def are_ready() -> bool:
+            for name, node in self.cluster.nodes.items():
+                if node.has_ended:
+                    self.record.add("exited", name=name, code=node.exit_code())
+                    node.spawn()
+            return all(self.cluster.ask(name, "/readyz") for name in self.cluster.names)
+
+        self.wait("all nodes are ready", are_ready, pause_s=0.25)
+
+    def restart_node(self, name: str, *, is_upgrade: bool = False) -> None:
+        node = self.cluster.nodes[name]
+        node.terminate(EXIT_S_MAX)
+        node.release = None if is_upgrade else node.release
+        node.spawn()
+        self.wait_for_nodes()
+
+    def pause(self, seconds: float) -> None:
+        if self.is_aborted.wait(seconds):
+            raise Stuck("the drill was aborted")
+
+    def watch(self, condition: Callable[[], T], patience_s: float, *, pause_s: float = 0.05) -> T | None:
+        """Return the first true value of `condition()`, or None if there is none in time."""
+        give_up = time.monotonic() + patience_s
+        while not (value := condition()):
+            if time.monotonic() > give_up:
+                return None
+            self.pause(pause_s)
+        return value
+
+    def wait(self, what: str, condition: Callable[[], T], *, pause_s: float = 0.05) -> T:
+        """Return the first true value of `condition()`, which the drill cannot go on without."""
+        if (value := self.watch(condition, STUCK_S, pause_s=pause_s)) is None:
+            raise Stuck(f"not within {STUCK_S} s: {what}")
+        return value
+
+    def insist(self, call: Callable[[], T]) -> T:
+        """Repeat an operator's request until the cluster accepts it."""
+        give_up = time.monotonic() + STUCK_S
+        while True:
+            try:
+                return call()
+            except (Unavailable, OutcomeUnknown, QuotaExceeded):
+                if time.monotonic() > give_up:
+                    raise
+                self.pause(0.5)

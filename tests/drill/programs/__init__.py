@@ -1,0 +1,1 @@
+"""The application's processes. They use only the public SDK, and only what the last release has of it."""

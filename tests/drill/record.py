@@ -1,0 +1,79 @@
+"""The record: one file of JSON lines, to which every process of the application appends. Its order is the order of events.
+
+Appending takes no lock, so a frozen or killed process holds up no other. A *run* is one call of a handler or one request to a receiver. It is
+identified by `job` and `token`, its fencing token. A Celery task has its task id and a random number there.
+
+| kind | fields | meaning |
+| --- | --- | --- |
+| `expected` | `reference`, `any_of`, `job` | Work was accepted, so the books must get every service of one of these lists. |
+| `due` | `reference`, `due_at` | The application asked for this work to start no sooner. |
+| `waived` | `reference` | Someone cancelled this work, so it need not happen. |
+| `cancelled` | `job` or `reference`, `attempt` | A cancellation returned 200 when the job had made this many attempts. |
+| `started` | run, `reference`, `queue`, `key`, `attempt`, `max_attempts`, `due_at`, `is_fenced` | A run began. |
+| `ended` | run, `outcome`, `error` | It `returned`, `raised` an error to be retried, failed as `fatal`, or was `stopped`. |
+| `acknowledged` | run | It went on to work that must not run twice. |
+| `step` | run, `step`, `state` | A step was `started` or `saved`, or its result was `rejected`. |
+| `fault` | run, `point`, `fault`, `pid` | The drill made this handler or receiver misbehave. |
+| `reported`, `released` | run, `outcome` | The load balancer saw a node confirm the run's outcome, or saw its worker give the job back. |
+| `dead`, `redriven`, `unfinished` | `job`, `queue`, `error`, `max_attempts` | The operator found a dead letter, redrove it, or gave up waiting. |
+| `log` | `job`, `text` | The operator read this in a job's log. |
+| `action`, `ready`, `exited` | `name` | An action began, a process started, or one exited by itself. |
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+import time
+from pathlib import Path
+from typing import Any, Final
+
+FOLDER_VARIABLE: Final = "DRILL_FOLDER"
+
+
+class Event(dict[str, Any]):
+    """One line of the record, with its position as `index`. A field that it lacks is None."""
+
+    def __getattr__(self, name: str) -> Any:
+        return self.get(name)
+
+
+class Record:
+    """The record in `folder`. The application's processes find that folder in their environment."""
+
+    def __init__(self, folder: Path | None = None) -> None:
+        self.folder = folder or Path(os.environ[FOLDER_VARIABLE])
+        self._path = self.folder / "record.jsonl"
+        self._events: list[Event] = []
+        self._read_bytes = 0
+        self._reading = threading.Lock()
+
+    def add(self, kind: str, **fields: Any) -> None:
+        with self._path.open("ab", buffering=0) as file:
+            # Each line begins with a newline too, because a kill can cut the previous write short.
+            file.write(f"\n{json.dumps({'kind': kind, 'at': time.time(), **fields})}\n".encode())
+
+    def expect(self, reference: str, *any_of: list[str], job: str | None = None) -> None:
+        self.add("expected", reference=reference, any_of=any_of, job=job)
+
+    def events(self, since: int = 0) -> list[Event]:
+        """Return the events from the index `since` on."""
+        with self._reading, self._path.open("a+b") as file:
+            file.seek(self._read_bytes)
+            whole, newline, _ = file.read().rpartition(b"\n")
+            self._read_bytes += len(whole + newline)
+            for line in filter(None, whole.splitlines()):
+                try:
+                    self._events.append(Event(json.loads(line), index=len(self._events)))
+                except ValueError:
+                    continue
+            return self._events[since:]
+
+    def count(self) -> int:
+        known = len(self._events)
+        return known + len(self.events(known))
+
+    def find(self, since: int, **fields: Any) -> Event | None:
+        """Return the first event from the index `since` on that has these fields."""
+        return next((event for event in self.events(since) if fields.items() <= event.items()), None)
