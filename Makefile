@@ -1,4 +1,4 @@
-# make setup | test | test-slow | soak | demo | chaos | bench | peers | conformance | generate | lint | docs |
+# make setup | test | test-slow | soak | demo | example | drill | chaos | bench | peers | conformance | generate | lint | docs |
 # lock | fuzz | release-record | dist | image | image-test | chart | clean.
 # Everything lives in .venv and two node_modules folders; nothing outside the tree is touched.
 
@@ -22,7 +22,7 @@ IS_SUPPORTED := $(filter $(PYTHON_VERSION),$(PYTHONS))
 LOCK_URL = $(shell $(PYTHON3) -c 'import pathlib; print(pathlib.Path("requirements.lock").resolve().as_uri())')
 LOCKED = $(if $(IS_SUPPORTED),PIP_CONSTRAINT=$(LOCK_URL) PIP_BUILD_CONSTRAINT=$(LOCK_URL))
 BUILD_INPUTS := pyproject.toml requirements.lock $(wildcard setup.py native/*.pyx native/*.pxd)
-TESTS := $(wildcard tests/e2e tests/sim tests/public tests/unit tests/integration tests/contract)
+TESTS := $(wildcard tests/e2e tests/sim tests/public tests/unit tests/integration tests/contract tests/drill examples)
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
 PURE_TESTS := tests/integration/claims/test_long_polls.py tests/integration/scheduler/test_rebuild.py tests/integration/sdk/test_test_node.py
 # Four workers keep two cores busy, because tests that start processes mostly wait.
@@ -39,7 +39,7 @@ VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py
 IMAGE ?= wheelsched:$(VERSION)
 ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
-.PHONY: setup test test-slow soak demo chaos bench peers conformance cron-year generate lint lock fuzz docs release-record dist image image-test chart clean
+.PHONY: setup test test-slow soak demo example drill chaos bench peers conformance cron-year generate lint lock fuzz docs release-record dist image image-test chart clean
 
 setup: $(STAMP)
 
@@ -90,12 +90,21 @@ soak: $(VENV)/.extra-test $(if $(NODE_STAMP),benchmarks/peers/node_modules/.inst
 	HYPOTHESIS_PROFILE=thorough WHEELSCHED_TEST_ALL=1 WHEELSCHED_TEST_ZONES=1 $(PYTHON) -m pytest --maxfail=5 $(LANES) tests/unit tests/integration tests/contract tests/sim
 	E2E_CRASH_ROUNDS=$(or $(ROUNDS),60) E2E_SCHEMA_EXAMPLES=100 E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 E2E_SOCKET_ROUNDS=20000 \
 	  E2E_FLOW_KILLS=20 WHEELSCHED_TEST_ALL=1 $(PYTHON) -m pytest --maxfail=5 tests/e2e
+	WHEELSCHED_TEST_ALL=1 $(PYTHON) -m pytest --maxfail=5 -m soak tests/drill
 
 # make demo DEMO=cluster: three nodes, and the one that leads most is killed.
 # DEMO=region: all three are killed, and three standby nodes take over. DEMO=watch: the node stays, for a look at its console.
 # DEMO=celery: delayed Celery tasks survive the kill of the node and the worker.
 demo: setup $(if $(filter celery,$(DEMO)),$(VENV)/.extra-celery)
 	@$(PYTHON) -m wheelsched.cli demo $(if $(filter cluster,$(DEMO)),--cluster) $(if $(filter region,$(DEMO)),--region) $(addprefix --,$(filter watch celery,$(DEMO)))
+
+example: $(VENV)/.extra-example
+	@$(PYTHON) -m examples.billing
+
+# make drill SEED=7 MINUTES=10. RELEASE=7bbb9fb4 runs that commit's server and SDKs, and ONLY="time_out kill_a_node" plays only those actions.
+drill: $(VENV)/.extra-test $(NODE_STAMP)
+	@$(PYTHON) -m tests.drill $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(RELEASE),--release $(RELEASE)) \
+	  $(if $(ONLY),--only $(ONLY))
 
 # make chaos FAULTS=100 NODES=5 SEED=7
 chaos: $(VENV)/.extra-test

@@ -1,8 +1,11 @@
 """An order holds its goods for a while. It is released unless the customer pays in time."""
 
+from contextlib import suppress
 from datetime import timedelta
 
 from sqlalchemy import Connection, insert, select, update
+
+from wheelsched.core.errors import WheelschedError
 
 from . import provider, settings
 from .app import app, engine, orders, outbox, this_job
@@ -22,7 +25,8 @@ def pay(order_id: int) -> bool:
         if not _close(db, order_id, "paid"):
             return False
         outbox.add(db, collect.new(order_id))
-    release.task.cancel_blocking(job_key=f"order-{order_id}")
+    with suppress(WheelschedError):  # the payment stands even if this fails, because `release` checks the order
+        release.task.cancel_blocking(job_key=f"order-{order_id}")
     return True
 
 

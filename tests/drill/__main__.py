@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import shlex
 import shutil
 import signal
 import sys
@@ -27,18 +28,23 @@ def main() -> int:
     parser.add_argument(
         "--folder", type=Path, help="a new folder to keep the record, logs and data in (default: kept only after a failure)"
     )
+    parser.add_argument("--only", nargs="+", metavar="ACTION", help="play only these functions of actions.py")
     options = parser.parse_args()
     isolate_network(fresh=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("the drill was terminated"))  # so that its processes are stopped
-    from tests.drill.run import run_drill  # only now, because a process that has threads cannot isolate itself
+    # These are imported only now, because a process that has threads cannot isolate itself.
+    from tests.drill.actions import ACTION_NAMES
+    from tests.drill.run import run_drill
 
+    if unknown := set(options.only or ()) - set(ACTION_NAMES):
+        parser.error(f"there is no action {min(unknown)}; choose from {', '.join(ACTION_NAMES)}")
     try:
         need_node()
         release = options.release and (Path(options.release).resolve() if Path(options.release).is_dir() else release_tree(options.release))
         folder = (options.folder or Path(tempfile.mkdtemp(prefix="drill-"))).resolve()
         folder.mkdir(parents=True, exist_ok=options.folder is None)
         print(f"seed {options.seed}; the record and the logs are in {folder}", flush=True)
-        evidence = run_drill(folder, options.seed, options.minutes, release)
+        evidence = run_drill(folder, options.seed, options.minutes, options.only or ACTION_NAMES, release)
     except (pytest.skip.Exception, pytest.fail.Exception, FileExistsError) as error:
         parser.exit(2, f"error: {error}\n")
     findings = audit(evidence)
@@ -47,8 +53,9 @@ def main() -> int:
         print(*report.failure(evidence, findings), sep="\n")
     print(*report.table(evidence, findings), sep="\n")
     if has_failed:
-        release_option = f" RELEASE={options.release}" if options.release else ""
-        print(f"\nFAILED. To play the same actions again: make drill SEED={options.seed} MINUTES={options.minutes:g}{release_option}")
+        variables = {"SEED": options.seed, "MINUTES": f"{options.minutes:g}", "RELEASE": options.release, "ONLY": options.only and " ".join(options.only)}
+        assignments = (f"{name}={shlex.quote(str(value))}" for name, value in variables.items() if value is not None)
+        print("\nFAILED. To play the same actions again: make drill", *assignments)
     elif options.folder is None:
         shutil.rmtree(folder)
     return int(has_failed)

@@ -7,6 +7,8 @@ may stop only what its lane owns, and must put it back. It returns False if it f
 
 from __future__ import annotations
 
+import itertools
+import json
 import random
 import signal
 import sqlite3
@@ -491,7 +493,7 @@ def upgrade(scene: Scene) -> None:
         deployment.restart_node(name, is_upgrade=True)
 
     def has_switched() -> bool:
-        cluster = deployment.insist(lambda: deployment.admin.request("GET", "/v1/cluster")).json()
+        cluster = json.loads(deployment.insist(lambda: deployment.admin.request("GET", "/v1/cluster")))
         return {group["format"] for group in cluster["groups"]} == {max(member["format_max"] for member in cluster["members"])}
 
     deployment.wait("the cluster switches formats", has_switched, pause_s=0.25)
@@ -500,3 +502,6 @@ def upgrade(scene: Scene) -> None:
             process.stop()
             deployment.use_sdks(process, ROOT)
             deployment.start(process)
+
+
+ACTION_NAMES: Final = tuple(function.__name__ for function in (upgrade, *itertools.chain(*LANES.values())))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 import time
+from collections.abc import Collection
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,23 +15,25 @@ from tests.drill.actions import LANES, Action, Scene, name_of, upgrade
 from tests.drill.audit import Evidence
 from tests.drill.deployment import TENANTS, Deployment
 from tests.drill.operators import Operator
-from tests.harness.releases import RELEASES, release_tree
+from tests.harness.releases import RELEASES, ROOT, release_tree
 from wheelsched.core.errors import NotFound
 
 MONTH_INTERVAL_S: Final = 5
 
 
-def run_drill(folder: Path, seed: int, minutes: float, release: Path | None = None) -> Evidence:
-    """Play every action once, and more until `minutes` have passed. Return the evidence for the audit.
+def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], release: Path | None) -> Evidence:
+    """Play each of the named actions once, and again until `minutes` have passed. Return the evidence for the audit.
 
-    With `release`, the nodes and the SDKs are those of that source tree throughout. Otherwise they start as the last release, and are upgraded.
+    With `release`, the nodes and the SDKs are those of that source tree throughout, and there is no upgrade.
     """
+    is_upgraded = release is None and upgrade.__name__ in names
+    lanes = {lane: chosen for lane, actions in LANES.items() if (chosen := [each for each in actions if each.__name__ in names])}
     end_s = time.monotonic() + 60 * minutes
     with ExitStack() as stack:
-        deployment = Deployment(folder, seed, release or release_tree(RELEASES[-1]), stack)
+        deployment = Deployment(folder, seed, release_tree(RELEASES[-1]) if is_upgraded else release or ROOT, stack)
         operator = Operator(deployment)
         # Until the upgrade, avoid the known faults of the last release: it leaks into job logs, and cancels a fan-out that it interrupts.
-        deployment.start(*deployment.processes, **({} if release else {"grace_s": 120, "job_logs": "never"}))
+        deployment.start(*deployment.processes, **({"grace_s": 120, "job_logs": "never"} if is_upgraded else {}))
         deployment.wait("the monthly schedule is stored", lambda: _has_schedule(deployment))
 
         def play(action: Action, rng: random.Random) -> None:
@@ -40,7 +43,7 @@ def run_drill(folder: Path, seed: int, minutes: float, release: Path | None = No
 
         def play_lane(lane: str) -> None:
             for number in itertools.count():
-                for action in random.Random(f"{seed} {lane} {number}").sample(LANES[lane], len(LANES[lane])):
+                for action in random.Random(f"{seed} {lane} {number}").sample(lanes[lane], len(lanes[lane])):
                     if number and time.monotonic() > end_s:
                         return
                     play(action, random.Random(f"{seed} {action.__name__} {number}"))
@@ -48,7 +51,7 @@ def run_drill(folder: Path, seed: int, minutes: float, release: Path | None = No
 
         def keep_going(*plays: tuple) -> None:
             """Run functions in threads. Meanwhile start months, and restart the processes that exit."""
-            with ThreadPoolExecutor(len(plays)) as pool:
+            with ThreadPoolExecutor(len(LANES)) as pool:
                 futures = [pool.submit(*each) for each in plays]
                 try:
                     while any(not future.done() for future in futures):
@@ -63,9 +66,9 @@ def run_drill(folder: Path, seed: int, minutes: float, release: Path | None = No
                     deployment.is_aborted.set()
                     raise
 
-        if release is None:
+        if is_upgraded:
             keep_going((play, upgrade, random.Random(f"{seed} upgrade")))
-        keep_going(*((play_lane, lane) for lane in LANES))
+        keep_going(*((play_lane, lane) for lane in lanes))
         deployment.customers.stop()
         deployment.record.add("settling")
         operator.settle()

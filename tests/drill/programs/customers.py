@@ -14,7 +14,6 @@ from datetime import timedelta
 from examples.billing import orders, refunds
 from tests.drill.programs import celery_app
 from tests.drill.record import Record
-from wheelsched.core.errors import WheelschedError
 
 HOLD_S = 3
 record = Record()
@@ -23,13 +22,10 @@ log = logging.getLogger("customers")
 
 
 def cancel_release(*, job_key, original=orders.release.task.cancel_blocking):
-    """Record a cancellation that has certainly reached the job before it was due. One that fails does not undo the payment."""
+    """Record a cancellation that has certainly reached the job before it was due."""
     reference = job_key.replace("order", "released")
-    try:
-        if original(job_key=job_key) and time.time() < due_at[reference]:
-            record.add("cancelled", reference=reference, attempt=0)
-    except WheelschedError:
-        log.exception("cancelling %s failed", job_key)
+    if original(job_key=job_key) and time.time() < due_at[reference]:
+        record.add("cancelled", reference=reference, attempt=0)
 
 
 def order(number, rng, customer_count):
