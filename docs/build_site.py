@@ -52,6 +52,7 @@ def toctree(pages: list[str], option: str) -> str:
 def gather() -> None:
     for folder in ("docs", "conf"):
         shutil.copytree(ROOT / folder, SOURCE / folder)
+    shutil.copytree(ROOT / "examples", SOURCE / "examples", ignore=shutil.ignore_patterns("__pycache__"))
     for page in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"):
         shutil.copy(ROOT / page, SOURCE)
     generated = {f"docs/reference/{name}": text for name, text in ({"python": draw_python.drawn()} | draw_reference.pages()).items()}

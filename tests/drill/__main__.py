@@ -53,7 +53,12 @@ def main() -> int:
         print(*report.failure(evidence, findings), sep="\n")
     print(*report.table(evidence, findings), sep="\n")
     if has_failed:
-        variables = {"SEED": options.seed, "MINUTES": f"{options.minutes:g}", "RELEASE": options.release, "ONLY": options.only and " ".join(options.only)}
+        variables = {
+            "SEED": options.seed,
+            "MINUTES": f"{options.minutes:g}",
+            "RELEASE": options.release,
+            "ONLY": options.only and " ".join(options.only),
+        }
         assignments = (f"{name}={shlex.quote(str(value))}" for name, value in variables.items() if value is not None)
         print("\nFAILED. To play the same actions again: make drill", *assignments)
     elif options.folder is None:

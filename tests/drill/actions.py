@@ -33,6 +33,8 @@ from wheelsched.core.errors import JobFinished, NotFound
 
 # How long an action waits for something to strike.
 PATIENCE_S: Final = 40
+# More failures than it takes to open a circuit breaker.
+NOTICE_COUNTS: Final = (12, 15)
 
 STEPS: Final = ("charge", "render", "mail")
 STEP_POINTS: Final = [f"invoices.{step}.{where}" for step in STEPS for where in ("before", "unsaved", "after")]
@@ -349,21 +351,56 @@ def fail_all_callbacks(scene: Scene) -> bool:
     return misbehave_for_a_while(scene, lambda _: receivers.ERROR, 8)
 
 
-@action("receivers")
-def fail_callbacks_without_retries(scene: Scene) -> bool:
+def send_notices(scene: Scene, receiver: receivers.Receiver, count: int, **options: float) -> bool:
+    """Enqueue callbacks that have one attempt, and wait until the receiver has got each."""
+    record = scene.deployment.record
+    since, references = record.count(), {scene.operator.new_reference("notice") for _ in range(count)}
+    for reference in references:
+        new = callback(0, f"{receiver.url}/0", reference, 0).replace(retry=RetryPolicy(max_attempts=1), job_key=None, **options)
+        scene.operator.enqueue(new, reference, "webhooks")
+
+    def have_arrived() -> bool:
+        return references <= {event.reference for event in record.events(since) if event.kind == "started"}
+
+    return bool(scene.deployment.watch(have_arrived, PATIENCE_S))
+
+
+@action("notices")
+def fail_notices(scene: Scene) -> bool:
     """Return 500 for callbacks that have one attempt."""
-    record, receiver = scene.deployment.record, scene.deployment.strict_receiver
-    since, count = record.count(), scene.rng.randint(12, 15)  # more than it takes to open a circuit breaker
-    with misbehaving(receiver, lambda _: receivers.ERROR):
-        for _ in range(count):
-            reference = scene.operator.new_reference("notice")
-            new = callback(0, f"{receiver.url}/0", reference, 0).replace(retry=RetryPolicy(max_attempts=1))
-            scene.operator.enqueue(new, reference, "webhooks")
-        return bool(
-            scene.deployment.watch(
-                lambda: sum(event.max_attempts == 1 and event.kind == "started" for event in record.events(since)) >= count, PATIENCE_S
-            )
-        )
+    with misbehaving(scene.deployment.strict_receiver, lambda _: receivers.ERROR):
+        has_struck = send_notices(scene, scene.deployment.strict_receiver, scene.rng.randint(*NOTICE_COUNTS))
+        scene.pause(4, 6)
+    return has_struck
+
+
+@action("notices")
+def time_out_notices(scene: Scene) -> bool:
+    """Time out callbacks that have one attempt."""
+    with misbehaving(scene.deployment.strict_receiver, lambda _: receivers.SLOW):
+        has_struck = send_notices(scene, scene.deployment.strict_receiver, scene.rng.randint(*NOTICE_COUNTS), timeout_s=3)
+        scene.pause(4, 6)
+    return has_struck
+
+
+@action("notices")
+def crash_during_notices(scene: Scene) -> bool:
+    """Crash in mid-request for callbacks that have one attempt."""
+    receiver, since = scene.deployment.strict_receiver, scene.deployment.record.count()
+    send_notices(scene, receiver, 4)  # these leave connections to be reused
+    with misbehaving(receiver, lambda _: receivers.CRASH):
+        send_notices(scene, receiver, 4)
+        scene.pause(4, 6)
+    return scene.deployment.record.find(since, kind="fault", fault=receivers.CRASH) is not None
+
+
+@action("nodes")
+def restart_a_node_in_mid_callback(scene: Scene) -> bool:
+    """Restart a node during slow callbacks that have one attempt."""
+    with misbehaving(scene.deployment.slow_receiver, lambda _: receivers.SLOW):
+        has_struck = send_notices(scene, scene.deployment.slow_receiver, 8)
+    restart_a_node(scene)
+    return has_struck
 
 
 @action("receivers")

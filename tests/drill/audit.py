@@ -17,7 +17,6 @@ CARD: Final = "4242424242424242"
 ROUNDING_S: Final = 0.002
 # The example's handlers end a job with these on purpose.
 _OWN_FATAL_ERRORS: Final = re.compile("TransferFailed|InvoicesMissing")
-_QUOTA_ERRORS: Final = re.compile("quota", re.IGNORECASE)
 _ACKNOWLEDGING_QUEUES: Final = ("transfer", "celery")
 
 
@@ -175,10 +174,10 @@ def dead_letters_are_deserved(evidence: Evidence) -> Iterator[Finding]:
             event.fault in (faults.BUG, faults.TOO_LARGE, faults.NOT_JSON) or event.point == "receiver" for event in since_redrive
         )
         is_lost = death.queue in _ACKNOWLEDGING_QUEUES and death.error.startswith("worker_lost")
+        # A monthly run enqueues jobs, so an operator's quota can fail all its attempts.
+        is_over_quota = death.queue == "months" and "quota" in death.error.lower()
         # docs/guarantees.md warns that a single attempt can be used up by any one failure.
-        if not (
-            has_faulty_handler or is_lost or death.max_attempts == 1 or _OWN_FATAL_ERRORS.search(errors) or _QUOTA_ERRORS.search(errors)
-        ):
+        if not (has_faulty_handler or is_lost or is_over_quota or death.max_attempts == 1 or _OWN_FATAL_ERRORS.search(errors)):
             yield Finding(f"a correct handler's job died in {death.queue}", death.job, death.error)
 
 

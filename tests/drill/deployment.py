@@ -54,9 +54,10 @@ class Deployment:
         self.token_ids = {tenant: self._create_tenant(tenant) for tenant in TENANTS}
         self.stand_in = StandIn(folder / "provider.sqlite3", self.insist(lambda: self.acme.signing_secrets.get("127.0.0.1"))[0].secret)
         self._provider_url = stack.enter_context(self.stand_in.serving())
-        # The second gets only callbacks that have one attempt, and has a circuit breaker of its own.
-        self.receiver, self.strict_receiver = (Receiver(self.stand_in, self.record, count) for count in (RETRY.max_attempts, 1))
-        for receiver in (self.receiver, self.strict_receiver):
+        # The first is the customers' server. The others get only callbacks that have one attempt, and each has its own circuit breaker.
+        receivers = [Receiver(self.stand_in, self.record, max_attempts) for max_attempts in (RETRY.max_attempts, 1, 1)]
+        self.receiver, self.strict_receiver, self.slow_receiver = receivers
+        for receiver in receivers:
             receiver.start()
             stack.callback(receiver.stop)
         self.load_balancer = stack.enter_context(running_load_balancer([node.url for node in self.cluster.nodes.values()], self.record))

@@ -1,0 +1,125 @@
+"""Each rule of the drill's audit, on a clean record and on doctored copies of it."""
+
+import pytest
+
+from tests.drill import faults, report
+from tests.drill.audit import CARD, RULES, Evidence, audit, repeats_by_cause
+from tests.drill.record import Event, Record
+
+INVOICE = "invoice-2027-03-1"
+BOOKS = [("charges", INVOICE, 900), ("mail", INVOICE, 900), ("mail", "summary-2027-03", 900), ("transfers", "refund-1", 500)]
+
+
+def event(kind, token=None, **fields):
+    return {"kind": kind, "at": 100, "job": "job_1", "token": token} | fields
+
+
+def started(token, attempt, **fields):
+    facts = {"reference": INVOICE, "queue": "invoices", "key": "key_1", "max_attempts": 3, "due_at": 100, "is_fenced": True}
+    return event("started", token, attempt=attempt, **facts | fields)
+
+
+def step(token, name, state):
+    return event("step", token, step=name, state=state)
+
+
+def dead(**fields):
+    return event("dead", **{"queue": "invoices", "error": "ConnectionError", "max_attempts": 3} | fields)
+
+
+# An invoice has saved one step and failed. Its second attempt is running.
+CLEAN = [
+    event("ready", job=None),
+    event("expected", reference=INVOICE, any_of=[["charges", "mail"]]),
+    started(10, 1),
+    step(10, "charge", "started"),
+    step(10, "charge", "saved"),
+    event("ended", 10, outcome="raised", error="ConnectionError"),
+    event("reported", 10, outcome="retryable_failure"),
+    started(20, 2),
+    event("log", text="charging card ************4242"),
+]
+SUCCEEDED = [event("ended", 20, outcome="returned"), event("reported", 20, outcome="succeeded")]
+REJECTED = [step(20, "mail", "rejected"), event("ended", 20, outcome="raised"), event("reported", 20, outcome="retryable_failure")]
+ACKNOWLEDGED_TWICE = [event("acknowledged", 20), started(30, 3), event("acknowledged", 30)]
+
+
+def evidence_of(events=(), books=()):
+    return Evidence([Event(fields, index=index) for index, fields in enumerate([*CLEAN, *events])], [*BOOKS, *books])
+
+
+def problems_of(evidence):
+    return {(number, finding.problem) for number, findings in audit(evidence).items() for finding in findings}
+
+
+VIOLATIONS = [
+    (1, "charged twice", [], [("charges", "order-1", 100)] * 2),
+    (1, "done twice", [], [("mail", INVOICE, 900)]),
+    (1, "wrong summary", [], [("charges", "invoice-2027-03-2", 100)]),
+    (2, "never happened", [event("expected", reference=INVOICE, any_of=[["charges", "documents"]])], []),
+    (2, "never finished", [event("unfinished", queue="summaries", error="SCHEDULED")], []),
+    (3, "ran early", [started(30, 3, at=99.99)], []),
+    (3, "ran early", [event("due", job=None, reference=INVOICE, due_at=101)], []),
+    (3, "started after its cancellation", [event("cancelled", attempt=2), started(30, 3)], []),
+    (3, "started after its cancellation", [event("cancelled", job=None, reference=INVOICE, attempt=0), started(30, 3)], []),
+    (4, "ran again after a confirmed outcome", [*SUCCEEDED, started(30, 3)], []),
+    (4, "idempotency key changed", [started(30, 3, key="key_2")], []),
+    (4, "fencing token repeated", [started(20, 2)], []),
+    (4, "fencing token fell", [started(15, 3)], []),
+    (4, "a saved step ran again", [step(20, "charge", "started")], []),
+    (4, "a step that cannot be saved ran again", [*REJECTED, started(30, 3), step(30, "mail", "started")], []),
+    (5, "more runs than attempts", [started(30, 3), started(40, 3)], []),
+    (5, "acknowledged work ran again", ACKNOWLEDGED_TWICE, []),
+    (5, "acknowledged work ran again", [], [("transfers", "refund-1", 500)]),
+    (6, "a correct handler's job died in invoices", [dead()], []),
+    (6, "a correct handler's job died in invoices", [dead(error="worker_lost: the lease expired")], []),
+    (6, "a correct handler's job died in invoices", [dead(error="QuotaExceeded")], []),
+    (6, "a correct handler's job died in invoices", [event("fault", 20, fault=faults.BUG), event("redriven"), started(30, 3), dead()], []),
+    (7, "card number in a job log", [event("log", text=f"charging card {CARD}")], []),
+]
+
+
+@pytest.mark.parametrize(("number", "problem", "events", "books"), VIOLATIONS, ids=[f"{case[0]}: {case[1]}" for case in VIOLATIONS])
+def test_a_doctored_record_breaks_exactly_one_rule(number, problem, events, books):
+    assert problems_of(evidence_of(events, books)) == {(number, problem)}
+
+
+def test_every_rule_has_a_doctored_record():
+    assert {case[0] for case in VIOLATIONS} == set(range(1, len(RULES) + 1))
+
+
+ALLOWED = {
+    "a retry": SUCCEEDED,
+    "a very late start": [started(30, 3, at=1e9)],
+    "cancelled work": [event("expected", reference="order-1", any_of=[["charges"]]), event("waived", reference="order-1")],
+    "a claim that preceded the cancellation": [event("cancelled", attempt=3), started(30, 3)],
+    "a stalled worker that records its run last": [started(40, 4, max_attempts=4), started(30, 3, max_attempts=4)],
+    "a shutdown that uses no attempt": [event("released", 20), started(30, 2), started(40, 3)],
+    "a redrive": [event("fault", 20, fault=faults.BUG), started(30, 3), dead(), event("redriven"), started(40, 4)],
+    "an error after an acknowledgement": [event("ended", 20, outcome="raised"), *ACKNOWLEDGED_TWICE],
+    "acknowledged work whose worker was lost": [dead(queue="transfer", error="worker_lost: the lease expired")],
+}
+
+
+@pytest.mark.parametrize("events", ALLOWED.values(), ids=ALLOWED)
+def test_what_the_guarantees_allow_breaks_no_rule(events):
+    assert problems_of(evidence_of(events)) == set()
+
+
+def test_repeats_are_counted_by_cause():
+    evidence = evidence_of([event("released", 20), started(30, 2), started(40, 3)])
+    assert repeats_by_cause(evidence) == {"retry after an error": 1, "graceful shutdown": 1, "worker or receiver died": 1}
+
+
+def test_a_failure_shows_the_actions_and_the_history_of_the_job():
+    evidence = evidence_of([event("action", job=None, name="Kill a node"), step(20, "charge", "started")])
+    text = "\n".join(report.failure(evidence, audit(evidence)))
+    assert "Kill a node" in text and "Rule 4: a saved step ran again: job_1 charge" in text and "outcome='retryable_failure'" in text
+
+
+def test_a_line_that_a_kill_cut_short_hides_no_other(tmp_path):
+    record = Record(tmp_path)
+    (tmp_path / "record.jsonl").write_text('\n{"kind": "sta')
+    assert record.events() == []
+    record.add("ready")
+    assert [each.kind for each in record.events()] == ["ready"]
