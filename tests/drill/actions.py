@@ -15,7 +15,7 @@ import sqlite3
 import threading
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
@@ -94,6 +94,11 @@ def name_of(function: Action) -> str:
     return (function.__doc__ or function.__name__).splitlines()[0].rstrip(".")
 
 
+def all_struck(strikes: Iterable[object]) -> bool:
+    """Try every strike, even after one has missed, and return whether none did."""
+    return all(list(strikes))
+
+
 # Developers, and the machines of the workers.
 
 
@@ -127,7 +132,7 @@ def kill_during(scene: Scene, *points: str) -> bool:
 @action("workers")
 def deploy_in_mid_handler(scene: Scene) -> bool:
     """Deploy with SIGTERM in mid-handler."""
-    return all([deploy_during(scene, *points) for points in (PYTHON_WAITING_POINTS, TYPESCRIPT_POINTS, ["celery.start"])])
+    return all_struck(deploy_during(scene, *points) for points in (PYTHON_WAITING_POINTS, TYPESCRIPT_POINTS, ["celery.start"]))
 
 
 @action("workers")
@@ -173,7 +178,7 @@ def ship_a_bug(scene: Scene) -> bool:
 @action("workers")
 def kill_workers(scene: Scene) -> bool:
     """Kill a worker in mid-handler."""
-    return all([kill_during(scene, *points) for points in (PYTHON_WAITING_POINTS, TYPESCRIPT_POINTS, ["celery.start"])])
+    return all_struck(kill_during(scene, *points) for points in (PYTHON_WAITING_POINTS, TYPESCRIPT_POINTS, ["celery.start"]))
 
 
 @action("workers")
@@ -206,26 +211,26 @@ def freeze_a_worker(scene: Scene) -> bool:
 @action("handlers")
 def raise_once(scene: Scene) -> bool:
     """Raise once, at any point."""
-    return all([scene.strike(point, faults.RAISE) for point in (*scene.rng.sample(RAISING_POINTS, 4), "celery.start")])
+    return all_struck(scene.strike(point, faults.RAISE) for point in (*scene.rng.sample(RAISING_POINTS, 4), "celery.start"))
 
 
 @action("handlers")
 def raise_in_fan_out(scene: Scene) -> bool:
     """Raise once inside a fan-out."""
-    return all([scene.strike(point, faults.RAISE) for point in ("months.fan-out", "ts-months.fan-out")])
+    return all_struck(scene.strike(point, faults.RAISE) for point in ("months.fan-out", "ts-months.fan-out"))
 
 
 @action("handlers")
 def time_out(scene: Scene) -> bool:
     """Time out."""
-    return all(
-        [scene.strike(scene.rng.choice(points), faults.HANG) for points in (PYTHON_WAITING_POINTS, TYPESCRIPT_POINTS, ["transfer.end"])]
+    return all_struck(
+        scene.strike(scene.rng.choice(points), faults.HANG) for points in (PYTHON_WAITING_POINTS, TYPESCRIPT_POINTS, ["transfer.end"])
     )
 
 
 def return_unstorable(scene: Scene, fault: str) -> bool:
     step = scene.rng.choice(STEPS)
-    return all([scene.strike(point, fault) for point in (f"invoices.{step}.result", f"ts-invoices.{step}.result", "reminders.result")])
+    return all_struck(scene.strike(point, fault) for point in (f"invoices.{step}.result", f"ts-invoices.{step}.result", "reminders.result"))
 
 
 @action("handlers")
@@ -267,7 +272,7 @@ def deliver_late(scene: Scene) -> bool:
     balancer = scene.deployment.load_balancer
     held = [balancer.hold_request(kind) for kind in ("heartbeat", "complete", "checkpoint", "acknowledge", "other")]
     scene.pause(2, 5)
-    return any([balancer.deliver(request) for fault in held if (request := balancer.take_held(fault))])
+    return sum(balancer.deliver(request) for fault in held if (request := balancer.take_held(fault))) > 0
 
 
 @action("handlers")
@@ -275,7 +280,7 @@ def deliver_twice(scene: Scene) -> bool:
     """Deliver a request twice."""
     balancer = scene.deployment.load_balancer
     recent = [request for request in list(balancer.writes)[-200:] if request.kind != "claim"]
-    return any([balancer.deliver(request) for request in scene.rng.sample(recent, min(20, len(recent)))])
+    return sum(balancer.deliver(request) for request in scene.rng.sample(recent, min(20, len(recent)))) > 0
 
 
 # The machines of the nodes. One node fails at a time.

@@ -1,7 +1,7 @@
 """The record: one file of JSON lines, to which every process of the application appends. Its order is the order of events.
 
-Appending takes no lock, so a frozen or killed process holds up no other. A *run* is one call of a handler or one request to a receiver. It is
-identified by `job` and `token`, its fencing token. A Celery task has its task id and a random number there.
+Appending takes no lock, so a frozen or killed process holds up no other. A *run* is one call of a handler or one request to a receiver.
+It is identified by `job` and `token`, its fencing token. A Celery task has its task id and a random number there.
 
 | kind | fields | meaning |
 | --- | --- | --- |
@@ -15,7 +15,7 @@ identified by `job` and `token`, its fencing token. A Celery task has its task i
 | `step` | run, `step`, `state` | A step was `started` or `saved`, or its result was `rejected`. |
 | `fault` | run, `point`, `fault`, `pid` | The drill made this handler or receiver misbehave. |
 | `reported`, `released` | run, `outcome` | The load balancer saw a node confirm the run's outcome, or saw its worker give the job back. |
-| `dead`, `redriven`, `unfinished` | `job`, `queue`, `error`, `max_attempts` | The operator found a dead letter, redrove it, or gave up waiting. |
+| `dead`, `redriven`, `unfinished` | `job`, `queue`, `error`, `max_attempts` | The operator found it dead, redrove it, or gave up. |
 | `log` | `job`, `text` | The operator read this in a job's log. |
 | `action`, `ready`, `exited` | `name` | An action began, a process started, or one exited by itself. |
 """
