@@ -30,6 +30,7 @@ from tests.drill.record import Event
 from tests.harness.releases import ROOT
 from wheelsched.client import RetryPolicy
 from wheelsched.core.errors import JobFinished, NotFound
+from wheelsched.model.formats import NEWEST_FORMAT
 
 # How long an action waits for something to strike.
 PATIENCE_S: Final = 40
@@ -536,7 +537,7 @@ def upgrade(scene: Scene) -> None:
 
     def has_switched() -> bool:
         cluster = json.loads(deployment.insist(lambda: deployment.admin.request("GET", "/v1/cluster")))
-        return {group["format"] for group in cluster["groups"]} == {max(member["format_max"] for member in cluster["members"])}
+        return {group["format"] for group in cluster["groups"]} == {NEWEST_FORMAT}
 
     deployment.wait("the cluster switches formats", has_switched, pause_s=0.25)
     for process in scene.rng.sample(deployment.processes, len(deployment.processes)):
