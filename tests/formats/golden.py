@@ -122,6 +122,7 @@ class Writer:
             self._redrive_children()
             self._abandon_children()
             self._change_input()
+            self._change_input_of_running_tasks()
             self._start_late()
             self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(retry_on=(404, 409)))))
         for command in self._of_upkeep():
@@ -227,6 +228,21 @@ class Writer:
             lease = self._start(next(job.job_id for job in self._jobs(Status.QUEUED) if job.queue == "load"))
             self.enter(DATA, c.SaveCheckpoint(*lease, b"1"), c.Complete(*lease, Outcome.FATAL_FAILURE, 0))
             self.enter(DATA, c.ClearTasks(flow_id, "a", ["extract"]))
+
+    def _change_input_of_running_tasks(self) -> None:
+        """Let a task succeed that a running clean-up task has not waited for, and then one that it has."""
+        spec = encode_spec(JobSpec())
+        tasks = [FlowTaskDefinition(name, name, spec, after) for name, after in (("pay", ()), ("pack", ()), ("send", (0, 1)))]
+        graph = encode_graph([*tasks, FlowTaskDefinition("tidy", "tidy", spec, (2,), when_ended=True)])
+        self.enter(DATA, c.CreateFlow(self._rng.randbytes(16), "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec(graph=graph)), b"1"))
+        queued = {job.queue: job.job_id for job in self._jobs(Status.QUEUED)}
+        self._run(queued["pay"], Outcome.FATAL_FAILURE)
+        lease = self._start(next(job.job_id for job in self._jobs(Status.QUEUED) if job.queue == "tidy"))
+        self.enter(DATA, c.SaveCheckpoint(*lease, b"1"))
+        self._run(queued["pack"], Outcome.SUCCEEDED)
+        self.enter(DATA, c.Redrive(queued["pay"], "a"))
+        self._run(queued["pay"], Outcome.SUCCEEDED)
+        self.enter(DATA, c.SaveCheckpoint(*lease, b"2"), c.SaveCheckpoint(*lease, b"3", number=1), c.Complete(*lease, Outcome.SUCCEEDED, 0))
 
     def _start_late(self) -> None:
         """Create jobs before and after their start deadlines, and fail for the first time after a retry period has ended."""

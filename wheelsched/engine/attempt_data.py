@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec.structs import replace
 
-from wheelsched.core.limits import LOGGED_ATTEMPTS_MAX
+from wheelsched.core.limits import CHECKPOINT_NUMBER_MAX, LOGGED_ATTEMPTS_MAX
 from wheelsched.engine.context import DISCARDED, SUCCEEDED, ApplyContext
 from wheelsched.engine.job_logs import append_lines, delete_log
 from wheelsched.model import keys
@@ -24,6 +26,9 @@ from wheelsched.model.rows import (
     with_spec,
 )
 from wheelsched.model.states import LEASED
+
+# The number in `AttemptData.checkpoint_order` for an attempt whose input changed while it was running.
+_OUTDATED: Final = CHECKPOINT_NUMBER_MAX + 1
 
 
 def attempt_data_of(context: ApplyContext, job: JobState) -> AttemptData:
@@ -53,8 +58,13 @@ def mark_released(context: ApplyContext, job: JobState) -> JobState:
 
 
 def put_checkpoint(context: ApplyContext, job: JobState, checkpoint: bytes, number: int) -> JobState:
-    """Replace a job's checkpoint, unless the attempt has stored one with this `number` or a higher one. Return the job's state."""
+    """Replace a job's checkpoint, and return the job's state.
+
+    Do nothing if the attempt has stored a checkpoint with this `number` or a higher one, or if its input has changed.
+    """
     data = attempt_data_of(context, job)
+    if data.checkpoint_order == (job.fencing, _OUTDATED):
+        return job
     if number and context.group_state.format >= 4:
         if (job.fencing, number) <= data.checkpoint_order:
             return job
@@ -65,11 +75,14 @@ def put_checkpoint(context: ApplyContext, job: JobState, checkpoint: bytes, numb
 def drop_checkpoint(context: ApplyContext, job: JobState | None) -> None:
     """Delete the checkpoint of a job whose input has changed, so that it starts afresh. Call this only from format 4 on.
 
-    A running attempt keeps its checkpoint, because it would save it again, and so does a job that has succeeded or was deleted.
+    A running attempt would save its steps again, so its later checkpoints are ignored. A job that cannot run again is left alone.
     """
-    if job is None or job.status in LEASED or job.status in (SUCCEEDED, DISCARDED):
+    if job is None or job.status in (SUCCEEDED, DISCARDED):
         return
-    if (data := attempt_data_of(context, job)).checkpoint:
+    data = attempt_data_of(context, job)
+    if job.status in LEASED:
+        put_attempt_data(context, job, replace(data, checkpoint=b"", checkpoint_order=(job.fencing, _OUTDATED)))
+    elif data.checkpoint:
         put_attempt_data(context, job, replace(data, checkpoint=b""))
 
 

@@ -91,10 +91,13 @@ def task_ended(context: ApplyContext, job: JobState) -> None:
 
 
 def _drop_later_checkpoints(context: ApplyContext, flow: FlowUpdater, index: int) -> None:
-    """Delete the checkpoints of all tasks that depend on the one at `index`, at any distance, because they predate its new result."""
+    """Delete the checkpoints of all tasks that depend on the one at `index`, at any distance, because they predate its new result.
+
+    A task behind one that is UPSTREAM_FAILED has not waited for this result, so it keeps its checkpoint.
+    """
     later, left = set[int](), [index]
     while left:
-        found = set(flow.graph.following[left.pop()]) - later
+        found = {each for each in flow.graph.following[left.pop()] if flow.tasks[each].status != UPSTREAM_FAILED} - later
         later |= found
         left += found
     for each in sorted(later):

@@ -51,3 +51,41 @@ async def test_a_job_starts_afresh_with_another_payload(change, kept):
         await client.request("POST", "/v1/queues/q/dead-letters:redrive", {"all": True, "spread_s": 86_400})
         await client.request("PATCH", f"/v1/jobs/{job.job_id}", change | {"delay_s": 0})
         assert [claimed.checkpoint for claimed in await client.claim("q")] == [kept]
+
+
+@pytest.mark.parametrize("number", [None, 2])
+@pytest.mark.parametrize("kind", ["flow", "fan-out"])
+async def test_an_attempt_whose_input_changes_while_it_runs_leaves_no_checkpoint(kind, number):
+    async with open_test_node() as node:
+        client = node.client
+        if kind == "flow":
+            await client.jobs.create("flow", tasks={"source": {}, "sum": {"after": ["source"], "when": "ended"}})
+        else:
+            parent = await client.jobs.create("sum", wait_for_children=True)
+            await client.jobs.create("source", parent=parent.job_id)
+            await client.jobs.close(parent.job_id)
+        (source,) = await client.claim("source")
+        await client.complete(source.lease_token, "fatal_failure")
+        (first,) = await client.claim("sum")
+        await client.checkpoint(first.lease_token, "without the source")
+        await client.jobs.redrive(source.job_id)
+        await client.complete((await client.claim("source"))[0].lease_token)
+        await client.checkpoint(first.lease_token, "still without the source", **{"number": number} if number else {})
+        await client.release(first.lease_token)
+        (second,) = await client.claim("sum")
+        assert second.checkpoint is None
+        await client.checkpoint(second.lease_token, "with the source", **{"number": number} if number else {})
+        assert (await client.jobs.get(second.job_id)).checkpoint == "with the source"
+
+
+async def test_a_failure_handler_keeps_its_steps_when_a_task_that_it_did_not_wait_for_succeeds():
+    tasks = {"charge": {}, "pack": {}, "ship": {"after": ["charge", "pack"]}, "refund": {"after": ["ship"], "when": "failed"}}
+    async with open_test_node() as node:
+        client = node.client
+        await client.jobs.create("flow", tasks=tasks)
+        await client.complete((await client.claim("charge"))[0].lease_token, "fatal_failure")
+        (refund,) = await client.claim("refund")
+        await client.checkpoint(refund.lease_token, "refunded")
+        await client.release(refund.lease_token)
+        await client.complete((await client.claim("pack"))[0].lease_token)
+        assert [claimed.checkpoint for claimed in await client.claim("refund")] == ["refunded"]

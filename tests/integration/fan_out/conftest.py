@@ -22,7 +22,9 @@ class FanOutApi(Callers):
 
     async def children(self, parent, count, queue="children", **fields):
         jobs = [{"queue": queue, "parent": parent, "payload": number} | fields for number in range(count)]
-        return [result["job"]["job_id"] for result in (await self.ok("POST", "/v1/jobs:batch", {"jobs": jobs}))["results"]]
+        results = (await self.ok("POST", "/v1/jobs:batch", {"jobs": jobs}))["results"]
+        assert [result for result in results if "job" not in result][:1] == []
+        return [result["job"]["job_id"] for result in results]
 
     async def get(self, job_id):
         return await self.ok("GET", f"/v1/jobs/{job_id}")

@@ -23,6 +23,7 @@ async def test_a_first_failure_is_retried_after_the_retry_period_and_a_second_is
                 await node.advance(s=7_200)
                 await client.complete((await client.claim("q"))[0].lease_token, "retryable_failure")
             await node.advance(s=7_300)
+            assert (await client.jobs.get(job.job_id)).status == "QUEUED"
             (claimed,) = await client.claim("q")
             assert (await client.complete(claimed.lease_token, "retryable_failure")).status == "DEAD"
             await client.jobs.redrive(job.job_id)
