@@ -9,12 +9,22 @@ import sys
 import pytest
 
 from tests.sim.feature_mix.__main__ import run_seed
+from wheelsched.core.schemas.jobs import JobCreate
 
 
 def test_a_short_story_keeps_every_promise() -> None:
     outcome = run_seed(0, step_count=100)
     assert outcome.broken == {}
     assert len(outcome.checked) >= 20
+    # Few stories reach these by chance. If a change to the script loses one, choose another seed.
+    assert outcome.checked.keys() >= {
+        "a flexible job is ready within its window",
+        "another tenant cannot use a job or its lease",
+        "a timed pause and a delay end after a restart",
+        "cancelling a large fan-out cancels every child",
+        "a redriven parent waits for its redriven children",
+        "a parent starts only when no child is unfinished",
+    }
 
 
 @pytest.mark.slow
@@ -23,6 +33,8 @@ def test_one_node_and_three_keep_every_promise_and_tell_the_same_story(seed: int
     one, three = run_seed(seed), run_seed(seed, node_count=3)
     assert one.broken == three.broken == {}, f"python -m tests.sim.feature_mix --range {seed} {seed + 1} --transcript"
     assert one.transcript == three.transcript
+    # A cluster needs an object store for `payload_ref`.
+    assert set().union(*one.options) == set(JobCreate.__struct_fields__) - {"payload_ref"}
 
 
 @pytest.mark.slow

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from itertools import takewhile
+from itertools import cycle, takewhile
 from typing import Any, Final
 
 from tests.harness.calling import Answer, Calling
 from tests.harness.history import instant_ms
 from tests.sim.feature_mix.story import STEP_MS, Feature, Job, Story, action, delay_s
+from tests.sim.feature_mix.surroundings import Restart, SecondTenant
 from wheelsched.core.instants import format_instant
 from wheelsched.model.states import Outcome
 from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
 
 # Without a backoff there is no random jitter. A failure that should wait sets `retry_after_s`.
 RETRY: Final = {"max_attempts": 3, "initial_backoff_s": 0, "max_backoff_s": 0}
+# Their jobs may be flows or parents. The other queues have promises about when a single job starts.
+MIXED_QUEUES: Final = ("plain", "keys", "paced", "children", "hooks")
 SHORT_RETENTION: Final = {"retention_s": 1}
 FAILURES: Final = ("retryable_failure", "lease_expired", "timed_out")
 UNENDED: Final = frozenset({"BLOCKED", "SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED"})
@@ -26,16 +29,32 @@ async def add_queue(story: Story, name: str, settings: dict[str, Any]) -> None:
     story.worked_queues.append(name)
 
 
+def is_waiting_parent(job: Job) -> bool:
+    """Return whether a job is a parent that waits to be closed or for a child."""
+    return bool(job["children"] and job["status"] == "SCHEDULED" and (job["close_by"] or job["children"]["unfinished"]))
+
+
 class PlainJobs(Feature):
-    """Delayed jobs, updates and early runs."""
+    """Delays, times, priorities and start windows, and updates and early runs."""
 
     async def set_up(self) -> None:
         await add_queue(self.story, "plain", SHORT_RETENTION)
 
     def vary(self, body: dict[str, Any]) -> None:
-        body["retry"] = RETRY
-        if self.rng.random() < 0.4:
-            body["delay_s"] = delay_s(self.rng.randrange(8))
+        story, chance, wait_s = self.story, self.rng.random(), delay_s(self.rng.randrange(8))
+        if "tasks" not in body:
+            body["retry"] = RETRY
+        if self.rng.random() < 0.2:
+            body["priority"] = self.rng.choice(("critical", "bulk"))
+        if "delay_s" in body:
+            return
+        if chance < 0.3:
+            body["delay_s"] = wait_s
+        elif chance < 0.4:
+            body["run_at"] = format_instant(story.step_start_ms + round(wait_s * 1_000))
+        elif chance < 0.55 and "wait_for_children" not in body:
+            # The job's id decides its place in a window, so this window has already ended. `SecondTenant` waits for real ones.
+            body |= {"timing": {"class": "flexible", "window_s": 1}, "run_at": format_instant(story.step_start_ms - 1_000)}
 
     @action(2)
     async def create(self) -> None:
@@ -45,7 +64,8 @@ class PlainJobs(Feature):
     async def move(self) -> None:
         if job := self.story.pick(lambda job: job["status"] == "SCHEDULED" and job["queue"] != "throttled" and not job["schedule"]):
             version = job["version"] + self.rng.choice((0, 0, 1))
-            is_accepted = await self.story.act_on(job, "PATCH", "", {"delay_s": delay_s(self.rng.randrange(8))}, If_Match=f'"v{version}"')
+            change = self.rng.choice(({"delay_s": delay_s(self.rng.randrange(8))}, {"payload": f"changed_in_{self.story.step}"}))
+            is_accepted = await self.story.act_on(job, "PATCH", "", change | {"timing": {"class": "precise"}}, If_Match=f'"v{version}"')
             self.story.expect("If-Match decides a PATCH", is_accepted == (version == job["version"]), job.name)
 
     @action(1)
@@ -65,11 +85,16 @@ class PlainJobs(Feature):
 
 
 class Attempts(Feature):
-    """A worker that claims from all shared queues, and then succeeds, fails, snoozes, releases or lets its lease expire."""
+    """A worker that claims from all shared queues, and then succeeds, fails, snoozes, releases, times out or loses its lease."""
 
     async def set_up(self) -> None:
         self.leases: dict[str, tuple[Job, dict[str, Any]]] = {}  # by job name
         self.last_claims: dict[str, dict[str, Any]] = {}
+        self.claimed_at_ms: dict[str, int] = {}
+
+    def vary(self, body: dict[str, Any]) -> None:
+        if self.rng.random() < 0.15 and body.keys().isdisjoint(("tasks", "target")):
+            body["timeout_s"] = delay_s(7) + STEP_MS / 8_000
 
     @action(9)
     async def claim(self) -> None:
@@ -85,7 +110,8 @@ class Attempts(Feature):
             if last := self.last_claims.get(job.name):
                 story.expect("fencing tokens grow", claimed["fencing_token"] > last["fencing_token"], job.name)
                 story.expect("attempts share an idempotency key", claimed["idempotency_key"] == last["idempotency_key"], job.name)
-            self.last_claims[job.name] = claimed
+            self.last_claims[job.name], self.claimed_at_ms[job.name] = claimed, story.step_start_ms
+            self.leases.pop(job.name, None)
             for feature in story.features:
                 await feature.on_claim(job, claimed)
             if not is_abandoned:
@@ -109,19 +135,22 @@ class Attempts(Feature):
         verb, body = endings[0] if self.story.is_draining else self.rng.choices(endings, (8, 4, 4, 2, job["queue"] != "throttled"))[0]
         if job["status"] == "CANCEL_REQUESTED" and self.rng.random() < 0.7:
             verb, body = "complete", {"outcome": "cancelled"}
-        await self.story.call("POST", f"/v1/attempts/{claimed['lease_token']}:{verb}", body)
+        is_over = self.story.now_ms > self.claimed_at_ms[job.name] + claimed["timeout_s"] * 1_000
+        response = await self.story.call("POST", f"/v1/attempts/{claimed['lease_token']}:{verb}", body, may_fail=(409,))
+        self.story.expect("a lease is valid until the attempt times out", ("error" in response) == is_over, job.name)
         self.story.note(f"{verb} {job.name}: {body}")
 
     async def drain(self) -> None:
-        await (self.finish_some() if self.leases else self.claim())
+        # `FanOut` closes the open parents first. That can make them due, which the listing shows only in the next step.
+        if not self.story.select(lambda job: job["close_by"] and not job.is_finished):
+            await (self.finish_some() if self.leases else self.claim())
 
 
 class AttemptRecords(Feature):
-    """Acknowledgements, checkpoints and logs, from the shared worker and from the workers of earlier attempts."""
+    """Acknowledgements and logs, from the shared worker and from the workers of earlier attempts."""
 
     async def set_up(self) -> None:
         self.tokens: dict[str, str] = {}  # of each job's latest claim, by job name
-        self.checkpoints: dict[str, str] = {}
         self.logs: dict[str, list[str]] = {}
         self.acknowledged: set[str] = set()
 
@@ -129,8 +158,8 @@ class AttemptRecords(Feature):
         story, name = self.story, job.name
         if next(iter(story.cluster.up())).face_now.upgrade.format < 3:
             return
-        story.expect("a claim says whether it is a redelivery", claimed.get("redelivered", False) == (name in self.tokens), name)
-        story.expect("a claim has the last checkpoint", claimed.get("checkpoint") == self.checkpoints.get(name), name)
+        was_delivered = name in self.tokens or job["attempt"] > 0
+        story.expect("a claim says whether it is a redelivery", claimed.get("redelivered", False) == was_delivered, name)
         if name in self.acknowledged:
             self.acknowledged.remove(name)
             details = [event["detail"] for event in (await story.call("GET", job.path + "/events"))["events"]]
@@ -143,9 +172,6 @@ class AttemptRecords(Feature):
         token = self.tokens[name] = claimed["lease_token"]
         mark = f"{name} in step {story.step}"
         if self.rng.random() < 0.4:
-            await story.call("POST", f"/v1/attempts/{token}:checkpoint", {"state": mark})
-            self.checkpoints[name] = mark
-        if self.rng.random() < 0.4:
             await story.call("POST", f"/v1/attempts/{token}:heartbeat", {"log": [{"message": mark}]})
             self.logs.setdefault(name, []).append(mark)
         if self.rng.random() < 0.3:
@@ -153,15 +179,45 @@ class AttemptRecords(Feature):
             self.acknowledged.add(name)
             story.note(f"acknowledge {name}")
 
-    def on_change(self, job: Job) -> None:
-        self.story.expect("a job keeps its checkpoint", job["checkpoint"] == self.checkpoints.get(job.name), job.name)
-
     async def on_step(self) -> None:
         for job in self.story.select(lambda job: job.name in self.logs) if self.story.step % 10 == 0 else ():
             response = await self.story.call("GET", job.path + "/logs", may_fail=(404,) if job.is_finished else ())
             if "error" not in response:
                 messages = [line["message"] for attempt in response["attempts"] for line in attempt["lines"]]
                 self.story.expect("a job keeps its log", messages == self.logs[job.name][-10:], job.name)
+
+
+class Checkpoints(Feature):
+    """Checkpoints that arrive late, and checkpoints of jobs whose input changes."""
+
+    async def set_up(self) -> None:
+        self.saved: dict[str, tuple[str, object]] = {}  # each job's checkpoint and the input that it was made from, by job name
+
+    def _input_of(self, job: Job) -> object:
+        """Return a job's payload and the results that it can read: those of its children, and of the tasks before it."""
+        earlier = Flows.EARLIER.get(job["flow_task"], ())
+        tasks = [each for each in self.story.jobs.values() if each["flow_run"] == job["flow_run"] and each["flow_task"] in earlier]
+        return job["payload"], {each.name for each in (*tasks, *self.story.children_of(job)) if each["status"] == "SUCCEEDED"}
+
+    async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
+        story, path = self.story, f"/v1/attempts/{claimed['lease_token']}:checkpoint"
+        story.expect("a claim has the job's checkpoint", claimed.get("checkpoint") == job["checkpoint"], job.name)
+        if story.has_format(3) and self.rng.random() < 0.6:
+            mark = f"{job.name} in step {story.step}"
+            await story.call("POST", path, {"state": mark}, Wheelsched_Checkpoint_Number="2")
+            if self.rng.random() < 0.3:
+                await story.call("POST", path, {"state": "late"}, Wheelsched_Checkpoint_Number="1")
+            self.saved[job.name] = mark, self._input_of(job)
+
+    async def on_step(self) -> None:
+        story = self.story
+        for job in story.select(lambda job: job.name in self.saved and job["status"] != "SUCCEEDED"):
+            (mark, made_from), current = self.saved[job.name], self._input_of(job)
+            if current == made_from:
+                story.expect("a job keeps its last confirmed checkpoint", job["checkpoint"] == mark, job.name)
+            else:
+                story.expect("a job with new input starts afresh", job["checkpoint"] is None, job.name)
+            self.saved[job.name] = job["checkpoint"], current
 
 
 class Cancels(Feature):
@@ -193,21 +249,37 @@ class Cancels(Feature):
 
 
 class Deadlines(Feature):
-    """Start deadlines."""
+    """Start deadlines, also of jobs that were requested before they are sent."""
+
+    async def set_up(self) -> None:
+        self.requested_ms: dict[str, int] = {}
 
     def vary(self, body: dict[str, Any]) -> None:
-        if self.rng.random() < 0.4:
+        if self.rng.random() < 0.4 and "tasks" not in body:
             body["start_deadline_s"] = delay_s(self.rng.choice((2, 6))) + STEP_MS / 4_000
+            may_be_late = self.story.has_format(4) and body["queue"] not in ("throttled", "debounced")
+            if self.rng.random() < 0.3 and may_be_late and body.keys().isdisjoint(("wait_for_children", "timing")):
+                body["requested_at"] = format_instant(self.story.step_start_ms - self.rng.choice((1, 4)) * STEP_MS)
+
+    def on_create(self, body: dict[str, Any], job: Job, response: dict[str, Any]) -> None:
+        if "requested_at" in body and "conflict" not in response:
+            self.requested_ms[job.name] = instant_ms(body["requested_at"])
+            if "run_at" not in body and not response.get("replaced"):
+                wanted_ms = self.requested_ms[job.name] + body.get("delay_s", 0) * 1_000
+                self.story.expect("a job that is sent late keeps its time", job.ms("fire_at") == wanted_ms, job.name)
+
+    def _counted_from_ms(self, job: Job) -> int:
+        return max(self.requested_ms.get(job.name, job.ms("created_at")), job.ms("fire_at"))
 
     def on_change(self, job: Job) -> None:
         if job["status"] == "SKIPPED" and job["start_deadline_s"]:
-            waited_s = (job.ms("finished_at") - max(job.ms("created_at"), job.ms("fire_at"))) / 1_000
+            waited_s = (job.ms("finished_at") - self._counted_from_ms(job)) / 1_000
             detail = f"{job.name} was skipped after {waited_s} s of its {job['start_deadline_s']} s"
             self.story.expect("a job gets the whole of its start deadline", waited_s >= job["start_deadline_s"], detail)
 
     async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
         if job["start_deadline_s"] and job["version"] == 1:
-            waited_s = (self.story.now_ms - max(job.ms("created_at"), job.ms("fire_at"))) / 1_000
+            waited_s = (self.story.now_ms - self._counted_from_ms(job)) / 1_000
             self.story.expect("no job starts after its deadline", waited_s <= job["start_deadline_s"], job.name)
 
 
@@ -240,13 +312,24 @@ class JobKeys(Feature):
         await add_queue(self.story, "keys", SHORT_RETENTION | {"max_concurrency_per_key": 1})
         self.sent: list[tuple[dict[str, Any], str, Job]] = []
 
+    def vary(self, body: dict[str, Any]) -> None:
+        if self.rng.random() < 0.35 and body.keys().isdisjoint(("job_key", "parent")) and body["queue"] != "children":
+            body |= {"job_key": self.rng.choice("ab"), "on_conflict": self.rng.choice(("allow", "keep", "replace", "replace_payload"))}
+
+    def on_create(self, body: dict[str, Any], job: Job, response: dict[str, Any]) -> None:
+        story, key = self.story, (body["queue"], body.get("job_key", ""))
+        for replaced in map(story.jobs.get, response.get("replaced", ())):
+            is_closed_parent = replaced["status"] == "SCHEDULED" and not replaced["close_by"] and story.children_of(replaced)
+            has_started = replaced["status"] in ("RUNNING", "CANCEL_REQUESTED") or is_closed_parent
+            story.expect("a job that has started is not replaced", not has_started, replaced.name)
+        if body.get("on_conflict") == "keep":
+            busy = story.select(lambda other: other is not job and (other["queue"], other["job_key"]) == key and is_waiting_parent(other))
+            story.expect("keep makes no second parent while one waits", "conflict" in response or not busy, job.name)
+
     @action(8)
     async def create(self) -> None:
         story, on_conflict = self.story, self.rng.choice(("allow", "keep", "keep", "keep", "replace", "replace_payload"))
         body = story.new_body("keys", job_key=self.rng.choice("ab"), on_conflict=on_conflict)
-        if self.rng.random() < 0.1:
-            body = {name: value for name, value in body.items() if name not in ("retry", "start_deadline_s")}
-            body["tasks"] = {"only": {"queue": "plain", "retry": RETRY}}
         key = self.rng.choice(("", "", body["payload"], f"wheelsched-retry:{body['payload']}"))
         job = await story.create(body, **{"Idempotency_Key": key} if key else {})
         if job and key:
@@ -262,8 +345,7 @@ class JobKeys(Feature):
     async def on_step(self) -> None:
         for key in "ab":
             jobs = self.story.select(lambda job, key=key: (job["queue"], job["job_key"]) == ("keys", key) and not job.is_finished)
-            is_flow = {task["flow_run"] for task in self.story.jobs.values()}
-            leased = [job.name for job in jobs if job["status"] in ("RUNNING", "CANCEL_REQUESTED") and job["job_id"] not in is_flow]
+            leased = [job.name for job in jobs if job["status"] in ("RUNNING", "CANCEL_REQUESTED") and not job.is_flow]
             self.story.expect("a key runs one job at a time", len(leased) <= 1, f"{leased}")
             if self.story.step % 5 == 0:
                 listed = (await self.story.call("GET", f"/v1/jobs?queue=keys&job_key={key}"))["jobs"]
@@ -350,7 +432,7 @@ class RetryPeriods(Feature):
 
     def vary(self, body: dict[str, Any]) -> None:
         # A callback is retried without a pause, so its number of attempts would depend on the nodes.
-        if self.story.has_format(3) and body["queue"] != "hooks" and self.rng.random() < 0.3:
+        if self.story.has_format(3) and body.keys().isdisjoint(("target", "tasks")) and self.rng.random() < 0.3:
             body["retry"] = {"for_s": self.PERIOD_S, "initial_backoff_s": 0, "max_backoff_s": 0}
 
     def on_change(self, job: Job) -> None:
@@ -384,6 +466,12 @@ class Flows(Feature):
         "close": {"queue": "last", "after": ["charge", "ship"], "when": "ended"},
     }
 
+    EARLIER: Final = {"ship": ("charge",), "refund": ("charge", "ship"), "close": ("charge", "ship")}
+
+    def vary(self, body: dict[str, Any]) -> None:
+        if self.rng.random() < 0.1 and body["queue"] in MIXED_QUEUES and body.keys().isdisjoint(("wait_for_children", "target")):
+            body["tasks"] = {"only": {"queue": "plain", "retry": RETRY}}
+
     async def set_up(self) -> None:
         await add_queue(self.story, "steps", SHORT_RETENTION)
         await add_queue(self.story, "last", {})
@@ -392,16 +480,22 @@ class Flows(Feature):
     @action(1.5)
     async def create(self) -> None:
         tasks = {name: task | {"retry": RETRY} for name, task in self.TASKS.items()}
-        body = self.story.new_body("flows", tasks=tasks)
-        if "start_deadline_s" in body:
-            tasks[self.rng.choice(list(tasks))]["start_deadline_s"] = body.pop("start_deadline_s")
-        del body["retry"]
-        await self.story.create(body)
+        if self.rng.random() < 0.4:
+            tasks[self.rng.choice(list(tasks))]["start_deadline_s"] = delay_s(self.rng.choice((2, 6))) + STEP_MS / 4_000
+        await self.story.create(self.story.new_body("flows", tasks=tasks))
 
     @action(1)
     async def clear(self) -> None:
         if flow := self.story.pick(lambda job: job["queue"] == "flows" and job["status"] in ("RUNNING", "DEAD")):
-            await self.story.act_on(flow, "POST", ":clear", self.rng.choice(({}, {"tasks": [self.rng.choice(list(self.TASKS))]})))
+            chosen = self.rng.choice(({}, {"tasks": [self.rng.choice(list(self.TASKS))]}, {"tasks": ["charge"]}))
+            await self.story.act_on(flow, "POST", ":clear", chosen)
+
+    @action(4)
+    async def repair(self) -> None:
+        """Rerun a flow's failed tasks just before its failure handler starts, which would rarely happen by chance."""
+        story = self.story
+        if handler := story.pick(lambda job: job["flow_task"] == "refund" and job["status"] in ("QUEUED", "RETRYING")):
+            await story.act_on(story.jobs[handler["flow_run"]], "POST", ":clear", {})
 
     async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
         story, flow = self.story, self.story.jobs.get(job["flow_run"])
@@ -435,48 +529,110 @@ class Flows(Feature):
 
 
 class FanOut(Feature):
-    """Parents whose children are plain jobs, flows and other parents, in a queue with a short retention."""
+    """Parents and children, which any job may be, and repairs of a fan-out in either order."""
 
     async def set_up(self) -> None:
         await add_queue(self.story, "parents", {})
         await add_queue(self.story, "children", SHORT_RETENTION)
-        self.is_available = self.story.cluster.up()[0].face_now.upgrade.format >= 3
-        self.released: set[str] = set()  # the parents that have been closed with no child unfinished, since they were last DEAD
+        await add_queue(self.story, "doomed", {})
+        self.is_parent_first = cycle((False, True))
 
-    def _parent_body(self) -> dict[str, Any]:
-        return self.story.new_body("parents", wait_for_children=True, close_within_s=delay_s(self.rng.choice((10, 80))))
+    def _parent_options(self) -> dict[str, Any]:
+        return {"wait_for_children": True, "close_within_s": delay_s(self.rng.choice((10, 80)))}
 
-    def _waiting(self) -> list[Job]:
-        return self.story.select(lambda job: job["children"] and job["status"] == "SCHEDULED" and job.name not in self.released)
+    def vary(self, body: dict[str, Any]) -> None:
+        if not self.story.has_format(3):
+            return
+        if self.rng.random() < 0.12 and body["queue"] in MIXED_QUEUES:
+            body |= self._parent_options()
+        if self.rng.random() < 0.3 and "job_key" not in body and (parent := self.story.pick(is_waiting_parent)):
+            body.setdefault("parent", parent["job_id"])
 
     @action(1.5)
     async def create(self) -> None:
-        if self.is_available:
-            await self.story.create(self._parent_body())
+        if self.story.has_format(3):
+            await self.story.create(self.story.new_body("parents", **self._parent_options()))
 
-    @action(4)
+    @action(5)
     async def add_child(self) -> None:
-        if not (waiting := self._waiting()):
-            return
-        kind = self.rng.choices(("job", "flow", "parent"), (6, 1, 1))[0]
-        body = self._parent_body() if kind == "parent" else self.story.new_body("children")
-        if kind == "flow":
-            body = {"queue": "children", "payload": body["payload"], "tasks": {"only": {"queue": "last", "retry": RETRY}}}
-        parent = self.rng.choice(waiting)
-        response = await self.story.call("POST", "/v1/jobs", body | {"parent": parent["job_id"]}, may_fail=(409, 429))
-        self.story.note(f"add {body} to {parent.name}: {response.get('error', 'created')}")
-        self.story.expect("a waiting parent accepts children", response.get("error") != 409, parent.name)
-        if "error" not in response:
-            self.story.see(response)
+        if parent := self.story.pick(is_waiting_parent):
+            await self.story.create(self.story.new_body("children", parent=parent["job_id"]))
 
-    @action(1.5)
+    @action(2)
+    async def fail(self) -> None:
+        """Let a new fan-out's only child die and then its parent fail, which would rarely happen by chance."""
+        await self._fail(("fatal_failure", "retryable_failure"))
+
+    async def _fail(self, parent_outcomes: tuple[str, ...]) -> tuple[Job, Job] | None:
+        """Play a fan-out that fails, and return its child and its parent, or None if there is no room for one now."""
+        story = self.story
+        plain = {"queue": "doomed", "retry": RETRY}
+        if not story.has_format(3) or story.select(lambda job: job["queue"] == "doomed" and not job.is_finished):
+            return None
+        if not (parent := await story.create(plain | {"payload": f"doomed_{story.step}", "wait_for_children": True})):
+            return None
+        child = await story.create(plain | {"payload": f"doomed_child_{story.step}", "parent": parent["job_id"]})
+        await story.act_on(parent, "POST", ":close")
+        for outcome in ("fatal_failure", self.rng.choice(parent_outcomes)):
+            for claimed in (await story.call("POST", "/v1/queues/doomed:claim", {"wait_s": 0.05}))["jobs"]:
+                await story.call(
+                    "POST", f"/v1/attempts/{claimed['lease_token']}:complete", {"outcome": outcome, "retry_after_s": delay_s(9)}
+                )
+        return child and (child, parent)
+
+    @action(3)
+    async def repair(self) -> None:
+        story = self.story
+        dead = story.select(lambda job: job["status"] == "DEAD" and job["parent"] and not job.is_flow)
+        if children := [job for job in dead if story.jobs[job["parent"]]["status"] == "DEAD"] or dead:
+            child = self.rng.choice(children)
+            parent = story.jobs[child["parent"]]
+            if parent["status"] != "DEAD" or parent.is_discarded:
+                await story.act_on(child, "POST", ":redrive")
+            elif next(self.is_parent_first):
+                for job in (parent, child):
+                    await story.act_on(job, "POST", ":redrive")
+            else:
+                await self._redrive_child_and_parent(child, parent)
+
+    async def _redrive_child_and_parent(self, child: Job, parent: Job) -> None:
+        story = self.story
+        await story.act_on(child, "POST", ":redrive")
+        if await story.act_on(parent, "POST", ":redrive"):
+            shown = await story.call("GET", parent.path)
+            is_early = shown["status"] == "QUEUED" and shown["children"]["unfinished"]
+            story.expect("a redriven parent waits for its redriven children", not is_early, parent.name)
+
+    async def finale(self) -> None:
+        """Repair one fan-out as the guide describes, because a short story may not have done so."""
+        if jobs := await self._fail(("fatal_failure",)):
+            await self._redrive_child_and_parent(*jobs)
+
+    @action(1)
+    async def cancel(self) -> None:
+        story = self.story
+        parent = story.pick(lambda job: job["children"] and (job["status"] == "DEAD" or not job.is_finished) and self._running_below(job))
+        if parent is not None:
+            is_accepted = await story.act_on(parent, "DELETE", "")
+            story.expect(
+                "a fan-out with unfinished children can be cancelled", is_accepted or not parent["children"]["unfinished"], parent.name
+            )
+            parent.cancelled_in = story.step if is_accepted else parent.cancelled_in
+
+    def _running_below(self, parent: Job) -> list[str]:
+        """Return the names of a job's descendants that are neither finished nor being cancelled."""
+        children = [child for child in self.story.children_of(parent) if not child.is_gone and not child.is_discarded]
+        own = [child.name for child in children if not child.is_finished and child["status"] != "CANCEL_REQUESTED"]
+        return own + [name for child in children for name in self._running_below(child)]
+
+    @action(3)
     async def close(self) -> None:
         if parent := self.story.pick(lambda job: job["close_by"] and job["children"]["total"]):
             await self.story.act_on(parent, "POST", ":close")
 
     def on_change(self, job: Job) -> None:
         story = self.story
-        if job["parent"] and job["status"] == "CANCELLED" and not any(task["flow_run"] == job["job_id"] for task in story.jobs.values()):
+        if job["parent"] and job["status"] == "CANCELLED" and not job.is_flow:
             line = [job]
             while line[-1]["parent"]:
                 line.append(story.jobs[line[-1]["parent"]])
@@ -485,19 +641,13 @@ class FanOut(Feature):
     async def on_step(self) -> None:
         story = self.story
         for parent in story.select(lambda job: job["children"]):
-            children = [job for job in story.jobs.values() if job["parent"] == parent["job_id"]]
+            children = story.children_of(parent)
             unfinished = [job for job in children if not job.is_finished]
-            if parent["status"] == "DEAD":
-                self.released.discard(parent.name)
-            elif not parent["close_by"] and not unfinished:
-                self.released.add(parent.name)
-            if parent["status"] in ("QUEUED", "RUNNING", "SUCCEEDED"):
-                story.expect("a parent is due only after its children", parent.name in self.released, parent.name)
-            elif parent["status"] == "SCHEDULED" and (parent["close_by"] or not unfinished):
+            if parent["status"] == "SCHEDULED" and (parent["close_by"] or not unfinished):
                 story.expect("a parent waits only for its children or a time", parent.ms("fire_at") > story.now_ms, parent.name)
             if parent.cancelled_in == story.step - 1:
-                left = [job.name for job in unfinished if job["status"] != "CANCEL_REQUESTED"]
-                story.expect("cancelling a parent cancels its children", not left, f"{parent.name} left {left}")
+                left = self._running_below(parent)
+                story.expect("cancelling a parent cancels its children at any depth", not left, f"{parent.name} left {left}")
             if not parent.is_finished or parent["status"] == "DEAD":
                 counts = Counter(job["status"].lower() if job.is_finished else "unfinished" for job in children)
                 is_same = counts + Counter(total=len(children)) == Counter(parent["children"])
@@ -506,6 +656,8 @@ class FanOut(Feature):
 
     async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
         if job["children"]:
+            unfinished = [child.name for child in self.story.children_of(job) if not child.is_finished]
+            self.story.expect("a parent starts only when no child is unfinished", not unfinished and not job["close_by"], job.name)
             self.story.expect("a parent's claim has its counts", claimed["children"] == job["children"], job.name)
             listed = (await self.story.call("GET", f"/v1/jobs?parent={job['job_id']}"))["jobs"]
             wanted = {child["job_id"] for child in self.story.select(lambda child: child["parent"] == job["job_id"])}
@@ -579,8 +731,13 @@ class Callbacks(Feature):
         self.executors = [
             Calling(node.face_now, lambda host, *_: self.RESPONSES[host.partition(".")[0]]) for node in self.story.cluster.up()
         ]
-        for executor in self.executors:
-            self.story.stack.callback(asyncio.create_task(executor.run()).cancel)
+        self.tasks = [asyncio.create_task(executor.run()) for executor in self.executors]
+        for task in self.tasks:
+            self.story.stack.callback(task.cancel)
+
+    async def finale(self) -> None:
+        for task in self.tasks:
+            task.cancel()
 
     @action(2)
     async def create(self) -> None:
@@ -688,35 +845,38 @@ class NamedTasks(Feature):
             return
         # Callbacks run between two requests, and deleting a queue also deletes its statistics.
         queues = set(self.story.worked_queues) - {"last"}
-        flows = {job["flow_run"] for job in self.story.jobs.values()}  # a flow has no attempts of its own
         figure_of = {"RUNNING": "running", "CANCEL_REQUESTED": "running", "SUCCEEDED": "succeeded"}
         expected = Counter(
             (job["queue"], job["labels"]["task"], figure_of[job["status"]])
             for job in self.story.jobs.values()
-            if job["queue"] in queues and job["status"] in figure_of and "task" in job["labels"] and job["job_id"] not in flows
+            if job["queue"] in queues and job["status"] in figure_of and "task" in job["labels"] and not job.is_flow
         )
         tasks = [task for task in (await self.story.call("GET", "/v1/tasks"))["tasks"] if task["queue"] in queues]
         listed = Counter({(task["queue"], task["task"], figure): task[figure] for task in tasks for figure in ("running", "succeeded")})
         self.story.expect("a task's counts match its jobs", listed == expected, f"listed {listed - expected}, missed {expected - listed}")
 
 
+# `vary` is called in this order, so the features that decide what kind of job it is come first.
 FEATURES: Final = (
+    FanOut,
+    Flows,
+    JobKeys,
     PlainJobs,
     Attempts,
     AttemptRecords,
+    Checkpoints,
     Cancels,
     Deadlines,
     DeadLetters,
-    JobKeys,
     Throttle,
     Debounce,
     KeyRates,
     RetryPeriods,
-    Flows,
-    FanOut,
     Schedules,
     Callbacks,
     Limits,
     QueueDeletion,
     NamedTasks,
+    SecondTenant,
+    Restart,
 )

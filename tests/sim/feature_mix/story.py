@@ -51,6 +51,7 @@ class Job:
     cancelled_in: int = -1
     is_discarded: bool = False
     is_gone: bool = False
+    is_flow: bool = False
 
     def __getitem__(self, name: str) -> Any:
         return self.shown.get(name)
@@ -69,11 +70,15 @@ class Job:
 
 @dataclass
 class Outcome:
-    """The result of a story. `broken` has the first violation of each promise, and `checked` counts how often each was tested."""
+    """The result of a story. `broken` has the first violation of each promise, and `checked` counts how often each was tested.
+
+    `options` has each set of options with which a job was created.
+    """
 
     transcript: list[str] = field(default_factory=list)
     broken: dict[str, str] = field(default_factory=dict)
     checked: Counter[str] = field(default_factory=Counter)
+    options: set[frozenset[str]] = field(default_factory=set)
 
 
 class Feature:
@@ -86,7 +91,10 @@ class Feature:
         """Create the queues and schedules that the feature needs."""
 
     def vary(self, body: dict[str, Any]) -> None:
-        """Perhaps add the feature's options to a job that any feature is about to create."""
+        """Perhaps add the feature's options to a job that any feature is about to create. Keep the options that it already has."""
+
+    def on_create(self, body: dict[str, Any], job: Job, response: dict[str, Any]) -> None:
+        """Check the response to a create. The other jobs show their states before it."""
 
     async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
         """Check a job that a worker has just received. `job` shows its state before the claim."""
@@ -99,6 +107,9 @@ class Feature:
 
     async def drain(self) -> None:
         """Help all jobs to finish. This is called in every step after the script has ended."""
+
+    async def finale(self) -> None:
+        """Check what the script may not reach, or what would disturb it. This is called once, after all jobs have finished."""
 
 
 class Story:
@@ -119,6 +130,11 @@ class Story:
         self.features = [kind(self) for kind in kinds]
 
     # For features.
+
+    @property
+    def step_start_ms(self) -> int:
+        """When the current step began, which unlike `now_ms` is the same on every cluster."""
+        return self.start_ms + (self.step - 1) * STEP_MS
 
     @property
     def now_ms(self) -> int:
@@ -154,22 +170,35 @@ class Story:
 
     def new_body(self, queue: str, **fields: Any) -> dict[str, Any]:
         """Return the body of a create, with the options that other features add. The payload names the job."""
-        body = {"queue": queue, "payload": self._unique("job")}
+        body = {"queue": queue, "payload": self._unique("job")} | fields
         for feature in self.features:
             feature.vary(body)
-        return body | fields
+        return body
 
     async def create(self, body: dict[str, Any], **headers: str) -> Job | None:
         """Create a job, and return the job that stands for the request, or None if a limit rejected it."""
-        response = await self.call("POST", "/v1/jobs", body, may_fail=(429,), **headers)
-        self.note(f"create {body}: {response.get('error') or response.get('conflict', 'created')}")
+        response = await self.call("POST", "/v1/jobs", body, may_fail=(409, 429), **headers)
+        named = body | {name: self._without_ids_or_times(body[name]) for name in ("parent", "run_at", "requested_at") if name in body}
+        self.note(f"create {named}: {response.get('error') or response.get('conflict', 'created')}")
+        self.expect("a waiting parent accepts children", response.get("error") != 409, f"{named}")
         if "error" in response:
             return None
         job = self.see(response)
+        job.is_flow = "tasks" in response
         job.requested_in = self.step
+        self.outcome.options.add(frozenset(body))
+        for feature in self.features:
+            feature.on_create(body, job, response)
         for job_id in response.get("replaced", ()):
             self.jobs[job_id].cancelled_in = self.step
         return job
+
+    def _without_ids_or_times(self, value: str) -> str | int:
+        return self.jobs[value].name if value in self.jobs else instant_ms(value) - self.start_ms
+
+    def children_of(self, parent: Job) -> list[Job]:
+        """Return all children that a job has had, including those that were deleted."""
+        return [job for job in self.jobs.values() if job["parent"] == parent["job_id"]]
 
     def see(self, shown: dict[str, Any]) -> Job:
         """Return the job that a response shows, and start to track it if it is new."""
@@ -208,6 +237,8 @@ class Story:
             for feature in self.features:
                 await feature.drain()
         self.expect("every job finishes", not left, f"{[(job.name, job['status']) for job in left]}")
+        for feature in self.features:
+            await feature.finale()
         for node in self.cluster.up():
             check_rows(node.store, GROUP_COUNT)
             check_schedules(node.store, GROUP_COUNT)
