@@ -23,6 +23,7 @@ from wheelsched.client.creating import create_alone, create_in_batches
 from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, header_value, path_segment
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
+from wheelsched.client.key_conflicts import KeyConflicts, task_in
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page
 from wheelsched.core.attempt_headers import LEASE_HEADER
@@ -273,6 +274,7 @@ class NewJob(_TimedWork, frozen=True):
 
 
 WORK: Final = Work.__struct_fields__
+_job_key_of = attrgetter("job_key")
 _work_values, _NO_WORK = attrgetter(*WORK), (None,) * len(WORK)
 # At a rate, so many seconds' worth are sent at a time: whoever stops leaves the rest as it is.
 _RATE_STEP_S: Final = 10
@@ -472,6 +474,7 @@ class Jobs:
     def __init__(self, calls: Calls, batcher: AutoBatcher | None = None) -> None:
         self._calls = calls
         self._batcher = batcher
+        self._key_conflicts = KeyConflicts(calls)
 
     async def create(self, queue: str, payload: Any = None, **options: Unpack[JobOptions]) -> Job:
         """Enqueue a job. When this returns, the job is on disk on a majority of its replicas.
@@ -488,10 +491,13 @@ class Jobs:
         if len(body := new._encode()) > PAYLOAD_BYTES_DEFAULT:
             body = await by_reference(self._calls, body)
         if not tracing.is_on():
-            return as_sent(await self._send(new, body, is_traced=False), payload)
-        with tracing.creating((queue,)):
-            job = await self._send(new, body, is_traced=tracing.traceparent() is not None)
-            tracing.created(job.job_id)
+            job = await self._send(new, body, is_traced=False)
+        else:
+            with tracing.creating((queue,)):
+                job = await self._send(new, body, is_traced=tracing.traceparent() is not None)
+                tracing.created(job.job_id)
+        if new.job_key is not None:
+            await self._key_conflicts.check([(task_in(new.labels), job)])
         return as_sent(job, payload)
 
     def _send(self, new: NewJob, body: bytes, *, is_traced: bool) -> Awaitable[Job]:
@@ -523,6 +529,9 @@ class Jobs:
         tail = b"" if spread_s is None else b',"spread_s":' + encode_json(seconds(spread_s))
         with tracing.creating((job.queue for job in wanted), count=len(wanted)):
             results = await create_in_batches(self._calls, items, keys, tail)
+        if any(map(_job_key_of, wanted)):
+            pairs = zip(wanted, results, strict=True)
+            await self._key_conflicts.check((task_in(new.labels), job) for new, job in pairs if new.job_key and isinstance(job, Job))
         if has_blobs:
             results = [as_sent(job, new.payload) if isinstance(job, Job) else job for job, new in zip(results, wanted, strict=True)]
         if not return_errors and not {Job}.issuperset(map(type, results)):

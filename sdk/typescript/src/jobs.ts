@@ -10,6 +10,7 @@ import { addAllChildren, type FanOut, isOverQuota } from "./fan-out.js";
 import { InvalidRequestError, OutcomeUnknownError, UnavailableError } from "./generated/errors.js";
 import type * as api from "./generated/models.js";
 import { parse } from "./json.js";
+import { KeyConflicts } from "./key-conflicts.js";
 import { atVersion, type CallOptions, checkKey, checkRange, segment, type Transport } from "./transport.js";
 
 /** The label that holds a job's name. Python workers route by the same label. */
@@ -18,6 +19,7 @@ const FINAL_STATUSES: ReadonlySet<JobStatus> = new Set(["SUCCEEDED", "DEAD", "CA
 // One long poll for a result. It is shorter than the idle timeout of most proxies.
 const WAIT_STEP_S = 20;
 const WAIT_GRACE_MS = 2_000;
+const NAME_LOOKUP_MS = 2_000;
 const CLOSE_WITHIN_S_DEFAULT = 3_600;
 
 export type JobStatus = api.Job["status"];
@@ -82,6 +84,10 @@ export class Jobs<Payloads = AnyPayloads> {
   readonly #singles: CreateBatcher;
   readonly #lists: CreateBatcher;
   readonly #creating: Set<Promise<unknown>>;
+  readonly #keyConflicts = new KeyConflicts(async (jobId) => {
+    const job = await this.#transport.json<Job>("GET", pathOf(jobId), { signal: AbortSignal.timeout(NAME_LOOKUP_MS) });
+    return job.labels[NAME_LABEL];
+  });
 
   /** @param creating Where to keep the unfinished creates, which the client waits for before it closes. */
   constructor(transport: Transport, creating: Set<Promise<unknown>>) {
@@ -129,6 +135,8 @@ export class Jobs<Payloads = AnyPayloads> {
     const isAlone = fields.tasks !== undefined || idempotencyKey?.startsWith('"');
     const job = await (isAlone ? batcher.createAlone(json, idempotencyKey) : batcher.create(json, idempotencyKey, caller));
     if (job.payloadRef !== undefined && payload !== undefined && !job.conflict) job.payload = payload;
+    const wanted = fields.labels?.[NAME_LABEL];
+    if (fields.jobKey !== undefined && wanted !== undefined) await this.#keyConflicts.check(job, wanted, job.labels[NAME_LABEL]);
     return job;
   }
 
