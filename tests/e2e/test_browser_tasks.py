@@ -73,6 +73,21 @@ async def test_tasks_are_ranked_and_lead_to_their_jobs(node: TestNode, page: Pag
     await user.sees("wheelsched.app:shop")
 
 
+async def test_a_list_shows_the_arguments_of_a_functions_job(node: TestNode, page: Page) -> None:
+    call = {"task": "billing.tasks.invoice", "args": [], "kwargs": {}}
+    shown = {
+        '7, "2027-03-01"': {**call, "args": [7, "2027-03-01"]},
+        '9007199254740993, [1, {"a": "],"}], locale="de"': {**call, "args": [2**53 + 1, [1, {"a": "],"}]], "kwargs": {"locale": "de"}},
+        f'"{"x" * 159}…': {**call, "args": ["x" * 300]},
+        '{"args":[1],"other":2}': {"args": [1], "other": 2},
+        '{"task":"another","args":[1]}': {"task": "another", "args": [1]},
+    }
+    for delay_s, payload in enumerate(shown.values(), 1):
+        await node.client.jobs.create("q", payload, labels={"task": call["task"]}, delay_s=delay_s)
+    await visit(page, node, "jobs?queue=q&order=asc")
+    await expect(page.locator(".preview")).to_have_text(list(shown))
+
+
 async def test_a_bulk_action_keeps_to_the_task_in_the_filter(node: TestNode, page: Page) -> None:
     await node.client.jobs.create_many({"queue": "q", "labels": {"task": task}} for task in "aab")
     user = await visit(page, node, "jobs?task=a")

@@ -6,7 +6,7 @@ import asyncio
 import concurrent.futures
 import os
 import sys
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Iterable, Mapping
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from types import TracebackType
@@ -18,13 +18,13 @@ from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, Client, Job, NewJob
 from wheelsched.client.blocking import BlockingTransport
-from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.client.pooled import PooledTransport
 from wheelsched.client.transport import Headers, Request
 from wheelsched.core.settings import Settings
 from wheelsched.core.urls import URL_VARIABLE, NodeEndpoint
 from wheelsched.outbox import Outbox, Relay
 from wheelsched.testing.direct import DirectTransport
+from wheelsched.testing.matching import readable_payload
 from wheelsched.testing.node import TestNode, work_off
 from wheelsched.testing.perform import Ended
 from wheelsched.testing.threads import LoopThread, run_serving_handlers
@@ -129,13 +129,14 @@ class SyncTestNode:
         return [self.client.jobs.get(job.job_id) if job.payload_ref else job for job in listed]
 
     def assert_created(
-        self, task: Task[Any] | Function[..., Any] | str, *, payload: Any = ANY, count: int | None = None, **fields: Any
+        self, task: Task[Any] | Function[..., Any] | NewJob | str, *, payload: Any = ANY, count: int | None = None, **fields: Any
     ) -> Job | None:
         """Fail unless a matching job exists, and return the last one. The failure lists the jobs that do exist.
 
         Args:
-            task: The job's task, or the name of its queue.
-            payload: The job's payload, compared as JSON.
+            task: The job's task, or the name of its queue. A `NewJob`, such as `function.new(7)`, gives both the task and the payload.
+            payload: The job's payload, compared as JSON after the app's hooks have decoded it. A function's arguments are compared by
+                parameter, whether they were passed by position, by keyword or by default.
             count: The exact number of matching jobs, which may be 0. The default is at least one.
             fields: Attributes of the job and their values, as in `status="SCHEDULED"`.
         """
@@ -143,14 +144,34 @@ class SyncTestNode:
         task = task.task if isinstance(task, Function) else task
         if unknown := [name for name in fields if not hasattr(Job, name)]:
             raise TypeError(f"a job has no attribute {unknown[0]!r}")
-        wanted = fields if payload is ANY else {"payload": _as_json(task, payload), **fields}
-        jobs = self.jobs(task)
-        matching = [job for job in jobs if all(value == getattr(job, name) for name, value in wanted.items())]
+        raw: bytes | None
+        if isinstance(task, NewJob):
+            if payload is not ANY:
+                raise TypeError("pass either a NewJob or a payload, not both")
+            owner, queue, raw = getattr(task, "task", None), task.queue, task.payload_raw
+            name = (task.labels or {}).get(NAME_LABEL)
+            jobs = [job for job in self.jobs(queue) if name in (None, job.labels.get(NAME_LABEL))]
+        else:
+            owner, queue = (None, task) if isinstance(task, str) else (task, task.queue)
+            raw = None if payload is ANY else (NewJob(queue, payload) if owner is None else owner.new(payload)).payload_raw
+            jobs = self.jobs(task)
+
+        def payload_of(job: Job) -> Any:
+            return readable_payload(owner, job, bytes(job.payload_raw))
+
+        def wanted_of(job: Job) -> dict[str, Any]:
+            return fields if raw is None else {"payload": readable_payload(owner, job, raw), **fields}
+
+        def values_of(job: Job, names: Iterable[str]) -> dict[str, Any]:
+            return {name: payload_of(job) if name == "payload" else getattr(job, name) for name in names}
+
+        matching = [job for job in jobs if (wanted := wanted_of(job)) == values_of(job, wanted)]
         if len(matching) == count or (count is None and matching):
             return matching[-1] if matching else None
-        shown = "".join(f"\n  { {name: getattr(job, name) for name in ('payload', 'status', *fields)} }" for job in jobs[:_SHOWN_JOBS_MAX])
+        shown = "".join(f"\n  {values_of(job, ('payload', 'status', *fields))}" for job in jobs[:_SHOWN_JOBS_MAX])
+        wanted = wanted_of(jobs[0] if jobs else Job(job_id="", queue=queue, status="SCHEDULED", fire_at=self.now))
         raise AssertionError(
-            f"expected {'at least 1' if count is None else count} of the jobs in {task if isinstance(task, str) else task.queue!r} "
+            f"expected {'at least 1' if count is None else count} of the jobs in {queue!r} "
             f"to match {wanted}, but {len(matching)} of {len(jobs)} do{shown}"
         )
 
@@ -219,8 +240,3 @@ def _prepare(app: App | None) -> App:
 
 def _name_label(task: Task[Any]) -> dict[str, str] | None:
     return None if task.name is None else {NAME_LABEL: task.name}
-
-
-def _as_json(task: Task[Any] | str, payload: Any) -> Any:
-    body = (NewJob(task, payload) if isinstance(task, str) else task.new(payload)).body()
-    return decode_json(encode_json(body.get("payload")))

@@ -35,15 +35,18 @@ stop, see `scope.py`, `waits.py`, `leftovers.py`, `interrupts.py` and `handover.
 """
 
 from wheelsched.worker.app import App, load_app
-from wheelsched.worker.function import Function, current_job
+from wheelsched.worker.current import current_job
+from wheelsched.worker.function import Function
 from wheelsched.worker.job import Job
 from wheelsched.worker.log_capture import JobLogHandler
 from wheelsched.worker.outcomes import Fatal, InvalidPayload, ResultUnavailable, Retry, Snooze, SoftTimeout, Stopped
+from wheelsched.worker.results import Child
 from wheelsched.worker.runner import RestartNeeded, WorkerStatistics
 from wheelsched.worker.task import Task
 
 __all__ = [
     "App",
+    "Child",
     "Fatal",
     "Function",
     "InvalidPayload",

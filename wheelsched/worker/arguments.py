@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from wheelsched.client.encoding import decode
+from wheelsched.client.encoding import decode, decode_json
 from wheelsched.worker.job import Job
-from wheelsched.worker.outcomes import ArgumentsMismatch
+from wheelsched.worker.outcomes import ArgumentsMismatch, encode_result
 from wheelsched.worker.schema import Schema
 from wheelsched.worker.signature import HandlerTypes
 
@@ -74,6 +74,13 @@ class ArgumentsSchema(Schema):
         args, kwargs = self._convert(value.get("args", ()), value.get("kwargs", {}), lambda schema, item: schema.prepare(item))
         return {**value, "args": args, "kwargs": kwargs}
 
+    def by_name(self, raw: bytes) -> dict[str, Any]:
+        """Return a call's arguments by parameter, with the defaults. They are JSON values where possible, so that they can be compared."""
+        args, kwargs = self.decode(raw)
+        bound = self._signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        return {name: _as_json(value) for name, value in bound.arguments.items()}
+
     def _convert(self, args: Sequence[Any], kwargs: Mapping[str, Any], convert: Callable[[Schema, Any], Any]) -> Arguments:
         try:
             # Binding each argument's position or keyword, instead of its value, shows which parameter receives it.
@@ -88,6 +95,13 @@ class ArgumentsSchema(Schema):
                 except (TypeError, ValueError) as error:
                     raise ValueError(f"argument {name!r}: {error}") from None
         return Arguments([given[index] for index in range(len(args))], {keyword: given[keyword] for keyword in kwargs})
+
+
+def _as_json(value: Any) -> Any:
+    try:
+        return value if isinstance(value, bytes | set | frozenset) else decode_json(encode_result(value))
+    except (TypeError, ValueError):  # A default need not have an encoding.
+        return value
 
 
 class FunctionTypes(HandlerTypes):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import sys
-import uuid
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
@@ -18,9 +17,9 @@ from wheelsched import client
 from wheelsched.client import Children, ClaimedJob, NewJob
 from wheelsched.client.encoding import encode_json
 from wheelsched.core.errors import NotFound
+from wheelsched.worker.current import CURRENT, local_claim, local_job
 from wheelsched.worker.hooks import Hooks
-from wheelsched.worker.job import Job, Signs
-from wheelsched.worker.links import LocalLink
+from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import succeeded
 from wheelsched.worker.pool_process import _event_loop
 from wheelsched.worker.task import Kind, Task
@@ -57,7 +56,7 @@ class _EagerClient:
             raise RuntimeError(f"eager mode cannot run this job in queue {queue!r}: it needs a handler, and no flow, callback or blob")
         if new.parent is not None and new.parent not in self._eager.open_parents:
             raise NotFound(f"{new.parent} is not an open parent, and in eager mode a parent runs as soon as it is closed")
-        claimed = _claim(new)
+        claimed = local_claim(new)
         if not new.wait_for_children:
             return await self._finish(claimed)
         self._eager.open_parents[claimed.job_id], self._eager.children[claimed.job_id] = claimed, []
@@ -86,8 +85,12 @@ class _EagerClient:
         return client.Page(items=tuple(children), next_cursor=None)
 
     async def _finish(self, claimed: ClaimedJob) -> client.Job:
-        task, job = self._eager.tasks[claimed.queue]._for_job(claimed), Job(claimed, Signs(None, lambda _: None, LocalLink()))
-        end = succeeded(claimed.lease_token, await self._run(task, job))
+        task, job = self._eager.tasks[claimed.queue]._for_job(claimed), local_job(claimed)
+        token = CURRENT.set(job)
+        try:
+            end = succeeded(claimed.lease_token, await self._run(task, job))
+        finally:
+            CURRENT.reset(token)
         finished = self._eager.finished
         finished[job.job_id] = done = client.Job(
             **{name: getattr(claimed, name) for name in ("job_id", "queue", "attempt", "fire_at", "payload_raw", "labels", "job_key")},
@@ -127,26 +130,6 @@ class _EagerClient:
 
     async def cancel_by_key(self, _queue: str, _job_key: str) -> int:
         return 0
-
-
-def _claim(new: NewJob) -> ClaimedJob:
-    job_id, now = f"job_{uuid.uuid4().hex}", datetime.now(UTC)
-    return ClaimedJob(
-        job_id=job_id,
-        queue=new.queue,
-        attempt=1,
-        max_attempts=1,
-        lease_token="att_eager",
-        lease_expires_at=now,
-        idempotency_key=f"{job_id}@{now:%Y-%m-%dT%H:%M:%SZ}",
-        fencing_token=1,
-        payload_raw=msgspec.Raw(encode_json(new.payload)),
-        run_at=now,
-        fire_at=now,
-        labels=dict(new.labels or {}),
-        job_key=new.job_key,
-        parent=new.parent,
-    )
 
 
 def _run_to_completion(start: Callable[[], Coroutine[Any, Any, Any]]) -> Any:

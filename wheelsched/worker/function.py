@@ -7,7 +7,6 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable, Coroutine
-from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Self, TypeVar, Unpack, overload
 
@@ -15,6 +14,7 @@ from wheelsched import client
 from wheelsched.client import JobOptions, NewJob
 from wheelsched.client.durations import Seconds
 from wheelsched.worker.arguments import Arguments
+from wheelsched.worker.current import CURRENT, current_job, local_claim, local_job
 from wheelsched.worker.job import Job
 from wheelsched.worker.task import Task
 from wheelsched.worker.task_options import check_names
@@ -23,7 +23,6 @@ A = ParamSpec("A")
 R = TypeVar("R")
 T = TypeVar("T")
 
-_CURRENT: Final[ContextVar[Job[Any] | None]] = ContextVar("wheelsched_function_job", default=None)
 _FROM_CELERY: Final = {
     "apply_async": "options(delay_s=...).delay(...)",
     "apply": "a plain call",
@@ -31,11 +30,6 @@ _FROM_CELERY: Final = {
     "retry": "raise Retry(after_s=...)",
     "request": "current_job()",
 }
-
-
-def current_job() -> Job[Any] | None:
-    """Return the job for which a worker is running an `@app.function`, or None if the function was called outside any such job."""
-    return _CURRENT.get()
 
 
 class Function(Generic[A, R]):
@@ -57,7 +51,12 @@ class Function(Generic[A, R]):
         self._using: str | None = None
 
     def __call__(self, /, *args: A.args, **kwargs: A.kwargs) -> R:
-        return self._function(*args, **kwargs)
+        if self.task._producer.eager is None or current_job() is not None:
+            return self._function(*args, **kwargs)
+        job = local_job(local_claim(NewJob(self.task.queue, labels=self.task.options.get("labels"))))
+        job._time_zone = self.task._time_zone
+        result: R = _call_for(job, functools.partial(self._function, *args, **kwargs))
+        return result
 
     def __repr__(self) -> str:
         return f"<Function {self.task._title}>"
@@ -142,12 +141,7 @@ def handler_for(function: Callable[..., Any]) -> Callable[[Job[Arguments]], Any]
         raise TypeError(f"app.function needs a plain or async function that does not yield, not {function!r}")
 
     def call(job: Job[Arguments]) -> Any:
-        token = _CURRENT.set(job)
-        try:
-            result = function(*job.payload.args, **job.payload.kwargs)
-        finally:
-            _CURRENT.reset(token)
-        return _awaited(result, job) if inspect.isawaitable(result) else result
+        return _call_for(job, functools.partial(function, *job.payload.args, **job.payload.kwargs))
 
     async def call_async(job: Job[Arguments]) -> Any:
         return await call(job)
@@ -156,9 +150,19 @@ def handler_for(function: Callable[..., Any]) -> Callable[[Job[Arguments]], Any]
     return functools.update_wrapper(call_async if is_async else call, function, updated=())
 
 
+def _call_for(job: Job[Any], call: Callable[[], Any]) -> Any:
+    """Make `job` the current one during `call`, and while its result is awaited."""
+    token = CURRENT.set(job)
+    try:
+        result = call()
+    finally:
+        CURRENT.reset(token)
+    return _awaited(result, job) if inspect.isawaitable(result) else result
+
+
 async def _awaited(awaitable: Any, job: Job[Any]) -> Any:
-    token = _CURRENT.set(job)
+    token = CURRENT.set(job)
     try:
         return await awaitable
     finally:
-        _CURRENT.reset(token)
+        CURRENT.reset(token)

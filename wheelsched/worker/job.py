@@ -12,20 +12,21 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, get_args, overload
+from zoneinfo import ZoneInfo
 
 from msgspec import Raw
 from msgspec.structs import replace
 
 from wheelsched import client
 from wheelsched.client import Children, ClaimedJob, DataInterval
-from wheelsched.client.encoding import decode_json, encode_json
+from wheelsched.client.encoding import encode_json
 from wheelsched.core.limits import PAGE_MAX, PROGRESS_BYTES_MAX
 from wheelsched.core.schemas.enums import LogLevelName
 from wheelsched.worker.checkpoint_codec import CheckpointCodec, encoded_part
 from wheelsched.worker.checkpoints import Checkpoints
 from wheelsched.worker.outcomes import SoftTimeout, Stopped, encode_result
 from wheelsched.worker.producer import Call, Producer
-from wheelsched.worker.results import upstream_result
+from wheelsched.worker.results import Child, as_child, step_result, upstream_result
 from wheelsched.worker.schema import Schema
 from wheelsched.worker.waits import PROGRAMS
 
@@ -129,7 +130,7 @@ class Job(Generic[P_co]):
     instead.
     """
 
-    __slots__ = ("_checkpoints", "_claimed", "_codec", "_payload", "_producer", "_signs", "_state")
+    __slots__ = ("_checkpoints", "_claimed", "_codec", "_payload", "_producer", "_signs", "_state", "_time_zone")
 
     def __init__(self, claimed: ClaimedJob, signs: Signs) -> None:
         self._claimed = claimed
@@ -138,6 +139,7 @@ class Job(Generic[P_co]):
         self._producer: Producer | None = None
         self._checkpoints: Checkpoints | None = None
         self._codec: CheckpointCodec | None = None
+        self._time_zone: str | None = None
         self._state: SimpleNamespace | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -243,8 +245,17 @@ class Job(Generic[P_co]):
 
     @property
     def scheduled_for(self) -> datetime | None:
-        """The scheduled time that this run is for. None for a one-off job or a manual run."""
+        """The scheduled time that this run is for, in UTC. None for a one-off job or a manual run, unlike `scheduled_time`."""
         return self._claimed.scheduled_for
+
+    def scheduled_time(self, time_zone: str | None = None) -> datetime:
+        """Return the local time that this run is for: `scheduled_for`, or for a manual run or a one-off job, its `run_at`.
+
+        Args:
+            time_zone: An IANA name. The default is the zone of the task's own schedule, or else UTC.
+        """
+        at, zone = self.scheduled_for or self.run_at or self.fire_at or datetime.now(UTC), time_zone or self._time_zone
+        return at.astimezone(UTC if zone is None else ZoneInfo(zone))
 
     @property
     def data_interval(self) -> DataInterval | None:
@@ -430,25 +441,30 @@ class Job(Generic[P_co]):
                 self._codec.prepare_blocking()
             checkpoints.save(state, self._send).result()
 
-    def step(self, name: str, function: Callable[[], Any | Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
+    @overload
+    def step(self, name: str, function: Callable[[], Any | Awaitable[Any]]) -> Coroutine[Any, Any, Any]: ...
+    @overload
+    def step(self, name: str, function: Callable[[], T | Awaitable[T]], kind: type[T]) -> Coroutine[Any, Any, T]: ...
+    def step(self, name: str, function: Callable[[], Any | Awaitable[Any]], kind: Any = Any) -> Coroutine[Any, Any, Any]:
         """Call `function` and save its result in the checkpoint, unless an earlier attempt has done so. Await this to get the result.
 
-        The result is always returned as plain JSON values, so that every attempt sees the same. A step runs again if the worker dies
+        The result always makes the trip through JSON, so that every attempt sees the same. A step runs again if the worker dies
         before it is saved. Instead of starting a step, this raises `Stopped` if `should_stop` is True. If the result cannot be saved, this
         raises, and a failure of the attempt then makes the job DEAD, because a retry would call `function` again.
 
         Args:
             name: Identifies the step in every attempt. Using it twice in one attempt raises ValueError.
             function: Takes no arguments, and may return an awaitable. All results together must fit the payload limit.
+            kind: The type to convert the result to, or else raise `ResultUnavailable`. The default is plain JSON values.
         """
         self._require_loop("step")
-        return self._step(name, function)
+        return self._step(name, function, Schema(kind))
 
-    async def _step(self, name: str, function: Callable[[], Any]) -> Any:
+    async def _step(self, name: str, function: Callable[[], Any], schema: Schema) -> Any:
         checkpoints = self._own_checkpoints()
         with checkpoints.step(name) as results:
             if name in results:
-                return results[name]
+                return step_result(name, encode_json(results[name]), schema)
             if self._codec is not None:
                 await self._codec.prepare()
             self.raise_if_stopped()
@@ -457,22 +473,26 @@ class Job(Generic[P_co]):
                 returned = await returned
             with checkpoints.saving(name):
                 await _wait(checkpoints.save_step(name, result := encode_result(returned), self._send))
-            return decode_json(result)
+            return step_result(name, result, schema)
 
-    def step_blocking(self, name: str, function: Callable[[], Any]) -> Any:
-        """Call `function` unless the step `name` is already saved, and return its result, like `step`, in a plain function."""
+    @overload
+    def step_blocking(self, name: str, function: Callable[[], Any]) -> Any: ...
+    @overload
+    def step_blocking(self, name: str, function: Callable[[], T], kind: type[T]) -> T: ...
+    def step_blocking(self, name: str, function: Callable[[], Any], kind: Any = Any) -> Any:
+        """Call `function` unless the step `name` is already saved, and return its result as a `kind`, like `step`, in a plain function."""
         self._require_thread("step")
-        checkpoints = self._own_checkpoints()
+        checkpoints, schema = self._own_checkpoints(), Schema(kind)
         with checkpoints.step(name) as results:
             if name in results:
-                return results[name]
+                return step_result(name, encode_json(results[name]), schema)
             if self._codec is not None:
                 self._codec.prepare_blocking()
             self.raise_if_stopped()
             returned = function()
             with checkpoints.saving(name):
                 checkpoints.save_step(name, result := encode_result(returned), self._send).result()
-            return decode_json(result)
+            return step_result(name, result, schema)
 
     def _own_checkpoints(self) -> Checkpoints:
         with _CREATING_CHECKPOINTS:
@@ -529,27 +549,36 @@ class Job(Generic[P_co]):
         producer, call = self._upstream(task, kind)
         return producer.call_blocking("upstream", call)
 
-    async def iterate_children(self, *, status: str | None = None, queue: str | None = None) -> AsyncIterator[client.Job]:
+    @overload
+    def iterate_children(self, *, status: str | None = None, queue: str | None = None) -> AsyncIterator[client.Job]: ...
+    @overload
+    def iterate_children(self, kind: type[T], *, status: str | None = None, queue: str | None = None) -> AsyncIterator[Child[T]]: ...
+    async def iterate_children(self, kind: Any = Any, *, status: str | None = None, queue: str | None = None) -> AsyncIterator[client.Job]:
         """Iterate over this parent's children in order of creation, with their `result` and `last_error`.
 
         Args:
+            kind: The type to convert each `result` to. The default is plain JSON values.
             status: Only children with this status, such as `DEAD`.
             queue: Only children in this queue. A token that is restricted to some queues must pass it.
         """
-        page = None
+        page, schema = None, None if kind is Any else Schema(kind)
         while page is None or page.next_cursor is not None:
             producer, call = self._next_children(status, queue, page)
             page = await producer.call(call)
             for child in page.items:
-                yield child
+                yield as_child(child, schema)
 
-    def iterate_children_blocking(self, *, status: str | None = None, queue: str | None = None) -> Iterator[client.Job]:
-        """Iterate over this parent's children with the given `status` and `queue`, like `iterate_children`, in a plain function."""
-        page = None
+    @overload
+    def iterate_children_blocking(self, *, status: str | None = None, queue: str | None = None) -> Iterator[client.Job]: ...
+    @overload
+    def iterate_children_blocking(self, kind: type[T], *, status: str | None = None, queue: str | None = None) -> Iterator[Child[T]]: ...
+    def iterate_children_blocking(self, kind: Any = Any, *, status: str | None = None, queue: str | None = None) -> Iterator[client.Job]:
+        """Iterate over the children with this `status` and `queue`, and results of this `kind`, like `iterate_children`, in a thread."""
+        page, schema = None, None if kind is Any else Schema(kind)
         while page is None or page.next_cursor is not None:
             producer, call = self._next_children(status, queue, page)
             page = producer.call_blocking("iterate_children", call)
-            yield from page.items
+            yield from (as_child(child, schema) for child in page.items)
 
     def _next_children(
         self, status: str | None, queue: str | None, previous: client.Page[client.Job] | None

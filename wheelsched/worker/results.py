@@ -2,12 +2,50 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Generic, TypeVar
+
+from msgspec.structs import asdict
 
 from wheelsched.client import AsyncClient, Job
 from wheelsched.core.errors import NotFound
 from wheelsched.worker.outcomes import ResultUnavailable, lost_result_reason
 from wheelsched.worker.schema import Schema
+
+T = TypeVar("T")
+
+
+class Child(Job, Generic[T], frozen=True, kw_only=True):
+    """A `wheelsched.client.Job` from `job.iterate_children(kind)`, whose `result` has that type."""
+
+    _schema: Any = None
+
+    @property
+    def result(self) -> T:
+        """The result as the requested type. Raises `ResultUnavailable` if it was not stored or has another type.
+
+        A child that has not succeeded counts as having returned None.
+        """
+        if self.status == "SUCCEEDED":
+            result: T = result_of(self, self._schema)
+            return result
+        try:
+            result = self._schema.decode(b"null")
+        except ValueError:
+            raise ResultUnavailable(f"{self.job_id} has no result, because it is {self.status}") from None
+        return result
+
+
+def as_child(job: Job, schema: Schema | None) -> Job:
+    """Return `job` with a result of the given type, or unchanged if there is no `schema`."""
+    return job if schema is None else Child(**asdict(job), _schema=schema)
+
+
+def step_result(name: str, raw: bytes, schema: Schema) -> Any:
+    """Return the saved result of a step. Raise `ResultUnavailable` if it does not match `schema`."""
+    try:
+        return schema.decode(raw, reject_ambiguous=True)
+    except ValueError as error:
+        raise ResultUnavailable(f"step {name[:100]!r} is saved, but its result is not a valid {schema.name}: {error}") from None
 
 
 def result_of(job: Job, schema: Schema) -> Any:

@@ -129,6 +129,7 @@ class Task(Generic[R, P]):
         self.options = dict(options or {})
         self.queue_settings = dict(queue_settings or {})
         self.schedule = schedule
+        self._time_zone = None if schedule is None else schedule.time_zone
         self._title = title_of(queue, name)
         self._shares_queue = name is not None
         self._producer = producer or Producer(urls_of(None), {})
@@ -158,7 +159,7 @@ class Task(Generic[R, P]):
 
     def _bind(self, job: Job[Any]) -> None:
         """Give the job this task's client, and convert its payload. Raise `Fatal` if the payload has the wrong type."""
-        job._producer = self._producer
+        job._producer, job._time_zone = self._producer, self._time_zone
         if self._retry.policy and (max_attempts := self._retry.max_attempts_of(job._claimed)) != job.max_attempts:
             job._claimed = replace(job._claimed, max_attempts=max_attempts)
         if (schema := self._types.payload) is not None:
@@ -179,7 +180,7 @@ class Task(Generic[R, P]):
         with suppress(ImportError, AttributeError, ValueError):
             if isinstance(found := _resolve_task(reference), Task) and found.handler is self.handler:
                 source = reference
-        return _unpickle, (source, self.queue, self.name, self.kind, self.ignore_result, self._retry)
+        return _unpickle, (source, self.queue, self.name, self.kind, self.ignore_result, self._retry), {"_time_zone": self._time_zone}
 
     def _members(self) -> tuple[Task[Any], ...]:
         """Return the tasks that handle this queue's jobs. Only a `Router` has several."""

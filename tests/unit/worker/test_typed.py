@@ -365,6 +365,11 @@ async def main(job: Job) -> None:
     remind.create_blocking(None)  # rejected
     remind.new(7)  # rejected
     assert_type(await job.upstream("charge", Reminder), Reminder)
+    assert_type(await job.step("charge", lambda: Reminder(7), Reminder), Reminder)
+    assert_type(await job.step("charge", lambda: plain.wait(created), str), str)
+    job.step_blocking("charge", lambda: 7, int).upper()  # rejected
+    assert_type([child.result async for child in job.iterate_children(int)], list[int])
+    assert_type([child.result for child in job.iterate_children_blocking(int)], list[int])
 """
 
 

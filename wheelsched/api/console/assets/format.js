@@ -99,3 +99,38 @@ export function errorText(error) {
   if (typeof error.message !== "string") return JSON.stringify(error);
   return typeof error.type === "string" ? `${error.type}: ${error.message}` : error.message;
 }
+
+// A string, which may have lost its end, or any other single character.
+const JSON_TOKEN = /"(?:[^"\\]|\\.?)*"?|\S/gs;
+
+/**
+ * Returns the arguments in the preview of a call to `task`, as in `7, locale="de"`, or null for any other payload.
+ * This works on the text, because a preview may be cut short, and parsing would round large integers.
+ */
+export function argumentsText(preview, task) {
+  if (!task || !preview?.startsWith("{")) return null;
+  const parts = [];
+  let [depth, field, part, isCall] = [0, null, "", false];
+  const endPart = () => {
+    if (part) parts.push(field === '"kwargs"' ? part.replace(/^"(\w+)": /, "$1=") : part);
+    part = "";
+  };
+  for (const [token] of preview.matchAll(JSON_TOKEN)) {
+    if ("]}".includes(token)) depth--;
+    if (depth < 2 || (depth === 2 && token === ",")) endPart();
+    else if (field === '"task"') return null;
+    else part += ",:".includes(token) ? `${token} ` : token;
+    if (token === "…" && depth < 2) parts.push(token);
+    else if (depth === 1 && token === ",") field = null;
+    else if (depth === 1 && !":]}".includes(token)) {
+      const expected = { '"task"': JSON.stringify(task), '"args"': "[", '"kwargs"': "{" };
+      if (field === null ? !Object.hasOwn(expected, token) && !token.endsWith("…") : token !== expected[field]) return null;
+      isCall ||= field !== null && field !== '"task"';
+      field ??= token;
+      if (token.endsWith("…")) parts.push("…");
+    }
+    if ("[{".includes(token)) depth++;
+  }
+  endPart();
+  return isCall ? parts.join(", ") : null;
+}

@@ -4,7 +4,7 @@ import { useState } from "../vendor/hooks.js";
 import { href, hrefWith, pick, state, usePoll } from "../api.js";
 import { BulkButton, VERBS } from "../bulk.js";
 import { EnqueueButton } from "../enqueue.js";
-import { NONE, count, number, relative, sum } from "../format.js";
+import { NONE, argumentsText, count, number, relative, sum } from "../format.js";
 import { Empty, Filter, JobLink, Labels, Loaded, Page, Pager, QueueLink, Status, Table, TaskLink, Time, html } from "../parts.js";
 import { QueueFilter } from "./queues.js";
 
@@ -61,7 +61,7 @@ function when(job) {
 }
 
 function details({ payload_preview, payload_ref, target, error_summary, job_key, schedule, flow_task, children, labels }) {
-  const preview = payload_preview ?? payload_ref ?? (target.url && `${target.method} ${target.url}`);
+  const preview = argumentsText(payload_preview, labels.task) ?? payload_preview ?? payload_ref ?? (target.url && `${target.method} ${target.url}`);
   const tags = [job_key && `key ${job_key}`, schedule && `schedule ${schedule}`, flow_task && `task ${flow_task}`].filter(Boolean);
   if (children) tags.push(count(children.total, "child", "children"));
   return html`

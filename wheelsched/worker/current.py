@@ -1,0 +1,60 @@
+"""`current_job`: the job that the calling code runs for, or a local one for code that runs in place."""
+
+from __future__ import annotations
+
+import uuid
+from contextvars import ContextVar
+from datetime import UTC, datetime
+from typing import Any, Final, Literal, overload
+
+import msgspec
+
+from wheelsched.client import ClaimedJob, NewJob
+from wheelsched.client.encoding import encode_json
+from wheelsched.worker.job import Job, Signs
+from wheelsched.worker.links import LocalLink
+from wheelsched.worker.scope import running_job
+
+# Set where a job runs without a scope of its own: in eager mode, or when a test calls a function's task.
+CURRENT: Final[ContextVar[Job[Any] | None]] = ContextVar("wheelsched_current_job", default=None)
+
+
+@overload
+def current_job(*, or_local: Literal[True]) -> Job[Any]: ...
+@overload
+def current_job(*, or_local: bool = False) -> Job[Any] | None: ...
+def current_job(*, or_local: bool = False) -> Job[Any] | None:
+    """Return the job that the calling function, handler or hook is running for, or None outside any job.
+
+    Args:
+        or_local: Outside any job, return a new local one, so that a function with steps can also be called in place. Its steps always
+            run, and nothing is stored.
+    """
+    job = CURRENT.get() or running_job()
+    return local_job(local_claim(NewJob("local"))) if job is None and or_local else job
+
+
+def local_job(claimed: ClaimedJob) -> Job[Any]:
+    """Return a job that has no node."""
+    return Job(claimed, Signs(None, lambda _: None, LocalLink()))
+
+
+def local_claim(new: NewJob) -> ClaimedJob:
+    """Return the first attempt of `new`, as a node would hand it out."""
+    job_id, now = f"job_{uuid.uuid4().hex}", datetime.now(UTC)
+    return ClaimedJob(
+        job_id=job_id,
+        queue=new.queue,
+        attempt=1,
+        max_attempts=1,
+        lease_token="att_eager",
+        lease_expires_at=now,
+        idempotency_key=f"{job_id}@{now:%Y-%m-%dT%H:%M:%SZ}",
+        fencing_token=1,
+        payload_raw=msgspec.Raw(encode_json(new.payload)),
+        run_at=now,
+        fire_at=now,
+        labels=dict(new.labels or {}),
+        job_key=new.job_key,
+        parent=new.parent,
+    )
