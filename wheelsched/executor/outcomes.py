@@ -36,7 +36,7 @@ _NOT_THE_RECEIVER: Final = ("address-refused", "secret-missing", "blob-unavailab
 class CallbackHttpResponse(msgspec.Struct, frozen=True):
     """A receiver's response. `body` is only its start if it exceeds `KEPT_BYTES_MAX`, and `retry_after` has every Retry-After header.
 
-    `hint` is a likely cause of a rejection, for the job's error. `is_outdated` means that a secret in the request has changed since.
+    `hint` is a likely cause of a rejection, for the job's error. `is_retryable` means that this cause lies with the node and may pass.
     """
 
     status: int
@@ -45,7 +45,7 @@ class CallbackHttpResponse(msgspec.Struct, frozen=True):
     location: str | None = None
     retry_after: Sequence[str] = ()
     hint: str = ""
-    is_outdated: bool = False
+    is_retryable: bool = False
 
 
 class CallbackTransportFailure(msgspec.Struct, frozen=True):
@@ -121,7 +121,7 @@ def end_of(
         return CallbackOutcomeReport(
             token, "retryable_failure", error=error, retry_after_s=retry_after_s, http_status=status, endpoint=_kind_of_failure(response)
         )
-    outcome: Final = "retryable_failure" if status in retry_on or response.is_outdated else "fatal_failure"
+    outcome: Final = "retryable_failure" if status in retry_on or response.is_retryable else "fatal_failure"
     return CallbackOutcomeReport(token, outcome, error=error, http_status=status, endpoint="alive")
 
 

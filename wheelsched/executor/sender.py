@@ -240,19 +240,19 @@ class CallbackSender:
 
     def _explain(
         self, response: CallbackHttpResponse, job: OutgoingWebhookRequest, host: CallbackHostCredentials | None, body: object
-    ) -> CallbackHttpResponse | CallbackTransportFailure:
+    ) -> CallbackHttpResponse:
         """Add what the sender knows about the cause of a rejection. `host` and `body` are those that the request was sent with."""
         place = _destination_of(job.target.url)
         if response.status == 400 and body == b"null" and not isinstance(job.target.body, str):
             return replace(response, hint=_NULL_HINT)
         if response.status == 407 and self._proxy is not None and place.url.scheme == "http":
-            # Only a plain URL's proxy responds in place of the receiver. An https URL gets the same failure from its CONNECT.
-            return CallbackTransportFailure("connection", "the proxy returned 407 Proxy Authentication Required", is_unsent=True)
+            # The proxy may only be relaying the handler's response, so this uses an attempt. For https, the CONNECT fails instead.
+            return replace(response, hint="check the credentials in executor.proxy", is_retryable=True)
         if response.status == 401 and host is not None:
             names = [value.secret for value in job.target.headers.values() if isinstance(value, SecretHeader)]
             current = self._hosts.reread(job.tenant, place.host) if names else host
             if any(current.values.get(name) != host.values[name] for name in names):
-                return replace(response, hint="a secret in the request has changed since it was read", is_outdated=True)
+                return replace(response, hint="a secret in the request has changed since it was read", is_retryable=True)
         return response
 
     async def _exchange_plain(

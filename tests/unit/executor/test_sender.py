@@ -297,6 +297,20 @@ def in_parts(*parts: bytes) -> Any:
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
+async def test_a_tenant_that_has_used_its_parsing_time_waits_alone(caller: CallbackSender, monkeypatch: pytest.MonkeyPatch) -> None:
+    long = in_parts(CHUNKED, *[b"1\r\nx\r\n" * 100] * 20, b"0\r\n\r\n")
+    monkeypatch.setattr(caller_module, "_PARSE_SLICE_S", 0)
+    has_paused, pause = asyncio.Event(), caller._pause_parsing
+    monkeypatch.setattr(caller, "_pause_parsing", lambda tenant, _: has_paused.set() or pause(tenant, 3_600 if tenant == "greedy" else 0))
+
+    async with Receiver([in_parts(CHUNKED, b"1\r\nx\r\n")]) as endless, Receiver([long]) as healthy:
+        greedy = asyncio.create_task(called(caller, a_callback(endless.url, tenant="greedy", timeout_s=600)))
+        await asyncio.wait_for(has_paused.wait(), 30)
+        assert (await called(caller, a_callback(healthy.url, timeout_s=30))).outcome == "succeeded"
+        assert caller._parse_resumes_at_s["greedy"] > time.monotonic() + 3_600 and not greedy.done()
+        greedy.cancel()
+
+
 @pytest.mark.parametrize("whole", [answer(200, b"ok"), answer(204), answer(100) + answer(200, b"ok"), CHUNKED + b"2\r\nok\r\n0\r\n\r\n"])
 async def test_bytes_after_a_complete_response_are_ignored(caller: CallbackSender, whole: bytes) -> None:
     async with Receiver() as receiver:
@@ -327,11 +341,12 @@ async def test_the_error_explains_a_400_for_a_null_body(caller: CallbackSender, 
 
 
 async def test_a_407_from_our_own_proxy_is_retried() -> None:
+    """Without a tunnel the 407 may be the handler's own, so it must not make a probe free."""
     async with Receiver([answer(407)]) as proxy, a_caller((), proxy=proxy.url) as caller:
-        for scheme in ("http", "https"):
+        for scheme, endpoint in (("http", "alive"), ("https", "unavailable")):
             end = await called(caller, a_callback(f"{scheme}://shop.example/"))
-            assert (end.outcome, end.endpoint) == ("retryable_failure", "unavailable")
-            assert end.error["message"].startswith("the proxy returned 407")
+            assert (end.outcome, end.endpoint) == ("retryable_failure", endpoint)
+            assert "returned 407" in end.error["message"] and "proxy" in end.error["message"]
 
 
 async def test_a_compressed_body_stays_as_it_is(caller: CallbackSender) -> None:
