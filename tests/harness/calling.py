@@ -176,9 +176,12 @@ class Calling:
 
 
 @asynccontextmanager
-async def open_calling(answers: Callable[[str, bytes, float], Answer], *, places: int = 1 << 30, claims: int = 1) -> AsyncIterator[Calling]:
+async def open_calling(
+    answers: Callable[[str, bytes, float], Answer], *, places: int = 1 << 30, claims: int = 1, store: MemoryStore | None = None
+) -> AsyncIterator[Calling]:
     """Run a node and a fake executor that keeps `claims` claim requests open at a time."""
-    node = await open_alone(make_settings({"cluster": {"group_count": 2}}), store=MemoryStore(), clock=LoopClock(), rng=random.Random(1))
+    settings = make_settings({"cluster": {"group_count": 2}})
+    node = await open_alone(settings, store=store or MemoryStore(), clock=LoopClock(), rng=random.Random(1))
     running = asyncio.create_task(node.run())
     calling = Calling(node, answers)
     executor = asyncio.gather(*(calling.run(places=places) for _ in range(claims)))

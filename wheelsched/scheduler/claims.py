@@ -149,10 +149,11 @@ class ClaimBroker:
         self.remote: RemoteClaimHook | None = None  # None on a single node
         self.callback_hook: CallbackAdmissionHook | None = None  # set before anything is claimed
 
-    def open(self) -> None:
-        """Start handing out jobs. If `withhold` has blocked claims, they stay blocked until `admit` is called."""
+    def open(self, queues: Iterable[QueueState]) -> None:
+        """Start handing out jobs, including those already ready in `queues`. After `withhold`, this waits until `admit` is called."""
         self._is_opened = True
-        self._open = not self._is_withheld
+        if not self._is_withheld:
+            self.admit(queues)
 
     def close(self) -> None:
         """Stop handing out jobs until `open` is called. Long polls can still wait."""

@@ -272,7 +272,7 @@ class Dispatcher:
         await self.loader.rebuild_lane(TimingLane.PRECISE)
         await self.loader.load_ahead()
         if not self.on_hold:
-            self.claims.open()
+            self.claims.open(self.queues)
 
     def lead(self, group: int) -> None:
         """Start acting as a group's leader. The loader then reads the group's jobs into memory, precise jobs before flexible ones."""
@@ -361,7 +361,7 @@ class Dispatcher:
             self.unlead(group)
             self._suspended.forget(group)
             self.lead(group)
-        self.claims.open()
+        self.claims.open(self.queues)
         self.firing.wakeup.wake()
 
     async def run(self) -> None:

@@ -12,7 +12,9 @@ from tests.harness.process import size
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
 from wheelsched.model.rows import QueueSettings
 from wheelsched.model.states import Outcome
+from wheelsched.scheduler import timer_loader
 from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.store.memory import MemoryStore
 
 MINUTE_CALL = Answer(60, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED)
 TIMES_OUT = HANGS._replace(after_s=0.5)
@@ -104,5 +106,20 @@ def test_long_calls_to_a_new_host_do_not_wait_for_each_other(max_concurrency: in
             await calling.create(queue="other", priority="critical")
             await asyncio.sleep(1.5)
             assert calling.in_flight == 201
+
+    on_virtual_loop(story())
+
+
+def test_callbacks_that_were_queued_before_a_restart_are_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A backlog is loaded in slices, so some queues are complete before the node starts to hand out jobs."""
+    monkeypatch.setattr(timer_loader, "SLICE_ROWS", 8)
+
+    async def story() -> None:
+        store = MemoryStore()
+        async with open_calling(lambda host, job, now: OK, places=0, store=store) as calling:
+            jobs = [job for number in range(40) for job in await calling.create(queue=f"q{number}")]
+        async with open_calling(lambda host, job, now: OK, store=store.crash()) as calling:
+            await asyncio.sleep(3)
+            assert sorted(call.job_id for call in calling.calls) == sorted(jobs)
 
     on_virtual_loop(story())
