@@ -246,18 +246,24 @@ def return_an_object(scene: Scene) -> bool:
     return return_unstorable(scene, faults.NOT_JSON)
 
 
+def deliver_first_checkpoint_again(scene: Scene, point: str) -> bool:
+    """Hold a handler at `point`, deliver its first checkpoint again, and make it fail. A retry may have saved too few steps for that."""
+    balancer = scene.deployment.load_balancer
+    for _ in range(10):
+        if (fault := scene.strike(point, faults.WAIT_AND_RAISE)) is None:
+            break
+        saves = [request for request in list(balancer.writes) if request.kind == "checkpoint" and request.run == (fault.job, fault.token)]
+        is_delivered = len(saves) > 1 and balancer.deliver(saves[0])
+        faults.let_go(scene.deployment.record, fault.job)
+        if is_delivered:
+            return True
+    return False
+
+
 @action("handlers")
 def deliver_a_checkpoint_late(scene: Scene) -> bool:
     """Deliver an old checkpoint after newer ones."""
-    balancer, count = scene.deployment.load_balancer, 0
-    for point in ("invoices.mail.after", "ts-invoices.mail.after") * 2:
-        if fault := scene.strike(point, faults.WAIT_AND_RAISE):
-            saves = [
-                request for request in list(balancer.writes) if request.kind == "checkpoint" and request.run == (fault.job, fault.token)
-            ]
-            count += len(saves) > 1 and balancer.deliver(saves[0])
-            faults.let_go(scene.deployment.record, fault.job)
-    return count > 0
+    return all_struck(deliver_first_checkpoint_again(scene, point) for point in ("invoices.mail.after", "ts-invoices.mail.after"))
 
 
 @action("handlers")
