@@ -234,7 +234,9 @@ def _be_node(
     os.environ.update(environment)
     if release is not None:
         path = os.pathsep.join(filter(None, (str(release), environment.get("PYTHONPATH"))))
-        os.execve(sys.executable, [sys.executable, "-P", "-m", "wheelsched.cli", *arguments], os.environ | {"PYTHONPATH": path})
+        # Without the safe path, the release would load its callback executor from the working directory, which is this checkout.
+        variables = os.environ | {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"}
+        os.execve(sys.executable, [sys.executable, "-m", "wheelsched.cli", *arguments], variables)
     from wheelsched.node import build
 
     if watched is not None:
