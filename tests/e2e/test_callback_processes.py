@@ -24,7 +24,7 @@ from standardwebhooks import Webhook
 
 from tests.harness.certificates import Authority
 from tests.harness.checks import all_rows
-from tests.harness.process import MakeNode, NodeProcess, size
+from tests.harness.process import MakeNode, NodeProcess, size, start_fork_server
 from wheelsched.api.routes import ROUTES
 from wheelsched.cli import main
 from wheelsched.core.settings import StoreSettings
@@ -146,6 +146,17 @@ def test_a_callback_arrives_without_any_setting_and_is_signed(make_node: MakeNod
         assert len(executors(node)) == 1
     code, took_s = node.terminate()
     assert (code, took_s < 5) == (0, True)
+
+
+def test_a_module_in_the_working_directory_does_not_break_callbacks(make_node: MakeNode, receiver: Receiver, tmp_path, monkeypatch) -> None:
+    """`wheelsched dev` is often started in an application's folder, whose files may be named like a library's."""
+    (tmp_path / "aiohttp.py").write_text("raise SystemExit(1)")
+    start_fork_server()
+    monkeypatch.chdir(tmp_path)
+    node = make_node()
+    with Http(node.start()) as http:
+        job_id = command(node, f"jobs create q --callback {receiver.url} --payload 0")["job_id"]
+        wait_until(lambda: statuses(http, [job_id]) == {"SUCCEEDED"})
 
 
 @pytest.mark.linux

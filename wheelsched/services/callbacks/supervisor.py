@@ -81,7 +81,7 @@ class ExecutorSupervisor:
     async def _run_once(self) -> int:
         # The executor exits when its standard input closes, so it never outlives this process, even after a crash.
         self._process = process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "wheelsched.executor", stdin=asyncio.subprocess.PIPE
+            sys.executable, "-P", "-m", "wheelsched.executor", stdin=asyncio.subprocess.PIPE
         )
         try:
             if self._stopping.is_set():  # `stop` was called while the process was being created
