@@ -150,9 +150,8 @@ def retry_policies_held(evidence: Evidence) -> Iterator[Finding]:
     for job, runs in evidence.runs.items():
         counted = sorted((run.started for run in runs if run.started.max_attempts and not run.has("released")), key=lambda run: run.index)
         if any(count > run.max_attempts * (1 + evidence.redrives(job, before=run.index)) for count, run in enumerate(counted, 1)):
-            yield Finding(
-                "more runs than attempts", job, f"{len(counted)} runs in {counted[0].queue}, max_attempts {counted[0].max_attempts}"
-            )
+            fault = next((f", after a fault ({event.fault})" for event in evidence.of_job[job] if event.kind == "fault"), "")
+            yield Finding(f"more runs than attempts{fault}", job, f"{len(counted)} runs, max_attempts {counted[0].max_attempts}")
         # A handler that raises an error after acknowledging asks for its own retry.
         acknowledged = [run for run in runs if run.has("acknowledged") and run.outcome("ended") != "raised"]
         if len(acknowledged) > 1 + evidence.redrives(job, before=max(run.started.index for run in runs)):

@@ -1,0 +1,58 @@
+"""Runs the drill as `make drill` does."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.drill.actions import ACTION_NAMES
+from tests.harness.releases import ROOT
+from tests.harness.typescript import need_node
+
+# A drill keeps two cores busy, so only one runs at a time.
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600), pytest.mark.xdist_group("drill")]
+
+# Each action, and the violation that it provokes in release 0.3.0.
+FAULTS_OF_0_3 = {
+    "raise_in_fan_out": "Rule 6: a correct handler's job died in months",
+    "run_two_versions": "Rule 6: a correct handler's job died in reminders",
+    "return_too_much": "Rule 4: a step that cannot be saved ran again",
+    "deliver_a_checkpoint_late": "Rule 4: a saved step ran again",
+    "crash_during_notices": "Rule 4: fencing token repeated",
+    "fail_notices": "Rule 5: more runs than attempts, after a fault (500)",
+    "raise_once": "Rule 7: card number in a job log",
+}
+
+
+def drill(tmp_path, *arguments):
+    """Run the drill, and return its exit code and output."""
+    need_node()
+    command = [sys.executable, "-m", "tests.drill", "--folder", tmp_path / "drill", *arguments]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        try:
+            output, _ = process.communicate()
+        finally:
+            process.terminate()  # unlike a kill, this lets it stop its own processes
+    print(output)
+    return process.returncode, output
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_the_books_balance_with_a_fixed_seed(seed, tmp_path):
+    """To save time, the two seeds divide the actions between them."""
+    code, _ = drill(tmp_path, "--seed", str(seed), "--minutes", "0", "--only", *ACTION_NAMES[seed - 1 :: 2])
+    assert code == 0
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("_round", range(3))
+def test_the_books_balance_with_a_new_seed(_round, tmp_path):
+    code, _ = drill(tmp_path, "--minutes", "5")
+    assert code == 0
+
+
+@pytest.mark.soak
+def test_the_drill_finds_the_faults_of_release_0_3(tmp_path):
+    code, output = drill(tmp_path, "--seed", "1", "--minutes", "1", "--release", "7bbb9fb4", "--only", *FAULTS_OF_0_3)
+    assert code == 1
+    assert [violation for violation in FAULTS_OF_0_3.values() if violation not in output] == []
