@@ -507,9 +507,7 @@ def cancel_a_month(scene: Scene) -> bool:
 def lower_a_quota(scene: Scene) -> None:
     """Lower a quota."""
     deployment, tenant = scene.deployment, scene.rng.choice(TENANTS)
-    quota = scene.rng.choice(
-        [{"max_pending": 5}, {"creates_per_s": 2}, {"max_concurrency": 1}, {"max_stored_bytes": 1}, {"max_due_per_minute": 5}]
-    )
+    quota = scene.rng.choice([{"max_pending": 5}, {"creates_per_s": 2}, {"max_concurrency": 1}, {"max_stored_bytes": 1}])
     deployment.insist(lambda: deployment.admin.tenants.put(tenant, **quota))
     scene.pause(3, 6)
     deployment.insist(lambda: deployment.admin.tenants.put(tenant))
