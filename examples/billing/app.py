@@ -5,7 +5,7 @@ import sqlite3
 from sqlalchemy import Boolean, Column, Integer, MetaData, NullPool, String, Table, create_engine
 
 from wheelsched.outbox import Outbox
-from wheelsched.worker import App, Job, current_job
+from wheelsched.worker import App
 
 from . import settings
 
@@ -33,11 +33,3 @@ orders = Table(
     Column("state", String, nullable=False),  # open, paid or released
 )
 payments = Table("payments", metadata, Column("reference", String, primary_key=True), Column("cents", Integer, nullable=False))
-
-
-def this_job() -> Job:
-    """Return the job for which a function is running."""
-    job = current_job()
-    if job is None:
-        raise RuntimeError("this function needs a job; enqueue it with delay")
-    return job

@@ -5,10 +5,10 @@ from datetime import date
 
 from sqlalchemy import select
 
-from wheelsched.worker import Fatal
+from wheelsched.worker import Fatal, current_job
 
 from . import provider, settings
-from .app import app, customers, engine, this_job
+from .app import app, customers, engine
 from .payments import charge
 
 
@@ -24,7 +24,7 @@ def monthly_prices() -> dict[int, int]:
 @app.function("months", name="start", cron="0 0 1 * *", timeout_s=settings.TIMEOUT_S)
 async def start_month() -> None:
     """Invoice the month that has just ended."""
-    interval = this_job().data_interval
+    interval = current_job(or_local=True).data_interval
     if interval is None:
         raise Fatal("a manual run needs the month, as in `wheelsched schedules run months.start --covers FROM TO`")
     month = interval.from_at.date().replace(day=1)
@@ -40,7 +40,7 @@ async def start_month() -> None:
 @app.function("invoices", name="invoice", timeout_s=settings.TIMEOUT_S)
 async def invoice(customer_id: int, month: date, cents: int) -> int:
     """Charge the card, render the invoice and mail it. A retry skips the steps that are saved."""
-    job, reference = this_job(), f"invoice-{month:%Y-%m}-{customer_id}"
+    job, reference = current_job(or_local=True), f"invoice-{month:%Y-%m}-{customer_id}"
     # A step runs again if the worker dies before it is saved, so each also passes a key that is the same on every attempt.
     key = job.idempotency_key
     charge_id = await job.step("charge", lambda: asyncio.to_thread(charge, customer_id, reference, cents, key=key))
@@ -53,8 +53,8 @@ async def invoice(customer_id: int, month: date, cents: int) -> int:
 @app.function("summaries", name="summary", timeout_s=settings.TIMEOUT_S)
 def send_summary(month: date) -> None:
     """Mail the month's total. This runs once all its invoices have finished, even if some have failed."""
-    job = this_job()
+    job = current_job(or_local=True)
     if job.children is not None and job.children.dead:
         raise InvoicesMissing(f"{job.children.dead} invoices have failed; redrive them, and then this job")
-    cents = sum(child.result for child in job.iterate_children_blocking(status="SUCCEEDED"))
+    cents = sum(child.result for child in job.iterate_children_blocking(int, status="SUCCEEDED"))
     provider.post("mail", f"summary-{month:%Y-%m}", cents, key=job.idempotency_key)

@@ -6,9 +6,10 @@ from datetime import timedelta
 from sqlalchemy import Connection, insert, select, update
 
 from wheelsched.core.errors import WheelschedError
+from wheelsched.worker import current_job
 
 from . import provider, settings
-from .app import app, engine, orders, outbox, this_job
+from .app import app, engine, orders, outbox
 from .payments import charge
 
 
@@ -37,7 +38,7 @@ def release(order_id: int) -> None:
         _close(db, order_id, "released")
         order = db.execute(select(orders).filter_by(id=order_id)).one()
     if order.state == "released":
-        provider.post("mail", f"released-{order_id}", order.cents, key=this_job().idempotency_key)
+        provider.post("mail", f"released-{order_id}", order.cents, key=current_job(or_local=True).idempotency_key)
 
 
 @app.function("orders", name="collect", timeout_s=settings.TIMEOUT_S)
@@ -45,7 +46,7 @@ def collect(order_id: int) -> None:
     """Charge the customer for a paid order."""
     with engine.connect() as db:
         order = db.execute(select(orders).filter_by(id=order_id)).one()
-    charge(order.customer_id, f"order-{order_id}", order.cents, key=this_job().idempotency_key)
+    charge(order.customer_id, f"order-{order_id}", order.cents, key=current_job(or_local=True).idempotency_key)
 
 
 def _close(db: Connection, order_id: int, state: str) -> bool:

@@ -1,6 +1,7 @@
 """Tests on a virtual clock. They run a real node in memory, so a month passes in an instant."""
 
 from collections.abc import Iterator
+from datetime import date
 from pathlib import Path
 
 import pytest
@@ -57,7 +58,7 @@ def test_each_customer_is_charged_once_and_the_summary_waits(
     node.advance(to="2027-04-01T00:00:00Z")
     node.work_off(app)
     node.assert_created(invoice, status="RETRYING", count=1)
-    node.assert_created(send_summary, status="SCHEDULED")
+    node.assert_created(send_summary.new(date(2027, 3, 1)), status="SCHEDULED")
 
     node.crash_and_restart()
     node.advance(s=settings.BACKOFF_S)
@@ -85,7 +86,7 @@ def test_a_paid_order_is_charged_and_never_released(node: SyncTestNode, world: S
     assert orders.pay(7)
     node.advance(s=3600)
     node.work_off(app)
-    node.assert_created(orders.release, status=status)
+    node.assert_created(orders.release.new(7), status=status)
     assert (done(world, "charges"), done(world, "mail")) == ([("order-7", 1500)], [])
 
 

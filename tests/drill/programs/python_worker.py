@@ -10,13 +10,12 @@ import time
 from contextlib import contextmanager
 
 from examples.billing import provider, settings
-from examples.billing.app import this_job
 from examples.billing.worker import app, outbox
 from tests.drill import faults
 from tests.drill.record import Record
 from wheelsched.client import FanOut
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
-from wheelsched.worker import Fatal, Job, Stopped
+from wheelsched.worker import Fatal, Job, Stopped, current_job
 
 __all__ = ["app", "outbox"]
 
@@ -137,7 +136,7 @@ def acknowledge_blocking(job, original=Job.acknowledge_blocking):
 async def add_many(parent, children, original=FanOut.add_many):
     children = list(children)
     count = await original(parent, children[:2])
-    await pass_async(this_job(), "fan-out")
+    await pass_async(current_job(), "fan-out")
     return count + await original(parent, children[2:])
 
 
@@ -145,7 +144,7 @@ Job.step, Job.acknowledge_blocking, FanOut.add_many = step, acknowledge_blocking
 
 
 def send_reminder(reference):
-    job = this_job()
+    job = current_job()
     return spoil(job, "result", provider.post("mail", reference, 0, key=job.idempotency_key))
 
 
