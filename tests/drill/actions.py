@@ -34,8 +34,8 @@ from wheelsched.model.formats import NEWEST_FORMAT
 
 # How long an action waits for something to strike.
 PATIENCE_S: Final = 40
-# More failures than it takes to open a circuit breaker.
-NOTICE_COUNTS: Final = (12, 15)
+# Each node has its own circuit breakers, which open after this many failures.
+BREAKER_FAILURES: Final = 10
 
 STEPS: Final = ("charge", "render", "mail")
 STEP_POINTS: Final = [f"invoices.{step}.{where}" for step in STEPS for where in ("before", "unsaved", "after")]
@@ -364,15 +364,17 @@ def fail_all_callbacks(scene: Scene) -> bool:
 
 
 def send_notices(scene: Scene, receiver: receivers.Receiver, count: int, **options: float) -> bool:
-    """Enqueue callbacks that have one attempt, and wait until the receiver has got each."""
+    """Enqueue callbacks that have one attempt, and wait until the receiver has got them, or enough to open a breaker."""
     record = scene.deployment.record
     since, references = record.count(), {scene.operator.new_reference("notice") for _ in range(count)}
     for reference in references:
         new = callback(0, f"{receiver.url}/0", reference, 0).replace(retry=RetryPolicy(max_attempts=1), job_key=None, **options)
         scene.operator.enqueue(new, reference, "webhooks")
+        scene.deployment.pause(0.1)  # so that the failures of earlier ones count before later ones are sent
 
     def have_arrived() -> bool:
-        return references <= {event.reference for event in record.events(since) if event.kind == "started"}
+        arrived = references & {event.reference for event in record.events(since) if event.kind == "started"}
+        return len(arrived) >= min(count, BREAKER_FAILURES)
 
     return bool(scene.deployment.watch(have_arrived, PATIENCE_S))
 
@@ -381,7 +383,7 @@ def send_notices(scene: Scene, receiver: receivers.Receiver, count: int, **optio
 def fail_notices(scene: Scene) -> bool:
     """Return 500 for callbacks that have one attempt."""
     with misbehaving(scene.deployment.strict_receiver, lambda _: receivers.ERROR):
-        has_struck = send_notices(scene, scene.deployment.strict_receiver, scene.rng.randint(*NOTICE_COUNTS))
+        has_struck = send_notices(scene, scene.deployment.strict_receiver, 3 * BREAKER_FAILURES + 6)
         scene.pause(4, 6)
     return has_struck
 
@@ -390,7 +392,7 @@ def fail_notices(scene: Scene) -> bool:
 def time_out_notices(scene: Scene) -> bool:
     """Time out callbacks that have one attempt."""
     with misbehaving(scene.deployment.strict_receiver, lambda _: receivers.SLOW):
-        has_struck = send_notices(scene, scene.deployment.strict_receiver, scene.rng.randint(*NOTICE_COUNTS), timeout_s=3)
+        has_struck = send_notices(scene, scene.deployment.strict_receiver, BREAKER_FAILURES + 5, timeout_s=3)
         scene.pause(4, 6)
     return has_struck
 
