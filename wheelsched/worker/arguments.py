@@ -93,7 +93,7 @@ class ArgumentsSchema(Schema):
                 try:
                     given[place] = convert(self._schemas[name], given[place])
                 except (TypeError, ValueError) as error:
-                    raise ValueError(f"argument {name!r}: {error}") from None
+                    raise ArgumentsMismatch(f"argument {name!r}: {error}") from None
         return Arguments([given[index] for index in range(len(args))], {keyword: given[keyword] for keyword in kwargs})
 
 

@@ -33,6 +33,7 @@ from wheelsched.worker.leftovers import Leftovers
 from wheelsched.worker.links import LOG_INTERVAL_S, ClientLink
 from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, end_of, is_failure, timed_out
 from wheelsched.worker.reporter import Answer, Reporter
+from wheelsched.worker.retry_rules import without_repeating
 from wheelsched.worker.settings import WorkerSettings
 from wheelsched.worker.task import SERVER_TIMEOUT_S, Kind, Task
 
@@ -339,6 +340,8 @@ class Attempts:
 
     async def _settle(self, attempt: _Attempt, future: asyncio.Future[Any], end: Completion | GiveBack | None, *, is_left: bool) -> None:
         claimed = attempt.claimed
+        if isinstance(end, Postponement):
+            end = without_repeating(end, attempt.job, future.exception())
         if isinstance(end, Postponement) and await self._postpone(attempt, end):
             tracing.processed("released")
             self.forget(claimed.lease_token)

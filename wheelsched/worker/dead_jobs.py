@@ -75,7 +75,7 @@ class DeadJobs:
             except CursorExpired:
                 cursor = None
             except Forbidden as error:
-                raise Forbidden(f"on_dead hooks need the scopes read and produce, and the queues *{SUFFIX}: {error.detail}") from error
+                raise Forbidden(f"on_dead hooks need the scopes read and produce, for all queues: {error.detail}") from error
             except WheelschedError as error:
                 log.warning("dead_jobs_not_read", error=str(error), code=error.code)
                 await asyncio.sleep(RETRY_S)

@@ -23,12 +23,13 @@ A = ParamSpec("A")
 R = TypeVar("R")
 T = TypeVar("T")
 
-_FROM_CELERY: Final = {
+_ALTERNATIVES: Final = {
     "apply_async": "options(delay_s=...).delay(...)",
     "apply": "a plain call",
     "run": "a plain call",
     "retry": "raise Retry(after_s=...)",
     "request": "current_job()",
+    **{name: f"task.{name}" for name in ("find", "find_blocking", "cancel", "cancel_blocking")},
 }
 
 
@@ -64,7 +65,7 @@ class Function(Generic[A, R]):
     if not TYPE_CHECKING:
 
         def __getattr__(self, name):
-            hint = f"; use {_FROM_CELERY[name]}" if name in _FROM_CELERY else ""
+            hint = f"; use {_ALTERNATIVES[name]}" if name in _ALTERNATIVES else ""
             raise AttributeError(f"a Function has no attribute {name!r}{hint}")
 
     def options(self, *, queue: str | None = None, using: str | None = None, **options: Unpack[JobOptions]) -> Self:

@@ -77,6 +77,7 @@ class Signs:
     __slots__ = (
         "cancel_requested",
         "deadline_ms",
+        "had_soft_timeout",
         "is_acknowledged",
         "lease_lost",
         "link",
@@ -99,6 +100,7 @@ class Signs:
         self.deadline_ms = deadline_ms
         self.on_progress = on_progress
         self.soft_deadline_ms: int | None = None
+        self.had_soft_timeout = False
         # What the handler has passed to `Job.own`.
         self.owned: list[Any] | None = None
 
@@ -109,7 +111,12 @@ class Signs:
     def take_soft_timeout(self) -> bool:
         """Clear the soft deadline, and return whether there was one. `SoftTimeout` is raised only once, so that the cleanup can finish."""
         deadline_ms, self.soft_deadline_ms = self.soft_deadline_ms, None
+        self.had_soft_timeout |= deadline_ms is not None
         return deadline_ms is not None
+
+    def is_past_soft_deadline(self) -> bool:
+        """Return whether the soft timeout has passed, even if the handler has not noticed."""
+        return self.had_soft_timeout or (self.soft_deadline_ms is not None and self.soft_deadline_ms <= mono_ms())
 
 
 class _Told:
@@ -383,7 +390,7 @@ class Job(Generic[P_co]):
         return _Told()
 
     def log(self, message: str, *, level: LogLevelName = "info") -> None:
-        """Add a line to the job's log, and nowhere else. Records of standard `logging` are added without this.
+        """Add a line to the job's log as it is. It bypasses `logging`, so nothing masks it. Records of `logging` are added without this.
 
         Args:
             message: The text. If it is longer than 8 KiB, its middle is cut out.

@@ -100,7 +100,7 @@ class InvalidPayload(TypeError, ValueError):
 
 
 class ArgumentsMismatch(ValueError):
-    """A call has more or fewer arguments than its function takes. The job is retried, because another version of the app may take them."""
+    """A function cannot take a call's arguments. The job is retried, because another version of the app may take them."""
 
 
 class ResultUnavailable(LookupError):
@@ -164,7 +164,7 @@ def not_saved(completion: Completion, what: str) -> Completion:
 
 
 def _made_fatal(completion: Completion, kind: str, reason: str) -> Completion:
-    cause = completion.error.get("message") if isinstance(completion.error, Mapping) else completion.error
+    cause = (completion.error.get("message") or completion.error.get("type")) if isinstance(completion.error, Mapping) else completion.error
     message = f"{cause or 'the handler was stopped'}. {reason}, so the job runs again only if it is redriven"
     return Completion(completion.token, "fatal_failure", error={"type": kind, "message": message})
 

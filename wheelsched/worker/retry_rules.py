@@ -41,15 +41,15 @@ def attempts_of(policy: Mapping[str, Any]) -> int:
 
 def without_repeating(end: Completion, job: Job[Any], error: BaseException | None) -> Completion:
     """Return `end`, or a fatal failure if its retry would repeat work that must run once. `error` is what the handler raised."""
-    if end.outcome != "retryable_failure" or isinstance(end, Postponement):
+    if end.outcome != "retryable_failure":
         return end
-    is_acknowledged = job._signs.is_acknowledged
+    is_acknowledged = job._signs.is_acknowledged and not isinstance(end, Postponement)
     if is_acknowledged and (error is None or job.timed_out or isinstance(error, _CUT_SHORT) or _follows_interruption(error, job)):
         return worker_lost(end)
-    if (checkpoints := job._checkpoints) is not None and is_failure(end):
+    if (checkpoints := job._checkpoints) is not None:
         if checkpoints.unsaved_steps:
             return not_saved(end, f"the result of step {min(checkpoints.unsaved_steps)[:100]!r}")
-        if is_acknowledged and checkpoints.has_unsaved_state:
+        if is_acknowledged and checkpoints.has_unsaved_state and is_failure(end):
             return not_saved(end, "the checkpoint")
     return end
 
@@ -65,7 +65,7 @@ def _follows_interruption(error: BaseException, job: Job[Any]) -> bool:
         seen.add(id(each))
         inner = (each.__cause__, each.__context__, *(each.exceptions if isinstance(each, BaseExceptionGroup) else ()))
         pending += [other for other in inner if other is not None and id(other) not in seen]
-    return job._signs.shutting_down
+    return job._signs.shutting_down or job._signs.is_past_soft_deadline()
 
 
 @dataclass(slots=True)
@@ -101,9 +101,8 @@ class RetryRules:
 
     def apply(self, end: Completion, claimed: ClaimedJob, job: Job[Any], error: BaseException | None) -> Completion:
         """Return the outcome to report in place of `end`. `error` is what the handler raised."""
+        end = without_repeating(end, job, error)
         if end.outcome != "retryable_failure" or isinstance(end, Postponement):
-            return end
-        if (end := without_repeating(end, job, error)).outcome == "fatal_failure":
             return end
         if error is not None and not self.retries(error, job):
             return replace(end, outcome="fatal_failure")

@@ -200,7 +200,9 @@ class Task(Generic[R, P]):
         if queue is not None and queue != self.queue and queue not in self.other_queues:
             raise ValueError(f"task {self._title!r} is not served on queue {queue!r}; add that to its other_queues")
         check_names(self._title, options, JobOptions.__annotations__)
-        merged: dict[str, Any] = {**self.options, **options}
+        # A flow has no attempts. Each of its steps gets the retry policy and timeout of the task that handles it.
+        not_inherited = ("retry", "timeout_s") if options.get("tasks") else ()
+        merged: dict[str, Any] = {**{name: value for name, value in self.options.items() if name not in not_inherited}, **options}
         if seconds(options.get("timeout_s")) == SERVER_TIMEOUT_S and (self.timeout_s or SERVER_TIMEOUT_S) < SERVER_TIMEOUT_S:
             # The worker would take this value for the server's default, and apply the task's shorter timeout.
             merged["timeout_s"] = SERVER_TIMEOUT_S + 0.001

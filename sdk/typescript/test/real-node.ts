@@ -168,12 +168,16 @@ test("work whose step or checkpoint cannot be saved runs once", async (t) => {
   const charge = (kind: string) => charges.push(kind) && (kind === "not JSON" ? () => {} : "x".repeat(70_000));
   start(t, {
     async unsaved(job) {
+      if (job.payload.startsWith("snooze")) {
+        const step = job.step("charge", () => (charges.includes(job.payload) ? "charged again" : charge(job.payload)));
+        return step.catch(() => Promise.reject(new sdk.Snooze(0, { count: job.payload === "snooze" })));
+      }
       if (job.payload !== "acknowledged") return job.step("charge", () => charge(job.payload));
       await job.acknowledge();
       return job.saveCheckpoint(charge(job.payload));
     },
   });
-  const kinds = ["not JSON", "too large", "acknowledged"];
+  const kinds = ["not JSON", "too large", "acknowledged", "snooze", "snooze for free"];
   for (const kind of kinds) {
     const job = await client.jobs.create("unsaved", kind, { retry: { initialBackoffS: 0, maxBackoffS: 0 } });
     await assert.rejects(client.jobs.wait(job), /DEAD: CheckpointNotSaved/);

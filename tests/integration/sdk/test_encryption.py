@@ -53,6 +53,14 @@ def test_a_flow_steps_own_payload_is_encrypted(node):
     assert seen == {"own": CARD, "inherited": [CARD]} and CARD not in stored(node)
 
 
+def test_a_task_with_a_retry_policy_and_a_timeout_can_create_a_flow(node):
+    app, seen = encrypting(App(retry={"max_attempts": 2})), []
+    app.task("steps")(lambda job: seen.append((job.payload, job.max_attempts)))
+    app.task("flows", timeout_s=5)(lambda job: None).create_blocking(CARD, tasks={"pay": {"queue": "steps"}})
+    node.work_off(app)
+    assert seen == [(CARD, 2)] and CARD not in stored(node)
+
+
 def test_every_child_of_a_tasks_fan_out_is_encrypted_once(node):
     app, seen = encrypting(App()), []
     child = app.task("children")(lambda job: seen.append(job.payload))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
+from typing import Literal
 
 import pytest
 
@@ -14,7 +15,7 @@ from tests.support import unsaved_work
 from wheelsched.client import JobFailed
 from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.testing import SyncTestNode
-from wheelsched.worker import App, Retry, SoftTimeout, current_job
+from wheelsched.worker import App, Retry, Snooze, SoftTimeout, current_job
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -106,6 +107,25 @@ def test_a_step_whose_result_cannot_be_saved_runs_once(node, kind, result):
     assert error["type"] == "CheckpointNotSaved" and "step 'charge' could not be saved" in error["message"]
 
 
+@pytest.mark.parametrize("count", [True, False])
+async def test_a_snooze_does_not_repeat_a_step_whose_result_cannot_be_saved(count):
+    async with served() as (server, client, _):
+        app, charges = App(server.url, wait_s=0.1), []
+
+        @app.task("q")
+        async def handle(job):
+            try:
+                await job.step("charge", lambda: object() if charges.append(1) or len(charges) == 1 else "charged again")
+            except TypeError:
+                raise Snooze(0, count=count) from None
+
+        job = await client.jobs.create("q")
+        async with working(app):
+            with pytest.raises(JobFailed, match="CheckpointNotSaved"):
+                await client.jobs.wait(job, timeout_s=60)
+        assert charges == [1]
+
+
 def test_a_step_that_raises_or_is_saved_on_a_second_try_is_still_retried(node):
     app, calls = App(), []
 
@@ -139,7 +159,7 @@ def test_a_checkpoint_that_cannot_be_saved_does_not_repeat_acknowledged_work(nod
     assert len(charges) == runs
 
 
-@pytest.mark.parametrize("kind", ["async", "plain", "wrapped"])
+@pytest.mark.parametrize("kind", ["async", "plain", "wrapped", "raises later", "never notices"])
 def test_a_soft_timeout_does_not_repeat_acknowledged_work(node, kind):
     app, charges = App(), []
 
@@ -156,6 +176,17 @@ def test_a_soft_timeout_does_not_repeat_acknowledged_work(node, kind):
         except SoftTimeout as error:
             raise OSError("the provider is slow") from error
 
+    def raises_later(job):
+        with suppress(SoftTimeout):
+            plain(job)
+        raise OSError("the provider is slow")
+
+    def never_notices(job):
+        job.acknowledge_blocking()
+        charges.append(1)
+        time.sleep(0.05)
+        raise TimeoutError("the provider is slow")
+
     async def with_await(job):
         acknowledging = asyncio.ensure_future(job.acknowledge())
         try:
@@ -164,7 +195,8 @@ def test_a_soft_timeout_does_not_repeat_acknowledged_work(node, kind):
             await acknowledging  # On a busy machine, the deadline may come before the node's response.
             charges.append(1)
 
-    job = app.task("q", soft_timeout_s=0.01)({"async": with_await, "plain": plain, "wrapped": wrapped}[kind]).create_blocking()
+    handlers = {"async": with_await, "plain": plain, "wrapped": wrapped, "raises later": raises_later, "never notices": never_notices}
+    job = app.task("q", soft_timeout_s=0.01)(handlers[kind]).create_blocking()
     assert (statuses(node, app), charges) == (["DEAD"], [1])
     assert node.client.jobs.get(job.job_id).last_error["type"] == "worker_lost"
 
@@ -213,3 +245,19 @@ def test_a_call_that_only_the_new_version_takes_waits_for_a_new_worker(node, old
         "InvalidPayload",
         ["de" if args[1:] or kwargs else "en"],
     )
+
+
+def test_a_value_that_only_the_new_version_takes_waits_for_a_new_worker(node):
+    old_app, new_app = App(), App()
+
+    def old(method: Literal["card"]):
+        return method
+
+    def new(method: Literal["card", "sepa"]):
+        return method
+
+    old_app.function(name="pay")(old)
+    new_app.function(name="pay")(new).delay("sepa")
+    (first,) = node.work_off(old_app)
+    node.advance(s=60)
+    assert (first.error["type"], [end.result for end in node.work_off(new_app)]) == ("InvalidPayload", ["sepa"])

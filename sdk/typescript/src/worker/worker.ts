@@ -301,15 +301,17 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   #onThrown(attempt: Attempt, error: unknown): void {
     const { token, job, stopReason, isAcknowledged } = attempt;
     const finalLog = (hasFailed: boolean) => (this.#sendsLog(attempt, hasFailed) ? attempt : undefined);
+    // Running the job again would repeat a step whose result was not saved.
+    const isSnooze = error instanceof Snooze && !attempt.checkpoints?.unsavedSteps.size;
     if (stopReason === "shutdown" && !isDeliberate(error)) {
       void this.#release(token, { logOf: finalLog(isAcknowledged) });
-    } else if (error instanceof Snooze && !error.count && stopReason !== "cancelled") {
+    } else if (isSnooze && !error.count && stopReason !== "cancelled") {
       const delayS = Math.max(error.afterS, isAcknowledged ? SNOOZE_S_MIN : 0);
       const fallback = () => this.#report(attempt, failed(token, error, stopReason), false);
       void this.#release(token, { delayS, fallback, logOf: finalLog(false) });
     } else {
       const isLost = isAcknowledged && stopReason === "timeout" && !(error instanceof FatalError);
-      const hasFailed = stopReason !== "cancelled" && !(error instanceof Snooze);
+      const hasFailed = stopReason !== "cancelled" && !isSnooze;
       const unsaved = hasFailed && !(error instanceof FatalError) ? unsavedWork(attempt) : undefined;
       const outcome = unsaved === undefined ? failed(token, error, stopReason) : notSaved(token, error, unsaved);
       this.#report(attempt, isLost ? workerLost(token) : outcome, hasFailed);
