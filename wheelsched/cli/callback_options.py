@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import wraps
 from typing import IO, Any, Final, get_args
 from urllib.parse import urlsplit
@@ -16,24 +16,35 @@ from wheelsched.core.schemas.enums import MethodName
 UNSETTABLE_TARGET_FIELDS: Final = ("headers", "body", "retry_on")
 
 
-def parse_statuses(_ctx: click.Context, _param: click.Parameter, text: str | None) -> list[int] | None:
-    """Convert a list of 4xx statuses with commas, or `none` for an empty one. This is a click callback."""
-    if text is None:
+def parse_statuses(_ctx: click.Context, _param: click.Parameter, values: Sequence[str]) -> list[int] | None:
+    """Join lists of 4xx statuses with commas. `none` is an empty list. This is the callback of an option that may be repeated."""
+    if not values:
         return None
+    text = ",".join(values)
     parts = [] if text == "none" else [part.strip() for part in text.split(",")]
     if not all(len(part) == 3 and part.isdecimal() and part[0] == "4" for part in parts):
         raise click.BadParameter(f"{text!r} is not a list of statuses from 400 to 499, such as 404,409")
     return list(map(int, parts))
 
 
-def _parse_headers(_ctx: click.Context, _param: click.Parameter, values: Sequence[str]) -> dict[str, str]:
+def _parse_headers(_ctx: click.Context, _param: click.Parameter, values: Sequence[str]) -> list[tuple[str, str]]:
     """Convert `NAME=VALUE`, or `NAME: VALUE` as curl takes it. An error does not repeat the text, which may be a credential."""
-    headers = {}
+    headers = []
     for text in values:
         name, separator, value = text.partition(":" if ":" in text.partition("=")[0] else "=")
         if not name or not separator:
             raise click.BadParameter("write a header as NAME=VALUE")
-        headers[name] = value.strip()
+        headers.append((name, value.strip()))
+    return headers
+
+
+def join_headers(plain: Iterable[tuple[str, str]], secrets: Iterable[tuple[str, str]]) -> dict[str, Any]:
+    """Return the `headers` of a target or a sink. Reject a name that is given twice, instead of dropping one of its values."""
+    headers: dict[str, Any] = {}
+    for name, value in (*plain, *((name, {"secret": file}) for name, file in secrets)):
+        if name in headers:
+            raise click.UsageError(f"the header {name!r} is given more than once")
+        headers[name] = value
     return headers
 
 
@@ -50,15 +61,21 @@ def callback_options(command: Callable[..., Any], *, needs_url: bool = True) -> 
     @click.option("--method", type=click.Choice(get_args(MethodName)), help="The callback's method.  [default: POST]")
     @click.option("--header", "plain", metavar="NAME=VALUE", help="A header to send with the callback; may be repeated.", **_HEADER)
     @click.option(
-        "--secret-header", "secrets", metavar="NAME=SECRET", help="A header whose value is a file in executor.secrets_dir.", **_HEADER
+        "--secret-header",
+        "secrets",
+        metavar="NAME=FILE",
+        help="A header whose value is in executor.secrets_dir/TENANT/HOST/FILE.",
+        **_HEADER,
     )
-    @click.option("--retry-on", metavar="STATUS,...", callback=parse_statuses, help="Also retry the callback after these 4xx statuses.")
+    @click.option(
+        "--retry-on", multiple=True, metavar="STATUS,...", callback=parse_statuses, help="Also retry the callback after these 4xx statuses."
+    )
     @click.option("--body", metavar="TEXT", help="With --callback, send this text instead of a payload.")
     @click.option("--body-file", type=click.File("rb"), metavar="FILE", help="Read --body from a UTF-8 file. Use - for stdin.")
     @click.option("--content-type", metavar="TYPE", help="With --callback, the request's Content-Type.")
     @wraps(command)
     def with_target(
-        plain: dict[str, str], secrets: dict[str, str], body_file: IO[bytes] | None, content_type: str | None, **options: Any
+        plain: list[tuple[str, str]], secrets: list[tuple[str, str]], body_file: IO[bytes] | None, content_type: str | None, **options: Any
     ) -> Any:
         names = {"target": "url", "method": "method", "retry_on": "retry_on", "body": "body"}
         fields = {field: value for name, field in names.items() if (value := options.pop(name)) is not None}
@@ -66,10 +83,7 @@ def callback_options(command: Callable[..., Any], *, needs_url: bool = True) -> 
             if "body" in fields:
                 raise click.UsageError("give --body or --body-file, not both")
             fields["body"] = _read_text(body_file)
-        headers: dict[str, Any] = plain | {name: {"secret": secret} for name, secret in secrets.items()}
-        if content_type is not None:
-            headers["Content-Type"] = content_type
-        if headers:
+        if headers := join_headers(plain if content_type is None else [*plain, ("Content-Type", content_type)], secrets):
             fields["headers"] = headers
         if needs_url and fields and "url" not in fields:
             raise click.UsageError(
@@ -95,7 +109,7 @@ def merge_target(current: Mapping[str, Any], given: Mapping[str, Any], unset: Se
     if plain and _exposes_headers(current["url"], given.get("url", current["url"])):
         raise click.UsageError(
             f"the new URL has another host or is not encrypted, so these headers are not carried over: {', '.join(plain)}; "
-            "give them again with --header, or remove them with --unset headers"
+            "give them again with --header, or use --unset headers, which also removes secret headers and Content-Type"
         )
     return {**kept, **given, "headers": headers | given.get("headers", {})}
 

@@ -6,6 +6,7 @@ from typing import Any, Final, get_args
 
 import click
 
+from wheelsched.cli.callback_options import join_headers
 from wheelsched.cli.options import CommandContext, Timestamp, remote_options
 from wheelsched.cli.output import short
 from wheelsched.client.events import FOLLOW_WAIT_S
@@ -73,7 +74,11 @@ def sinks() -> None:
 @_queues
 @click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="A header to send with each request; may be repeated.")
 @click.option(
-    "--secret-header", "secrets", multiple=True, metavar="NAME=SECRET", help="A header whose value is a file in executor.secrets_dir."
+    "--secret-header",
+    "secrets",
+    multiple=True,
+    metavar="NAME=FILE",
+    help="A header whose value is in executor.secrets_dir/TENANT/HOST/FILE.",
 )
 @click.option("--batch-max", type=int, help="The most events per request, 1 to 1,000.  [default: 100]")
 @remote_options
@@ -87,7 +92,7 @@ def put(session: CommandContext, name: str, to: str, headers: tuple[str, ...], s
     Example:
       wheelsched sinks put warehouse https://etl.example.com/in --secret-header Authorization=etl-token
     """
-    sent: dict[str, Any] = dict(map(_pair, headers)) | {header: {"secret": secret} for header, secret in map(_pair, secrets)}
+    sent = join_headers(map(_pair, headers), map(_pair, secrets))
     found = session.remote.call_json(session.client.sinks.put, name, to, headers=sent, **fields)
     session.output.result(found)
     session.output.table(_COLUMNS, [_cells(found)])

@@ -175,7 +175,7 @@ def _retry(ctx: click.Context, param: click.Parameter, value: str | None) -> dic
 _OWN_SYNTAX: Final[dict[str, dict[str, Any]]] = {
     "weights": {"callback": _weights, "metavar": "C,D,B"},
     "retry": {"callback": _retry, "metavar": "N[,FIRST[,MAX]]|none", "help": "Give attempts or a period, then backoffs: 10,1s,5m or 24h."},
-    "retry_on": {"callback": parse_statuses, "metavar": "STATUS,...|none"},
+    "retry_on": {"callback": parse_statuses, "multiple": True, "metavar": "STATUS,...|none"},
 }
 
 

@@ -17,7 +17,7 @@ def warn_of_unsendable(work: Mapping[str, Any]) -> None:
     if isinstance(tasks := work.get("tasks"), Mapping):
         for task in tasks.values():
             if isinstance(task, Mapping):
-                warn_of_unsendable(task)
+                warn_of_unsendable({"payload": work.get("payload"), "payload_ref": work.get("payload_ref"), **task})
     if not isinstance(target := work.get("target"), Mapping):
         return
     if (method := target.get("method")) in ("GET", "DELETE") and (work.get("payload") is not None or work.get("payload_ref")):

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
+from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import Calls, given, paging
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.earlier_calls import CallableEvents
@@ -133,6 +134,7 @@ class Sinks:
             headers: Extra request headers. A value of `{"secret": "NAME"}` refers to a secret configured on the nodes.
             batch_max: The maximum number of events in one request.
         """
+        warn_of_unsendable({"target": {"url": url, "headers": headers}})
         body = given(url=url, types=_names(types) or None, queues=_names(queues) or None, headers=headers, batch_max=batch_max)
         return await self._calls.ask("PUT", _path(name), Sink, body=encode_object(body))
 

@@ -153,6 +153,12 @@ class _Current(msgspec.Struct):
                 kept.pop("payload_ref", None)
             if named.get("tasks"):  # a flow has none of these
                 kept = {name: value for name, value in kept.items() if name not in ("target", "retry", "timeout_s", "start_deadline_s")}
+            # A callback's timeout is shown on both the template and its target, and the server rejects two different values.
+            if "timeout_s" in named and "target" in kept:
+                members = decoded(bytes(kept["target"]), dict[str, msgspec.Raw])
+                kept["target"] = _raw({name: value for name, value in members.items() if name != "timeout_s"})
+            if "timeout_s" in (named.get("target") or ()):
+                kept.pop("timeout_s", None)
             if "window_s" in named:
                 del kept["timing"]
             fresh = work_of({name: value for name, value in named.items() if name != "payload"})

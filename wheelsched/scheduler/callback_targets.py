@@ -148,6 +148,7 @@ class CallbackRouteState:
         "newest_first_until_ms",
         "parked",
         "pattern",
+        "probed_newest",
         "returning",
         "shares",
         "tenant",
@@ -160,6 +161,7 @@ class CallbackRouteState:
         self.key = self.pattern = ""
         self.failed_urls: tuple[str, ...] = ()
         self.newest_first_until_ms = 0
+        self.probed_newest = False  # whether the latest probe went to the newest untried job
         self.has_responded = False  # whether the most recently ended call got a response
         self.breaker = CircuitBreaker()
         self.answers = answers
@@ -584,10 +586,11 @@ class CallbackTargetLimiter:
     def _unpark_probe(self, target: CallbackRouteState, queues: dict[QueueState, None]) -> int:
         """Requeue one of a target's waiting jobs to probe its half-open circuit breaker. Return 1, or 0 if no job's queue has capacity.
 
-        If every job has been tried, successive probes come from different ready queues in turn. Otherwise a job that itself makes the
-        receiver fail could be used for every probe.
+        A slowed route probes with its newest untried job. Other probes can be 15 s apart, so only every second one does, or a trickle of
+        failing jobs would take them all. The rest come from different ready queues in turn, so that one failing job cannot either.
         """
-        if self._unpark_untried(target, 1, queues):
+        target.probed_newest = (target.breaker.is_slowed or not target.probed_newest) and bool(self._unpark_untried(target, 1, queues))
+        if target.probed_newest:
             return 1
         for ref in list(target.parked):
             if ref.queue.may_take():

@@ -14,7 +14,9 @@ const emitted = new Set<string>();
 export function warnOfUnsendable(work: Work | undefined): void {
   if (!work) return;
   warnOfUnsendable(work.jobTemplate);
-  if (work.tasks) for (const task of Object.values(work.tasks)) warnOfUnsendable(task);
+  for (const task of work.tasks ? Object.values(work.tasks) : []) {
+    warnOfUnsendable({ payload: work.payload, payloadRef: work.payloadRef, ...task });
+  }
   if (!work.target) return;
   const { url, method, headers } = work.target;
   if ((method === "GET" || method === "DELETE") && (work.payload ?? work.payloadRef ?? null) !== null) {

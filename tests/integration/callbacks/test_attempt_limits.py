@@ -67,6 +67,21 @@ def test_healthy_jobs_do_not_wait_behind_a_thousand_failing_ones(failure: Answer
     on_virtual_loop(story())
 
 
+def test_newer_jobs_that_get_503_do_not_take_every_probe() -> None:
+    async def story() -> None:
+        good: list[bytes] = []
+        async with open_calling(lambda host, job, now: OK if job in good else DOWN) as calling:
+            await calling.create(count=5, max_attempts=1)
+            await asyncio.sleep(0.5)
+            good += await calling.create()
+            for _ in range(20):
+                await asyncio.sleep(0.4)
+                await calling.create(max_attempts=1)
+            assert await calling.statuses(good) == {"SUCCEEDED": 1}
+
+    on_virtual_loop(story())
+
+
 def test_a_probe_honours_retry_after() -> None:
     async def story() -> None:
         busy = Answer(0.1, CircuitBreakerCallOutcome.BUSY, Outcome.RETRYABLE_FAILURE, retry_after_s=3_600)

@@ -28,7 +28,10 @@ def test_the_options_build_the_target(call: Call, fake: ScriptedNode, header: st
     line = f"jobs create q --callback {TARGET['url']} --method PUT --secret-header Authorization=token --retry-on 404,409 --url {fake.url}"
     assert call(*line.split(), "--header", header)[0] == 0
     assert fake.asked[-1][2]["target"] == TARGET
-    for bad in (("--header", "X-Key"), ("--retry-on", "500"), ("--retry-on", "404,"), ("--method", "HEAD")):
+    assert call(*line.split(), "--retry-on", "410")[0] == 0
+    assert fake.asked[-1][2]["target"]["retry_on"] == [404, 409, 410]
+    twice = (("--header=A=1", "--header=A=2"), ("--header", "Authorization=x"), ("--header=Content-Type=a/b", "--content-type=c/d"))
+    for bad in (("--header", "X-Key"), ("--retry-on", "500"), ("--retry-on", "404,"), ("--method", "HEAD"), *twice):
         assert call(*line.split(), *bad)[0] == 2
     assert call("jobs", "create", "q", "--method", "PUT", "--url", fake.url)[0] == 2
 
@@ -38,6 +41,7 @@ def test_the_options_build_the_target(call: Call, fake: ScriptedNode, header: st
     [
         ("--callback https://A.example/new", {"url": "https://A.example/new"}),
         ("--method PATCH --timeout 5m", {"method": "PATCH"}),
+        ("--timeout 5m", {}),
         ("--header x-key=new --retry-on none", {"headers": {"Authorization": {"secret": "token"}, "x-key": "new"}, "retry_on": []}),
         ("--callback https://b.example/ --header 'X-Key=a=b:c'", {"url": "https://b.example/"}),
         ("--callback https://b.example/ --unset headers", {"url": "https://b.example/", "headers": {}}),
@@ -59,7 +63,7 @@ def test_schedules_set_changes_only_what_it_is_given(call: Call, fake: ScriptedN
 def test_queues_set_takes_retry_on(call: Call, fake: ScriptedNode) -> None:
     queue = {"name": "q", "settings": {"retry_on": [401]}}
     fake.answers |= dict.fromkeys([("GET", "/v1/queues/q"), ("PUT", "/v1/queues/q")], (200, queue))
-    for options, statuses in (("--retry-on 404,409", [404, 409]), ("--retry-on none", []), ("--rate 5", [401])):
+    for options, statuses in (("--retry-on 404 --retry-on 409", [404, 409]), ("--retry-on none", []), ("--rate 5", [401])):
         assert call("queues", "set", "q", *options.split(), "--url", fake.url)[0] == 0
         assert fake.asked[-1][2]["retry_on"] == statuses
 
@@ -74,6 +78,7 @@ BOTH = ["a DELETE callback has no body", "a secret header is sent only over http
         NewJob("q", 0, target=UNSENDABLE),
         NewJob("q", payload_ref="blob_1", target=UNSENDABLE),
         NewJob("q", tasks={"a": {"payload": 1, "target": UNSENDABLE}}),
+        NewJob("q", 1, tasks={"a": {"target": UNSENDABLE}}),
         NewSchedule(name="s", queue="q", payload=1, target=UNSENDABLE),
     ],
 )
@@ -89,3 +94,9 @@ def test_jobs_from_a_file_cause_the_same_warnings(call: Call, fake: ScriptedNode
     (path := tmp_path / "jobs.jsonl").write_text(json.dumps({"queue": "q", "payload": 1, "target": UNSENDABLE}))
     assert call("jobs", "create", "--from", str(path), "--url", fake.url)[0] == 0
     assert warnings() == BOTH
+
+
+def test_a_sink_with_a_secret_header_on_http_causes_a_warning(call: Call, fake: ScriptedNode, warnings) -> None:
+    fake.answers["PUT", "/v1/sinks/k"] = (400, {"code": "invalid-request", "detail": "rejected"})
+    call("sinks", "put", "k", "http://a.example/", "--secret-header", "A=token", "--url", fake.url)
+    assert warnings() == BOTH[1:]
