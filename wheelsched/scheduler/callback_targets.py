@@ -692,7 +692,8 @@ class CallbackTargetLimiter:
             for ref in target.parked:
                 at_ms = target.parked.first(ref)[0]
                 known = self._next_oldest.get(ref.queue)
-                if known is None or at_ms < known[0]:
+                # A job that has been tried became due again later, so an untried one with the same `fire_at` has waited longer.
+                if known is None or at_ms < known[0] or (at_ms == known[0] and ref.is_untried):
                     self._next_oldest[ref.queue] = (at_ms, target, ref)
         self._left_in_round -= count
         if self._left_in_round <= 0:
