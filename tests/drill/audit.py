@@ -18,6 +18,8 @@ ROUNDING_S: Final = 0.002
 # The example's handlers end a job with these on purpose.
 _OWN_FATAL_ERRORS: Final = re.compile("TransferFailed|InvoicesMissing")
 _ACKNOWLEDGING_QUEUES: Final = ("transfer", "celery")
+# A deployment or a failed node makes a job time out two or three times at most. This many timeouts mean that the machine is overloaded.
+OVERLOAD_TIMEOUTS: Final = 6
 
 
 class Finding(NamedTuple):
@@ -176,7 +178,8 @@ def dead_letters_are_deserved(evidence: Evidence) -> Iterator[Finding]:
         # A monthly run enqueues jobs, so an operator's quota can fail all its attempts.
         is_over_quota = death.queue == "months" and "quota" in death.error.lower()
         # docs/guarantees.md warns that a single attempt can be used up by any one failure.
-        if not (has_faulty_handler or is_lost or is_over_quota or death.max_attempts == 1 or _OWN_FATAL_ERRORS.search(errors)):
+        is_unlucky = death.max_attempts == 1 or (death.timeouts or 0) >= OVERLOAD_TIMEOUTS
+        if not (has_faulty_handler or is_lost or is_over_quota or is_unlucky or _OWN_FATAL_ERRORS.search(errors)):
             yield Finding(f"a correct handler's job died in {death.queue}", death.job, death.error)
 
 

@@ -27,6 +27,7 @@ class Operator:
     def __init__(self, deployment: Deployment) -> None:
         self._deployment, self._record, self._insist = deployment, deployment.record, deployment.insist
         self._numbers = itertools.count()
+        self._died_at_attempt: dict[str, int] = {}
         self._deaths: set[tuple[str, int]] = set()
 
     def start_month(self, tenant: str) -> Job:
@@ -78,13 +79,23 @@ class Operator:
                     self._deaths.add((job.job_id, job.version))
                     error = self._insist(lambda: client.jobs.get(job.job_id)).last_error  # noqa: B023
                     error = f"{error.get('type')}: {error.get('message')}" if isinstance(error, dict) else str(error)
-                    self._record.add("dead", **facts, error=error[:300], max_attempts=job.retry.get("max_attempts"))
+                    max_attempts, timeouts = job.retry.get("max_attempts"), self._timeouts(client, job)
+                    self._record.add("dead", **facts, error=error[:300], max_attempts=max_attempts, timeouts=timeouts)
                 if job.queue not in NOT_REDRIVEN and not only_record:
                     count += 1
                     self._record.add("redriven", **facts)
                     with suppress(WheelschedError):  # the next round tries again
                         client.jobs.redrive(job.job_id)
         return count
+
+    def _timeouts(self, client: Client, job: Job) -> int:
+        """Return how many attempts of a dead letter have outlasted their lease or their timeout since it last died."""
+        earlier, self._died_at_attempt[job.job_id] = self._died_at_attempt.get(job.job_id, 0), job.attempt
+        return sum(
+            each.outcome in ("lease_expired", "timed_out") or (isinstance(each.error, dict) and each.error.get("type") == "TimedOut")
+            for each in self._insist(lambda: client.jobs.attempts(job.job_id))
+            if each.attempt > earlier
+        )
 
     def settle(self) -> None:
         """Wait for all jobs to finish, and redrive the dead letters, until nothing is left to do."""

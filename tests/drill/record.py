@@ -15,7 +15,8 @@ It is identified by `job` and `token`, its fencing token. A Celery task has its 
 | `step` | run, `step`, `state` | A step was `started` or `saved`, or its result was `rejected`. |
 | `fault` | run, `point`, `fault`, `pid` | The drill made this handler or receiver misbehave. |
 | `reported`, `released` | run, `outcome` | The load balancer saw a node confirm the run's outcome, or saw its worker give the job back. |
-| `dead`, `redriven`, `unfinished` | `job`, `queue`, `error`, `max_attempts` | The operator found it dead, redrove it, or gave up. |
+| `dead` | `job`, `queue`, `error`, `max_attempts`, `timeouts` | The operator found it dead, after that many attempts ran out of time. |
+| `redriven`, `unfinished` | `job`, `queue`, `error` | The operator redrove it, or gave up. |
 | `log` | `job`, `text` | The operator read this in a job's log. |
 | `action`, `ready`, `exited` | `name` | An action began, a process started, or one exited by itself. |
 """

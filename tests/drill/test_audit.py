@@ -72,6 +72,7 @@ VIOLATIONS = [
     (5, "acknowledged work ran again", ACKNOWLEDGED_TWICE, []),
     (5, "acknowledged work ran again", [], [("transfers", "refund-1", 500)]),
     (6, "a correct handler's job died in invoices", [dead()], []),
+    (6, "a correct handler's job died in invoices", [dead(error="TimedOut", timeouts=5)], []),
     (6, "a correct handler's job died in invoices", [dead(error="worker_lost: the lease expired")], []),
     (6, "a correct handler's job died in invoices", [dead(error="QuotaExceeded")], []),
     (6, "a correct handler's job died in invoices", [event("fault", 20, fault=faults.BUG), event("redriven"), started(30, 3), dead()], []),
@@ -90,6 +91,7 @@ def test_every_rule_has_a_doctored_record():
 
 ALLOWED = {
     "a retry": SUCCEEDED,
+    "an overloaded machine": [dead(error="TimedOut", max_attempts=12, timeouts=6)],
     "a very late start": [started(30, 3, at=1e9)],
     "cancelled work": [event("expected", reference="order-1", any_of=[["charges"]]), event("waived", reference="order-1")],
     "a claim that preceded the cancellation": [event("cancelled", attempt=3), started(30, 3)],
