@@ -15,7 +15,7 @@ SETTINGS = [
     for codec in (QUEUE_SETTINGS, TENANT_SETTINGS)
     for setting in codec.settings
 ]
-MODELS = {"weights": {"critical": 3, "default": 2, "bulk": 1}, "retry": {"max_attempts": 2, "initial_backoff_s": 0}}
+MODELS = {"weights": {"critical": 3, "default": 2, "bulk": 1}, "retry": {"max_attempts": 2, "initial_backoff_s": 0}, "retry_on": [404, 409]}
 
 
 def shown(codec, body, format_version=NEWEST_FORMAT):
@@ -45,7 +45,7 @@ def test_the_declared_default_is_the_rows_default_and_counts_as_unused(codec, se
 @pytest.mark.parametrize("format_version", range(1, NEWEST_FORMAT + 1))
 def test_a_queues_settings_omit_what_its_format_cannot_store(format_version):
     known = {setting.name for setting in QUEUE_SETTINGS.settings if setting.since <= format_version}
-    assert set(shown(QUEUE_SETTINGS, {}, format_version)) == known - {"retry"}
+    assert set(shown(QUEUE_SETTINGS, {}, format_version)) == known - {"retry", "retry_on"}  # these are omitted while they are unset
 
 
 def test_durations_are_stored_in_milliseconds_and_null_as_minus_one():

@@ -138,5 +138,5 @@ def test_the_receiver_of_the_guide_works(monkeypatch: pytest.MonkeyPatch, capsys
     monkeypatch.setenv("SIGNING_SECRET", NEW)
     headers = signed(b'{"to": "ada"}', idempotency_key=KEY, at_s=int(time.time()), secrets=[NEW])
     assert names["receive"](b'{"to": "ada"}', headers) == 204
-    assert capsys.readouterr().out == f"{KEY} {{'to': 'ada'}}\n"
+    assert capsys.readouterr().out == KEY + """ b'{"to": "ada"}'\n"""
     assert names["receive"](b'{"to": "eve"}', headers) == 401
