@@ -62,6 +62,7 @@ from wheelsched.runtime.task_metrics import TaskMetrics
 from wheelsched.scheduler import claim_on_fire
 from wheelsched.scheduler.active_job_listing import ActiveJobLister
 from wheelsched.scheduler.backlog_inspector import QueueWaitInspector
+from wheelsched.scheduler.bulk_job_changes import Tracker
 from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
 from wheelsched.scheduler.child_cancellation import ChildCancellationLoop
 from wheelsched.scheduler.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
@@ -69,7 +70,6 @@ from wheelsched.scheduler.claims import ClaimBroker
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
 from wheelsched.scheduler.consistency_check import MemoryConsistencyCheck
 from wheelsched.scheduler.early_occurrence_decisions import EarlyOccurrenceJobCreator
-from wheelsched.scheduler.fast_path import Tracker
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.flexible_budget import FlexibleBudget
 from wheelsched.scheduler.job_changes import Ready

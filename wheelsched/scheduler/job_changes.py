@@ -1,6 +1,6 @@
 """Applies each change of a job to the leader's memory: queue counts, timers, leases and scan bounds.
 
-This is the plain Python version, which handles one job at a time. It is the specification of the batched version in `fast_path.py`.
+This is the plain Python version, which handles one job at a time. It is the specification of `bulk_job_changes.py`.
 """
 
 from __future__ import annotations
