@@ -43,11 +43,11 @@ from wheelsched.model.rows import (
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import LEASED, Outcome
 from wheelsched.raft import EntryKind, HardState, make_entry
-from wheelsched.scheduler import reserved_job_rows
 from wheelsched.scheduler.bulk_job_changes import BulkJobEffectHandler
+from wheelsched.scheduler.claims import reserved_job_rows
+from wheelsched.scheduler.claims.reserved_job_rows import ReservedJob
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.job_changes import JobChangeHandler
-from wheelsched.scheduler.reserved_job_rows import ReservedJob
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 

@@ -9,7 +9,7 @@ from tests.harness.browser import work
 from wheelsched.client import Job, LogLine
 from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.model.states import Outcome
-from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
 from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession, CallbackResult
 from wheelsched.testing import TestNode
 

@@ -18,7 +18,7 @@ from wheelsched.model.commands import Reply
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
-from wheelsched.scheduler.leases import HeartbeatReply
+from wheelsched.scheduler.running.leases import HeartbeatReply
 
 _apis: WeakKeyDictionary[Node, Api] = WeakKeyDictionary()
 

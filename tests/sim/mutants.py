@@ -39,6 +39,7 @@ from tests.sim.raft_sim import run_seed as run_raft_seed
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.api.forwarding import RequestForwarder
 from wheelsched.cluster.replication.apply import LogEntryApplier
+from wheelsched.cluster.replication.inflight_proposals import InflightProposals
 from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.log_writer import RaftLogWriter
 from wheelsched.cluster.replication.multi_raft import MultiRaft
@@ -50,15 +51,14 @@ from wheelsched.model.schedules import Course, Definition
 from wheelsched.model.states import LEASED
 from wheelsched.raft import Configuration, Entry, PreVoteRequest, Raft
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.inflight_proposals import InflightProposals
-from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
-from wheelsched.scheduler.occurrences import OccurrenceLoop
-from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.firing.timer_loader import TimerLoader
+from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.limit_coordinator import _QueueLimitLedger
+from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
+from wheelsched.scheduler.schedules.occurrences import OccurrenceLoop
 from wheelsched.scheduler.structures import split_by_queue
-from wheelsched.scheduler.timer_loader import TimerLoader
-from wheelsched.scheduler.timers import Timers
+from wheelsched.scheduler.timers.wheels import Timers
 from wheelsched.services.attempts import AttemptService
 from wheelsched.services.result_types import TimeZoneReloadResult
 from wheelsched.services.time_zones import TimeZoneUpdateService

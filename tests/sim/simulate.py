@@ -52,7 +52,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
-import wheelsched.scheduler.timer_loader as loader_module
+import wheelsched.scheduler.firing.timer_loader as loader_module
 from tests.harness.http import call
 from tests.harness.node import make_settings
 from tests.harness.virtual_cluster import Down, Gone, VirtualCluster, VirtualNode, Watcher
@@ -85,7 +85,7 @@ from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, Sch
 from wheelsched.model.states import FINAL, LEASED, Outcome, Priority, Status, TimingLane
 from wheelsched.node import Node
 from wheelsched.raft import Configuration, RaftConfig
-from wheelsched.scheduler.timers import LANE_OF_RANK
+from wheelsched.scheduler.timers.wheels import LANE_OF_RANK
 from wheelsched.services.result_types import JobFilter
 
 STEPS_DEFAULT: Final = 100

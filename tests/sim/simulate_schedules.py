@@ -31,8 +31,8 @@ from unittest import mock
 
 import msgspec
 
-import wheelsched.scheduler.early_occurrence_decisions as ahead_module
-import wheelsched.scheduler.timer_loader as loader_module
+import wheelsched.scheduler.firing.timer_loader as loader_module
+import wheelsched.scheduler.schedules.early_occurrence_decisions as ahead_module
 from tests.harness.checks import all_rows, check_audit, check_rows, check_schedules
 from tests.harness.node import DirectNode, make_settings
 from tests.harness.zones import ZoneFiles
@@ -44,7 +44,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import ClaimedJob, JobState, decode_state, is_final
 from wheelsched.model.schedules import REASONS, Course, Definition, ScheduleRunCause, ScheduleRunPhase, SkipReason, SkipRow
 from wheelsched.model.states import LEASED, Status
-from wheelsched.scheduler.occurrences import RETRY_DELAY_MS
+from wheelsched.scheduler.schedules.occurrences import RETRY_DELAY_MS
 from wheelsched.services.result_types import JobRecord
 from wheelsched.store.errors import StoreFailed
 

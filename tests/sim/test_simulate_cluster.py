@@ -21,7 +21,7 @@ from tests.sim import mutants
 from tests.sim.simulate import Known, Profile, SeedFailed, Simulation, Walls, run_seed
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.model.rows import JobState
-from wheelsched.scheduler.consistency_check import MemoryConsistencyCheck
+from wheelsched.scheduler.upkeep.consistency_check import MemoryConsistencyCheck
 
 STEPS = 40
 # Between them: crashes, cuts, pauses, transfers, clocks that are set, schedules.

@@ -43,7 +43,7 @@ from wheelsched.model.signing import SigningKey, host_secret
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
-from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
 from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession, CallbackResult
 
 log = structlog.get_logger(__name__)

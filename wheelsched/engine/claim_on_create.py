@@ -1,4 +1,4 @@
-"""The rule that leases jobs in the log entry that creates them. `scheduler/claim_on_create.py` decides when to use it."""
+"""The rule that leases jobs in the log entry that creates them. `scheduler/claims/claim_on_create.py` decides when to use it."""
 
 from __future__ import annotations
 

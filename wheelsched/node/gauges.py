@@ -16,7 +16,7 @@ from wheelsched.model.tenants import SYSTEM
 from wheelsched.node.node import Node
 from wheelsched.runtime.metrics import OTHER, Labels, Samples
 from wheelsched.runtime.tls import certificate_end_s
-from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.store.scanning import scan_slices
 
 _UNFINISHED: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED")

@@ -31,7 +31,7 @@ from wheelsched.node.components import NodeComponents
 from wheelsched.node.damage_check import DamageChecker
 from wheelsched.node.health_checks import release_workers, watch_disk, watch_leader_health
 from wheelsched.runtime.yielding import pause_long_scans
-from wheelsched.scheduler.due_row_reader import DueRowReader
+from wheelsched.scheduler.firing.due_row_reader import DueRowReader
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.result_types import Readiness
 

@@ -1,9 +1,15 @@
 """What a leader keeps in memory to start jobs on time: timers, ready queues, claims and leases.
 
-All of this state is disposable, because `timer_loader.py` rebuilds it from the stored rows. Read `dispatcher.py` first: it owns the
-components and routes the effects of applied commands to them. Then follow a job through `timers.py` (waiting), `firing.py` (due),
-`queues.py` (ready), `claims.py` (handed to a worker) and `leases.py` (running). `remote/` extends claims and limits across nodes, and
-`structures/` has the pure data structures.
+All of this state is disposable, because `firing/timer_loader.py` rebuilds it from the stored rows. Read `dispatcher.py` first: it owns the
+components and routes the effects of applied commands to them. Then follow a job:
+
+1. It waits in `timers/`. If it is a schedule's occurrence, `schedules/` decides whether it runs.
+2. `firing/` triggers it when it is due, and it joins its queue in `ready/`.
+3. `limits/` may hold back that queue, and `parking/` the job alone.
+4. `claims/` hands it to a worker, `remote/` to a worker on another node, or `callbacks/` to the executor.
+5. `running/` tracks its lease, and `upkeep/` eventually purges it.
+
+`reporting/` describes all this to operators, and `structures/` has the pure data structures.
 
 Guarantees:
 - `never_early`: a job becomes ready only once its group's watermark has reached its due time.

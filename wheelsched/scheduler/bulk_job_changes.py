@@ -13,8 +13,8 @@ from wheelsched.model.rows import JobState
 from wheelsched.model.states import LANES, Outcome
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.scheduler.job_changes import JobChangeHandler, Ready
-from wheelsched.scheduler.job_metrics import counted
-from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.scheduler.reporting.job_metrics import counted
 
 _ROWS = compiled("rows")
 _SUCCEEDED = int(Outcome.SUCCEEDED)

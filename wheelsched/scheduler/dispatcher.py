@@ -59,36 +59,36 @@ from wheelsched.model.tenants import SYSTEM, tenant_key
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.runtime.task_metrics import TaskMetrics
-from wheelsched.scheduler import claim_on_fire
-from wheelsched.scheduler.active_job_listing import ActiveJobLister
-from wheelsched.scheduler.backlog_inspector import QueueWaitInspector
 from wheelsched.scheduler.bulk_job_changes import Tracker
-from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
-from wheelsched.scheduler.child_cancellation import ChildCancellationLoop
-from wheelsched.scheduler.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
-from wheelsched.scheduler.claims import ClaimBroker
-from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
-from wheelsched.scheduler.consistency_check import MemoryConsistencyCheck
-from wheelsched.scheduler.early_occurrence_decisions import EarlyOccurrenceJobCreator
-from wheelsched.scheduler.firing import FireLoop
-from wheelsched.scheduler.flexible_budget import FlexibleBudget
+from wheelsched.scheduler.callbacks.callback_queue import CallbackJobDispatcher
+from wheelsched.scheduler.claims import claim_on_fire
+from wheelsched.scheduler.claims.broker import ClaimBroker
+from wheelsched.scheduler.claims.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
+from wheelsched.scheduler.firing.fire_loop import FireLoop
+from wheelsched.scheduler.firing.timer_loader import TimerLoader
 from wheelsched.scheduler.job_changes import Ready
-from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogParker, JobKeyIndexReader
-from wheelsched.scheduler.job_key_pacer import JobKeyPacer
-from wheelsched.scheduler.job_metrics import JobMetrics
-from wheelsched.scheduler.lease_deadline_stash import LeaseDeadlineStash
-from wheelsched.scheduler.leases import Lease, LeaseTracker
+from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget
 from wheelsched.scheduler.log_entry_budget import LogEntryWorkBudget
-from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
-from wheelsched.scheduler.occurrences import OccurrenceLoop
-from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.ready_queue_refill import ReadyQueueRefiller, unpark_keys
-from wheelsched.scheduler.retention import JobPurger
+from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
+from wheelsched.scheduler.parking.job_key_concurrency import JobKeyBacklogParker, JobKeyIndexReader
+from wheelsched.scheduler.parking.job_key_rate import JobKeyPacer
+from wheelsched.scheduler.ready.queue_registry import QueueRegistry
+from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.scheduler.reporting.active_job_listing import ActiveJobLister
+from wheelsched.scheduler.reporting.backlog_inspector import QueueWaitInspector
+from wheelsched.scheduler.reporting.job_metrics import JobMetrics
+from wheelsched.scheduler.reporting.task_stats import TaskStatistics
+from wheelsched.scheduler.running.lease_deadline_stash import LeaseDeadlineStash
+from wheelsched.scheduler.running.leases import Lease, LeaseTracker
+from wheelsched.scheduler.schedules.early_occurrence_decisions import EarlyOccurrenceJobCreator
+from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
+from wheelsched.scheduler.schedules.occurrences import OccurrenceLoop
 from wheelsched.scheduler.structures import split_by_queue
-from wheelsched.scheduler.task_stats import TaskStatistics
-from wheelsched.scheduler.timer_loader import TimerLoader
-from wheelsched.scheduler.timers import DueTimers, OverflowTimerRecord, Timers, pack
+from wheelsched.scheduler.timers.wheels import DueTimers, OverflowTimerRecord, Timers, pack
+from wheelsched.scheduler.upkeep.child_cancellation import ChildCancellationLoop
+from wheelsched.scheduler.upkeep.consistency_check import MemoryConsistencyCheck
+from wheelsched.scheduler.upkeep.ready_queue_refill import ReadyQueueRefiller, unpark_keys
+from wheelsched.scheduler.upkeep.retention import JobPurger
 from wheelsched.store import Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 from wheelsched.store.scanning import scan_rows

@@ -13,16 +13,16 @@ from wheelsched.model.rows import JobState, due_at_ms, job_key_of, place_of, rea
 from wheelsched.model.states import Status, TimingLane
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
-from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry
-from wheelsched.scheduler.firing import FireLoop
-from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogParker
-from wheelsched.scheduler.job_metrics import JobMetrics
-from wheelsched.scheduler.leases import LeaseTracker
-from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.timer_loader import TimerLoader
-from wheelsched.scheduler.timers import Timers
+from wheelsched.scheduler.callbacks.callback_queue import CallbackJobDispatcher
+from wheelsched.scheduler.firing.fire_loop import FireLoop
+from wheelsched.scheduler.firing.timer_loader import TimerLoader
+from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry
+from wheelsched.scheduler.parking.job_key_concurrency import JobKeyBacklogParker
+from wheelsched.scheduler.ready.queue_registry import QueueRegistry
+from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.scheduler.reporting.job_metrics import JobMetrics
+from wheelsched.scheduler.running.leases import LeaseTracker
+from wheelsched.scheduler.timers.wheels import Timers
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 
 Ready = tuple[list[tuple[JobState, QueueState]], list[tuple[JobState, QueueState]]]  # jobs that became QUEUED, by lane

@@ -23,7 +23,7 @@ from wheelsched.model.flows import task_queues
 from wheelsched.model.job_keys import FRESH, OnConflict, decode_key_row, key_row_key
 from wheelsched.model.rows import decode_course, decode_definition, decode_state
 from wheelsched.model.schedules import Definition, FanOutLink, Overlap
-from wheelsched.scheduler.running_flows import RunningFlowTracker
+from wheelsched.scheduler.timers.running_flows import RunningFlowTracker
 from wheelsched.store import Store
 
 WORK_MAX: Final = FLOW_TASKS_MAX

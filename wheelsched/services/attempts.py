@@ -17,8 +17,8 @@ from wheelsched.model.commands import AnyCommand, Complete, ExtendLease, Release
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.leases import Beat, HeartbeatReply, Lease
 from wheelsched.scheduler.remote.forwarded_claims import ParsedCompletion
+from wheelsched.scheduler.running.leases import Beat, HeartbeatReply, Lease
 from wheelsched.services.queues import QueueService
 
 # A parsed completion, or the error that rejected it.

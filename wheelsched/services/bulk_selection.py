@@ -18,7 +18,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_attempt, due_at_ms, place_of
 from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import FINAL, Status
-from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
+from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
 from wheelsched.services.result_types import JobFilter

@@ -4,8 +4,8 @@ A job can be claimed in nine ways. Paths are relative to `scheduler/`.
 
 | way | when it applies | what it saves | where |
 | --- | --- | --- | --- |
-| from a ready queue | Jobs are ready on this node. | | `claims.py` |
-| by a local long poll | Jobs become ready while a worker waits here. | Polling. | `claims.py` |
+| from a ready queue | Jobs are ready on this node. | | `broker.py` |
+| by a local long poll | Jobs become ready while a worker waits here. | Polling. | `broker.py` |
 | in the entry that creates it | The job is due at once, and a worker waits. | A log entry. | `claim_on_create.py` |
 | in the entry that fires it | A few jobs fall due, and a worker waits. | A log entry. | `claim_on_fire.py` |
 | beside completions | The completions cannot change what is claimed. | An fsync. | this module |

@@ -24,7 +24,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import decode_course, decode_definition
 from wheelsched.model.states import TimingLane
 from wheelsched.runtime.yielding import between_slices
-from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
+from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.services.result_types import MinuteForecast
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows, scan_slices

@@ -23,7 +23,7 @@ from wheelsched.model.rows import decode_counts, is_job_of, label_bytes
 from wheelsched.model.states import FINAL, Status, TimingLane
 from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.services.result_types import JobFilter
 from wheelsched.store import Rows, Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache

@@ -40,7 +40,7 @@ class DetectedProblem(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
-    """A queue's backlog and worker activity, on one node or summed over several. The figures come from `scheduler/queue_stats.py`."""
+    """A queue's backlog and worker activity, on one node or summed over several. The figures come from `scheduler/ready/queue_stats.py`."""
 
     name: str
     ready: int

@@ -21,8 +21,8 @@ from wheelsched.model.flows import decode_graph, is_flow, task_queues
 from wheelsched.model.rows import JobSpec, QueueSettings, decode_queue, encode_row, task_of
 from wheelsched.model.states import Status
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.queue_stats import Quantiles
-from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.ready.queue_stats import Quantiles
+from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.services.error_summary import error_pattern
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queue_problems import LIMIT_GRACE_MS, DetectedProblem, QueueBacklogReport, trouble_of

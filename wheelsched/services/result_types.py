@@ -10,7 +10,7 @@ from wheelsched.model.flows import FlowTaskProgressRecord
 from wheelsched.model.rows import JobSpec, JobState, QueueSettings
 from wheelsched.model.schedules import ChildCounts, Course, Definition, SkipRow
 from wheelsched.model.states import Status
-from wheelsched.scheduler.queue_stats import Quantiles
+from wheelsched.scheduler.ready.queue_stats import Quantiles
 from wheelsched.services.queue_problems import QueueBacklogReport, age_s
 
 

@@ -14,8 +14,8 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.model.commands import EndTimedPause
 from wheelsched.model.effects import Effect, QueueChanged, QueueDropped
 from wheelsched.model.keys import META_GROUP
-from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.wakeup import InterruptibleSleep
+from wheelsched.runtime.wakeup import InterruptibleSleep
+from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 
 _ENDED_AT_ONCE: Final = 500
 # The least time between two passes. It also sets how soon a new leader, or a retry, ends an overdue pause.

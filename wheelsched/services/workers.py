@@ -18,7 +18,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.model import keys
 from wheelsched.model.effects import Effect, TenantChanged
 from wheelsched.model.tenants import covers, tenant_key
-from wheelsched.scheduler.leases import LeaseTracker
+from wheelsched.scheduler.running.leases import LeaseTracker
 from wheelsched.store import Store
 
 SEEN_WITHIN_MS: Final = 600_000

@@ -25,7 +25,7 @@ from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, Ski
 from wheelsched.model.states import Outcome, Priority, Status
 from wheelsched.node import Node
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.scheduler.leases import HeartbeatReply
+from wheelsched.scheduler.running.leases import HeartbeatReply
 from wheelsched.services.result_types import BackfillCounts, JobFilter, JobRecord, QueueView, ScheduleRecord
 
 START_MS = 1_767_413_106_007  # 2026-01-03T04:05:06.007Z: every field of a date differs

@@ -12,8 +12,8 @@ from tests.harness.process import size
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
 from wheelsched.model.rows import QueueSettings
 from wheelsched.model.states import Outcome
-from wheelsched.scheduler import timer_loader
-from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.firing import timer_loader
 from wheelsched.store.memory import MemoryStore
 
 MINUTE_CALL = Answer(60, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED)

@@ -22,10 +22,10 @@ from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER, ClaimedJob, QueueS
 from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.scheduler import callback_targets, circuit_breaker
-from wheelsched.scheduler.circuit_breaker import BreakerState, CircuitBreakerCallOutcome
-from wheelsched.scheduler.parked_jobs import LimitBlockedJobs, ReadyQueueRef
-from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.callbacks import callback_targets, circuit_breaker
+from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState, CircuitBreakerCallOutcome
+from wheelsched.scheduler.parking.parked_jobs import LimitBlockedJobs, ReadyQueueRef
+from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.services.callbacks.executor_handoff import CallbackResult
 
 

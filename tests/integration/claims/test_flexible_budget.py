@@ -25,9 +25,9 @@ from wheelsched.model.commands import Claim, Create, Fire
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.loop_lag import LoopLagMonitor
-from wheelsched.scheduler import flexible_budget
-from wheelsched.scheduler.claims import SERVED_AT_ONCE
-from wheelsched.scheduler.flexible_budget import LINGER_S, PAUSE_MAX_S, SIZE_MIN, SIZE_START, TICK_S, FlexibleBudget
+from wheelsched.scheduler.claims.broker import SERVED_AT_ONCE
+from wheelsched.scheduler.limits import flexible_budget
+from wheelsched.scheduler.limits.flexible_budget import LINGER_S, PAUSE_MAX_S, SIZE_MIN, SIZE_START, TICK_S, FlexibleBudget
 
 pytestmark = pytest.mark.virtual_time
 

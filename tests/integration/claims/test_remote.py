@@ -796,7 +796,7 @@ async def test_a_claim_whose_groups_all_moved_goes_on_waiting() -> None:
 
 
 async def test_a_group_without_a_quorum_does_not_hold_up_the_jobs_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.scheduler.claims.STRAGGLERS_S", 0.0)
+    monkeypatch.setattr("wheelsched.scheduler.claims.broker.STRAGGLERS_S", 0.0)
     async with open_moving() as (node, moving):
         moving.held[1] = (ProposalReplyCollector(1, asyncio.get_running_loop()), [])
         claimed = await node.claim(jobs_max=40)
@@ -807,7 +807,7 @@ async def test_a_group_without_a_quorum_does_not_hold_up_the_jobs_of_others(monk
 
 
 async def test_a_straggler_that_was_claimed_after_all_is_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.scheduler.claims.STRAGGLERS_S", 0.0)
+    monkeypatch.setattr("wheelsched.scheduler.claims.broker.STRAGGLERS_S", 0.0)
     async with open_moving() as (node, moving):
         moving.held[1] = (ProposalReplyCollector(1, asyncio.get_running_loop()), [])
         claimed = await node.claim(jobs_max=40)

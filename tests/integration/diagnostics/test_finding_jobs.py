@@ -10,7 +10,7 @@ import pytest
 from tests.harness.callers import open_callers
 from tests.harness.cluster import open_test_cluster
 from wheelsched.core.errors import InvalidRequest, NotFound
-from wheelsched.scheduler.queue_stats import STEP_COUNT, QueueActivityTimeSeries
+from wheelsched.scheduler.ready.queue_stats import STEP_COUNT, QueueActivityTimeSeries
 from wheelsched.services.diagnostics import job_search, recent_jobs
 from wheelsched.testing import TestNode, open_test_node
 

@@ -18,7 +18,7 @@ from wheelsched.api.routes import ROUTES
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import parse_instant
 from wheelsched.model import keys
-from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
 from wheelsched.services import bulk_selection
 from wheelsched.services.diagnostics import dead_letters
 

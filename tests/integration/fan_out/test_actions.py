@@ -7,7 +7,7 @@ import pytest
 from wheelsched.core import limits
 from wheelsched.core.ids import group_of, parse_job_id
 from wheelsched.model.commands import CancelChildren
-from wheelsched.scheduler.child_cancellation import ChildCancellationLoop
+from wheelsched.scheduler.upkeep.child_cancellation import ChildCancellationLoop
 
 NOT_WAITING, UNFINISHED, FINISHED, FIXED = "parent-not-waiting", "parent-unfinished", "job-finished", "job-not-scheduled"
 REQUESTS = {

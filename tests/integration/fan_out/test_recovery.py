@@ -11,7 +11,7 @@ from tests.integration.fan_out.conftest import FanOutApi
 from tests.support.backups import back_up, restored_node
 from wheelsched.core import limits
 from wheelsched.core.ids import group_of, parse_job_id
-from wheelsched.scheduler.child_cancellation import ChildCancellationLoop
+from wheelsched.scheduler.upkeep.child_cancellation import ChildCancellationLoop
 from wheelsched.services.backup.verify import verify
 
 

@@ -13,7 +13,7 @@ from wheelsched.api.handlers import create_jobs
 from wheelsched.cluster.routing import router
 from wheelsched.core.ids import group_of, key_digest
 from wheelsched.model.states import Outcome
-from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
 
 JOB = {"queue": "q", "job_key": "k"}
 GROUP = group_of(key_digest("default", "q", "k"), GROUP_COUNT)

@@ -16,7 +16,7 @@ from tests.harness.node import DirectNode, open_test_node
 from tests.support.scheduling import Scheduling, scheduling
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED, Status
-from wheelsched.scheduler import job_key_concurrency
+from wheelsched.scheduler.parking import job_key_concurrency
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from wheelsched.core.instants import parse_instant
 from wheelsched.model import keys
 from wheelsched.model.rows import QueueSettings
 from wheelsched.model.states import Outcome
-from wheelsched.scheduler import job_key_concurrency
-from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.parking import job_key_concurrency
 
 
 @pytest.fixture

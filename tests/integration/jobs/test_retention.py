@@ -11,7 +11,7 @@ import pytest
 from tests.harness.checks import all_rows, check_depth, check_rows
 from tests.harness.node import DirectNode, open_test_node
 from wheelsched.model import keys
-from wheelsched.scheduler.retention import STRETCH_MS_MIN
+from wheelsched.scheduler.upkeep.retention import STRETCH_MS_MIN
 
 HOUR_S = 3_600
 
@@ -199,8 +199,8 @@ async def test_what_is_over_goes_also_after_a_change_of_leader(node: DirectNode)
 async def test_nothing_that_is_over_stays_whatever_happens_between_the_sweeps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Jobs with and without keys, that end in time, late, or before their time; retentions that change; groups that come and go. Slices
     are small, so that ranges consist of many stretches."""
-    monkeypatch.setattr("wheelsched.scheduler.retention.SLICE_JOBS", 4)
-    monkeypatch.setattr("wheelsched.scheduler.retention.SLICES_MAX", 3)
+    monkeypatch.setattr("wheelsched.scheduler.upkeep.retention.SLICE_JOBS", 4)
+    monkeypatch.setattr("wheelsched.scheduler.upkeep.retention.SLICES_MAX", 3)
     rng = random.Random(seed)
     async with open_test_node() as node:
         retention_s = HOUR_S

@@ -20,7 +20,7 @@ from wheelsched.model.commands import Create
 from wheelsched.model.rows import ClaimedJob, JobSpec, decode_counts, encode_spec
 from wheelsched.model.schedules import Definition
 from wheelsched.model.states import Status
-from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
 from wheelsched.store import StoreFailed
 
 TENANT = "default"

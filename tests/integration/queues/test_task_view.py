@@ -98,7 +98,7 @@ async def test_durations_are_within_a_tenth_and_leave_the_list_after_an_hour():
 
 
 async def test_tasks_beyond_the_limits_are_summed_and_idle_ones_make_room(monkeypatch):
-    monkeypatch.setattr("wheelsched.scheduler.task_stats.TASKS_OF_TENANT_MAX", 2)
+    monkeypatch.setattr("wheelsched.scheduler.reporting.task_stats.TASKS_OF_TENANT_MAX", 2)
     monkeypatch.setattr("wheelsched.runtime.task_metrics.TASK_LABELS_MAX", 3)
     async with open_test_node() as node:
         for task in "abcdea":

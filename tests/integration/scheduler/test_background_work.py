@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.http import call
 from tests.harness.socket_cluster import cluster_of, in_memory
-from wheelsched.scheduler.firing import DELIVERY_MS, SLICE_MS, YIELD_CROWDED_MS, YIELD_MS
+from wheelsched.scheduler.firing.fire_loop import DELIVERY_MS, SLICE_MS, YIELD_CROWDED_MS, YIELD_MS
 
 pytestmark = pytest.mark.virtual_time
 

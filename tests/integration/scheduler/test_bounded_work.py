@@ -16,10 +16,11 @@ from wheelsched.model.commands import AnyCommand
 from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, timer_flags
 from wheelsched.node.status import node_status
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.scheduler import leases, retention
-from wheelsched.scheduler.queue_stats import LATENESS_WINDOW_MS
-from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.timers import DueTimers, OverflowTimerRecord, Timers
+from wheelsched.scheduler.ready.queue_stats import LATENESS_WINDOW_MS
+from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.scheduler.running import leases
+from wheelsched.scheduler.timers.wheels import DueTimers, OverflowTimerRecord, Timers
+from wheelsched.scheduler.upkeep import retention
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 from wheelsched.store.memory import MemoryStore
 

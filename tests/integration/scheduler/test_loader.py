@@ -11,7 +11,7 @@ from tests.harness.node import DirectNode, open_test_node
 from wheelsched.core.ids import group_of_serial
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import TIMER, JobSpec, encode_spec
-from wheelsched.scheduler.timer_loader import TimerLoader
+from wheelsched.scheduler.firing.timer_loader import TimerLoader
 
 HORIZON_S = 10.0
 
@@ -61,7 +61,7 @@ async def test_moves_across_the_mark_leave_no_timer_behind_and_lose_none(window_
 
 async def test_jobs_changed_while_a_scan_is_under_way_are_in_memory_exactly_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The scan takes a hundred slices; between them jobs are made, cancelled and moved, before and behind where it stands."""
-    monkeypatch.setattr("wheelsched.scheduler.timer_loader.SLICE_ROWS", 20)
+    monkeypatch.setattr("wheelsched.scheduler.firing.timer_loader.SLICE_ROWS", 20)
     async with open_test_node(settings=small()) as node:
         made = []
         for chunk in range(4):
@@ -214,7 +214,7 @@ def a_create(node) -> Create:
 
 
 async def test_a_new_leader_reads_backlogs_and_timers_of_all_groups_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.scheduler.timer_loader.SLICE_ROWS", 8)
+    monkeypatch.setattr("wheelsched.scheduler.firing.timer_loader.SLICE_ROWS", 8)
     async with open_test_node() as node:
         await node.create_many([{}] * 600 + [{"delay_s": 5}] * 12)
         dispatcher = node.node.dispatcher

@@ -122,7 +122,7 @@ async def test_queue_settings_and_pause_survive_a_crash() -> None:
 
 async def test_changes_while_the_rows_are_read_again_are_in_memory_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many small slices, so that the loop turns between them; jobs are made, cancelled, claimed and released then."""
-    monkeypatch.setattr("wheelsched.scheduler.timer_loader.SLICE_ROWS", 10)
+    monkeypatch.setattr("wheelsched.scheduler.firing.timer_loader.SLICE_ROWS", 10)
     async with open_test_node(settings={"cluster": {"group_count": 1}}) as node:
         for _ in range(3):
             await node.create_many([{}] * 500)
@@ -148,7 +148,7 @@ async def test_changes_while_the_rows_are_read_again_are_in_memory_once(monkeypa
 
 async def test_the_flexible_lane_is_read_while_the_node_works_already(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is claimed, released and made before its rows are read is counted and handed out once."""
-    monkeypatch.setattr("wheelsched.scheduler.timer_loader.SLICE_ROWS", 10)
+    monkeypatch.setattr("wheelsched.scheduler.firing.timer_loader.SLICE_ROWS", 10)
     async with open_test_node(settings={"cluster": {"group_count": 1}}) as node:
         for _ in range(3):
             await node.create_many([{"window_s": 1.0}] * 500)

@@ -19,7 +19,7 @@ BOUND = 20
 @pytest.fixture
 async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[DirectNode]:
     """Ten times fewer jobs in memory than the tests make, and slices of refills that end in the middle of every group."""
-    monkeypatch.setattr("wheelsched.scheduler.ready_queue_refill.REFILL_ROWS", 8)
+    monkeypatch.setattr("wheelsched.scheduler.upkeep.ready_queue_refill.REFILL_ROWS", 8)
     async with open_test_node(settings=make_settings(ready_queue_max=BOUND)) as node:
         yield node
 
@@ -103,7 +103,7 @@ async def test_two_jobs_of_one_instant_across_the_mark_are_both_claimed(node: Di
 
 async def test_equals_at_the_end_of_a_slice_are_not_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     """All due in one millisecond, and a bound wide enough that the mark is where a slice ended, not where memory was full."""
-    monkeypatch.setattr("wheelsched.scheduler.ready_queue_refill.REFILL_ROWS", 8)
+    monkeypatch.setattr("wheelsched.scheduler.upkeep.ready_queue_refill.REFILL_ROWS", 8)
     settings = make_settings({"cluster": {"group_count": 1}}, ready_queue_max=100)
     async with open_test_node(settings=settings) as node:
         await node.create_many([{"run_at_ms": node.now_ms + 1_000}] * 400)

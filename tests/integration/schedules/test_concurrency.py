@@ -125,7 +125,7 @@ async def _restart_amid_runs(
 ) -> list[ClaimedJob]:
     """The node crashes after `before()`, which finds the runs of two instants due, and is back without having read all rows: 2,000 other
     jobs lie between those of the two runs."""
-    monkeypatch.setattr("wheelsched.scheduler.timer_loader.SLICE_ROWS", 8)
+    monkeypatch.setattr("wheelsched.scheduler.firing.timer_loader.SLICE_ROWS", 8)
     start_ms = node.now_ms
     definition = node.definition("s", queue="runs", every_s=60, anchor_ms=start_ms, end_ms=start_ms + 600_000, window_s=60)
     await node.node.schedules.put(replace(definition, max_concurrency=limit))

@@ -22,8 +22,8 @@ from wheelsched.model.commands import CreateOccurrenceJobEarly, WipeTenant
 from wheelsched.model.rows import decode_state
 from wheelsched.model.schedules import NextOccurrence, ScheduleRunPhase
 from wheelsched.model.states import Status
-from wheelsched.scheduler import early_occurrence_decisions
-from wheelsched.scheduler.firing import FireLoop
+from wheelsched.scheduler.firing.fire_loop import FireLoop
+from wheelsched.scheduler.schedules import early_occurrence_decisions
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 # The second occurrence of an hourly schedule. Tests begin 20 seconds before it, when the first has run.

@@ -60,7 +60,7 @@ async def test_a_line_is_what_get_gave_under_the_day_on_which_the_job_ended(node
 
 
 async def test_each_job_is_written_once_whatever_the_slices_and_files(node: DirectNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.scheduler.retention.SLICE_JOBS", 3)
+    monkeypatch.setattr("wheelsched.scheduler.upkeep.retention.SLICE_JOBS", 3)
     monkeypatch.setattr("wheelsched.services.blobs.job_archive.FILE_BYTES_MAX", 10_000)
     await node.client.queues.put("q", retention_s=1)  # their keys keep them, so that they are looked at in vain first
     ids = await finish(node, 100)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.node import DirectNode
 from wheelsched.core.settings import StoreSettings
-from wheelsched.scheduler.due_row_reader import DueRowReader
+from wheelsched.scheduler.firing.due_row_reader import DueRowReader
 from wheelsched.services.result_types import JobFilter
 from wheelsched.store.rocks import RocksStore
 

@@ -13,7 +13,7 @@ from tests.harness.node import open_test_node
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
-from wheelsched.scheduler.due_row_reader import LEAD_MS, DueRowReader
+from wheelsched.scheduler.firing.due_row_reader import LEAD_MS, DueRowReader
 from wheelsched.services import job_listing
 from wheelsched.services.result_types import JobFilter
 from wheelsched.store.memory import MemoryStore

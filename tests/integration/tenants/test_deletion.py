@@ -8,7 +8,7 @@ from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit
 from wheelsched.core.schemas.callbacks import origin_of
 from wheelsched.model import keys
-from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
 from wheelsched.services.tenants.service import PASSES_ALONE, UNDER_WAY_MS, WIPED_AT_ONCE
 
 JOBS = 6 * WIPED_AT_ONCE  # more than goes at once, in each of the four groups

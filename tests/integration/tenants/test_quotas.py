@@ -22,7 +22,7 @@ from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import TIMER_BYTES
 from wheelsched.model.tenants import TenantRow
 from wheelsched.node import Node
-from wheelsched.scheduler import claims as claiming
+from wheelsched.scheduler.claims import broker as claiming
 from wheelsched.services.tenants.quotas import QuotaEnforcer
 
 pytestmark = pytest.mark.virtual_time

@@ -13,7 +13,7 @@ from tests.sim.feature_mix.story import STEP_MS, Feature, Job, Story, action, de
 from tests.sim.feature_mix.surroundings import Restart, SecondTenant
 from wheelsched.core.instants import format_instant
 from wheelsched.model.states import Outcome
-from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
 
 # Without a backoff there is no random jitter. A failure that should wait sets `retry_after_s`.
 RETRY: Final = {"max_attempts": 3, "initial_backoff_s": 0, "max_backoff_s": 0}

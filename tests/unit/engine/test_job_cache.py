@@ -18,7 +18,7 @@ from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import TIMER
 from wheelsched.model.states import Outcome
 from wheelsched.raft import EntryKind, HardState, make_entry
-from wheelsched.scheduler.fast_path import find
+from wheelsched.scheduler.claims.fast_path import find
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from wheelsched.scheduler.circuit_breaker import BreakerState, CircuitBreaker, CircuitBreakerCallOutcome
+from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState, CircuitBreaker, CircuitBreakerCallOutcome
 
 UNKNOWN, SUCCESS, ALIVE, FAILURE, BUSY, UNAVAILABLE = CircuitBreakerCallOutcome
 HOUR_MS = 3_600_000

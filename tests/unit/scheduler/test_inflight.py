@@ -8,9 +8,9 @@ from collections.abc import Sequence
 import pytest
 
 from wheelsched.cluster.replication import ProposalReplyCollector
+from wheelsched.cluster.replication.inflight_proposals import InflightProposals
 from wheelsched.core.errors import NotLeader, OutcomeUnknown
 from wheelsched.model.commands import AnyCommand, Fire, Reply
-from wheelsched.scheduler.inflight_proposals import InflightProposals
 
 HELD_BACK, QUICK, ELSEWHERE = range(3)
 FIRE = Fire(1)

@@ -48,7 +48,7 @@ from wheelsched.model.schedules import (
     SkipRow,
 )
 from wheelsched.model.states import Outcome, Status
-from wheelsched.scheduler.queue_stats import Quantiles
+from wheelsched.scheduler.ready.queue_stats import Quantiles
 from wheelsched.services.queue_problems import trouble_of
 from wheelsched.services.result_types import JobRecord, Preview, QueueView, ScheduleRecord, ScheduleRunOutcome
 

@@ -47,7 +47,7 @@ from wheelsched.model.commands import Acknowledge, AppendLog, ReleaseLease, Repl
 from wheelsched.model.rows import is_final
 from wheelsched.model.states import Outcome, Status
 from wheelsched.node import Node
-from wheelsched.scheduler.leases import Beat, HeartbeatReply
+from wheelsched.scheduler.running.leases import Beat, HeartbeatReply
 from wheelsched.services.attempts import End, complete_all
 
 Token = tuple[bytes, int, int]

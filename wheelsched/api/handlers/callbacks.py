@@ -26,7 +26,7 @@ from wheelsched.core.schemas.enums import TargetStateName
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.signing import host_secret
 from wheelsched.node import Node
-from wheelsched.scheduler.circuit_breaker import BreakerState
+from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState
 from wheelsched.services.callbacks.target_health import CallbackTargetHealth
 
 STATE_NAMES: Final[dict[int, TargetStateName]] = {

@@ -25,7 +25,7 @@ from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.schedules import Forecast, MinuteDue, QueueDue
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
-from wheelsched.scheduler.queue_stats import STEP_MS
+from wheelsched.scheduler.ready.queue_stats import STEP_MS
 from wheelsched.services.diagnostics.dead_letters import DeadLetterErrorGroup
 from wheelsched.services.diagnostics.job_search import JobSearchQuery
 from wheelsched.services.diagnostics.tasks import TaskActivity

@@ -26,9 +26,9 @@ import structlog
 
 from wheelsched.core.clock import Clock
 from wheelsched.model.rows import ClaimedJob
-from wheelsched.scheduler.claims import ClaimBroker
-from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.queues import ClaimWaiter
+from wheelsched.scheduler.claims.broker import ClaimBroker
+from wheelsched.scheduler.ready.queue_registry import QueueRegistry
+from wheelsched.scheduler.ready.queues import ClaimWaiter
 from wheelsched.scheduler.remote.demand import DemandSender
 from wheelsched.scheduler.remote.offers import JobOffer, JobOfferResponse, LeasedJobsMessage, OfferAcceptance
 

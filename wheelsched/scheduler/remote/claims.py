@@ -27,7 +27,7 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.queues import ClaimWaiter, QueueState
+from wheelsched.scheduler.ready.queues import ClaimWaiter, QueueState
 from wheelsched.scheduler.remote.acceptance import OfferAcceptor
 from wheelsched.scheduler.remote.batching import BATCH, answer_batch
 from wheelsched.scheduler.remote.demand import FILL_MS, CachedReadyJobsSummary, DemandSender

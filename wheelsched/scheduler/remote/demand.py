@@ -15,7 +15,7 @@ from typing import Final
 from wheelsched.cluster.routing.router import Request
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import Unavailable
-from wheelsched.scheduler.queues import ClaimWaiter, QueueState
+from wheelsched.scheduler.ready.queues import ClaimWaiter, QueueState
 from wheelsched.scheduler.remote.batching import Spawn
 from wheelsched.scheduler.remote.offers import BUCKET_COUNT, DEMAND, DEMAND_DIGEST, RENEW_MS, RPC_ERRORS, ReadyJobsSummary, queue_hash
 

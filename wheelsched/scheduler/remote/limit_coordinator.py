@@ -29,7 +29,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictTokenBucket
+from wheelsched.scheduler.limits.strict_rate import NEVER_STARTED, StrictTokenBucket
 
 Name = tuple[str, str]  # (tenant, queue)
 Limits = Callable[[str, str], tuple[int, float]]  # a queue's max_concurrency and rate_per_s; negative means no limit

@@ -30,8 +30,8 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import NotLeader
 from wheelsched.model.keys import META_GROUP
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.limits import StartLimits
-from wheelsched.scheduler.rate_limits import GrantedRate
+from wheelsched.scheduler.limits.queue_limits import StartLimits
+from wheelsched.scheduler.limits.rate_limits import GrantedRate
 from wheelsched.scheduler.remote.limit_coordinator import (
     DONE,
     TOKENS_AGAIN_MS,

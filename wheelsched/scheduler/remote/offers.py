@@ -19,9 +19,9 @@ from wheelsched.cluster.routing.rpc import Rpc, split_to_fit
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.model.rows import TIMER_BYTES, ClaimedJob
-from wheelsched.scheduler.claims import ClaimBroker
-from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.queues import QueueState, ReadyJobReservation
+from wheelsched.scheduler.claims.broker import ClaimBroker
+from wheelsched.scheduler.ready.queue_registry import QueueRegistry
+from wheelsched.scheduler.ready.queues import QueueState, ReadyJobReservation
 from wheelsched.scheduler.remote.batching import RpcBatcher, Spawn
 
 RENEW_MS: Final = 1_000

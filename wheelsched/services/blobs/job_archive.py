@@ -30,8 +30,8 @@ from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.runtime.yielding import between_slices
-from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.retention import JobPurger
+from wheelsched.scheduler.ready.queue_registry import QueueRegistry
+from wheelsched.scheduler.upkeep.retention import JobPurger
 from wheelsched.store import Store
 from wheelsched.store.object_store import ObjectStore
 

@@ -1,4 +1,4 @@
-"""The node's side of HTTP callbacks. `scheduler/callback_queue.py` decides which is next, and `executor/` sends it from a child process.
+"""The node's side of HTTP callbacks. `scheduler/callbacks/` decides which is next, and `executor/` sends it from a child process.
 
 If an executor dies, its attempts end as if their leases had expired, and it is restarted.
 

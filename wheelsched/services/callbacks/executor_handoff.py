@@ -14,9 +14,9 @@ from wheelsched.model.commands import AnyCommand, Complete, ExpireAttempt, Relea
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
-from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
-from wheelsched.scheduler.leases import Beat, HeartbeatReply
+from wheelsched.scheduler.callbacks.callback_queue import CallbackJobDispatcher
+from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.running.leases import Beat, HeartbeatReply
 
 # A callback without a heartbeat for this long is forgotten. An executor sends one at least every 15 s.
 SILENT_S_MAX: Final = 60.0

@@ -13,9 +13,9 @@ import msgspec
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
-from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
-from wheelsched.scheduler.callback_targets import CallbackHostState
-from wheelsched.scheduler.circuit_breaker import BreakerState
+from wheelsched.scheduler.callbacks.callback_queue import CallbackJobDispatcher
+from wheelsched.scheduler.callbacks.callback_targets import CallbackHostState
+from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState
 
 
 class CallbackTargetHealth(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -23,7 +23,7 @@ from wheelsched.model.rows import decode_state, place_of
 from wheelsched.model.states import FINAL, Status
 from wheelsched.model.tenants import covers
 from wheelsched.runtime.yielding import between_slices
-from wheelsched.scheduler.queue_registry import QueueRegistry
+from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
 from wheelsched.services.result_types import JobFilter, JobRecord

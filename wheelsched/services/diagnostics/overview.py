@@ -24,8 +24,8 @@ from wheelsched.model.states import Status
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.queue_stats import STEP_COUNT, STEP_MS, Quantiles, TenantActivityHistory
-from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.ready.queue_stats import STEP_COUNT, STEP_MS, Quantiles, TenantActivityHistory
+from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.services.queue_problems import NEVER, DetectedProblem, QueueBacklogReport
 from wheelsched.services.queues import QueueService, worst_quantiles
 from wheelsched.store import Store

@@ -12,7 +12,7 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.model.tenants import covers
-from wheelsched.scheduler.task_stats import TaskStatistics, TaskTotals
+from wheelsched.scheduler.reporting.task_stats import TaskStatistics, TaskTotals
 
 # Summing this many busy tasks takes about 1 ms.
 _TASKS_AT_ONCE: Final = 20

@@ -21,7 +21,7 @@ from wheelsched.model.flows import is_parked_flow
 from wheelsched.model.rows import JobState, due_at_ms
 from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import FINAL, LEASED, Outcome, Status, TimingLane
-from wheelsched.scheduler.circuit_breaker import BreakerState
+from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.jobs import JobService

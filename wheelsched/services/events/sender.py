@@ -22,7 +22,7 @@ from wheelsched.core.schemas.callbacks import OutgoingWebhookRequest, decode_tar
 from wheelsched.model.events import EventFilter, Position, SinkCursorRow, SinkRow
 from wheelsched.model.signing import host_secret
 from wheelsched.runtime.yielding import between_slices
-from wheelsched.scheduler.callback_targets import CallbackRouteState, CallbackTargetLimiter
+from wheelsched.scheduler.callbacks.callback_targets import CallbackRouteState, CallbackTargetLimiter
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.events.batch_queue import SinkBatchQueue
 from wheelsched.services.events.cloudevents import render

@@ -4,7 +4,7 @@
   arrive meanwhile, so a request waits for a round trip but RPCs never pile up.
 - `max_pending` and `max_stored_bytes`: a node that receives the tenant's creates fetches the totals from all leaders once a second.
 - `max_due_per_minute`: each group counts for itself (`engine/quotas.py`), and every create command carries the group's share.
-- `max_concurrency`: the dispatcher enforces it like a queue's limit (`scheduler/limits.py`).
+- `max_concurrency`: the dispatcher enforces it like a queue's limit (`scheduler/limits/queue_limits.py`).
 
 A request is never rejected because another node is unreachable. This node's share of the rate and the last known totals apply instead.
 """

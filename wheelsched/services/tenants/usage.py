@@ -12,8 +12,8 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model.states import Status
 from wheelsched.runtime.yielding import between_slices
-from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.queues import PRIORITY_COUNT
+from wheelsched.scheduler.ready.queue_registry import QueueRegistry
+from wheelsched.scheduler.ready.queues import PRIORITY_COUNT
 
 _UNFINISHED_CELLS: Final = Status.SUCCEEDED * PRIORITY_COUNT
 _QUEUES_AT_ONCE: Final = 2_000  # about 2 ms

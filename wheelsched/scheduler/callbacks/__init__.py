@@ -1,0 +1,1 @@
+"""Hands ready callbacks to the executor, as fast as their receivers can take them."""

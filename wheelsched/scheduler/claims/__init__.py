@@ -1,0 +1,1 @@
+"""Hands ready jobs to the workers that are waiting on this node."""

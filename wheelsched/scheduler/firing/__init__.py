@@ -1,0 +1,1 @@
+"""Loads timers from disk, and fires their jobs when they fall due."""

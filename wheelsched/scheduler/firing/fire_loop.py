@@ -1,0 +1,281 @@
+"""Takes due timers from the timing wheels, proposes a `Fire` for each group, and makes the jobs ready once it is applied.
+
+Most jobs fire when the watermark passes them. A *held* job fires only if a `Fire` *names* it, that is, lists its id.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
+
+from wheelsched.cluster.replication import MultiRaft
+from wheelsched.cluster.replication.inflight_proposals import PATIENCE_S, InflightProposals
+from wheelsched.core.clock import Clock
+from wheelsched.core.limits import FLOW_TASKS_MAX
+from wheelsched.model.commands import Fire
+from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY, JobState, due_at_ms
+from wheelsched.runtime.clock import VirtualClock
+from wheelsched.runtime.precise_timer import alarm
+from wheelsched.runtime.wakeup import InterruptibleSleep
+from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget
+from wheelsched.scheduler.schedules.occurrences import OUTAGE_MS, OccurrenceLoop
+from wheelsched.scheduler.timers.wheels import DueTimers, OverflowTimerRecord, Timers
+
+HELD_MAX = 100  # the most held jobs that one `Fire` names
+IDLE_MS = 1_000
+# The pause between two batches of flows, so that claims for the first batch's tasks reach the log ahead of the second batch.
+FLOWS_PAUSE_S = 0.005
+# How long a slice of background work may take on a busy machine, and how long a due job takes to reach its worker or receiver.
+SLICE_MS, DELIVERY_MS = 15, 10
+# How long background work waits for a gap between due jobs. The shorter limit applies if it found no gap last time, because jobs are then
+# falling due continuously.
+YIELD_MS, YIELD_CROWDED_MS = 120, 5
+
+
+class _JobsAwaitingWatermark(NamedTuple):
+    """Due jobs that have left the timing wheel, and enter their ready queues when the group's watermark reaches `until_ms`."""
+
+    until_ms: int
+    lane: int
+    records: bytes
+
+
+class FireLoop:
+    """The loop that fires the due jobs of all groups that this node leads.
+
+    Most jobs fire when the watermark passes them. A *held* job fires only if a `Fire` command lists its id.
+
+    Args:
+        on_swept: Called with the due timers just before their `Fire` is proposed.
+        on_ready: Called with (group, lane, packed records) of jobs that have become QUEUED.
+        on_step_back: Awaited when the wall clock was set back. It must reload the timing wheels.
+        on_named: Called with the held jobs that a completed `Fire` listed. It must set new timers for any that did not fire. That
+            happens if the `Fire` has a timestamp before the job's due time.
+        occurrences: Receives the due occurrences of schedules.
+        budget: Says how long flexible jobs may wait to be fired.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        timers: Timers,
+        replicas: MultiRaft,
+        *,
+        on_swept: Callable[[Sequence[DueTimers]], None],
+        on_ready: Callable[[int, int, bytes], None],
+        on_step_back: Callable[[], Awaitable[None]],
+        on_named: Callable[[int, Sequence[OverflowTimerRecord]], None],
+        occurrences: OccurrenceLoop,
+        budget: FlexibleBudget,
+    ) -> None:
+        self._clock = clock
+        self._timers = timers
+        self._replicas = replicas
+        self._on_swept = on_swept
+        self._on_ready = on_ready
+        self._on_step_back = on_step_back
+        self._on_named = on_named
+        self._occurrences = occurrences
+        self._budget = budget
+        # When a virtual clock moves, everything that is due must fire before the call returns.
+        self._takes_flexible: Callable[[int], bool] = (lambda _count: True) if isinstance(clock, VirtualClock) else budget.lets_fire
+        self._swept_ms = clock.wall_ms()
+        self._pending: dict[int, deque[_JobsAwaitingWatermark]] = {}
+        self._unnamed: dict[int, list[OverflowTimerRecord]] = {}  # by group: due held jobs that no `Fire` has named yet
+        self._flows: dict[int, deque[OverflowTimerRecord]] = {}  # by group: due flows, which are fired a few at a time
+        self._lock = asyncio.Lock()
+        self._next_ms = 0
+        self._yield_limit_ms = YIELD_MS
+        self.on_hold = False
+        self.wakeup = InterruptibleSleep(clock)
+        self._inflight: InflightProposals[list[OverflowTimerRecord]] = InflightProposals(
+            replicas, on_late=self.wakeup.wake
+        )  # the context is the held jobs that the proposal names
+        self.swept_at_mono_ms = clock.mono_ms()
+
+    def wake(self, due_ms: int) -> None:
+        """Wake the loop if it would otherwise sleep past `due_ms`, the due time of a new timer."""
+        if due_ms < self._next_ms:
+            self.wakeup.wake()
+
+    def on_watermark(self, group: int, watermark_ms: int) -> None:
+        """Move the due jobs that were waiting for the group's watermark to reach `watermark_ms` into their ready queues."""
+        pending = self._pending.get(group)
+        while pending and pending[0].until_ms <= watermark_ms:
+            batch = pending.popleft()
+            self._on_ready(group, batch.lane, batch.records)
+
+    def forget(self) -> None:
+        """Drop all due jobs that are waiting for a `Fire`, because they are about to be reloaded from disk."""
+        self._pending.clear()
+        self._unnamed.clear()
+        self._flows.clear()
+
+    def forget_group(self, group: int) -> None:
+        """Forget a group that this node no longer leads. Drop its due jobs that are waiting for a `Fire`, and its proposal in flight."""
+        self._pending.pop(group, None)
+        self._unnamed.pop(group, None)
+        self._flows.pop(group, None)
+        self._inflight.forget(group)
+
+    def withdraw(self, group: int, lane: int, fire_at_ms: int, serial: int, version: int) -> None:
+        """Keep a due job from entering its ready queue, because it changed after its timer went off but before the `Fire` was applied."""
+        pending = self._pending.get(group)
+        if not pending:
+            return
+        start = TIMER_KEY.pack(fire_at_ms, serial, version)
+        for index, batch in enumerate(pending):
+            position = batch.records.find(start) if batch.lane == lane else -1
+            while position % TIMER_BYTES and position > 0:
+                position = batch.records.find(start, position + 1)
+            if position >= 0:
+                left = batch.records[:position] + batch.records[position + TIMER_BYTES :]
+                pending[index] = batch._replace(records=left)
+                return
+
+    def may_hold(self, group: int, state: JobState) -> bool:
+        """Return whether a due job may still be on its way to its ready queue: in a timing wheel, or waiting for its `Fire`."""
+        if (deadline_ms := self._timers.next_deadline_ms()) is not None and deadline_ms <= due_at_ms(state):
+            return True
+        start = TIMER_KEY.pack(state.fire_at_ms, state.serial, state.version)
+        return any(start in batch.records for batch in self._pending.get(group, ()))
+
+    async def yield_to_due_jobs(self) -> None:
+        """Wait until background work can run without delaying a precise job, or until a time limit passes.
+
+        Call this before each batch of background work. It waits while a precise job is about to fall due or is on its way to a worker.
+        Starting a job takes about a dozen event loop iterations, and a batch of background work could delay every one of them.
+        """
+        left_ms = 0 if isinstance(self._clock, VirtualClock) else self._yield_limit_ms
+        while (wait_ms := min(self._yield_wait_ms(), left_ms)) > 0:
+            await asyncio.sleep(wait_ms / 1000)
+            left_ms -= wait_ms
+        self._yield_limit_ms = YIELD_MS if left_ms else YIELD_CROWDED_MS
+
+    def _yield_wait_ms(self) -> int:
+        """Return how long background work should wait so that a precise job can reach its worker first.
+
+        Only a job that is about to fall due, or has just fallen due, counts. If there is none, the result is zero or negative.
+        """
+        now_ms, next_ms = self._clock.wall_ms(), self._timers.next_precise_ms()
+        at_ms = next_ms if next_ms is not None and next_ms <= now_ms + SLICE_MS else min(self._timers.precise_swept_ms, now_ms)
+        return at_ms + DELIVERY_MS - now_ms
+
+    def lag_ms(self) -> int:
+        """Return how far firing is behind the clock: the age of the oldest due timer that is still in a wheel."""
+        deadline_ms = None if self.on_hold else self._timers.next_deadline_ms(self._budget.fire_delay_ms)
+        return 0 if deadline_ms is None else max(self._clock.wall_ms() - deadline_ms, 0)
+
+    @property
+    def pending_count(self) -> int:
+        return sum(len(batch.records) // TIMER_BYTES for batches in self._pending.values() for batch in batches)
+
+    async def run_once(self, *, patience_s: float | None = None) -> bool:
+        """Take the due timers from the timing wheels and fire their jobs. Return True if more are due than one pass could handle.
+
+        Wait up to `patience_s` for the commands to be applied. With that limit, an unresponsive group delays only its own jobs.
+        """
+        async with self._lock:
+            self._hold_again()
+            now_ms = self._clock.wall_ms()
+            self.swept_at_mono_ms = self._clock.mono_ms()
+            if self.on_hold:
+                self._swept_ms = now_ms
+                return False
+            # NTP slewing never makes the clock go backwards, so if the wheel's hand is even 1 ms ahead, the clock was set back. A sweep
+            # would then return timers up to the hand, which are not due yet.
+            while now_ms < self._timers.hand_ms:
+                await self._on_step_back()
+                now_ms = self._clock.wall_ms()
+            if now_ms - self._swept_ms > OUTAGE_MS:
+                self._occurrences.begin_again()
+            self._swept_ms = now_ms
+            swept, more = self._timers.sweep(now_ms, self._takes_flexible)
+            for due in swept:
+                if due.records:
+                    self._await_watermark(due.group, due.lane, due.records, now_ms)
+                if due.occurrences:
+                    self._occurrences.add(due.group, due.occurrences)
+                for details in due.held:
+                    if details.width:
+                        self._flows.setdefault(due.group, deque()).append(details)
+                    else:
+                        self._unnamed.setdefault(due.group, []).append(details)
+            if swept and not (self._unnamed or self._flows):
+                self._on_swept([due for due in swept if due.group not in self._inflight and self._pending.get(due.group)])
+            self._name_flows()
+            self._propose(now_ms)
+            await self._inflight.wait(patience_s)
+            self._hold_again()
+            return more or any(group not in self._inflight for group in self._flows)
+
+    def _name_flows(self) -> None:
+        """Select the due flows that the next `Fire` commands will start.
+
+        The selected flows start about `FLOW_TASKS_MAX` tasks at most. The remaining flows wait for a later pass, so that other due jobs are
+        delayed by one such batch at most.
+        """
+        capacity = FLOW_TASKS_MAX
+        for group in [group for group in self._flows if group not in self._inflight]:
+            waiting = self._flows.pop(group)
+            while waiting and capacity > 0:
+                capacity -= waiting[0].width + 1
+                self._unnamed.setdefault(group, []).append(waiting.popleft())
+            if waiting:
+                self._flows[group] = waiting  # reinserted last, so that the other groups go first next time
+            if capacity <= 0:
+                return
+
+    def _hold_again(self) -> None:
+        """Collect the completed `Fire` proposals, and have new timers set for any jobs that they listed by id but did not fire.
+
+        The `on_named` callback sets those timers.
+        """
+        for group, named, _ in self._inflight.take_completed():
+            if named:
+                self._on_named(group, named)
+
+    def _propose(self, now_ms: int) -> None:
+        """Propose a `Fire` for each group that has due jobs waiting to be fired. Skip the groups that have a proposal in flight.
+
+        This also covers jobs that an earlier `Fire` missed. A `Fire` cannot move the watermark past its log entry's timestamp, so it misses
+        jobs if the clock is set back just before the entry is stamped.
+        """
+        waiting = [group for group, pending in self._pending.items() if pending]
+        for group in dict.fromkeys((*self._unnamed, *waiting)):
+            if group not in self._inflight:
+                named = self._unnamed.pop(group, [])
+                fires = self._fire_held(named)
+                if self._pending.get(group):
+                    fires.append(Fire(now_ms))
+                self._inflight.propose(group, fires, named)
+
+    def _await_watermark(self, group: int, lane: int, records: bytes, now_ms: int) -> None:
+        """Keep due timer records until the group's watermark reaches `now_ms`, or make their jobs ready at once if it already has."""
+        if self._replicas.watermark_ms(group) >= now_ms:
+            self._on_ready(group, lane, records)  # creating an immediately due job has already moved the watermark
+        else:
+            self._pending.setdefault(group, deque()).append(_JobsAwaitingWatermark(now_ms, lane, records))
+
+    @staticmethod
+    def _fire_held(held: list[OverflowTimerRecord]) -> list[Fire]:
+        """Return `Fire` commands that fire these jobs by id, at most `HELD_MAX` each, without moving the watermark."""
+        return [
+            Fire(0, [(details.job_id, details.version) for details in held[start : start + HELD_MAX]])
+            for start in range(0, len(held), HELD_MAX)
+        ]
+
+    async def run(self) -> None:
+        with alarm(self.wakeup.wake) as set_alarm:
+            while True:
+                if await self.run_once(patience_s=PATIENCE_S):
+                    await asyncio.sleep(FLOWS_PAUSE_S if self._flows else 0)
+                    continue
+                deadline_ms = None if self.on_hold else self._timers.next_deadline_ms(self._budget.fire_delay_ms)
+                now_ms = self._clock.wall_ms()
+                self._next_ms = now_ms + IDLE_MS if deadline_ms is None else min(deadline_ms, now_ms + IDLE_MS)
+                set_alarm(self._next_ms - now_ms)
+                await self.wakeup.wait_until(self._clock.mono_ms() + self._next_ms - now_ms)
+                self._next_ms = 0

@@ -1,0 +1,421 @@
+"""Loads jobs from disk into memory: timers as they come within the horizon, and everything already due after a start or a clock step.
+
+Each row is read once, by range scans in slices of a few milliseconds. A group's *mark* (`Timers.loaded_ms`) moves before the range up to it
+is read, and the unread part of the range is recorded. If a job changes during a scan, the scan loads it if it has not reached the row yet
+(`will_read`); otherwise the command's effect does. So each job enters memory exactly once, and an interrupted scan can resume.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from wheelsched.core.clock import Clock
+from wheelsched.engine import JobCache
+from wheelsched.model import keys
+from wheelsched.model.rows import (
+    CALLBACK_INDEX_BASE,
+    KIND_JOB,
+    TIMER,
+    JobState,
+    decode_header,
+    decode_spec,
+    decode_state,
+    due_at_ms,
+    job_key_of,
+    ready_index_of,
+    split_job,
+    status_of,
+    timer_flags,
+)
+from wheelsched.model.states import LEASED, Status, TimingLane
+from wheelsched.runtime.wakeup import InterruptibleSleep
+from wheelsched.runtime.yielding import between_slices
+from wheelsched.scheduler.ready.queue_registry import QueueRegistry
+from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.scheduler.running.leases import Lease, LeaseTracker
+from wheelsched.scheduler.timers.wheels import Timers, pack
+from wheelsched.store import Rows, Store
+from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
+
+SLICE_ROWS = 500
+# Rows include payloads, so a slice has fewer rows if they are large. One slice reads about this many bytes at most.
+SLICE_BYTES = 2 * 1024 * 1024
+SLICE_ROWS_MIN = 8
+# The loader reads at least this far ahead even when there are too many timers, because less would make jobs late.
+AHEAD_MS_MIN = 10_000
+# Above this many timers the loader reads less far ahead (24 bytes each).
+TIMERS_MAX = 8_000_000
+RECHECK_MS = 1_000
+# Most slices are empty, but even those take about 0.1 ms to seek through the files of a large backlog.
+SLICES_PER_YIELD = 4
+
+Range = tuple[bytes, bytes]  # the unread keys of a group and lane: start <= key < end
+Mark = tuple[int, int]  # (fire_at ms, serial): where the spilled part of a ready queue begins
+
+
+class TimerLoader:
+    """Loads jobs from disk into memory, for the groups that this node leads.
+
+    It sets the timers of jobs as they come within the horizon. When this node becomes a group's leader, it also loads the group's due and
+    running jobs.
+
+    Args:
+        on_ready: Called with (group, lane, packed records) of jobs that are already due.
+        on_rebuilt: Called with a group once all its due and running jobs, and so all its leases, are in memory.
+        on_timers: Called after timers were added.
+        on_callback: Called for each callback job that is read.
+        on_lease: Called with the group and the state of each running job whose lease is loaded.
+        parks: Keeps a QUEUED job out of its ready queue if its job key has a large backlog, and returns whether it did.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        heads: FirstLiveKeyCache,
+        job_cache: JobCache,
+        clock: Clock,
+        timers: Timers,
+        queues: QueueRegistry,
+        leases: LeaseTracker,
+        *,
+        led: Sequence[int],
+        horizon_ms: int,
+        watermark_ms: Callable[[int], int],
+        on_ready: Callable[[int, int, bytes], None],
+        on_rebuilt: Callable[[int], None],
+        on_timers: Callable[[], None],
+        on_callback: Callable[[], None],
+        on_lease: Callable[[int, JobState], None],
+        parks: Callable[[QueueState, JobState], bool],
+    ) -> None:
+        self._store = store
+        self._heads = heads
+        self._job_cache = job_cache
+        self._is_running = False  # the job cache is filled only once this is set, to keep start-up fast
+        self._clock = clock
+        self._timers = timers
+        self._queues = queues
+        self._leases = leases
+        self._led = led
+        self._horizon_ms = horizon_ms
+        self._watermark_ms = watermark_ms
+        self._on_ready = on_ready
+        self._on_rebuilt = on_rebuilt
+        self._on_timers = on_timers
+        self._on_callback = on_callback  # called for each callback job that is read
+        self._on_lease = on_lease
+        self._parks = parks  # a job that this parks gets no ready record
+        self._lock = asyncio.Lock()
+        self._behind: dict[tuple[int, int], Range] = {}  # by (lane, group): unread rows at or below the watermark
+        self._ahead: dict[tuple[int, int], Range] = {}  # by (lane, group): unread rows above the watermark
+        self._slice_rows = SLICE_ROWS
+        self._has_new_group = False  # tells `run` to move a new group's marks before reading further
+        self._slice_count = 0
+        self._last_slice: dict[tuple[int, int], int] = {}  # by (lane, group): `_slice_count` when `run` last read from it
+        self.wakeup = InterruptibleSleep(clock)
+
+    def start(self, group: int) -> None:
+        """Begin loading the jobs of a group that has nothing in memory. This only notes the work, and wakes the loader.
+
+        `rebuild_lane` then reads the jobs whose `fire_at` the watermark has reached, and `load_ahead` reads the later ones.
+        """
+        for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
+            self._ahead.pop((lane, group), None)
+            above_ms = self._watermark_ms(group) + 1
+            self._timers.loaded_ms[lane][group] = above_ms
+            start = self._heads.lower_bound(keys.JOBS, keys.job_range(group, lane, 0)[:3])
+            self._behind[lane, group] = (start, keys.job_range(group, lane, above_ms))
+        self._has_new_group = True
+        self.wakeup.wake()
+
+    def end(self, group: int) -> None:
+        """Stop loading a group that this node no longer leads."""
+        for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
+            self._ahead.pop((lane, group), None)
+            self._behind.pop((lane, group), None)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether any group's due and running jobs (its rows at or below the watermark) are still being loaded."""
+        return bool(self._behind)
+
+    def is_rebuilding(self, group: int) -> bool:
+        """Return whether this group's due and running jobs (its rows at or below the watermark) are still being loaded."""
+        return bool(self._behind) and ((TimingLane.PRECISE, group) in self._behind or (TimingLane.FLEXIBLE, group) in self._behind)
+
+    @property
+    def is_reading(self) -> bool:
+        """Whether any jobs are still being loaded, be they already due or coming up within the horizon."""
+        return bool(self._behind or self._ahead)
+
+    def will_read(self, group: int, state: JobState) -> bool:
+        """Return whether the loader is partway through loading a range of jobs that includes this one, and has not reached it yet.
+
+        If so, the caller must not add the job to memory, because the loader will. This is O(1).
+        """
+        if not self._behind and not self._ahead:
+            return False
+        key = job_key_of(group, state)
+        ranges = (self._behind.get((state.lane, group)), self._ahead.get((state.lane, group)))
+        return any(left is not None and left[0] <= key < left[1] for left in ranges)
+
+    def cover_watermark(self, group: int) -> None:
+        """Make sure that the time up to which a group's jobs are loaded (`Timers.loaded_ms`) is later than the group's watermark.
+
+        A log entry can move the watermark beyond that time, so call this before handling an entry's effects. Otherwise a job that is due
+        between the two could become ready twice: once through the entry's effects, and again when the loader reads it.
+        """
+        watermark_ms = self._watermark_ms(group)
+        for lane, marks in enumerate(self._timers.loaded_ms):
+            if marks[group] <= watermark_ms:
+                self._move_mark(group, lane, watermark_ms + 1)
+                self.wakeup.wake()
+
+    # Loading ahead: rows above the watermark.
+
+    async def load_ahead(self) -> None:
+        """Load the timers of every group that this node leads, up to the horizon. Precise jobs are loaded before flexible ones."""
+        async with self._lock:
+            for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
+                for group in list(self._led):
+                    await self._load_group(group, lane)
+
+    async def _load_group(self, group: int, lane: int) -> None:
+        if group not in self._led:
+            return  # leadership was lost while other groups were being read
+        self._move_mark(group, lane, self._clock.wall_ms() + self._reach_ms())
+        while (lane, group) in self._ahead:
+            self._load_slice(group, lane)
+            if (lane, group) in self._ahead:
+                await asyncio.sleep(0)
+
+    def _move_mark(self, group: int, lane: int, until_ms: int) -> None:
+        """Advance `Timers.loaded_ms`, the time up to which jobs are loaded, to `until_ms` for one group and lane.
+
+        This reads nothing. The rows in the added time range are only noted as unread, and are read later.
+        """
+        marks = self._timers.loaded_ms[lane]
+        if until_ms > marks[group]:
+            start, _ = self._ahead.get((lane, group), (keys.job_range(group, lane, marks[group]), b""))
+            self._ahead[lane, group] = (start, keys.job_range(group, lane, until_ms))
+            marks[group] = until_ms
+
+    def _load_slice(self, group: int, lane: int) -> None:
+        if rows := self._next_slice(self._ahead, group, lane):
+            self._add_timers(group, lane, rows)
+            if lane == TimingLane.PRECISE and self._is_running and self._job_cache.free_bytes > 0:
+                self._job_cache.add_rows(self._store, rows)  # cache the jobs now, because there is no time to read them when they fall due
+            self._on_timers()
+
+    def _next_slice(self, ranges: dict[tuple[int, int], Range], group: int, lane: int) -> Rows:
+        """Read and return the next batch of job rows that are still to be loaded for a group and lane, and advance their range in `ranges`.
+
+        The caller must add the jobs to memory without awaiting, because `will_read` already treats them as loaded.
+        """
+        left = ranges.get((lane, group))
+        if left is None:
+            return []
+        wanted = self._slice_rows
+        rows = self._store.scan(keys.JOBS, *left, wanted)
+        if len(rows) < wanted:
+            del ranges[lane, group]
+        else:
+            ranges[lane, group] = (rows[-1][0] + b"\0", left[1])
+        if rows:
+            row_bytes = sum(len(row) for _, row in rows) // len(rows) + 1
+            self._slice_rows = max(SLICE_ROWS_MIN, min(SLICE_ROWS, SLICE_BYTES // row_bytes))
+        return rows
+
+    def _reach_ms(self) -> int:
+        """Return how far ahead to load: the horizon, halved repeatedly while there are more than `TIMERS_MAX` timers."""
+        reach, count = self._horizon_ms, len(self._timers)
+        while count > TIMERS_MAX and reach > AHEAD_MS_MIN:
+            reach, count = reach // 2, count // 2
+        return max(reach, min(AHEAD_MS_MIN, self._horizon_ms))
+
+    def _add_timers(self, group: int, lane: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
+        packed: list[bytes] = []
+        for key, row in rows:
+            _, _, fire_at_ms, serial, job_id = keys.parse_job_key(key)
+            header = decode_header(row)
+            queue = self._queues.ensure(header.tenant, header.queue)
+            if header.callback:
+                self._on_callback()
+            if header.held:
+                state = self._state(group, job_id)
+                if state is not None:
+                    self._timers.add(group, state, queue)
+                continue
+            if header.start_deadline:
+                spec = decode_spec(split_job(row)[0])
+                self._leases.watch_start(job_id, fire_at_ms + spec.start_deadline_ms)
+            flags = timer_flags(queue.number, header.priority, KIND_JOB, header.callback)
+            packed.append(TIMER.pack(fire_at_ms, serial, header.version, flags))
+        self._timers.add_records(group, lane, b"".join(packed))
+
+    def _state(self, group: int, job_id: bytes) -> JobState | None:
+        row = self._store.get(keys.STATE, keys.state_key(group, job_id))
+        return None if row is None else decode_state(row)
+
+    def next_row_ms(self) -> int | None:
+        """Return the earliest `fire_at` that has not been loaded yet, or None. A virtual clock must not jump past it."""
+        found = []
+        for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
+            for group in self._led:
+                start = keys.job_range(group, lane, self._timers.loaded_ms[lane][group])
+                rows = self._store.scan(keys.JOBS, start, keys.prefix_end(start[:3]), 1)
+                if rows:
+                    found.append(keys.parse_job_key(rows[0][0])[2])
+        return min(found, default=None)
+
+    async def run(self) -> None:
+        self._is_running = True
+        while True:
+            # Move the marks at least three times per horizon, so that timers are loaded well before they are due.
+            again_ms = self._clock.mono_ms() + min(RECHECK_MS, self._horizon_ms // 3 + 1)
+            until_ms = self._clock.wall_ms() + self._reach_ms()
+            for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
+                for group in self._led:
+                    self._move_mark(group, lane, until_ms)
+            self._has_new_group = False
+            while self.is_reading and not self._has_new_group:
+                async with self._lock:
+                    has_more = self._read_next()
+                if has_more or not self._slice_count % SLICES_PER_YIELD:
+                    await (asyncio.sleep(0) if has_more or self._behind else between_slices())
+                    if self._clock.mono_ms() >= again_ms:
+                        break
+            if not self.is_reading:
+                await self.wakeup.wait_until(again_ms)
+
+    def _read_next(self) -> bool:
+        """Load one batch of due jobs and one batch of timers, for the group and lane whose turn it is. Return whether it has more to load.
+
+        Precise jobs come first. Groups take turns, so that one group's backlog does not hold up another's jobs and timers. The turns carry
+        over changes of leadership, so a node that keeps losing and regaining its groups does not always start with the same group.
+        """
+        if not self.is_reading:
+            return False
+        lane, group = key = min((*self._behind, *self._ahead), key=lambda each: (each[0], self._last_slice.get(each, 0)))
+        self._slice_count += 1
+        self._last_slice[key] = self._slice_count
+        if key in self._behind:
+            self._rebuild_slice(group, lane)
+        self._load_slice(group, lane)
+        return key in self._behind or key in self._ahead
+
+    # Rebuilding after a start or a clock step: rows at or below the watermark.
+
+    async def rebuild_lane(self, lane: int) -> None:
+        """Load the unfinished jobs of one lane (precise or flexible) whose `fire_at` the watermark has passed, in all led groups.
+
+        Each job goes into a ready queue, the timers or the leases, according to its state.
+        """
+        async with self._lock:
+            for group in list(self._led):
+                await self._rebuild_group(group, lane)
+
+    async def _rebuild_group(self, group: int, lane: int) -> None:
+        while (lane, group) in self._behind:
+            self._rebuild_slice(group, lane)
+            if (lane, group) in self._behind:
+                await asyncio.sleep(0)
+
+    def _rebuild_slice(self, group: int, lane: int) -> None:
+        self._restore(group, lane, self._next_slice(self._behind, group, lane))
+        if not self.is_rebuilding(group):
+            self._on_rebuilt(group)
+
+    def _restore(self, group: int, lane: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
+        job_ids = [keys.parse_job_key(key)[4] for key, _ in rows]
+        states = self._store.multiget(keys.STATE, [keys.state_key(group, job_id) for job_id in job_ids])
+        watermark = self._watermark_ms(group)
+        ready: list[tuple[JobState, QueueState]] = []
+        for row in states:
+            if row is None:
+                continue
+            state = decode_state(row)
+            queue = self._queues.ensure(state.tenant, state.queue)
+            if state.callback:
+                self._on_callback()
+            if state.status in LEASED:
+                self._leases.grant(state, is_claim=False)
+                self._on_lease(group, state)
+            elif status_of(state, watermark) == Status.QUEUED:
+                if state.run is not None and self._parks(queue, state):
+                    queue.make_ready(group, lane, ready_index_of(state), b"", 1)
+                else:
+                    ready.append((state, queue))
+            elif state.held or due_at_ms(state) > watermark:
+                self._timers.add(group, state, queue)
+            if state.start_deadline_ms >= 0 and state.attempt == 0 and not (state.held and state.run is not None):
+                self._leases.watch_start(state.job_id, state.fire_at_ms + state.start_deadline_ms)
+        self._on_ready(group, lane, pack(ready))
+
+    def find_lease(self, group: int, job_id: bytes) -> Lease | None:
+        """Load a running job's lease ahead of its turn, while this new leader is still loading the job's group.
+
+        Return the lease, or None if the job is not running or the loader has already reached it.
+
+        The job's worker may send a heartbeat during the loading. If it were told that the lease is gone, it would abandon work that no
+        other worker may take over until the lease expires.
+        """
+        if not self.is_rebuilding(group):
+            return None
+        state = self._state(group, job_id)
+        if state is None or state.status not in LEASED or not self.will_read(group, state):
+            return None
+        self._leases.grant(state, is_claim=False)
+        self._on_lease(group, state)
+        return self._leases.get(job_id)
+
+    # Refilling spilled ready queues from the queue's index rows.
+
+    def refill(self, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int) -> tuple[bytes, Mark | None]:
+        """Read back from disk the jobs that did not fit in one ready queue, scanning about `rows_max` index rows.
+
+        `mark` is the (fire_at, serial) to start from. Return (the jobs' packed records, the position to continue from). That position is
+        None once all the ready queue's jobs have been read.
+        """
+        found: list[tuple[Mark, int]] = []
+        complete_below: Mark | None = None
+        of_group_max = rows_max // max(len(self._led), 1) + 8
+        for group in self._led:
+            records, reached = self._refill_group(group, queue, lane, ready_index, mark, of_group_max)
+            if reached is not None and not records and queue.settings.limits_keys:
+                # Probably the backlog of one large key, all of it in this group: pass over it in longer strides.
+                records, reached = self._refill_group(group, queue, lane, ready_index, reached, rows_max)
+            found += records
+            if reached is not None:
+                complete_below = reached if complete_below is None else min(complete_below, reached)
+        if complete_below is not None:
+            # Records beyond the lowest mark that any group reached must wait for the next refill, because that group may have earlier jobs
+            # that are still unread.
+            found = [item for item in found if item[0] < complete_below]
+        flags = timer_flags(queue.number, ready_index % CALLBACK_INDEX_BASE, KIND_JOB, ready_index >= CALLBACK_INDEX_BASE)
+        return b"".join(TIMER.pack(at_ms, low, version, flags) for (at_ms, low), version in sorted(found)), complete_below
+
+    def _refill_group(
+        self, group: int, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int
+    ) -> tuple[list[tuple[Mark, int]], Mark | None]:
+        prefix = keys.queue_prefix(group, queue.tenant, queue.name)
+        start = prefix + mark[0].to_bytes(8, "big") + mark[1].to_bytes(8, "big")
+        end = prefix + keys.time_prefix(self._watermark_ms(group) + 1)
+        rows = self._store.scan(keys.INDEX, start, end, rows_max)
+        watermark = self._watermark_ms(group)
+        job_ids = [keys.parse_place(key[-keys.PLACE_BYTES :])[2] for key, _ in rows]
+        states = self._store.multiget(keys.STATE, [keys.state_key(group, job_id) for job_id in job_ids])
+        records = []
+        for row in states:
+            state = None if row is None else decode_state(row)
+            if state is None or state.lane != lane or ready_index_of(state) != ready_index or status_of(state, watermark) != Status.QUEUED:
+                continue
+            if (left := self._ahead.get((lane, group))) is not None and left[0] <= job_key_of(group, state) < left[1]:
+                continue  # the scan makes its timer from the job row alone, so the job must not be claimed before that
+            if state.run is None or not self._parks(queue, state):
+                records.append(((state.fire_at_ms, state.serial), state.version))
+        if len(rows) < rows_max:
+            return records, None
+        at_ms, serial, _ = keys.parse_place(rows[-1][0][-keys.PLACE_BYTES :])
+        return records, (at_ms, serial + 1)

@@ -1,0 +1,1 @@
+"""The queues, with their due jobs in claim order."""

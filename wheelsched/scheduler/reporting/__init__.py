@@ -1,0 +1,1 @@
+"""Reads the leader's memory for listings, diagnostics and metrics."""

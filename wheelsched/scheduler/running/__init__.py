@@ -1,0 +1,1 @@
+"""The leases of running jobs."""

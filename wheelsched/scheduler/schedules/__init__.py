@@ -1,0 +1,1 @@
+"""Decides whether each occurrence of a schedule runs, and computes the next one."""

@@ -1,0 +1,1 @@
+"""The timers of the jobs that will fall due within the horizon."""

@@ -1,0 +1,95 @@
+"""Reads QUEUED jobs back from disk after their ready queue has overflowed.
+
+A ready queue holds a bounded number of records. Once it is full it *spills*: later jobs stay on disk only, until it runs low.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from wheelsched.model.rows import CALLBACK_INDEX_BASE
+from wheelsched.scheduler.claims.broker import ClaimBroker
+from wheelsched.scheduler.firing.fire_loop import FireLoop
+from wheelsched.scheduler.firing.timer_loader import TimerLoader
+from wheelsched.scheduler.parking.job_key_concurrency import JobKeyBacklogParker
+from wheelsched.scheduler.ready.queue_registry import QueueRegistry
+from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.scheduler.running.lease_deadline_stash import LeaseDeadlineStash
+from wheelsched.scheduler.running.leases import Lease
+
+# One refill reads this many index rows and their states, which takes about 4 ms.
+REFILL_ROWS = 512
+REFILL_INTERVAL_S = 0.02
+# The interval while no ready queue has overflowed. It must stay well below `lease_deadline_stash.STALL_MS`.
+IDLE_INTERVAL_S = 0.06
+
+
+class ReadyQueueRefiller:
+    """The background loop that reads QUEUED jobs back from disk into the ready queues that had no room for them.
+
+    It also looks up the jobs that `JobKeyBacklogParker` has set aside because their job key may have a large backlog.
+    """
+
+    def __init__(
+        self,
+        queues: QueueRegistry,
+        loader: TimerLoader,
+        large_keys: JobKeyBacklogParker,
+        claims: ClaimBroker,
+        firing: FireLoop,
+        suspended: LeaseDeadlineStash[Lease],
+    ) -> None:
+        self._queues = queues
+        self._loader = loader
+        self._large_keys = large_keys
+        self._claims = claims
+        self._firing = firing
+        self._suspended = suspended
+
+    async def run(self) -> None:
+        """Keep reading jobs back from disk into the ready queues that have overflowed, until cancelled.
+
+        A ready queue is refilled before it runs empty, by one batch per event loop iteration.
+        """
+        while True:
+            self._suspended.tick()  # stall detection borrows this loop, because a timer of its own would cost an idle node CPU
+            if not await self.run_once():
+                await asyncio.sleep(REFILL_INTERVAL_S if self._queues.spilled() else IDLE_INTERVAL_S)
+
+    async def run_once(self) -> bool:
+        """Read one batch of jobs from disk for each overflowed ready queue that is running low. Return False if there was nothing to do."""
+        busy = False
+        if (sorted_queue := self._large_keys.sort_slice()) is not None:
+            unpark_keys(self._large_keys, self._claims)
+            self._claims.serve(sorted_queue)
+            busy = True
+            await self._firing.yield_to_due_jobs()
+            await asyncio.sleep(0)
+        for queue in self._queues.spilled():
+            for lane, ready_index, _ in list(queue.spilled()):
+                if (
+                    ready_index >= CALLBACK_INDEX_BASE or len(queue.ready_queue(lane, ready_index)) > 2 * REFILL_ROWS
+                ):  # yield only if workers have enough jobs left
+                    await self._firing.yield_to_due_jobs()
+                self._refill_slice(queue, lane, ready_index)
+                busy = True
+                await asyncio.sleep(0)
+        return busy
+
+    def _refill_slice(self, queue: QueueState, lane: int, ready_index: int) -> None:
+        mark = queue.ready_queue(lane, ready_index).spilled_from
+        if mark is None:
+            return  # a concurrent `run_once` has finished the refill
+        records, reached = self._loader.refill(queue, lane, ready_index, mark, REFILL_ROWS)
+        queue.note_refill(lane, ready_index, reached, records)
+        unpark_keys(self._large_keys, self._claims)
+        self._claims.serve(queue)
+
+
+def unpark_keys(large_keys: JobKeyBacklogParker, claims: ClaimBroker) -> None:
+    """Requeue the next waiting jobs of the job keys whose jobs have changed, as far as their concurrency limits allow.
+
+    Waiting workers get the requeued jobs at the end of this loop iteration.
+    """
+    for queue in large_keys.unpark_changed():
+        claims.serve_soon(queue)

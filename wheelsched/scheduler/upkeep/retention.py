@@ -1,0 +1,305 @@
+"""Finds finished jobs that have outlived their queue's retention, and proposes `PurgeFinishedJobs` commands for them in slices.
+
+Finished jobs are stored in one key range per group, queue and status, and there may be millions of jobs or of ranges. To avoid useless
+scans, each scan works out the earliest time at which the next could find an expired job. Until then the queue costs nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from wheelsched.cluster.replication import MultiRaft
+from wheelsched.cluster.replication.inflight_proposals import InflightProposals
+from wheelsched.core.clock import Clock
+from wheelsched.core.limits import DEAD_RETENTION_MS, KEEP_KEYED_MS
+from wheelsched.model import keys
+from wheelsched.model.commands import PurgeFinishedJobs
+from wheelsched.model.fan_out import link_of, needs_child
+from wheelsched.model.flows import needs_task_job
+from wheelsched.model.idempotency import kept_until_ms
+from wheelsched.model.rows import JobState, decode_done, decode_state
+from wheelsched.model.states import FINAL, Status
+from wheelsched.runtime.wakeup import InterruptibleSleep
+from wheelsched.runtime.yielding import between_slices
+from wheelsched.scheduler.ready.queue_registry import QueueRegistry
+from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.store import Rows, Store
+
+SLICE_JOBS = 100
+# The most slices without an expired job that one sweep reads in a range. The next sweep continues after them.
+SLICES_MAX = 10
+# Rows are ordered by `fire_at`, so a job that finishes very late lands among rows that were already scanned. Those are scanned again after
+# the retention period or this long, whichever is longer.
+STRETCH_MS_MIN: Final = 3_600_000
+# How often the expired tasks of a running flow, or children of an unfinished parent, are checked for whether that job has finished.
+RUNNING_FLOW_RECHECK_MS: Final = 60_000
+# How long to wait for a purge to be applied. Purging is not urgent, so a slower group is skipped until it responds.
+PATIENCE_S: Final = 1.0
+QUEUES_PER_ITERATION: Final = 1_000
+_NEVER_MS: Final = 1 << 62
+_LAST: Final = b"\xff" * 24  # a position after every job in a range
+_PURGED = sorted((*FINAL, Status.DISCARDED))
+
+
+class _ScannedRange(NamedTuple):
+    """A key range of finished jobs that was scanned for expired ones, and needs no new scan before `check_at_ms`.
+
+    `end` is the key at which the range ends, without the prefix that all its keys share. `job_count` is how many unexpired jobs it had.
+    """
+
+    end: bytes
+    check_at_ms: int
+    job_count: int
+
+
+@dataclass(slots=True)
+class _NextPurgeScan:
+    """When a queue should next be scanned. This is valid only while the queue's retention is still `retention_ms`."""
+
+    retention_ms: int
+    at_ms: int = 0
+
+
+class JobPurger:
+    """The loop that deletes finished jobs once their retention period is over, in the groups that this node leads.
+
+    A subclass in `services/blobs/job_archive.py` archives them first.
+    """
+
+    is_thorough = False  # if True, a sweep ignores `SLICES_MAX`
+
+    def __init__(
+        self, queues: QueueRegistry, store: Store, replicas: MultiRaft, clock: Clock, *, led: Sequence[int], interval_s: float
+    ) -> None:
+        self._queues = queues
+        self._store = store
+        self._replicas = replicas
+        self._clock = clock
+        self._led = led
+        self._interval_ms = int(interval_s * 1000)
+        self.on_hold = False
+        self.wait_out_burst: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)  # see `FlexibleBudget`
+        self._next_ms = 0
+        self._swept_ms: int | None = None  # when the previous sweep began
+        self._next_scans: dict[QueueState, _NextPurgeScan] = {}
+        self._begun: set[int] = set()  # newly led groups, which have not been scanned yet
+        self._stretches: dict[tuple[int, int, int], list[_ScannedRange]] = {}  # by (group, queue number, status), in key order
+        self._inflight: InflightProposals[None] = InflightProposals(replicas, on_late=lambda: None)
+        self._lock = asyncio.Lock()
+        self._wakeup = InterruptibleSleep(clock)
+
+    def begin(self, group: int) -> None:
+        """Note that this node has begun to lead a group, so that the next purge scans all queues in that group for expired jobs."""
+        self._begun.add(group)
+
+    def end(self, group: int) -> None:
+        """Drop the state of a group that this node no longer leads."""
+        self._begun.discard(group)
+        self._inflight.forget(group)
+        self._forget(range_id for range_id in self._stretches if range_id[0] == group)
+
+    def _forget(self, range_ids: Iterable[tuple[int, int, int]]) -> None:
+        for range_id in list(range_ids):
+            self._stretches.pop(range_id, None)
+
+    async def run_once(self) -> int:
+        """Purge the expired jobs of all queues if the purge interval has passed, and return how many were removed."""
+        async with self._lock:
+            now_ms = self._clock.wall_ms()
+            if self.on_hold or not self._is_time(now_ms):
+                return 0
+            self._next_ms = now_ms + self._interval_ms
+            return await self._sweep(now_ms)
+
+    def _is_time(self, now_ms: int) -> bool:
+        return now_ms >= self._next_ms
+
+    async def _sweep(self, now_ms: int) -> int:
+        begun, self._begun = self._begun, set()
+        removed = 0
+        queues = list(self._queues)
+        if deleted := {queue.number for queue in self._next_scans.keys() - queues}:  # queues deleted with their tenants
+            self._next_scans = {queue: next_scan for queue, next_scan in self._next_scans.items() if queue.number not in deleted}
+            self._forget(range_id for range_id in self._stretches if range_id[1] in deleted)
+        for number, queue in enumerate(queues):
+            if groups := self._groups_to_scan(queue, begun, now_ms):
+                await self.wait_out_burst()
+                removed += await self._scan_queue(queue, groups, now_ms)
+            if groups or not number % QUEUES_PER_ITERATION:
+                await between_slices()  # a queue takes about a hundred seeks, so yield to the event loop
+        self._swept_ms = now_ms
+        return removed
+
+    def _forget_looks(self) -> None:
+        """Forget the results of earlier scans for expired jobs, so that the next purge scans everything again."""
+        self._next_scans.clear()
+        self._swept_ms = None
+        self._stretches.clear()
+
+    def _groups_to_scan(self, queue: QueueState, begun: set[int], now_ms: int) -> list[int]:
+        """Return the groups in which to scan a queue for expired jobs.
+
+        If the queue's next scan is due, those are all the groups that this node leads. Otherwise they are only the ones in `begun`, which
+        it has just begun to lead.
+        """
+        next_scan = self._next_scans.get(queue)
+        retention_ms = queue.settings.retention_ms
+        if next_scan is None:
+            # A queue that has appeared since the previous sweep has only newer jobs, except in the groups in `begun`.
+            at_ms = 0 if self._swept_ms is None else self._swept_ms + min(retention_ms, KEEP_KEYED_MS)
+            next_scan = self._next_scans[queue] = _NextPurgeScan(retention_ms, at_ms)
+        elif next_scan.retention_ms != retention_ms:
+            self._forget((group, queue.number, status) for group in self._led for status in _PURGED)
+            next_scan.retention_ms, next_scan.at_ms = retention_ms, 0
+        if next_scan.at_ms > now_ms:
+            return [group for group in self._led if group in begun]
+        # Neither a job that finishes from now on, nor the tombstone of one that is discarded, can expire before this time.
+        next_scan.at_ms = now_ms + min(retention_ms, KEEP_KEYED_MS)
+        return list(self._led)
+
+    async def _scan_queue(self, queue: QueueState, groups: Sequence[int], now_ms: int) -> int:
+        """Remove a queue's expired jobs and schedule its next scan. Return how many jobs were removed."""
+        next_scan = self._next_scans[queue]
+        removed = 0
+        for status in _PURGED:
+            # Tombstones of discarded jobs are not counted in `cells`, so their ranges are always scanned.
+            if status == Status.DISCARDED or any(queue.cells[status * 3 : status * 3 + 3]):
+                for group in groups:
+                    count, at_ms = await self._purge(group, queue, status, now_ms)
+                    removed += count
+                    next_scan.at_ms = min(next_scan.at_ms, at_ms)
+        return removed
+
+    async def _purge(self, group: int, queue: QueueState, status: Status, now_ms: int) -> tuple[int, int]:
+        """Remove the expired jobs of one group, queue and status.
+
+        Return how many there were, and the earliest time at which another could expire.
+        """
+        retention_ms = self._retention_ms(queue, status)
+        prefix = keys.done_prefix(group, queue.tenant, queue.name, status)
+        range_id = (group, queue.number, status)
+        known_stretches = self._stretches.pop(range_id, ())
+        if not self._store.scan(keys.DONE, prefix, keys.prefix_end(prefix), 1):
+            return 0, _NEVER_MS  # most ranges are empty
+        # A job finishes at or after its `fire_at`, so jobs that were due later cannot have expired. The exceptions are cancelled and
+        # discarded jobs, which may finish earlier.
+        end = _LAST if status in (Status.CANCELLED, Status.DISCARDED) else keys.time_prefix(max(now_ms - retention_ms, 0))
+        stretches: list[_ScannedRange] = []
+        removed = 0
+        # The extra stretch at the end stands for the rows that have never been scanned.
+        for known in (*known_stretches, _ScannedRange(end, 0, 0)):
+            if known.check_at_ms > now_ms:
+                _append(stretches, known)
+                continue
+            after = stretches[-1].end if stretches else b""
+            command = PurgeFinishedJobs(queue.tenant, queue.name, status, now_ms - retention_ms, SLICE_JOBS, after)
+            removed += await self._scan_stretch(group, command, known.end, retention_ms, stretches)
+        if len(stretches) > 1 and group in self._led:
+            # A single stretch is not worth keeping: it is quick to rescan, and every queue may have one.
+            self._stretches[range_id] = stretches
+        later = self._store.scan(keys.DONE, prefix + end, keys.prefix_end(prefix), 1)
+        at_ms = [keys.parse_place(key[-keys.PLACE_BYTES :])[0] + retention_ms + 1 for key, _ in later]
+        return removed, min((*at_ms, *(stretch.check_at_ms for stretch in stretches)), default=_NEVER_MS)
+
+    async def _scan_stretch(
+        self, group: int, command: PurgeFinishedJobs, end: bytes, retention_ms: int, stretches: list[_ScannedRange]
+    ) -> int:
+        """Remove the expired jobs with keys between `command.after` and `end`, and return how many were removed.
+
+        Append the key ranges of the remaining jobs to `stretches`, each with the time at which to scan it again.
+        """
+        now_ms = command.before_ms + retention_ms
+        prefix = keys.done_prefix(group, command.tenant, command.queue, command.status)
+        removed = empty_slices = 0
+        while empty_slices < SLICES_MAX or self.is_thorough:
+            start = prefix + command.after + b"\0" if command.after else prefix
+            rows = self._store.scan(keys.DONE, start, prefix + end + b"\0", SLICE_JOBS)
+            ends = [
+                (state, at_ms if at_ms > now_ms else self._needed_until_ms(group, state, now_ms))
+                for state, at_ms in _over_at_ms(rows, retention_ms)
+            ]
+            left_ms = [at_ms for _, at_ms in ends if at_ms > now_ms]
+            if over := [state for state, at_ms in ends if at_ms <= now_ms]:
+                count = await self._remove(group, command, over)
+                removed += count
+                if count < len(over):
+                    break  # the group did not respond, or other jobs were inserted in the range
+            else:
+                empty_slices += 1
+            if rows:
+                command = replace(command, after=rows[-1][0][len(prefix) :])
+            if left_ms:
+                # Jobs that finish later may land among these rows; see `STRETCH_MS_MIN`.
+                check_at_ms = min(*left_ms, now_ms + max(retention_ms, STRETCH_MS_MIN))
+                _append(stretches, _ScannedRange(command.after, check_at_ms, len(left_ms)))
+            if len(rows) < SLICE_JOBS:
+                return removed
+            await between_slices()  # yield, since there may be millions of rows
+        _append(stretches, _ScannedRange(end, now_ms, 0))  # the next sweep continues here
+        return removed
+
+    def _needed_until_ms(self, group: int, state: JobState, now_ms: int) -> int:
+        """Return when to look at an expired job again if its flow or its parent still needs it, or `now_ms` if it can be purged."""
+        run = state.run
+        if run is None or self._replicas.group_state(group).format < 3:
+            return now_ms
+        owner_id = run.flow_run or (link_of(state).parent if state.status != Status.DISCARDED else b"")
+        row = self._store.get(keys.STATE, keys.state_key(group, owner_id)) if owner_id else None
+        owner = None if row is None else decode_state(row)
+        if owner is None or not (needs_task_job if run.flow_run else needs_child)(owner, state):
+            return now_ms
+        return now_ms + (STRETCH_MS_MIN if owner.status == Status.DEAD else RUNNING_FLOW_RECHECK_MS)
+
+    @staticmethod
+    def _retention_ms(queue: QueueState, status: Status) -> int:
+        if status == Status.DEAD:
+            return max(DEAD_RETENTION_MS, queue.settings.retention_ms)
+        # A discarded job's tombstone has its own expiry (`keep_until`), until which its idempotency key is rejected.
+        return 0 if status == Status.DISCARDED else queue.settings.retention_ms
+
+    async def _remove(self, group: int, command: PurgeFinishedJobs, over: Sequence[JobState]) -> int:
+        """Remove a batch of expired jobs by proposing `command`, and return how many were handled.
+
+        `over` has the jobs that `command` currently selects. It is for subclasses, which override this method.
+        """
+        return await self._propose(group, command)
+
+    async def _propose(self, group: int, command: PurgeFinishedJobs) -> int:
+        """Propose a purge and return how many jobs it removed.
+
+        Return 0 if the purge does not complete within `PATIENCE_S`. If the group's previous purge is still pending, propose nothing and
+        return 0.
+        """
+        self._inflight.take_completed()
+        if group in self._inflight:
+            return 0
+        self._inflight.propose(group, [command], None)
+        await self._inflight.wait(PATIENCE_S)
+        return sum(
+            reply.count for _, _, replies in self._inflight.take_completed() if not isinstance(replies, Exception) for reply in replies
+        )
+
+    async def run(self) -> None:
+        while True:
+            await self.run_once()
+            await self._wakeup.wait_until(self._clock.mono_ms() + self._interval_ms)
+
+
+def _append(stretches: list[_ScannedRange], stretch: _ScannedRange) -> None:
+    """Append a scanned key range to the list. Merge it with the previous one if both have few jobs, so that the list stays short."""
+    if stretches and stretches[-1].job_count + stretch.job_count <= SLICE_JOBS:
+        last = stretches.pop()
+        stretch = _ScannedRange(stretch.end, min(last.check_at_ms, stretch.check_at_ms), last.job_count + stretch.job_count)
+    stretches.append(stretch)
+
+
+def _over_at_ms(rows: Rows, retention_ms: int) -> list[tuple[JobState, int]]:
+    """Return the state of each finished job with the time at which it expires."""
+    states = [decode_done(row).state for _, row in rows]
+    return [(state, max(state.finished_at_ms + retention_ms + 1, kept_until_ms(state))) for state in states]
