@@ -12,9 +12,11 @@ import yaml
 from http_calls import Http, wait_until
 
 from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.machines import Machines
 from tests.harness.process import NodeProcess, start_fork_server
 from tests.harness.restore_crashes import restore_until
 from wheelsched.client import Client
+from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.store import StoreError
@@ -82,6 +84,34 @@ def test_nodes_are_restored_separately_into_more_groups_and_start_their_own_time
     assert code == 1 and "--timeline" in error and error.count("can be restored from") == 2
 
 
+def test_the_blobs_of_all_processes_of_a_machine_are_backed_up_and_restored(tmp_path, call):
+    if sys.platform != "linux":
+        pytest.skip("needs Linux")
+    url = (tmp_path / "backup").as_uri()
+    machine = Machines(tmp_path / "machine", 1, 2, group_count=4, settings={"backups.url": url, "backups.lag_max_s": 1})
+    try:
+        machine.start()
+        for number in (1, 2) * 4:
+            with Client(machine.own_url("n1", number)) as client:
+                job = client.jobs.create("blobs", payload_ref=client.put_blob(BLOB))
+        wait_until_restorable(machine, machine.ask("n1", f"/v1/jobs/{job.job_id}")["created_at"])
+    finally:
+        machine.kill()
+    machine.folder.joinpath("n1").rename(tmp_path / "lost")
+    code, _, error = call("restore", url, "-c", machine.file, "--node", "n1")
+    assert code == 0, error
+    assert [blob.read_bytes() for blob in machine.folder.rglob("blob_*")] == [BLOB] * 8
+    assert len(list(machine.folder.glob("n1/blobs/*/*/*"))) == 8
+
+
+def wait_until_restorable(cluster, at):
+    def is_covered():
+        until = (cluster.ask("n1", "/v1/backups/continuous") or {}).get("restorable_until")
+        return bool(until) and parse_instant(until) > parse_instant(at) + 1_000
+
+    cluster.wait(f"the backup covers {at}", is_covered, pause_s=0.2)
+
+
 def stored_jobs(data_dir):
     store = RocksStore(data_dir, StoreSettings(), identity=None)
     try:
@@ -90,7 +120,7 @@ def stored_jobs(data_dir):
         store.close()
 
 
-@pytest.mark.parametrize(("processes", "group_count", "has_blobs", "steps"), [(1, 2, True, 7), (2, 4, False, 7), (1, 2, False, 6)])
+@pytest.mark.parametrize(("processes", "group_count", "has_blobs", "steps"), [(1, 2, True, 7), (2, 4, True, 7), (1, 2, False, 6)])
 def test_a_restore_that_is_killed_at_any_step_installs_all_or_nothing_and_can_be_run_again(
     backup, tmp_path, call, processes, group_count, has_blobs, steps
 ):

@@ -19,6 +19,7 @@ from wheelsched.core.progress import describe_remaining, percent_done
 from wheelsched.core.settings import Settings
 from wheelsched.core.urls import check_store_url
 from wheelsched.model.keys import META_GROUP
+from wheelsched.runtime.per_process_settings import has_local_blobs
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -263,7 +264,7 @@ async def _fetch_blobs(reader: TimelineReader, folder: Path, settings: Settings,
         for name in names:
             await reader.copy_blob(name, local)
             advance(1)
-    if not settings.blobs.url:
+    if has_local_blobs(settings):
         return folder
     shared = ObjectStore(settings.blobs.url, "blobs.url")
     for name in names:

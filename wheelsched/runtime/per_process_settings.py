@@ -14,7 +14,14 @@ from pathlib import Path
 from msgspec import inspect
 from msgspec.structs import replace
 
-from wheelsched.core.node_process_layout import PROCESSES_NAME, machines_of, process_addresses, process_name, process_peer_address
+from wheelsched.core.node_process_layout import (
+    PROCESSES_NAME,
+    machines_of,
+    process_addresses,
+    process_name,
+    process_peer_address,
+    split_process_name,
+)
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import KEYS, data_dir
 
@@ -22,6 +29,18 @@ from wheelsched.runtime.config import KEYS, data_dir
 def process_directory(machine: Settings, number: int) -> Path:
     """Return the data directory of one of a machine's processes."""
     return data_dir(machine) if number == 1 else data_dir(machine) / PROCESSES_NAME / str(number)
+
+
+def has_local_blobs(process: Settings) -> bool:
+    """Return whether a process's blobs are in the data directory of a single machine, so that they would be lost with it."""
+    cluster = process.cluster
+    if not cluster.nodes:
+        return not process.blobs.url
+    if cluster.processes == 1 or len(cluster.nodes) > cluster.processes:
+        return False
+    own = data_dir(process).absolute()
+    machine = own if split_process_name(process.node.id)[1] == 1 else own.parent.parent
+    return process.blobs.url == (machine / "blobs").as_uri()
 
 
 def generated_secret_file(machine: Settings) -> Path | None:

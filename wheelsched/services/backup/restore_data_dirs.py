@@ -110,7 +110,7 @@ def restore(
     """Create the data directories of `nodes`, and of all their processes, from a backup. All are checked before any is written.
 
     With `hold`, the restored cluster starts no jobs until an operator releases it. `on_rows` is called with the row count of each chunk.
-    `blobs` is a directory of blobs for a single node. `replay` supplies the data groups, if `folder` has only the meta group.
+    `blobs` is a directory of blobs for a single machine. `replay` supplies the data groups, if `folder` has only the meta group.
     Raise `BackupUnusable` if the backup is damaged, and `StoreError` if a directory is not empty, is in use or cannot be written.
     """
     targets = _targets(settings, nodes)
@@ -121,7 +121,10 @@ def restore(
         for target in targets:
             directories.append(DataDirectory(data_dir(target)))
             _check_empty(directories[-1].path, mark)
-        made = [_stage_node(folder, manifest, target, hold, on_rows, mark, blobs, replay) for target in targets]
+        made = [
+            _stage_node(folder, manifest, target, hold, on_rows, mark, blobs if target is targets[0] else None, replay)
+            for target in targets
+        ]
         for directory in directories:
             _install(directory.path)
         for directory in directories:

@@ -23,6 +23,7 @@ from wheelsched.model import keys
 from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
+from wheelsched.runtime.per_process_settings import has_local_blobs
 from wheelsched.runtime.yielding import between_slices
 from wheelsched.store import Store
 from wheelsched.store.object_store import MEMORY_URL, PIECE_BYTES, ObjectStore
@@ -74,13 +75,13 @@ class BlobService:
         self._is_held = is_held
         self._folder = data_dir(settings).absolute() if settings.store.kind == "rocksdb" else None
         url = settings.blobs.url
-        self.is_local = not url and not settings.cluster.nodes
+        self.is_local = has_local_blobs(settings)
         # A restore from a continuous backup needs the blobs of its time. The backup has its own copies of local ones.
         self._keep_ms = settings.backups.keep_s * 1_000 if settings.backups.url and not self.is_local else 0
-        self.upload_count = 0
-        if self.is_local:
+        if self.is_local and not url:
             url = MEMORY_URL if self._folder is None else (self._folder / "blobs").as_uri()
         self.objects = ObjectStore(url, "blobs.url", is_patient=False) if url else None
+        self._may_be_shared = bool(url) and not self.is_local
         self._uploading: list[str] = []  # the tenant of each upload in progress
         self._writing = asyncio.Lock()
         self._sweep_at_ms = 0
@@ -97,6 +98,8 @@ class BlobService:
     async def put(self, tenant: str, body: AsyncIterator[bytes], *, by_content: bool = False) -> tuple[str, int]:
         """Store a blob and return (reference, size). With `by_content`, the reference ends in a content digest instead of random bytes."""
         objects = self._required()
+        if self._may_be_shared and self._is_held():
+            raise Unavailable("a cluster on hold writes nothing to blobs.url; retry after `wheelsched cluster release`", retry_after_s=1)
         if len(self._uploading) >= (UPLOADS_MAX if tenant in self._uploading else 2 * UPLOADS_MAX):
             raise Unavailable(
                 f"{UPLOADS_MAX} blob uploads are already in progress; nothing was accepted, so retry shortly", retry_after_s=1
@@ -112,7 +115,6 @@ class BlobService:
             now_ms = self._clock.wall_ms()
             ref = make_ref(now_ms, tail)
             await objects.put(f"{_day(now_ms)}/{tenant}/{ref}", file)
-            self.upload_count += 1
         except OSError as error:
             raise Unavailable(f"the blob cannot be received: {error.strerror}; nothing was accepted", retry_after_s=1) from error
         finally:
@@ -162,6 +164,8 @@ class BlobService:
 
     async def sweep_store(self, objects: ObjectStore, tenant: str, before_ms: int, keep_ms: int) -> bool:
         """Like `sweep`, for any store of this cluster's blobs. A blob is deleted `keep_ms` after a sweep first finds it unreferenced."""
+        if self._is_held():  # this may be a copy of the cluster that owns the blobs
+            return False
         with LogAndSuppressErrors("blob sweep"):
             return await self._sweep(objects, tenant, before_ms, keep_ms)
         return False

@@ -1,4 +1,4 @@
-"""Copies the blobs in a single node's data directory to its backup, because they would be lost together with the disk."""
+"""Copies the blobs in a single machine's data directory to its backup, because they would be lost together with the disk."""
 
 from __future__ import annotations
 
@@ -21,7 +21,14 @@ class BlobMirror:
     """Copies the node's blobs to the store that `open_copies` returns, under the same names. A copy outlives its last job by `keep_ms`."""
 
     def __init__(
-        self, blobs: BlobService, open_copies: Callable[[], ObjectStore], clock: Clock, keep_ms: int, on_stored: Callable[[int], None]
+        self,
+        blobs: BlobService,
+        open_copies: Callable[[], ObjectStore],
+        clock: Clock,
+        keep_ms: int,
+        on_stored: Callable[[int], None],
+        *,
+        has_siblings: bool,
     ) -> None:
         assert blobs.objects is not None
         self._blobs = blobs
@@ -30,8 +37,10 @@ class BlobMirror:
         self._clock = clock
         self._keep_ms = keep_ms
         self._on_stored = on_stored
+        self._has_siblings = has_siblings  # other processes copy the same blobs
         self._copying = asyncio.Lock()
         self._sweep_at_ms = 0
+        self._call_count = self._served_count = 0  # calls that wait together share one listing
         self.reset()
 
     def reset(self) -> None:
@@ -39,32 +48,37 @@ class BlobMirror:
         self._copies = self._open_copies()
         self._copied: dict[str, set[str]] = {}  # the names in the recent days' folders
         self._first_day = ""  # earlier folders are complete
-        self._upload_count = -1
 
     async def copy_new(self) -> None:
-        """Return once every blob that was uploaded before this call has a copy."""
-        wanted = self._blobs.upload_count
+        """Return once every blob that was uploaded before this call, to any process of the machine, has a copy."""
+        wanted = self._call_count = self._call_count + 1
         async with self._copying:
-            if self._upload_count >= wanted:
+            if self._served_count >= wanted:
                 return
-            count, yesterday = self._blobs.upload_count, format_instant(self._clock.wall_ms() - _DAY_MS)[:10]
+            count, yesterday = self._call_count, format_instant(self._clock.wall_ms() - _DAY_MS)[:10]
             for day in await self._originals.folders():
                 if day >= min(self._first_day, yesterday):
                     await self._copy_day(day)
                 if day < yesterday:
                     self._copied.pop(day, None)
-            self._upload_count, self._first_day = count, yesterday
+            self._served_count, self._first_day = count, yesterday
 
     async def _copy_day(self, day: str) -> None:
         if (copied := self._copied.get(day)) is None:
             copied = self._copied[day] = {name async for names in self._copies.names(day) for name in names}
         async for names in self._originals.names(day):
             for name in names:
-                if is_blob(name) and name not in copied and (content := await self._originals.get(name)) is not None:
-                    data = await asyncio.to_thread(seal, name, content)
-                    await self._copies.put(name, io.BytesIO(data))
-                    self._on_stored(len(data))
+                if is_blob(name) and name not in copied:
+                    await self._copy(name)
                     copied.add(name)
+
+    async def _copy(self, name: str) -> None:
+        if self._has_siblings and await self._copies.size(name) is not None:
+            return
+        if (content := await self._originals.get(name)) is not None:
+            data = await asyncio.to_thread(seal, name, content)
+            await self._copies.put(name, io.BytesIO(data))
+            self._on_stored(len(data))
 
     async def sweep_if_due(self) -> None:
         if (now_ms := self._clock.mono_ms()) >= self._sweep_at_ms:

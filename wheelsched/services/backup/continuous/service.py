@@ -173,7 +173,14 @@ class ContinuousBackupService:
         settings = self._settings.backups
         if self._blobs.is_local:
             copies = partial(open_bucket, f"{settings.url.rstrip('/')}/{layout.blobs_folder(timeline)}")
-            self._mirror = BlobMirror(self._blobs, copies, self._clock, settings.keep_s * 1_000, self._count_stored)
+            self._mirror = BlobMirror(
+                self._blobs,
+                copies,
+                self._clock,
+                settings.keep_s * 1_000,
+                self._count_stored,
+                has_siblings=self._settings.cluster.processes > 1,
+            )
         self._context = BackupContext(
             self._settings,
             timeline,
@@ -237,7 +244,7 @@ class ContinuousBackupService:
                     await asyncio.sleep(min(_BASE_RETRY_S, self._interval_s * 4))
             else:
                 self._errors.pop(None, None)
-            if self._mirror is not None and self._writers:
+            if self._mirror is not None and META_GROUP in self._writers:
                 await self._mirror.sweep_if_due()
 
     def _is_running(self, writer: GroupBackupWriter) -> bool:
