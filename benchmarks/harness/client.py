@@ -74,6 +74,10 @@ def now_ms() -> float:
     return time.time() * 1000
 
 
+async def sleep_until(at_ms: float) -> None:
+    await asyncio.sleep(max(at_ms - now_ms(), 0) / 1000)
+
+
 def a_job(
     queue: str, number: int, *, run_at_ms: float | None = None, delay_s: float | None = None, window_s: int = 0, kind: str = ""
 ) -> bytes:
@@ -386,17 +390,6 @@ async def work(
         worked.numbers += sum(job.payload.number for job in jobs)
 
 
-async def stop_when(tasks: Sequence[asyncio.Task[None]], done: Callable[[], bool]) -> None:
-    """Wait until `done()`, then end workers that only wait for more."""
-
-    async def is_done() -> bool:
-        return done()
-
-    await until(is_done, every_s=0.02)
-    for task in tasks:
-        task.cancel()
-
-
 async def until(found: Callable[[], Awaitable[bool]], *, every_s: float) -> None:
     """Ask again and again: what another process does sets no event of ours."""
     while not await found():  # noqa: ASYNC110
@@ -448,24 +441,6 @@ async def status_of(line: Connection) -> dict[str, Any]:
     """The JSON of /status."""
     found: dict[str, Any] = json.loads(await line.ask(get("/status")))
     return found
-
-
-async def histogram(line: Connection, name: str, labels: str) -> dict[float, float]:
-    """Upper bound -> cumulative count of one histogram of /metrics, `labels` as written there (`class="precise"`)."""
-    found = {}
-    prefix = f"{name}_bucket{{{labels},le=".encode()
-    for text in (await line.ask(get("/metrics"))).splitlines():
-        if text.startswith(prefix):
-            bound, _, count = text[len(prefix) :].decode().partition("} ")
-            found[float(bound.strip('"'))] = float(count)
-    return found
-
-
-def histogram_quantile(before: dict[float, float], after: dict[float, float], q: float) -> float | None:
-    """The bucket bound that holds a quantile of what was observed in between; None of nothing."""
-    counts = {bound: count - before.get(bound, 0) for bound, count in sorted(after.items())}
-    total = max(counts.values(), default=0)
-    return next((bound for bound, count in counts.items() if total and count >= q * total), None)
 
 
 @dataclass(slots=True)

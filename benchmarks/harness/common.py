@@ -128,7 +128,7 @@ def _git(*arguments: str) -> str:
 
 
 def console() -> Console:
-    return Console(width=None if sys.stdout.isatty() else _WIDTH_PIPED, highlight=False)
+    return Console(width=None if sys.stdout.isatty() else _WIDTH_PIPED, highlight=False, emoji=False)
 
 
 def print_rows(title: str, rows: Sequence[Row]) -> None:

@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -20,16 +20,23 @@ _SETTINGS = {"logging.level": "warning", "scheduler.canary_interval_s": Schedule
 
 @contextmanager
 def served_cluster(
-    size: int, tree: Path = ROOT, *, balanced: bool = True, settings: Mapping[str, object] | None = None
+    size: int,
+    tree: Path = ROOT,
+    *,
+    balanced: bool = True,
+    settings: Mapping[str, object] | None = None,
+    prepare: Callable[[ClusterProcesses], None] = lambda _: None,
 ) -> Iterator[ClusterProcesses]:
     """Run `size` nodes from the source tree `tree`, and yield them once they are ready.
 
     If `balanced`, also wait until each leads its share of the groups. That can take over a minute, as balancing leaves out new nodes.
+    `prepare` is called before the nodes start.
     """
     with temporary_directory() as folder:
         cluster = ClusterProcesses(folder, size, group_count=GROUP_COUNT_DEFAULT, settings={**_SETTINGS, **(settings or {})})
         for node in cluster.nodes.values():
             node.release = tree
+        prepare(cluster)
         try:
             cluster.start()
             cluster.wait("the leaders are spread", lambda: not balanced or _are_leaders_spread(cluster))

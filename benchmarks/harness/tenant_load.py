@@ -11,7 +11,7 @@ import json
 import random
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, TypeVar
 
@@ -33,25 +33,25 @@ _CALLBACK: Final = re.compile(rb'Wheelsched-Fire-At: (\S+).*"number": ?(\d+), ?"
 class TenantLoad:
     """See `open_load`. `late_ms` has the lateness of each start by the job's kind, and `rejected` counts the requests that failed."""
 
-    def __init__(self, cluster: ClusterProcesses) -> None:
+    def __init__(self, ports: Iterable[int]) -> None:
         self.late_ms: dict[str, list[float]] = {PRECISE: [], FLEXIBLE: []}
         self.rejected: Counter[str] = Counter()
-        self._ports = list(cluster.http_ports.values())
+        self._ports = list(ports)
         self._rng = random.Random(1)
         self._numbers = itertools.count()
-        self._started: set[tuple[int, str]] = set()
+        self.started_at_ms: dict[tuple[int, str], float] = {}  # by the job's number and `fire_at`
         self._idle: list[tuple[float, Connection]] = []
         self._receivers: dict[int, asyncio.Server] = {}
         self._workers: list[asyncio.Task[None]] = []
 
     @property
     def started_count(self) -> int:
-        return len(self._started)
+        return len(self.started_at_ms)
 
     def note_start(self, number: int, kind: str, fire_at: str) -> None:
         """Record the lateness of a job's first start."""
-        if (number, fire_at) not in self._started:
-            self._started.add((number, fire_at))
+        if (number, fire_at) not in self.started_at_ms:
+            self.started_at_ms[number, fire_at] = now_ms()
             self.late_ms[kind].append(now_ms() - instant_ms(fire_at))
 
     def take_lateness(self) -> dict[str, list[float]]:
@@ -85,27 +85,27 @@ class TenantLoad:
     async def try_create(self, tenant: int, job: dict[str, Any]) -> bool:
         """Enqueue one job with a single request, and return whether it was accepted."""
         key = job.pop("idempotency_key")
-        status, _ = await self._send(_request("POST", "/v1/jobs", tenant, job, f"Idempotency-Key: {key}\r\n"))
+        status, _ = await self.request("POST", "/v1/jobs", tenant, job, f"Idempotency-Key: {key}\r\n")
         self.rejected[f"create {status}"] += status != 201
         return status == 201
 
     async def must(self, method: str, path: str, tenant: int | None, body: Any, *, headers: str = "") -> Any:
         """Send a request until it succeeds for every item, and return the response's JSON."""
         for _ in range(100):
-            status, response = await self._send(_request(method, path, tenant, body, headers))
+            status, response = await self.request(method, path, tenant, body, headers)
             document = json.loads(response) if 200 <= status < 300 else None
             if document is not None and all(item["status"] < 300 for item in document.get("results", ())):
                 return document
             await asyncio.sleep(0.3)
         raise BenchmarkFailed(f"{method} {path} returned {status}: {response[:300]!r}")
 
-    async def _send(self, request: bytes) -> tuple[int, bytes]:
+    async def request(self, method: str, path: str, tenant: int | None, body: Any = None, headers: str = "") -> tuple[int, bytes]:
         """Send a request to any node. The status is 0 if the connection was lost."""
         while self._idle and self._idle[-1][0] < now_ms() - 20_000:  # the node may have closed it
             self._idle.pop()[1].close()
         connection = self._idle.pop()[1] if self._idle else await self._connect()
         try:
-            response = await connection.call(request)
+            response = await connection.call(_request(method, path, tenant, body, headers))
         except BenchmarkFailed:
             return 0, b""
         self._idle.append((now_ms(), connection))
@@ -116,8 +116,11 @@ class TenantLoad:
 
     # Receivers and workers
 
-    async def add_receiver(self, tenant: int) -> None:
-        self._receivers[tenant] = await asyncio.get_running_loop().create_server(lambda: _Receiver(self), "127.0.0.1", 0, backlog=4_096)
+    async def add_receiver(self, tenant: int, delay_s: float = RECEIVER_DELAY_S) -> int:
+        """Start the tenant's callback host, and return its port."""
+        server = await asyncio.get_running_loop().create_server(lambda: _Receiver(self, delay_s), "127.0.0.1", 0, backlog=4_096)
+        self._receivers[tenant] = server
+        return int(server.sockets[0].getsockname()[1])
 
     def add_worker(self, tenant: int, queue: str = "q", *, after_s: float = 0) -> None:
         self._workers.append(asyncio.create_task(self._work(tenant, queue, after_s)))
@@ -155,10 +158,10 @@ class TenantLoad:
 
 
 class _Receiver(asyncio.Protocol):
-    """One connection to a callback host, which responds to each request after `RECEIVER_DELAY_S`."""
+    """One connection to a callback host, which responds to each request after `delay_s`."""
 
-    def __init__(self, load: TenantLoad) -> None:
-        self._load, self._data = load, b""
+    def __init__(self, load: TenantLoad, delay_s: float) -> None:
+        self._load, self._delay_s, self._data = load, delay_s, b""
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
@@ -168,7 +171,7 @@ class _Receiver(asyncio.Protocol):
         if self._data.endswith(b"}") and (found := _CALLBACK.search(self._data)):
             self._data = b""
             self._load.note_start(int(found[2]), found[3].decode(), found[1].decode())
-            asyncio.get_running_loop().call_later(RECEIVER_DELAY_S, self._respond)
+            asyncio.get_running_loop().call_later(self._delay_s, self._respond)
 
     def _respond(self) -> None:
         if not self._transport.is_closing():
@@ -176,10 +179,10 @@ class _Receiver(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def open_load(cluster: ClusterProcesses, tenant_count: int) -> AsyncIterator[TenantLoad]:
-    """Create the tenants, which are numbered from 0, and yield a load without workers or receivers."""
+async def open_load(cluster: ClusterProcesses, tenant_count: int, *, nodes: Sequence[str] = ()) -> AsyncIterator[TenantLoad]:
+    """Create the tenants, which are numbered from 0, and yield a load without workers or receivers. It connects to `nodes`, or to all."""
     allow_open_files()
-    load = TenantLoad(cluster)
+    load = TenantLoad(cluster.http_ports[name] for name in nodes or cluster.names)
     try:
         await for_each(range(tenant_count), lambda tenant: load.must("PUT", f"/v1/tenants/t{tenant}", None, {}))
         yield load
@@ -198,7 +201,7 @@ async def for_each(items: Iterable[T], action: Callable[[T], Awaitable[object]],
 
 
 def _request(method: str, path: str, tenant: int | None, body: Any, headers: str = "") -> bytes:
-    data = json.dumps(body, separators=(",", ":")).encode()
+    data = b"" if body is None else json.dumps(body, separators=(",", ":")).encode()
     headers += "" if tenant is None else f"Wheelsched-Tenant: t{tenant}\r\n"
     head = f"{method} {path} HTTP/1.1\r\nHost: node\r\nContent-Type: application/json\r\n{headers}Content-Length: {len(data)}\r\n\r\n"
     return head.encode() + data

@@ -23,7 +23,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final, TypeVar
 
-from benchmarks.harness.client import instant, now_ms, run_loop
+from benchmarks.harness.client import instant, now_ms, run_loop, sleep_until
 from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, percentile, process_cpu_s, report
 from benchmarks.harness.served import built_tree, served_cluster
 from benchmarks.harness.tenant_load import FLEXIBLE, PRECISE, RECEIVER_DELAY_S, SETTINGS, TenantLoad, for_each, open_load
@@ -67,10 +67,6 @@ def cpu_s(cluster: ClusterProcesses) -> float:
 
 def largest_rss_mib(cluster: ClusterProcesses) -> float:
     return max(int(Path(f"/proc/{node.pid}/statm").read_text().split()[1]) for node in cluster.nodes.values()) / 256
-
-
-async def sleep_until(at_ms: float) -> None:
-    await asyncio.sleep(max(at_ms - now_ms(), 0) / 1000)
 
 
 async def create_steadily(load: TenantLoad, rate: float, seconds: float, create: Callable[[], Awaitable[bool]]) -> int:

@@ -101,6 +101,7 @@ class NodeProcess:
         self.namespace = ""  # the network namespace to run in, see `hosts.py`
         # Linux may share the cores equally among sessions, and apply the priorities of threads only within each ("autogroups").
         self.has_own_session = True
+        self.group_id: int | None = None  # the Unix group to run as, which needs root
         self._process: Any = None
         self.url = ""
 
@@ -115,7 +116,7 @@ class NodeProcess:
         files = (str(self.out_path), str(self.log_path))
         watched = None if self.notes is None else (self.notes, self.sync_delay_s)
         given = (arguments, environment, files, watched, self.slow_disk, self.release, self.namespace, self.has_own_session)
-        self._process = _processes.Process(target=_be_node, args=given, daemon=True)
+        self._process = _processes.Process(target=_be_node, args=(*given, self.group_id), daemon=True)
         with without_main():
             self._process.start()
 
@@ -213,8 +214,11 @@ def _be_node(
     release: Path | None,
     namespace: str,
     has_own_session: bool,
+    group_id: int | None,
 ) -> None:
     """Run the node. This is the entry point of the forked process."""
+    if group_id is not None:
+        os.setgid(group_id)
     # Die with the parent process, which may be killed without a chance to clean up.
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -15,11 +15,12 @@ from typing import NamedTuple
 import pytest
 
 from benchmarks.harness.common import ROOT, end_group
-from benchmarks.scenarios import peers, scripts
+from benchmarks.scenarios import bad_day, peers, scripts
 from tests.harness.hosts import open_hosts
 
 NAMES = [script.stem for script in scripts()]
 RUN_S_MAX = 900
+SMALL_NEIGHBOURS = [f"{case.name}:{case.size // 100 + 1}" for case in bad_day.NEIGHBOURS]
 
 
 def need_program(name):
@@ -38,6 +39,11 @@ def need_peers():
 def need_namespaces():
     with open_hosts(["one", "other"]):
         pass
+
+
+def need_firewall():
+    need_namespaces()
+    need_program("nft")()
 
 
 class Run(NamedTuple):
@@ -73,6 +79,15 @@ RUNS = [
         soak=True,
     ),
     Run("backlog sweep --jobs 5000 --groups 2", measured("precise p99 just after a restart", "precise p99 later"), soak=True),
+    Run("bad_day empty_polls:2 --nodes 1 --seconds 1", measured("empty_polls:2: p99", "empty_polls:2: the neighbour took")),
+    Run(
+        f"bad_day {' '.join(SMALL_NEIGHBOURS)} --nodes 1 --seconds 1",
+        measured(*(f"{case}: the neighbour took" for case in SMALL_NEIGHBOURS)),
+        soak=True,
+    ),
+    Run(
+        "bad_day machines --settle-s 0 --seconds 1", measured(*(f"{case}: p99" for case in bad_day.MACHINES)), soak=True, need=need_firewall
+    ),
     Run(
         "celery_brokers --tasks 50 --probes 5 --rounds 1 --concurrency 1",
         measured("published per s", "run per s", "latency p50, ms", "latency p99, ms"),
@@ -105,7 +120,6 @@ RUNS = [
         measured("lookup of a key with one job, 2,000 jobs", "another key's job from create to claim, max", "RSS, max"),
         soak=True,
     ),
-    Run("lateness --rate 20 --seconds 1 --workers 4", measured("lateness at the worker, p99") | {"jobs": 20}),
     Run(
         "many_tenants burst --scale 0.01 --rounds 1",
         measured(
