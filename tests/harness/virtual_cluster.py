@@ -260,6 +260,7 @@ class VirtualNode(Machine):
             on_lead=partial(self._on_lead, node),
             on_follow=partial(self._on_follow, node),
             on_replaced=node.on_replaced,
+            before_entries=lambda inboxes, stamp_ms: node.dispatcher.claim_on_create.before_entries(inboxes, stamp_ms),
             accepts_vote=guard.accepts_vote,
             settings=self.cluster.replica_settings,
         )

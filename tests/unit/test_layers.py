@@ -288,7 +288,9 @@ def test_no_handler_chooses_between_compiled_and_plain_code() -> None:
     assert not [module for module in modules_in("api.handlers") if mentions.search(FILES[module].read_text(encoding="utf-8"))]
 
 
-@pytest.mark.parametrize("attribute", ["ask", "line_of", "purging", "commands_max", "calling", "executor_restarts"])
+@pytest.mark.parametrize(
+    "attribute", ["ask", "line_of", "purging", "commands_max", "calling", "executor_restarts", "before_entries", "remote", "on_burst"]
+)
 def test_a_collaborator_is_not_assigned_from_outside_its_class(attribute: str) -> None:
     """Components get their collaborators through the constructor, so that none of them can be used half built."""
     assert not [

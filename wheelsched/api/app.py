@@ -19,7 +19,7 @@ from multidict import CIMultiDict, MultiMapping, istr
 from wheelsched import tracing
 from wheelsched.api import console, openapi
 from wheelsched.api.codec import preconditions
-from wheelsched.api.context.fair_queue import RequestCategory
+from wheelsched.api.context.fair_queue import BYTES_PER_ITEM, ITEMS_MAX, RequestCategory
 from wheelsched.api.context.metrics import RequestMetrics
 from wheelsched.api.context.request import PROBLEM, Request, Response
 from wheelsched.api.context.shared_state import SharedHttpHandlerState
@@ -182,8 +182,11 @@ class Api:
         """
         size = route.item_count(request.body)
         queue, tenant = self.shared.lanes[route.lane], request.tenant
-        if route.lane is RequestCategory.WORK and b'"payload_ref"' in request.body:
-            queue = self.shared.blob_queue
+        if route.lane is RequestCategory.WORK:
+            if len(request.body) > size * BYTES_PER_ITEM:
+                size = min(len(request.body) // BYTES_PER_ITEM, ITEMS_MAX)
+            if b'"payload_ref"' in request.body:
+                queue = self.shared.blob_queue
         slot = queue.try_take(tenant, size)
         with slot or await queue.take(tenant, size):
             if slot is None:

@@ -126,6 +126,7 @@ async def open_alone(
                 on_replaced=node.on_replaced,
                 on_commit_ms=lambda ms: metrics.commit_latency.observe(ms / 1000),
                 commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
+                before_entries=lambda inboxes, stamp_ms: node.dispatcher.claim_on_create.before_entries(inboxes, stamp_ms),
                 settings=RaftReplicaSettings(voters_min=1, log_bytes_max=settings.store.log_bytes_max),
             )
 
@@ -278,6 +279,7 @@ def _build_member(
             on_replaced=node.on_replaced,
             on_commit_ms=lambda ms: metrics.commit_latency.observe(ms / 1000),
             commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
+            before_entries=lambda inboxes, stamp_ms: node.dispatcher.claim_on_create.before_entries(inboxes, stamp_ms),
             accepts_vote=guard.accepts_vote,
             settings=RaftReplicaSettings(
                 voters_min=settings.cluster.replication_factor,

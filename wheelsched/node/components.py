@@ -213,7 +213,7 @@ class NodeComponents:
         # Events.
         self.feed = EventFeedReader(store, replicas, leaders, clock)
         self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
-        self.broadcasts = BroadcastService(store, leaders, clock, rng)
+        self.broadcasts = BroadcastService(store, leaders, clock, rng, lambda: self.upgrade.format)
         alerts = QueueProblemMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
         feed_retention = EventFeedMaintenance(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
 

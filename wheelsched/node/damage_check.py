@@ -22,13 +22,11 @@ from wheelsched.model.cluster import MemberState
 from wheelsched.model.keys import FAMILIES, group_prefix
 from wheelsched.node.components import NodeComponents
 from wheelsched.runtime.config import data_dir
+from wheelsched.runtime.pacer import SLICE_S, pace_check
 from wheelsched.store import StoreCorrupt
 from wheelsched.store.damage import delete_set_aside, has_set_aside
 from wheelsched.store.rocks import RocksStore
 
-# The check reads for a millisecond at a time, and takes about 2 % of the event loop's time.
-SLICE_S: Final = 0.001
-PAUSE_S: Final = 0.05
 POLL_S: Final = 1.0
 
 log = structlog.get_logger()
@@ -93,7 +91,7 @@ async def _read_all(store: RocksStore, group_count: int) -> None:
             spent_s += time.perf_counter() - began_s
             if start is not None or spent_s >= SLICE_S:
                 spent_s = 0.0
-                await asyncio.sleep(PAUSE_S)
+                await pace_check()
 
 
 def _can_be_spared(name: str, view: ClusterStatusReport) -> bool:

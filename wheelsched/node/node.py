@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Final
 
@@ -30,7 +31,7 @@ from wheelsched.model.commands import AnyCommand, Reply, ResumeDispatchAfterRest
 from wheelsched.node.components import NodeComponents
 from wheelsched.node.damage_check import DamageChecker
 from wheelsched.node.health_checks import release_workers, watch_disk, watch_leader_health
-from wheelsched.runtime.yielding import pause_long_scans
+from wheelsched.runtime.pacer import pacing
 from wheelsched.scheduler.firing.due_row_reader import DueRowReader
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.result_types import Readiness
@@ -124,8 +125,10 @@ class Node(NodeComponents):
         `settles` matters only with a virtual clock. If it is True, work that is already due at start-up runs at once. All other work waits
         until the clock is advanced through `time_travel`.
         """
-        if self.store.files.kind == "rocksdb":
-            pause_long_scans()
+        with pacing(self.dispatcher.firing.background_share) if self.store.files.kind == "rocksdb" else nullcontext():
+            await self._run(settles=settles)
+
+    async def _run(self, *, settles: bool) -> None:
         if settles and self.clock_is_virtual:
             self.background_tasks["settling"] = self.time_travel.settle
         transport = None if self.network is None else self.network.transport

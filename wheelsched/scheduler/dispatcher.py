@@ -10,6 +10,7 @@ from bisect import insort
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from operator import add, sub
 
 from wheelsched.cluster.replication import MultiRaft
@@ -71,13 +72,14 @@ from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget
 from wheelsched.scheduler.log_entry_budget import LogEntryWorkBudget
 from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
 from wheelsched.scheduler.parking.job_key_concurrency import JobKeyBacklogParker, JobKeyIndexReader
-from wheelsched.scheduler.parking.job_key_rate import JobKeyPacer
+from wheelsched.scheduler.parking.job_key_rate import JobKeyRateTimers
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.reporting.active_job_listing import ActiveJobLister
 from wheelsched.scheduler.reporting.backlog_inspector import QueueWaitInspector
 from wheelsched.scheduler.reporting.job_metrics import JobMetrics
 from wheelsched.scheduler.reporting.task_stats import TaskStatistics
+from wheelsched.scheduler.running.expiries import ExpiryQueue
 from wheelsched.scheduler.running.lease_deadline_stash import LeaseDeadlineStash
 from wheelsched.scheduler.running.leases import Lease, LeaseTracker
 from wheelsched.scheduler.schedules.early_occurrence_decisions import EarlyOccurrenceJobCreator
@@ -151,13 +153,15 @@ class Dispatcher:
         self.timers = Timers(group_count, clock.wall_ms(), settings.occurrence_lead_s)
         self.entry_budget = LogEntryWorkBudget(store, replicas.job_cache, self.timers.flows)
         self._suspended: LeaseDeadlineStash[Lease] = LeaseDeadlineStash(clock, replicas.term_of, group_count)
+        self.budget = FlexibleBudget(clock, weight_of, lambda: self.firing.wakeup.wake(), lambda: self.claims.announce_burst())
+        self.expiries = ExpiryQueue(replicas, group_count)
         self.leases = LeaseTracker(
-            clock, rng, self._propose, self._suspended, is_lapsed=self._is_lapsed, is_virtual=isinstance(clock, VirtualClock)
+            clock, rng, self.expiries, self.budget, self._suspended, is_lapsed=self._is_lapsed, is_virtual=isinstance(clock, VirtualClock)
         )
         replicas.watch_grace(self._on_grace)
-        self.key_pacer = JobKeyPacer(clock, self._unpark)
+        self.key_rates = JobKeyRateTimers(clock, self._unpark)
         self.key_reader = JobKeyIndexReader(
-            store, replicas.watermark_ms, lambda group, state: self.loader.will_read(group, state), self.key_pacer, group_count=group_count
+            store, replicas.watermark_ms, lambda group, state: self.loader.will_read(group, state), self.key_rates, group_count=group_count
         )
         self.caps = ConcurrencyLimitRegistry(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
         self._large_keys = JobKeyBacklogParker(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
@@ -165,11 +169,8 @@ class Dispatcher:
         metrics.sources.append(task_metrics.samples)
         self.tasks = TaskStatistics(task_metrics)
         recorder = JobMetrics(metrics, self.queues, self.tasks, self.leases, self._has_dead_step)
-        self.budget = FlexibleBudget(clock, weight_of, lambda: self.firing.wakeup.wake())
-        self.claims = ClaimBroker(store, replicas, group_count, self.caps, self.budget, recorder.on_started)
-        self.callbacks = self.claims.callback_hook = CallbackJobDispatcher(
-            self.claims, self.budget, callback_slots, weight_of, lambda: self.firing.yield_to_due_jobs()
-        )
+        self.callbacks = CallbackJobDispatcher(lambda: self.claims, self.budget, callback_slots, weight_of)
+        self.claims: ClaimBroker = ClaimBroker(store, replicas, group_count, self.caps, self.budget, self.callbacks, recorder.on_started)
         self.loader = TimerLoader(
             store,
             heads,
@@ -186,7 +187,7 @@ class Dispatcher:
             on_timers=lambda: self.firing.wakeup.wake(),
             on_callback=self.callbacks.any_seen.set,
             on_lease=self._on_lease_loaded,
-            parks=self._large_keys.parks,
+            parks=partial(self._large_keys.parks, is_loading=True),
         )
         self.active_jobs = ActiveJobLister(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
         self.backlog = QueueWaitInspector(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
@@ -212,12 +213,7 @@ class Dispatcher:
             budget=self.budget,
         )
         self.ahead = EarlyOccurrenceJobCreator(
-            replicas,
-            clock,
-            self.timers.upcoming,
-            self.timetable,
-            yield_to_due_jobs=self.firing.yield_to_due_jobs,
-            is_automatic=not isinstance(clock, VirtualClock),
+            replicas, clock, self.timers.upcoming, self.timetable, is_automatic=not isinstance(clock, VirtualClock)
         )
         self.audit = MemoryConsistencyCheck(
             store,
@@ -241,7 +237,6 @@ class Dispatcher:
             if make_purger is None
             else make_purger(self.queues, self.led)
         )
-        self.purger.wait_out_burst = self.budget.wait_out_burst
         self._child_cancellations = ChildCancellationLoop(store, replicas, clock)
         self._tracker = Tracker(
             heads,
@@ -258,8 +253,8 @@ class Dispatcher:
             watermark_ms=replicas.watermark_ms,
             group_count=group_count,
         )
-        replicas.before_entries = ClaimOnCreate(replicas, self.claims, self.queues, self.loader, recorder.on_started).before_entries
-        self._refiller = ReadyQueueRefiller(self.queues, self.loader, self._large_keys, self.claims, self.firing, self._suspended)
+        self.claim_on_create = ClaimOnCreate(replicas, self.claims, self.queues, self.loader, recorder.on_started)
+        self._refiller = ReadyQueueRefiller(self.queues, self.loader, self._large_keys, self.claims, self._suspended)
 
     # Start-up and changes of leadership.
 
@@ -296,6 +291,7 @@ class Dispatcher:
         self.occurrences.end(group)
         self.purger.end(group)
         self._child_cancellations.end(group)
+        self.expiries.forget(group)
         ended = self.leases.end_group(lambda job_id: group_of(job_id, self._group_count) == group)
         self.tasks.forget_jobs(lease.job_id for lease in ended)
         self._suspended.suspend(group, self._led_terms.pop(group), ended)
@@ -355,6 +351,8 @@ class Dispatcher:
             part.on_hold = self.on_hold
         if self.on_hold:
             self.claims.close()
+            for group in self.led:
+                self.expiries.forget(group)
             return
         # Treat the release as a new leadership: leases start afresh, and occurrences that fell due during the hold count as missed.
         for group in list(self.led):
@@ -371,9 +369,10 @@ class Dispatcher:
             tasks.create_task(self.occurrences.run(), name="occurrences")
             tasks.create_task(self.ahead.run(), name="decide_ahead")
             tasks.create_task(self.leases.run(), name="leases")
+            tasks.create_task(self.expiries.run(), name="expiries")
             tasks.create_task(self.loader.run(), name="loader")
             tasks.create_task(self._refiller.run(), name="refill")
-            tasks.create_task(self.key_pacer.run(), name="key rates")
+            tasks.create_task(self.key_rates.run(), name="key rates")
             tasks.create_task(self.audit.run(), name="audit")
             tasks.create_task(self.purger.run(), name="purging")
             tasks.create_task(self._child_cancellations.run(), name="cancelling children")
@@ -474,8 +473,8 @@ class Dispatcher:
         if not before.limits_keys:
             for lane, ready_index, ready in queue.ready_queues():
                 ready.put_back(self._large_keys.without_large_keys(queue, lane, ready_index, ready.take(len(ready))))
-        self._large_keys.changed.clear()
-        self.caps.unpark_all()
+        self._large_keys.on_limits_changed(queue)
+        unpark_keys(self._large_keys, self.claims)
         self.claims.serve_soon(queue)
 
     def _unpark(self, cap: JobConcurrencyLimit) -> None:
@@ -528,7 +527,7 @@ class Dispatcher:
                 self.timers.add(group, state, details.queue)
 
     def _propose(self, job_id: bytes, command: AnyCommand) -> None:
-        """Propose a command about one job, such as a lease expiry, without waiting for the result.
+        """Propose a command about one job, without waiting for the result.
 
         If this node no longer leads the group, the command is dropped and the work falls to the next leader.
         """
@@ -647,7 +646,7 @@ class Dispatcher:
         """
         if self.on_hold:
             return None
-        nexts = (self.timers.next_deadline_ms(), self.leases.next_wall_ms(), self.loader.next_row_ms(), self.key_pacer.next_wake_ms())
+        nexts = (self.timers.next_deadline_ms(), self.leases.next_wall_ms(), self.loader.next_row_ms(), self.key_rates.next_wake_ms())
         return min((at_ms for at_ms in nexts if at_ms is not None), default=None)
 
     async def run_once(self) -> None:
@@ -659,7 +658,8 @@ class Dispatcher:
         while await self.firing.run_once() or await self.occurrences.run_once():
             pass
         self.leases.run_once()
-        while self.key_pacer.run_once():
+        self.expiries.propose_all()
+        while self.key_rates.run_once():
             pass
         while await self._child_cancellations.run_once():
             pass

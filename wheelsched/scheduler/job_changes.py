@@ -171,7 +171,7 @@ class JobChangeHandler:
         if after.held and after.run is not None:
             return  # the start deadline of a held run applies only once it has fired
         if after.start_deadline_ms >= 0 and after.attempt == 0 and after.fire_at_ms < self._timers.loaded_ms[after.lane][group]:
-            self._leases.watch_start(after.job_id, after.fire_at_ms + after.start_deadline_ms)
+            self._leases.watch_start(after.job_id, queue, after.lane, after.fire_at_ms, after.start_deadline_ms)
 
     def _note_new_rows(self, group: int, after: JobState, queue: QueueState) -> None:
         """Make sure that range scans will find a job's new row and index row.

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from wheelsched.cluster.replication import MultiRaft
-from wheelsched.cluster.routing.paging import in_slices, merged
+from wheelsched.cluster.routing.paging import merged
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.ids import group_of, occurrence_id, order_of
@@ -18,6 +18,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_attempt, due_at_ms, place_of
 from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import FINAL, Status
+from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
@@ -28,7 +29,6 @@ COUNT_MAX: Final = 100_000
 # These limit the scan of one group for a count, and the scan for one request's jobs, to a few seconds each.
 _SCANNED_MAX: Final = 120_000
 _PAGES_MAX: Final = 10
-_JOBS_AT_ONCE: Final = 50
 _TRANSITIONS_MAX: Final = 16
 
 Mark = tuple[int, int, int, int]  # `order`, `event_count`, `watermark_ms` and `fencing` of a `GroupState`
@@ -108,8 +108,7 @@ class BulkJobSelector:
         page = await self._jobs.page_here(wanted, groups, cursor, limit)
         return [
             place_of(record.state)
-            async for records in in_slices(page.jobs, _JOBS_AT_ONCE)
-            for record in records
+            async for record in paced(page.jobs, wanted.tenant)
             if self._matched_at(marks[group_of(record.state.job_id, self._group_count)], record.state, wanted)
         ], page.cursor
 
@@ -167,9 +166,9 @@ class BulkJobSelector:
 
     async def _look_up_here(self, tenant: str, groups: Sequence[int], job_ids: list[bytes]) -> _Named:
         found = {}
-        async for some in in_slices([job_id for job_id in job_ids if group_of(job_id, self._group_count) in groups], _JOBS_AT_ONCE):
-            self._leaders.require(*groups)
-            for job_id in some:
+        async for job_id in paced(job_ids, tenant):
+            if (group := group_of(job_id, self._group_count)) in groups:
+                self._leaders.require(group)
                 if (state := self._jobs.state_here(tenant, job_id)) is not None:
                     found[job_id] = state.queue, self._jobs.status_here(state)
         return found

@@ -12,7 +12,7 @@ from wheelsched.core.ids import group_of, parse_job_id
 from wheelsched.model import keys
 from wheelsched.model.fan_out import child_key, decode_child_id, serial_in
 from wheelsched.model.rows import place_of
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace
 from wheelsched.services.jobs import SCANNED_MAX, JobService
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
@@ -63,7 +63,7 @@ class ChildLister:
                 cursor = serial_in(key).to_bytes(8)
             if len(rows) < _CHILDREN_AT_ONCE:
                 return JobPage(jobs, None)
-            await between_slices()
+            await pace(wanted.tenant)
         return JobPage(jobs, cursor)
 
     def _matching(self, wanted: JobFilter, child_id: bytes) -> JobRecord | None:

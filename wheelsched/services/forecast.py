@@ -9,10 +9,10 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence, Sized
-from itertools import chain, groupby
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -23,7 +23,7 @@ from wheelsched.cron import ScheduleTiming
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_course, decode_definition
 from wheelsched.model.states import TimingLane
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.services.result_types import MinuteForecast
 from wheelsched.store import Store
@@ -31,15 +31,9 @@ from wheelsched.store.scanning import scan_rows, scan_slices
 
 MINUTE_MS: Final = 60_000
 _SLICE: Final = 500
-_SCAN_ROWS: Final = 20  # starting a scan costs as much as reading this many rows
 # Up to this many occurrences of a schedule are enumerated. Beyond that they are counted per minute.
 _LISTED_MAX: Final = 2_000
-# Occurrences computed before yielding to the event loop: about 0.5 ms.
-_INSTANTS_AT_ONCE: Final = 100
-# Per-queue counts encoded, summed or rendered before yielding to the event loop: about 1 ms.
-_QUEUES_AT_ONCE: Final = 1_000
 
-T = TypeVar("T")
 Due = defaultdict[int, Counter[str]]  # jobs by start of the minute and queue
 
 # Each minute is encoded separately, because a day of 1,000 queues is too much for one iteration of the event loop.
@@ -72,13 +66,13 @@ class ForecastService:
             return first + await self.minutes(tenant, from_ms=middle_ms, to_ms=to_ms, top=top)
         minutes = groupby(heapq.merge(*found), key=itemgetter(0))
         summed = ((at_ms, _sum(packed for _, packed in parts)) for at_ms, parts in minutes)
-        return [_busiest(at_ms, queues, top) async for at_ms, queues in iterate_yielding(summed, lambda minute: minute[1])]
+        return [_busiest(at_ms, queues, top) async for at_ms, queues in paced(summed, tenant)]
 
     async def _here(self, groups: Sequence[int], tenant: str, from_ms: int, to_ms: int) -> list[tuple[int, bytes]]:
         """Return (minute, encoded counts by queue) in time order, for groups that this node leads."""
         self._leaders.require(*groups)
         counts = await forecast(self._store, self._timetable, groups, tenant, from_ms=from_ms, to_ms=to_ms)
-        return [(at_ms, encode(counts.pop(at_ms))) async for at_ms in iterate_yielding(sorted(counts), counts.__getitem__)]
+        return [(at_ms, encode(counts.pop(at_ms))) async for at_ms in paced(sorted(counts), tenant)]
 
 
 async def forecast(store: Store, timetable: OccurrenceCalculator, groups: Sequence[int], tenant: str, *, from_ms: int, to_ms: int) -> Due:
@@ -98,21 +92,18 @@ async def _count_rows(store: Store, group: int, tenant: str, from_ms: int, to_ms
 
     No job is decoded. The index keys are sorted by due time, so a binary search finds where each minute ends.
     """
-    work = 0
     for prefix, _ in scan_rows(store, keys.COUNTS, keys.counts_prefix(group, tenant), size=_SLICE):
         _, queue = keys.parse_counts_key(prefix)
         slices = scan_slices(store, keys.INDEX, prefix + keys.time_prefix(from_ms), prefix + keys.time_prefix(to_ms), size=_SLICE)
-        for rows in chain(slices, [[]]):  # the extra empty slice counts the cost of scanning an empty queue
+        for rows in slices:
             first = 0
             while first < len(rows):
                 minute_ms = _minute(keys.parse_place(rows[first][0][len(prefix) :])[0])
                 end = bisect_left(rows, (prefix + keys.time_prefix(minute_ms + MINUTE_MS),), first)
                 counts[minute_ms][queue] += end - first
                 first = end
-            work += _SCAN_ROWS + len(rows)
-            if work >= _SLICE:
-                work = 0
-                await between_slices()
+            await pace(tenant)
+        await pace(tenant)
 
 
 async def _count_occurrences(
@@ -133,13 +124,11 @@ async def _count_occurrences(
             definition = decode_definition(definition_row)
             timing, offset_ms = timetable.timing(definition), definition.offset_ms
             spread = _spread(timing, max(course.next_at_ms + 1, from_ms - offset_ms), to_ms - offset_ms)
-            for index, (at_ms, count) in enumerate(spread):
+            async for at_ms, count in paced(spread, definition.tenant):
                 if count:
                     counts[_minute(at_ms + offset_ms)][definition.queue] += count
-                if index % _INSTANTS_AT_ONCE == _INSTANTS_AT_ONCE - 1:
-                    await between_slices()
-            await between_slices()
-        await between_slices()
+            await pace(tenant)
+        await pace(tenant)
 
 
 def _spread(timing: ScheduleTiming, from_ms: int, to_ms: int) -> Iterator[tuple[int, int]]:
@@ -156,20 +145,6 @@ def _spread(timing: ScheduleTiming, from_ms: int, to_ms: int) -> Iterator[tuple[
         return
     for at_ms in range(_minute(from_ms), to_ms, MINUTE_MS):
         yield at_ms, timing.count(max(at_ms, from_ms), min(at_ms + MINUTE_MS, to_ms))
-
-
-async def iterate_yielding(minutes: Iterable[T], queues_of: Callable[[T], Sized]) -> AsyncIterator[T]:
-    """Iterate over a forecast's `minutes`, letting other tasks run in between so that a large forecast does not block the event loop.
-
-    `queues_of(minute)` returns a minute's queues. Other tasks run after about every `_QUEUES_AT_ONCE` of them.
-    """
-    count = 0
-    for minute in minutes:
-        count += 5 + len(queues_of(minute))  # a minute itself costs as much as five of its queues
-        yield minute
-        if count >= _QUEUES_AT_ONCE:
-            count = 0
-            await between_slices()
 
 
 def _sum(parts: Iterable[bytes]) -> Counter[str]:

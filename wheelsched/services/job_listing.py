@@ -16,12 +16,11 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, S
 from dataclasses import dataclass, replace
 from typing import Final
 
-from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core.ids import ID_BYTES, group_of, key_digest
 from wheelsched.model import job_keys, keys
 from wheelsched.model.rows import decode_counts, is_job_of, label_bytes
 from wheelsched.model.states import FINAL, Status, TimingLane
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.services.result_types import JobFilter
@@ -34,7 +33,6 @@ _BATCH_ROWS_MIN, _BATCH_ROWS_MAX = 8, 256
 _BATCH_BYTES: Final = 512 * 1024
 # One seek costs as much as reading this many rows.
 _SEEK_ROWS: Final = 8
-_ROWS_AT_ONCE: Final = 400
 _QUEUES_AT_ONCE: Final = 250
 # A smaller database is almost certainly cached, so reading ahead would only delay the listing.
 READ_AHEAD_FROM_BYTES: Final = 64 * 1024 * 1024
@@ -113,11 +111,10 @@ class JobScanner:
         """
         if wanted.job_key:
             names = [wanted.queue] if wanted.queue else [queue.name for queue in await self._holding(wanted, [_UNFINISHED_CELLS])]
-            async for some in in_slices(names, _QUEUES_AT_ONCE):
-                for name in some:
-                    for rows in self._of_key(replace(wanted, queue=name), groups, span):
-                        yield [(key[-keys.PLACE_BYTES :], None) for key, _ in rows]
-                        await between_slices()
+            async for name in paced(names, wanted.tenant):
+                for rows in self._of_key(replace(wanted, queue=name), groups, span):
+                    yield [(key[-keys.PLACE_BYTES :], None) for key, _ in rows]
+                    await pace(wanted.tenant)
             return
         statuses = wanted.statuses or frozenset(Status)
         unfinished = statuses & _UNFINISHED
@@ -129,7 +126,6 @@ class JobScanner:
         sources = [self._finished(wanted, groups, span, sorted(statuses & FINAL))]
         if reads_fired or Status.SCHEDULED in unfinished:
             sources.insert(0, self._unfinished(wanted, groups, span, fired=reads_fired, unfired=Status.SCHEDULED in unfinished))
-        cost = 0
         for source in sources:
             async for where in self._prepared(source, span) if self._may_be_cold() else source:
                 for rows in self._scan_batches(where, span, wanted.descending):
@@ -137,10 +133,7 @@ class JobScanner:
                         yield self._candidates(wanted, where[0], rows, one_in)
                     if len(rows) >= _BATCH_ROWS_MAX // 2 and self._may_be_cold():
                         await self._store.read_ahead(where[0], keys_beyond(rows, _BATCH_ROWS_MAX))
-                    cost += _SEEK_ROWS + len(rows) + sum([len(row) for _, row in rows]) // 2_048
-                    if cost >= _ROWS_AT_ONCE:
-                        cost = 0
-                        await between_slices()
+                    await pace(wanted.tenant)
 
     async def read_jobs_ahead(self, sort_keys: Sequence[bytes]) -> None:
         """Bring the state rows and job rows of these jobs into the caches, without blocking the event loop."""
@@ -229,7 +222,7 @@ class JobScanner:
                 async for prefix, cells in self._counts(group, queues):
                     if any(cells[_UNFINISHED_CELLS]):
                         yield keys.INDEX, prefix, start, end
-            await between_slices()  # each range may begin with thousands of deleted rows
+            await pace(wanted.tenant)
 
     async def _is_cheaper_by_time(self, wanted: JobFilter, queues: Sequence[QueueState]) -> bool:
         """Return whether scanning all unfinished jobs by due time is the cheaper way to find those of `queues`.
@@ -263,7 +256,7 @@ class JobScanner:
         """
         known = self._dispatcher.queues
         queues = list(filter(None, [known.get(wanted.tenant, wanted.queue)]) if wanted.queue else known.of_tenant(wanted.tenant))
-        return [queue async for some in in_slices(queues, 1_000) for queue in some if any(any(queue.cells[part]) for part in cells)]
+        return [queue async for queue in paced(queues, wanted.tenant) if any(any(queue.cells[part]) for part in cells)]
 
     async def _counts(self, group: int, queues: Sequence[QueueState]) -> AsyncIterator[tuple[bytes, list[int]]]:
         """Yield (index prefix, job counts) for each queue that has jobs in the group. The counts let callers skip empty ranges."""
@@ -272,11 +265,11 @@ class JobScanner:
             for prefix, row in zip(prefixes, self._store.multiget(keys.COUNTS, prefixes), strict=True):
                 if row is not None:
                     yield prefix, decode_counts(row).cells
-            await between_slices()
+            await pace()
 
 
 async def _count_unfinished(queues: Sequence[QueueState]) -> int:
-    return sum([sum(queue.cells[_UNFINISHED_CELLS]) async for some in in_slices(queues, 2_000) for queue in some])
+    return sum([sum(queue.cells[_UNFINISHED_CELLS]) async for queue in paced(queues)])
 
 
 async def _take(ranges: AsyncIterator[_Range], count: int) -> list[_Range]:

@@ -40,7 +40,7 @@ from wheelsched.model.rows import (
 )
 from wheelsched.model.schedules import ChildCounts, SuccessorOccurrence
 from wheelsched.model.states import FINAL, LEASED, Status
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_group, error_pattern
 from wheelsched.services.job_listing import JobScanner, SortKeyRange
@@ -327,7 +327,7 @@ class JobService:
                 # A key's first jobs are read in the same step as its index. Otherwise a job that is replaced in between would be missing,
                 # and so would its replacement.
                 if index % _JOBS_AT_ONCE == 0 and (index or not wanted.job_key):
-                    await between_slices()
+                    await pace(wanted.tenant)
                     await self.listing.read_jobs_ahead(sort_keys[index : index + _JOBS_AT_ONCE])
                 if len(jobs) == limit:
                     return JobPage(jobs, cursor)
@@ -345,12 +345,9 @@ class JobService:
 
         None is yielded for each job that was examined but did not match, so that the caller can limit the work done.
         """
-        index = 0
         async for rows in self.listing.walk(wanted, groups, span):
             await self.listing.read_jobs_ahead([place for place, row in rows if row is None])
-            for place, row in rows:
-                if (index := index + 1) % _JOBS_AT_ONCE == 0:
-                    await between_slices()
+            async for place, row in paced(rows, wanted.tenant):
                 yield self.matching(wanted, place, row)
         self._leaders.require(*groups)
 

@@ -22,7 +22,7 @@ from wheelsched.model.flows import decode_graph, is_flow, task_queues
 from wheelsched.model.rate_limit_rows import last_start_key
 from wheelsched.model.rows import decode_definition, is_final
 from wheelsched.model.states import Status
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import paced, paced_writes
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queues import QueueService
@@ -94,15 +94,14 @@ class QueueDeleter:
         scanned = 0
         async with aclosing(self._jobs.listing.walk(wanted, groups, SortKeyRange.of(wanted))) as batches:
             async for rows in batches:
-                for place, _ in rows:
+                async for place, _ in paced(rows, tenant):
                     self._leaders.require(group_of(job_id := keys.parse_place(place)[2], self._leaders.group_count))
                     state = self._jobs.state_here(tenant, job_id)
                     if state is not None and is_flow(state) and not is_final(state):
                         record = self._jobs.record_of(state)
                         if record is not None and any(task.queue == queue for task in decode_graph(record.spec.graph).tasks):
                             return _FLOW + format_job_id(job_id)
-                    if (scanned := scanned + 1) % _SCAN == 0:
-                        await between_slices()
+                scanned += len(rows)
                 if scanned >= JOBS_SCANNED_MAX:
                     break
         self._leaders.require(*groups)
@@ -113,12 +112,10 @@ class QueueDeleter:
         self._leaders.require(*groups)
         prefixes = [keys.definition_key(group, tenant, "") for group in groups]
         rows = (row for prefix in prefixes for _, row in scan_rows(self._store, keys.SCHEDULES, prefix, size=_SCAN))
-        for scanned, row in enumerate(rows):
+        async for row in paced(rows, tenant):
             definition = decode_definition(row)
             if queue in (definition.queue, *task_queues(definition.spec)):
                 return definition.name
-            if scanned % _SCAN == _SCAN - 1:
-                await between_slices()
         self._leaders.require(*groups)
         return ""
 
@@ -132,7 +129,9 @@ class QueueDeleter:
             commands = [(group, PurgeQueueRemnants(tenant, queue)) for groups in parts for group in groups]
             if not commands:
                 return
-            await self._leaders.propose(commands)
+            for command in commands:
+                async with paced_writes(tenant):
+                    await self._leaders.propose([command])
         raise Unavailable(f"the idempotency keys of queue {queue} are still being deleted; retry to continue", retry_after_s=1)
 
     async def _groups_with_leftovers(self, tenant: str, queue: str, groups: Sequence[int]) -> list[int]:

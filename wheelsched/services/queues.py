@@ -7,7 +7,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
-from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
@@ -20,6 +19,7 @@ from wheelsched.model.effects import Effect, QueueChanged, QueueDropped
 from wheelsched.model.flows import decode_graph, is_flow, task_queues
 from wheelsched.model.rows import JobSpec, QueueSettings, decode_queue, encode_row, task_of
 from wheelsched.model.states import Status
+from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queue_stats import Quantiles
 from wheelsched.scheduler.ready.queues import QueueState
@@ -34,8 +34,6 @@ Result = TypeVar("Result")
 # Every queue costs memory and clients choose the names, so the number of queues is limited.
 QUEUES_MAX: Final = 100_000
 QUEUES_OF_TENANT_MAX: Final = 10_000
-# Each slice takes about 1 ms if all its queues are busy.
-_VIEWS_AT_ONCE, _LOADS_AT_ONCE = 15, 40
 # Average the start rate over at least this long, so that a few starts after a quiet minute do not look like a high rate.
 _RATE_SPAN_MS_MIN: Final = 10_000
 # The timeout of RPCs whose responses are optional.
@@ -159,20 +157,17 @@ class QueueService:
         each queue before it is diagnosed.
         """
         by_name = {load.name: load for load in parts[0]}
-        async for loads in in_slices([load for part in parts[1:] for load in part], 10 * _LOADS_AT_ONCE):
-            for load in loads:
-                if (first := by_name.setdefault(load.name, load)) is not load:
-                    first.add(load)
+        async for load in paced([load for part in parts[1:] for load in part], tenant):
+            if (first := by_name.setdefault(load.name, load)) is not load:
+                first.add(load)
         found, now_ms = [], self._clock.wall_ms()
-        async for loads in in_slices([load for load in by_name.values() if load.ready or load.deaths], 5 * _LOADS_AT_ONCE):
-            found += [trouble for load in loads for trouble in trouble_of(load, self.settings(tenant, load.name), now_ms)]
+        async for load in paced([load for load in by_name.values() if load.ready or load.deaths], tenant):
+            found += trouble_of(load, self.settings(tenant, load.name), now_ms)
         return found
 
     async def loads_here(self, tenant: str) -> list[QueueBacklogReport]:
-        loads, now_ms = [], self._clock.wall_ms()
-        async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), _LOADS_AT_ONCE):
-            loads += [await self._load(queue, now_ms) for queue in queues]
-        return loads
+        now_ms = self._clock.wall_ms()
+        return [await self._load(queue, now_ms) async for queue in paced(list(self._dispatcher.queues.of_tenant(tenant)), tenant)]
 
     async def _load(self, queue: QueueState, now_ms: int) -> QueueBacklogReport:
         activity = queue.activity
@@ -241,11 +236,11 @@ class QueueService:
         for views in await self._ask_all(QUEUE_VIEWS, tenant, names):
             for view in views:
                 by_name.setdefault(view.name, []).append(view)
-        return [_summed(by_name[name]) async for some in in_slices(names, _LOADS_AT_ONCE) for name in some if name in by_name]
+        return [_summed(by_name[name]) async for name in paced(names, tenant) if name in by_name]
 
     async def _views_here(self, tenant: str, names: Sequence[str]) -> list[QueueView]:
         queues = [queue for name in names if (queue := self._dispatcher.queues.get(tenant, name)) is not None]
-        return [await self._view(queue) async for some in in_slices(queues, _VIEWS_AT_ONCE) for queue in some]
+        return [await self._view(queue) async for queue in paced(queues, tenant)]
 
     async def _view(self, queue: QueueState) -> QueueView:
         now_ms = self._clock.wall_ms()

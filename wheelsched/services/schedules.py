@@ -34,7 +34,7 @@ from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import JobState, decode_course, decode_definition, decode_skip, decode_state, encode_row
 from wheelsched.model.schedules import REASONS, Course, Definition, NextOccurrence, ScheduleRunPhase, SkipRow, same_timing
 from wheelsched.model.states import Status
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.forecast import MINUTE_MS, due_in_minute
 from wheelsched.services.jobs import TRIES_MAX, schedule_busy
@@ -54,8 +54,6 @@ SPIKE_CACHE_SIZE: Final = 10_000
 BACKFILL_MAX: Final = 100_000
 _BACKFILL_SLICE: Final = 50
 _SCAN: Final = 200
-# Building a record takes about 1 ms if it includes recent runs and its description is not cached.
-_RECORDS_AT_ONCE: Final = 4
 
 Complete = Callable[[JobState], JobRecord | None]
 
@@ -312,9 +310,7 @@ class ScheduleService:
         sources = [self._definitions(group, tenant, prefix, after) for group in groups]
         records: list[ScheduleRecord] = []
         budget = PageByteBudget()
-        for scanned, definition in enumerate(heapq.merge(*sources, key=lambda definition: definition.name)):
-            if scanned % 100 == 99:
-                await between_slices()
+        async for definition in paced(heapq.merge(*sources, key=lambda definition: definition.name), tenant):
             if queue and definition.queue != queue:
                 continue
             row = self._store.get(keys.SCHEDULES, keys.course_key(self._group(tenant, definition.name), tenant, definition.name))
@@ -323,8 +319,6 @@ class ScheduleService:
             if len(records) == limit or not budget.takes(record := self._record(definition, decode_course(row), recent)):
                 return records, records[-1].definition.name
             records.append(record)
-            if len(records) % _RECORDS_AT_ONCE == 0:
-                await between_slices()
         return records, None
 
     def _definitions(self, group: int, tenant: str, prefix: str, after: str) -> Iterator[Definition]:
@@ -416,7 +410,7 @@ class ScheduleService:
         while instants := self._slice(timing, from_ms, done_ms, until_ms):
             existing += sum(self._timetable.has_job(definition, at_ms) for at_ms, _, _ in instants)
             done_ms = instants[-1][0]
-            await between_slices()
+            await pace(definition.tenant)
         wanted = timing.count(from_ms, until_ms) - existing
         created = backfill_room(definition, course, wanted)
         return BackfillCounts(created, wanted - created, existing)

@@ -20,7 +20,7 @@ from wheelsched.model import keys
 from wheelsched.model.commands import ApplyTimeZoneUpdate
 from wheelsched.model.rows import decode_course
 from wheelsched.model.schedules import Course
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.result_types import TimeZoneReloadResult
 from wheelsched.store import Store
@@ -146,7 +146,7 @@ class TimeZoneUpdateService:
         for rows in scan_slices(self._store, keys.SCHEDULES, keys.courses_prefix(group), size=_SCAN):
             for key, row in rows:
                 yield *keys.parse_schedule_key(key), decode_course(row)
-            await between_slices()
+            await pace()
 
     def _is_affected(self, course: Course, *, forced: bool) -> bool:
         if not course.zone_version or course.next_at_ms == -1:

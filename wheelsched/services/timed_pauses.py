@@ -14,6 +14,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.model.commands import EndTimedPause
 from wheelsched.model.effects import Effect, QueueChanged, QueueDropped
 from wheelsched.model.keys import META_GROUP
+from wheelsched.runtime.pacer import paced_writes
 from wheelsched.runtime.wakeup import InterruptibleSleep
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 
@@ -74,4 +75,5 @@ class TimedPauseResumer:
         over = iter([queue for queue, until_ms in self._until_ms.items() if until_ms <= now_ms])
         with suppress(WheelschedError):  # left to the next pass, or to the next leader
             while queues := list(islice(over, _ENDED_AT_ONCE)):
-                await self._leaders.propose([(META_GROUP, EndTimedPause(*queue)) for queue in queues])
+                async with paced_writes():
+                    await self._leaders.propose([(META_GROUP, EndTimedPause(*queue)) for queue in queues])

@@ -11,20 +11,19 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.model import keys
 from wheelsched.model.effects import Effect, TenantChanged
 from wheelsched.model.tenants import covers, tenant_key
+from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.running.leases import LeaseTracker
 from wheelsched.store import Store
 
 SEEN_WITHIN_MS: Final = 600_000
 # Pairs of worker and queue that one node remembers for one tenant. Beyond that it forgets those that were seen longest ago.
 PAIRS_MAX = 20_000
-_ITEMS_AT_ONCE: Final = 1_000
 
 
 class SeenWorker(msgspec.Struct, array_like=True):
@@ -89,17 +88,15 @@ class WorkerRegistry:
     async def _page_here(self, tenant: str, queues: tuple[str, ...] | None, after: str, limit: int) -> list[SeenWorker]:
         workers: dict[str, SeenWorker] = {}
         now_ms, mono_ms = self._clock.wall_ms(), self._clock.mono_ms()
-        async for claims in in_slices([*self._claims.get(tenant, OrderedDict()).items()], _ITEMS_AT_ONCE):
-            for (name, queue), (at_ms, slots) in claims:
-                if name > after and now_ms - at_ms <= SEEN_WITHIN_MS and covers(queues, queue):
-                    _add(workers, name, (queue,), 0, at_ms, (at_ms, slots))
+        async for (name, queue), (at_ms, slots) in paced([*self._claims.get(tenant, OrderedDict()).items()], tenant):
+            if name > after and now_ms - at_ms <= SEEN_WITHIN_MS and covers(queues, queue):
+                _add(workers, name, (queue,), 0, at_ms, (at_ms, slots))
         # A worker whose slots are all busy does not claim. Each heartbeat restarts its lease, so the deadline tells when it was seen.
-        async for leases in in_slices(self._leases.all(), _ITEMS_AT_ONCE):
-            for lease in leases:
-                job = lease.state
-                if job.tenant == tenant and job.worker > after and not job.callback and covers(queues, job.queue):
-                    at_ms = now_ms + lease.deadline_ms - lease.lease_ms - mono_ms
-                    _add(workers, job.worker, (job.queue,), 1, min(max(at_ms, job.started_at_ms), now_ms))
+        async for lease in paced(self._leases.all(), tenant):
+            job = lease.state
+            if job.tenant == tenant and job.worker > after and not job.callback and covers(queues, job.queue):
+                at_ms = now_ms + lease.deadline_ms - lease.lease_ms - mono_ms
+                _add(workers, job.worker, (job.queue,), 1, min(max(at_ms, job.started_at_ms), now_ms))
         return [workers[name] for name in sorted(workers)[:limit]]
 
 

@@ -22,6 +22,7 @@ from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER, ClaimedJob, QueueS
 from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.clock import VirtualClock
+from wheelsched.runtime.pacer import pacing
 from wheelsched.scheduler.callbacks import callback_targets, circuit_breaker
 from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState, CircuitBreakerCallOutcome
 from wheelsched.scheduler.parking.parked_jobs import LimitBlockedJobs, ReadyQueueRef
@@ -309,7 +310,7 @@ def test_new_hosts_do_not_wait_behind_another_tenant_s_that_hang() -> None:
     on_virtual_loop(story())
 
 
-def test_a_dead_endpoint_s_jobs_are_put_aside_after_one_that_is_about_to_start() -> None:
+def test_parking_a_dead_endpoints_jobs_leaves_room_for_a_job_that_is_about_to_start() -> None:
     async def story() -> None:
         waiting = {}
 
@@ -318,9 +319,10 @@ def test_a_dead_endpoint_s_jobs_are_put_aside_after_one_that_is_about_to_start()
             return HANGS
 
         async with open_calling(answer) as calling:
-            await calling.create("fast.example", tenant="b", delay_s=0.01)
-            await calling.create("dead.example", tenant="a", count=2_000)
-            await asyncio.sleep(0.1)
+            with pacing(calling.node.dispatcher.firing.background_share, asyncio.get_running_loop().time):
+                await calling.create("fast.example", tenant="b", delay_s=0.001)
+                await calling.create("dead.example", tenant="a", count=2_000)
+                await asyncio.sleep(0.1)
             assert waiting["fast.example"] < 200
             assert calling.target("dead.example", "a").parked.count == 1_990
 

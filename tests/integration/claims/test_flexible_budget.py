@@ -25,6 +25,7 @@ from wheelsched.model.commands import Claim, Create, Fire
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.loop_lag import LoopLagMonitor
+from wheelsched.runtime.pacer import Share
 from wheelsched.scheduler.claims.broker import SERVED_AT_ONCE
 from wheelsched.scheduler.limits import flexible_budget
 from wheelsched.scheduler.limits.flexible_budget import LINGER_S, PAUSE_MAX_S, SIZE_MIN, SIZE_START, TICK_S, FlexibleBudget
@@ -235,7 +236,7 @@ async def test_the_budget_grows_while_the_node_keeps_up_and_shrinks_when_it_does
         tenant, reserved = "t", 0
 
     loop = asyncio.get_running_loop()
-    budget, commit_s = FlexibleBudget(LoopClock(), lambda _tenant: 1, lambda: None), 0.01
+    budget, commit_s = FlexibleBudget(LoopClock(), lambda _tenant: 1, lambda: None, lambda: None), 0.01
 
     def claim(queue):
         if not budget.allows(queue):
@@ -317,20 +318,20 @@ async def test_a_slow_worker_with_a_backlog_does_not_prolong_a_burst():
 
 
 async def test_flexible_jobs_and_background_work_wait_for_the_end_of_a_pause():
-    async with open_node() as (calling, bench):
+    async with open_node() as (calling, _):
         node, due_ms = calling.node, calling.node.clock.wall_ms() + 100
         await create(node, TENANTS, 1, at_ms=due_ms, window_ms=1)
         await create(node, ["steady"], 1, at_ms=due_ms + 1_000)
         budget = node.dispatcher.budget
         budget.pause()
-        background = bench.tasks.create_task(budget.wait_out_burst())
+        background = node.dispatcher.firing.background_share
         for _ in range(30):
             budget.pause()
             await asyncio.sleep(0.1)
-        assert (node.metrics.jobs_fired, background.done()) == (1, False)
+        assert (node.metrics.jobs_fired, background()) == (1, Share.BESIDE_BURST)
         assert await node.dispatcher.audit.sweep() == 0
         await asyncio.sleep(LINGER_S + 3 * TICK_S)
-        assert (node.metrics.jobs_fired, background.done()) == (1 + len(TENANTS), True)
+        assert (node.metrics.jobs_fired, background()) == (1 + len(TENANTS), Share.NORMAL)
 
 
 async def test_a_new_queue_is_not_searched_for_expired_jobs_before_it_can_have_any(monkeypatch):

@@ -8,29 +8,24 @@ import pytest
 
 from tests.harness.http import call
 from tests.harness.socket_cluster import cluster_of, in_memory
-from wheelsched.scheduler.firing.fire_loop import DELIVERY_MS, SLICE_MS, YIELD_CROWDED_MS, YIELD_MS
+from wheelsched.runtime.pacer import Share
 
 pytestmark = pytest.mark.virtual_time
 
 
-@pytest.mark.parametrize(
-    ("due_ms", "waits_ms"),
-    [([SLICE_MS + 5], [0, 0]), ([8, 25], [25 + DELIVERY_MS, 0]), (range(5, 500, 5), [YIELD_MS, YIELD_CROWDED_MS])],
-    ids=["in time", "until there is a gap", "not for long where there is none"],
-)
-async def test_long_work_gives_way_to_jobs(monkeypatch: pytest.MonkeyPatch, due_ms: list[int], waits_ms: list[int]) -> None:
+async def test_background_work_gets_less_time_while_a_precise_job_starts(monkeypatch):
     in_memory(monkeypatch)
     async with cluster_of("n1") as cluster:
-        node = cluster.nodes["n1"]
+        node, shares = cluster.nodes["n1"], []
         await asyncio.sleep(1.2)
-        await call(node, "POST", "/v1/jobs:batch", {"jobs": [{"queue": "mail", "delay_s": ms / 1000} for ms in due_ms]})
-        for wait_ms in waits_ms:
-            began_ms = node.clock.mono_ms()
-            await node.dispatcher.firing.yield_to_due_jobs()
-            assert node.clock.mono_ms() - began_ms == pytest.approx(wait_ms, abs=2)
+        await call(node, "POST", "/v1/jobs", {"queue": "mail", "delay_s": 0.1})
+        for _ in range(3):
+            await asyncio.sleep(0.052)
+            shares.append(node.dispatcher.firing.background_share())
+        assert shares == [Share.NORMAL, Share.BESIDE_PRECISE_JOB, Share.NORMAL]
 
 
-async def test_but_not_to_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_background_work_does_not_yield_to_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch)
     async with cluster_of("n1") as cluster:
         node = cluster.nodes["n1"]
@@ -38,8 +33,9 @@ async def test_but_not_to_retries(monkeypatch: pytest.MonkeyPatch) -> None:
         await asyncio.sleep(1.2)
         (job,) = (await call(node, "POST", "/v1/queues/mail:claim", {}))["jobs"]
         await call(node, "POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "retryable_failure", "retry_after_s": 0.008})
-        await node.dispatcher.firing.yield_to_due_jobs()
-        assert (await call(node, "GET", f"/v1/jobs/{job['job_id']}"))["status"] == "RETRYING"
+        await asyncio.sleep(0.012)
+        assert node.dispatcher.firing.background_share() is Share.NORMAL
+        assert (await call(node, "GET", f"/v1/jobs/{job['job_id']}"))["status"] == "QUEUED"
 
 
 @pytest.mark.parametrize(("queue_count", "is_kept"), [(250, False), (1_000, True)])

@@ -49,6 +49,7 @@ async def test_a_lease_that_ends_with_the_leadership_is_the_next_leaders(monkeyp
         while face.replicas.leads(0):  # noqa: ASYNC110
             await asyncio.sleep(0.005)
         dispatcher.leases._expire(lease, face.clock.mono_ms())
+        dispatcher.expiries.propose_all()
         assert (0 in dispatcher.led) is has_grace
         assert has_grace or dispatcher.leases.get(job.state.job_id) is None
         cluster.heal()

@@ -22,7 +22,7 @@ from wheelsched.model.commands import CreateOccurrenceJobEarly, WipeTenant
 from wheelsched.model.rows import decode_state
 from wheelsched.model.schedules import NextOccurrence, ScheduleRunPhase
 from wheelsched.model.states import Status
-from wheelsched.scheduler.firing.fire_loop import FireLoop
+from wheelsched.runtime.pacer import Share, pacing
 from wheelsched.scheduler.schedules import early_occurrence_decisions
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
@@ -345,14 +345,14 @@ async def test_a_cluster_decides_ahead_by_itself_and_runs_each_occurrence_once_a
 
 
 @pytest.mark.virtual_time
-async def test_deciding_ahead_does_not_wait_for_a_gap_between_due_jobs_beyond_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FireLoop, "yield_to_due_jobs", lambda _: asyncio.sleep(3_600))
+async def test_deciding_ahead_continues_during_a_burst(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(early_occurrence_decisions, "SLICE", 1)
     async with open_test_cluster(1) as cluster:
         due_ms = cluster.face(1).clock.wall_ms() + 5_000
         body = {"every_s": 3_600, "anchor_at": format_instant(due_ms), "job_template": {"queue": "q"}}
         await cluster.call(1, "POST", "/v1/schedules:batch", {"schedules": [{"name": f"s{number}", **body} for number in range(10)]})
-        await asyncio.sleep(4.7)  # of virtual time
+        with pacing(lambda: Share.BESIDE_BURST, asyncio.get_running_loop().time):
+            await asyncio.sleep(4.7)  # of virtual time
         assert len((await cluster.call(1, "GET", "/v1/jobs?queue=q&limit=100"))["jobs"]) == 20
 
 

@@ -36,6 +36,8 @@ ITEMS_MAX: Final = 1_000
 ALONE_AFTER_S: Final = 1.0
 # The number of items that a tenant of weight 1 is credited in each round.
 QUANTUM: Final = 100
+# Receiving, replicating and storing this many bytes costs about as much as one small job.
+BYTES_PER_ITEM: Final = 2_048
 # A heartbeat or completion request with at most this many items needs no slot.
 URGENT_ITEMS_MAX: Final = 10
 # The longest that a slot is held while others wait. A full batch needs a few per cent of this, so a slower request must be waiting for
@@ -83,7 +85,7 @@ class FairQueueSlot:
 class FairRequestQueue:
     """Limits how much work is handled at once, and admits waiting requests by deficit round robin over tenants.
 
-    Work is measured in items, such as the jobs of a batch request.
+    Work is measured in items, such as the jobs of a batch request. A large body counts as one item for each `BYTES_PER_ITEM`.
 
     Args:
         weight: Returns a tenant's relative share of the capacity while tenants compete.

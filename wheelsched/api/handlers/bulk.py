@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import islice
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
@@ -11,7 +12,6 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors, fan_out, job_keys
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids, instants
 from wheelsched.core.errors import Forbidden, InvalidRequest, JobFinished, NotFound, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX
@@ -27,6 +27,7 @@ from wheelsched.model.rows import is_final
 from wheelsched.model.states import FINAL, Status
 from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
+from wheelsched.runtime.pacer import paced_writes
 from wheelsched.services.bulk_selection import Mark
 from wheelsched.services.result_types import JobFilter
 from wheelsched.services.tenants.auth import check_scope
@@ -146,9 +147,11 @@ async def _apply(node: Node, request: Request, commands: list[_Command]) -> list
     The commands are sorted by Raft group first, so that each slice needs few log entries. An entry costs as much as several commands.
     """
     replies: list[Reply] = []
-    async for some in in_slices(sorted(commands, key=lambda command: ids.partition_of(command.job_id)), _COMMANDS_AT_ONCE):
+    remaining = iter(sorted(commands, key=lambda command: ids.partition_of(command.job_id)))
+    while some := list(islice(remaining, _COMMANDS_AT_ONCE)):
         try:
-            slice_replies = await node.propose_many(some)
+            async with paced_writes(request.tenant):
+                slice_replies = await node.propose_many(some)
         except Unavailable as error:
             if not replies:
                 raise

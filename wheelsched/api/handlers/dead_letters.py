@@ -26,6 +26,7 @@ from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.commands import DiscardJob, PutIdempotentBulkResponse, Redrive
 from wheelsched.model.states import Status
 from wheelsched.node import Node
+from wheelsched.runtime.pacer import paced_writes
 from wheelsched.services.result_types import JobFilter, JobRecord
 
 _DEAD: Final = frozenset({Status.DEAD})
@@ -109,7 +110,8 @@ async def _change_selected(
             if not is_noted:
                 is_noted = True
                 await node.audit.note(request.author, request.tenant, queue)
-            replies = await node.propose_many([command(job_id, dedup_id) for job_id in selected])
+            async with paced_writes(request.tenant):
+                replies = await node.propose_many([command(job_id, dedup_id) for job_id in selected])
             changed = sum(not reply.refusal for reply in replies)
             if changed and not count:
                 stack.enter_context(after_change("some dead letters were changed"))

@@ -14,7 +14,6 @@ from wheelsched.api.codec import cursors, redaction, responses
 from wheelsched.api.codec.query_params import bound_of, name_in
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers import jobs
-from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import limits
 from wheelsched.core.errors import Forbidden, NotFound
 from wheelsched.core.ids import format_job_id
@@ -25,12 +24,12 @@ from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.schedules import Forecast, MinuteDue, QueueDue
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
+from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.ready.queue_stats import STEP_MS
 from wheelsched.services.diagnostics.dead_letters import DeadLetterErrorGroup
 from wheelsched.services.diagnostics.job_search import JobSearchQuery
 from wheelsched.services.diagnostics.tasks import TaskActivity
 from wheelsched.services.error_summary import error_group
-from wheelsched.services.forecast import iterate_yielding
 from wheelsched.services.queue_problems import DetectedProblem, age_s
 from wheelsched.services.result_types import JobRecord, MinuteForecast
 
@@ -103,7 +102,7 @@ async def dead_letter_groups(node: Node, request: Request) -> Response:
 
     async def make() -> bytes:
         groups, is_exact = await node.dead_letters.read(request.tenant, queue)
-        rendered = [_group(group, sees_all) async for some in in_slices(groups, 200) for group in some]
+        rendered = [_group(group, sees_all) async for group in paced(groups, request.tenant)]
         return encode(diagnostics.DeadLetterSummary(groups=rendered, jobs=sum(group.jobs for group in groups), is_exact=is_exact))
 
     return await redaction.cached(node, request, ("dead letters", queue, sees_all), _DEAD_LETTERS_TTL_S, make)
@@ -189,7 +188,7 @@ async def forecast(node: Node, request: Request) -> Response:
 
 async def _render_forecast(node: Node, tenant: str, from_ms: int, to_ms: int, top: int | None) -> bytes:
     found = await node.forecasts.minutes(tenant, from_ms=from_ms, to_ms=to_ms, top=top)
-    minutes: list[Any] = [Raw(encode(_minute(minute, top))) async for minute in iterate_yielding(found, lambda minute: minute.queues)]
+    minutes: list[Any] = [Raw(encode(_minute(minute, top))) async for minute in paced(found, tenant)]
     return encode(Forecast(from_=format_instant(from_ms), to=format_instant(to_ms), minutes=minutes))
 
 
@@ -226,7 +225,7 @@ async def list_tasks(node: Node, request: Request) -> Response:
     after_queue, _, after_task = (cursors.position_of(request.query, codec) or b"").decode(errors="replace").partition("\0")
     queues, limit = (queue,) if queue else request.caller.queues, cursors.limit_of(request.query)
     found, has_more = await node.task_lister.page(request.tenant, queues, after=(after_queue, after_task), limit=limit)
-    tasks = [_task(each) async for some in in_slices(found, 50) for each in some]
+    tasks = [_task(each) async for each in paced(found, request.tenant)]
     position = f"{found[-1].queue}\0{found[-1].task}".encode() if has_more else None
     return ok(diagnostics.TaskPage(tasks=tasks, next_cursor=codec.cursor(position)))
 

@@ -26,7 +26,6 @@ from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, 
 from wheelsched.api.codec.query_params import bound_of, choice_in, name_in
 from wheelsched.api.context.long_polls import TIMER_SLACK_S, wait_at_leader
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids, instants
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
 from wheelsched.core.json_lone_surrogates import decode_with_halves
@@ -47,10 +46,9 @@ from wheelsched.model.flows import decode_graph
 from wheelsched.model.rows import AttemptRow, encode_spec, status_of
 from wheelsched.model.states import Status
 from wheelsched.node import Node
+from wheelsched.runtime.pacer import paced
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 
-# The number of jobs to render before yielding to the event loop.
-_RENDERED_AT_ONCE: Final = 100
 # A request is resent within 15 seconds of its first try. The rest is a margin for a node that was paused.
 _RESENT_WITHIN_MS: Final = 300_000
 
@@ -134,7 +132,7 @@ def _view(request: Request) -> str:
 
 async def page_of(node: Node, request: Request, page: JobPage, codec: cursors.CursorCodec, *, view: str = "full") -> Response:
     """Return the response for one page of a job listing."""
-    rendered = [redaction.job(node, request, job, view=view) async for some in in_slices(page.jobs, _RENDERED_AT_ONCE) for job in some]
+    rendered = [redaction.job(node, request, job, view=view) async for job in paced(page.jobs, request.tenant)]
     return ok(job_schemas.JobPage(jobs=rendered, next_cursor=codec.cursor(page.cursor)))
 
 

@@ -13,7 +13,6 @@ from wheelsched.api.codec.query_params import choice_in, name_in
 from wheelsched.api.codec.settings import QUEUE_SETTINGS, ineffective_queue_settings
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers.diagnostics import history_info, summary_ttl_s
-from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core.errors import NotFound
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.attempts import CLAIM_QUEUES_MAX
@@ -24,10 +23,9 @@ from wheelsched.core.schemas.queues import Demand, Queue, QueuePage, QueuePauseR
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.rows import QueueSettings
 from wheelsched.node import Node
+from wheelsched.runtime.pacer import paced
 from wheelsched.services.result_types import QueueView
 
-# The number of queues to render before yielding to the event loop. They take about a millisecond.
-_VIEWS_AT_ONCE: Final = 25
 _FORMAT_1_RATE_MIN: Final = 0.001
 
 
@@ -55,7 +53,7 @@ async def list_queues(node: Node, request: Request) -> Response:
             sort_keys = [sort_key for sort_key in await _sort_keys(node, request, prefix, order) if sort_key > after]
             views = await node.queues.views(tenant, [sort_key.rpartition(" ")[2] for sort_key in sort_keys[:limit]])
             last = sort_keys[limit - 1] if len(sort_keys) > limit else None
-        rendered: list[Any] = [msgspec.Raw(encode(_render(node, view))) async for some in in_slices(views, _VIEWS_AT_ONCE) for view in some]
+        rendered: list[Any] = [msgspec.Raw(encode(_render(node, view))) async for view in paced(views, request.tenant)]
         return encode(QueuePage(queues=rendered, next_cursor=codec.cursor(None if last is None else last.encode())))
 
     key = ("queues", request.caller.queues, prefix, after, limit)

@@ -27,7 +27,7 @@ from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotH
 from wheelsched.model import keys
 from wheelsched.model.rows import GroupState, decode_counts, encode_row
 from wheelsched.raft import InstallSnapshot, encode_message
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace
 from wheelsched.store import Store, StoreCorrupt
 from wheelsched.store.scanning import scan_slices
 from wheelsched.store.sorted_files import write_next_file
@@ -95,7 +95,7 @@ async def _estimate_row_bytes(store: Store, group: int) -> int:
     total = 0
     for row_bytes in _estimate_slices(store, group):
         total += row_bytes
-        await between_slices()
+        await pace()
     return total
 
 

@@ -107,6 +107,7 @@ class MultiRaft:
     `on_replaced(group)`: called when a snapshot has replaced the group's rows, or they were deleted because this node left the group.
     `on_commit_ms(ms)`: called with the duration of each fsync.
     `commands_max(group, inbox)`: returns how many of the waiting commands the group's next entry may take.
+    `before_entries(inboxes, stamp_ms)`: called just before the groups' waiting commands become log entries. It may propose more.
     `accepts_vote(node)`: returns whether that node's vote may count. If not, the vote is dropped as if the network had lost it.
     `first_configuration(group)`: returns the group's members at bootstrap, and is used if none are stored. If the result has no voters, the
         replica waits for a snapshot.
@@ -129,6 +130,7 @@ class MultiRaft:
         on_replaced: Callable[[int], None] = _ignore,
         on_commit_ms: Callable[[float], None] = lambda _ms: None,
         commands_max: Callable[[int, Sequence[Proposal | BatchedProposal]], int] = lambda _group, _inbox: ENTRY_COMMANDS_MAX,
+        before_entries: Callable[[Iterable[tuple[int, Sequence[Proposal | BatchedProposal]]], int], None] = lambda _inboxes, _ms: None,
         accepts_vote: Callable[[int], bool] = lambda _node: True,
         settings: RaftReplicaSettings | None = None,
     ) -> None:
@@ -142,6 +144,7 @@ class MultiRaft:
         self._on_effects = on_effects
         self._on_replaced = on_replaced
         self._commands_max = commands_max
+        self._before_entries = before_entries
         self._accepts_vote = accepts_vote
         self._replicas = {group: load_replica(store, raft_log, group, node_id, self.settings, rng, first_configuration) for group in groups}
         self._is_alone = all(replica.is_alone() for replica in self._replicas.values())
@@ -198,8 +201,6 @@ class MultiRaft:
         self._stopping = False
         self._stop_at_ms = 0
         self.fires_along = True
-        # Called with each group's waiting commands and the timestamp just before they become log entries. It may propose more commands.
-        self.before_entries: Callable[[Iterable[tuple[int, Sequence[Proposal | BatchedProposal]]], int], None] = lambda _inboxes, _ms: None
         self.iteration_count = 0
         self.entry_count = 0
         self.dropped_count = 0  # invalid or excess messages from peers
@@ -765,7 +766,7 @@ class MultiRaft:
         is_free = self._writer.proposed <= self._writer.synced and (not self._saturated_until_ms or self._may_begin_wave())
         if is_free:
             replicas = self._replicas
-            self.before_entries(((group, replicas[group].inbox) for group in busy if not replicas[group].grace_until_ms), stamp_ms)
+            self._before_entries(((group, replicas[group].inbox) for group in busy if not replicas[group].grace_until_ms), stamp_ms)
         self._inboxes.busy = {}
         for group in busy:
             replica = self._replicas[group]

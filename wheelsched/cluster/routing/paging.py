@@ -5,8 +5,7 @@ A page is limited in bytes, whatever the size of its records. A single node keep
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -16,7 +15,6 @@ from wheelsched.core.limits import COMMAND_BYTES_MAX
 
 Record = TypeVar("Record")
 
-SLICES_PAUSE_S: Final = 0.002
 Position = TypeVar("Position", bytes, str)
 
 # The most bytes of records in one response. The rest of the frame is for the page's cursor and a schedule's skipped occurrences.
@@ -63,13 +61,3 @@ def merged(
         complete = complete[:limit]
         read_to = complete[-1][0]
     return [record for _, record in complete], read_to
-
-
-async def in_slices(records: Sequence[Record], size: int) -> AsyncIterator[Sequence[Record]]:
-    """Yield the records in slices of `size`, pausing between slices so that other tasks can run."""
-    for start in range(0, len(records), size):
-        if start:
-            # `sleep(0)` is not enough: a due job needs a dozen event loop iterations to reach its worker, and would wait for a slice in
-            # each.
-            await asyncio.sleep(SLICES_PAUSE_S)
-        yield records[start : start + size]

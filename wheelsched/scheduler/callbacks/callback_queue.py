@@ -6,7 +6,7 @@ goes first. A job's target is known only once its row is read; `callback_targets
 callbacks also need the node's `FlexibleBudget`, in whose line they wait together, with the weight of all their tenants.
 
 A dead endpoint may have half a million jobs due at once, and parking them takes seconds. So a tenant whose jobs were mostly parked is
-delayed until no other job is about to start, and every second claim takes from its queues round robin instead of earliest first.
+delayed until the pacer gives it a turn, and every second claim takes from its queues round robin instead of earliest first.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cached_property
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
@@ -31,6 +32,7 @@ from wheelsched.model.rows import (
     split_job,
 )
 from wheelsched.model.states import LANES, TimingLane
+from wheelsched.runtime.pacer import pace, pace_after_slice
 from wheelsched.scheduler.callbacks.callback_targets import (
     PACE_MS,
     CallbackConcurrencySlot,
@@ -57,7 +59,7 @@ _FEW: Final = 16  # this many jobs can be parked in a quarter of a millisecond
 
 
 class ClaimBrokerInterface(Protocol):
-    """The part of `claims.Claims` that the callback queue uses."""
+    """The part of `ClaimBroker` that the callback queue uses."""
 
     @property
     def is_open(self) -> bool: ...
@@ -87,26 +89,20 @@ class CallbackJobDispatcher:
     tenant: Final = ""  # its name in the line of the `FlexibleBudget`
 
     def __init__(
-        self,
-        claims: ClaimBrokerInterface,
-        budget: FlexibleBudget,
-        slot_count: int,
-        weight_of: Callable[[str], int],
-        yield_to_due_jobs: Callable[[], Awaitable[None]],
+        self, claims: Callable[[], ClaimBrokerInterface], budget: FlexibleBudget, slot_count: int, weight_of: Callable[[str], int]
     ) -> None:
         """Create an empty callback queue.
 
         Args:
+            claims: Returns the claim broker, which is built later because it needs this object.
             slot_count: How many calls may be in flight at once.
             weight_of: Returns a tenant's weight, which sets its share while tenants compete for slots.
-            yield_to_due_jobs: Awaited before background work; see `FireLoop.yield_to_due_jobs`.
         """
-        self._claims = claims
+        self._get_claims = claims
         self._budget = budget
         self._has_turn = False
         self._headroom = int(slot_count * _PRECISE_HEADROOM)
         self._weight_of = weight_of
-        self.yield_to_due_jobs = yield_to_due_jobs
         self._loop = asyncio.get_running_loop()
         self.targets = CallbackTargetLimiter(slot_count, self.now_ms)
         # Queues that may have ready callbacks, by lane. They are grouped by tenant, so that a tenant without capacity is skipped in one
@@ -127,6 +123,10 @@ class CallbackJobDispatcher:
         self._is_draining = False
         self.any_seen = asyncio.Event()  # set once this node has seen a callback job in a group that it leads
 
+    @cached_property
+    def _claims(self) -> ClaimBrokerInterface:
+        return self._get_claims()
+
     def now_ms(self) -> int:
         """Return the current monotonic time, as used by circuit breakers and by the rate limit on calls to unresponsive endpoints."""
         # This is real time even under a virtual clock, because HTTP responses arrive in real time.
@@ -141,12 +141,12 @@ class CallbackJobDispatcher:
     async def _end_pauses(self, began: asyncio.Event, pause_ms: int, end: Callable[[], None]) -> None:
         """Resume handing out callbacks after each pause, until cancelled.
 
-        Other code starts a pause by setting `began`. This loop then sleeps for `pause_ms` and lets any due precise jobs start. Finally it
+        Other code starts a pause by setting `began`. This loop then sleeps for `pause_ms` and waits for its turn in the pacer. Finally it
         calls `end` to lift the pause, and requeues the callbacks whose endpoints have capacity again.
         """
         while await began.wait():
             await asyncio.sleep(pause_ms / 1000)
-            await self.yield_to_due_jobs()
+            await pace_after_slice()
             began.clear()
             end()
             self._unpark()
@@ -154,7 +154,7 @@ class CallbackJobDispatcher:
     async def _sweep(self) -> None:
         while True:
             await asyncio.sleep(SWEEP_S)
-            await self.yield_to_due_jobs()
+            await pace()
             self.targets.sweep()
             self._unpark()
             # Tasks and callbacks split a queue's capacity. Serve the queues so that one kind can use what the other has left.
@@ -239,24 +239,31 @@ class CallbackJobDispatcher:
             return []
         self._review_last_take()
         reserved: list[tuple[QueueState, ReadyJobReservation]] = []
-        taken = self._take_lane(TimingLane.PRECISE, jobs_max, reserved) if precise else 0
+        taken = self._take_lane(TimingLane.PRECISE, precise, jobs_max, reserved) if precise else 0
         left = min(jobs_max, self.targets.free - self._headroom) - taken
         if left > 0 and flexible:
             budget, has_turn, self._has_turn = self._budget, self._has_turn, False
             if not budget.is_paused and (has_turn or budget.allows(self)):
-                self._take_lane(TimingLane.FLEXIBLE, left, reserved)
-            elif self not in budget.waiting:
+                self._take_lane(TimingLane.FLEXIBLE, flexible, left, reserved)
+                return reserved
+            if self not in budget.waiting:
                 budget.wait(self, self._begin_turn, None)
+            urgent: _ReadyQueues = {}
+            for queue in budget.urgent_queues():
+                if isinstance(queue, QueueState) and queue in flexible.get(queue.tenant, ()):
+                    urgent.setdefault(queue.tenant, {})[queue] = None
+            if urgent:
+                self._take_lane(TimingLane.FLEXIBLE, urgent, left, reserved)
         return reserved
 
     def _begin_turn(self) -> None:
         self._has_turn = True
         self._wake()
 
-    def _take_lane(self, lane: int, jobs_max: int, reserved: list[tuple[QueueState, ReadyJobReservation]]) -> int:
+    def _take_lane(self, lane: int, ready: _ReadyQueues, jobs_max: int, reserved: list[tuple[QueueState, ReadyJobReservation]]) -> int:
         """Reserve up to `jobs_max` callbacks of one lane, add them to `reserved` and charge them to the budget. Return how many."""
-        ready, fair_queue = self._ready[lane], self._fair_queues[lane]
-        by_tenant, available = self._choices(lane, jobs_max)
+        fair_queue = self._fair_queues[lane]
+        by_tenant, available = self._choices(lane, ready, jobs_max)
         total = 0
         for tenant, share in fair_queue.allot(jobs_max, available).items():
             ready[tenant] = ready.pop(tenant)  # to the back of the line
@@ -282,7 +289,7 @@ class CallbackJobDispatcher:
 
         A claim *parks* a job if its endpoint can take no call: the job waits outside its ready queue. If most of a tenant's jobs in the
         previous claim were parked, every second claim visits that tenant's queues round robin instead of earliest first. If many were
-        parked, the tenant is also skipped until no other job is about to start.
+        parked, the tenant is also skipped until the pacer gives it a turn.
 
         This runs at the start of a claim instead of at the end of the previous one, because several claims can be in flight at once.
         """
@@ -296,12 +303,11 @@ class CallbackJobDispatcher:
                 self._delay_began.set()
         self._parked_surplus.clear()
 
-    def _choices(self, lane: int, jobs_max: int) -> tuple[dict[str, list[_QueueCandidate]], dict[str, int]]:
+    def _choices(self, lane: int, ready: _ReadyQueues, jobs_max: int) -> tuple[dict[str, list[_QueueCandidate]], dict[str, int]]:
         """Examine the next tenants that have ready callbacks in a lane, until there are enough to fill a claim for `jobs_max` jobs.
 
         Return, by tenant, the queues to take from and how many jobs may be taken. So a claim costs the same however many tenants wait.
         """
-        ready = self._ready[lane]
         by_tenant: dict[str, list[_QueueCandidate]] = {}
         available: dict[str, int] = {}
         skipped: list[str] = []

@@ -79,6 +79,10 @@ class RemoteClaimHook(Protocol):
         """
         ...
 
+    def on_burst(self) -> None:
+        """Tell the other nodes that this one is starting a burst of precise jobs."""
+        ...
+
     def has_starved(self, queue: QueueState) -> bool:
         """Return whether another node has waited so long for a job of this queue that it must be served before this node's workers."""
         ...
@@ -131,6 +135,7 @@ class ClaimBroker:
         group_count: int,
         caps: ConcurrencyLimitRegistry,
         budget: FlexibleBudget,
+        callbacks: CallbackAdmissionHook,
         on_started: Callable[[QueueState, list[ClaimedJob]], None],
     ) -> None:
         self._loop = asyncio.get_running_loop()
@@ -147,7 +152,15 @@ class ClaimBroker:
         self._fresh: dict[QueueState, None] = {}  # queues to serve at the end of this loop iteration
         self._rate_timers: dict[QueueState, asyncio.TimerHandle] = {}
         self.remote: RemoteClaimHook | None = None  # None on a single node
-        self.callback_hook: CallbackAdmissionHook | None = None  # set before anything is claimed
+        self._callbacks = callbacks
+
+    def connect(self, remote: RemoteClaimHook) -> None:
+        """Extend this broker to the other nodes of a cluster. It is complete without that, and then serves only this node's workers."""
+        self.remote = remote
+
+    def announce_burst(self) -> None:
+        if self.remote is not None:
+            self.remote.on_burst()
 
     def open(self, queues: Iterable[QueueState]) -> None:
         """Start handing out jobs, including those already ready in `queues`. After `withhold`, this waits until `admit` is called."""
@@ -352,8 +365,8 @@ class ClaimBroker:
     def _serve(self, queue: QueueState) -> None:
         if queue.limits.is_recalled:
             queue.limits.offer_freed()
-        if queue.has_callbacks and self.callback_hook is not None:
-            self.callback_hook.on_capacity(queue)
+        if queue.has_callbacks:
+            self._callbacks.on_capacity(queue)
         if queue.remote_demand and queue.waiters and self.remote is not None and queue.ready_count:
             self.remote.serve_starved(queue)
         while queue.waiters and queue.ready_count:
@@ -588,8 +601,8 @@ class ClaimBroker:
                     part.queue.drop_reserved(may_have_started=isinstance(error, OutcomeUnknown))
                 else:
                     part.queue.put_back(job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]), job.record)
-                if part.queue.has_callbacks and self.callback_hook is not None:
-                    self.callback_hook.on_unclaimed(job.job_id)
+                if part.queue.has_callbacks:
+                    self._callbacks.on_unclaimed(job.job_id)
 
     def _serve_all(self, reserved: list[tuple[QueueState, ReadyJobReservation]]) -> None:
         """Offer the ready jobs of these queues to waiting workers, after a claim has ended.
@@ -630,12 +643,11 @@ class ClaimBroker:
         return handed if len(handed) < 2 else [handed[index] for index in sorted(range(len(handed)), key=order.__getitem__)]
 
     def _note_callback_claims(self, jobs: Sequence[ReservedJob], states: Sequence[JobState | None]) -> None:
-        assert self.callback_hook is not None
         for job, state in zip(jobs, states, strict=True):
             if state is None:
-                self.callback_hook.on_unclaimed(job.job_id)
+                self._callbacks.on_unclaimed(job.job_id)
             else:
-                self.callback_hook.on_claimed(state)
+                self._callbacks.on_claimed(state)
 
     def _find(self, queue: QueueState, reservation: ReadyJobReservation) -> dict[int, list[ReservedJob]]:
         """Look up the reserved jobs, and return those that may be claimed now, by Raft group. End the reservations of all other jobs."""
@@ -686,8 +698,8 @@ class ClaimBroker:
             # A stale record may have been unparked for capacity that it will now never use. Nothing else would wake the next parked job.
             for other in self._caps.unpark_runs():
                 self.serve(other)
-            if reservation.are_callbacks and self.callback_hook is not None:
-                self.callback_hook.on_stale()
+            if reservation.are_callbacks:
+                self._callbacks.on_stale()
 
     def _pass_caps(self, queue: QueueState, runs: list[ReservedJob], by_group: dict[int, list[ReservedJob]], *, are_callbacks: bool) -> int:
         """Check each job in `runs` against the concurrency limit of its schedule or job key, and return how many were refused.
@@ -704,15 +716,14 @@ class ClaimBroker:
                 parked.append((cap, job.job_id))
         for cap, job_id in parked:
             queue.drop_reserved()
-            if are_callbacks and self.callback_hook is not None and not cap.is_reserved(job_id):
-                self.callback_hook.on_unclaimed(job_id)
+            if are_callbacks and not cap.is_reserved(job_id):
+                self._callbacks.on_unclaimed(job_id)
         return len(parked)
 
     def _acquire_slots(self, queue: QueueState, jobs: Sequence[ReservedJob]) -> list[ReservedJob]:
         """Return the callback jobs whose targets can take a call now. The others are set aside until then, and their reservations end."""
-        assert self.callback_hook is not None
         cached = self._replicas.job_cache.by_id
-        admitted = [job for job in jobs if self.callback_hook.try_acquire_slot(queue, job, cached[job.job_id].state)]
+        admitted = [job for job in jobs if self._callbacks.try_acquire_slot(queue, job, cached[job.job_id].state)]
         for _ in range(len(jobs) - len(admitted)):
             queue.drop_reserved()
         return admitted
@@ -726,8 +737,7 @@ class ClaimBroker:
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
         """Release leased jobs that were never delivered, in the background and without counting the attempt."""
-        if self.callback_hook is not None:
-            self.callback_hook.on_given_back(jobs)
+        self._callbacks.on_given_back(jobs)
         if self.remote is not None:
             self.remote.give_back(jobs)
         else:

@@ -15,7 +15,7 @@ from typing import Final
 from wheelsched.core.clock import Clock
 from wheelsched.model import keys
 from wheelsched.model.states import TimingLane
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace
 from wheelsched.store import Store
 from wheelsched.store.read_ahead import keys_beyond
 
@@ -24,8 +24,6 @@ PAUSE_S: Final = 5.0
 LEAD_MS: Final = 15_000
 # A range is read in growing slices, because each slice tells where the next one lies.
 _SLICE_ROWS_MIN, _SLICE_ROWS_MAX, _SLICE_BYTES = 8, 256, 512 * 1024
-# Most ranges are empty, and each still costs a seek in every level.
-_EMPTY_RANGES_AT_ONCE: Final = 4
 
 
 class DueRowReader:
@@ -60,8 +58,7 @@ class DueRowReader:
         while ranges:
             _, start, end, size = heapq.heappop(ranges)
             if not (rows := self._store.scan(keys.JOBS, start, end, size)):
-                if not len(ranges) % _EMPTY_RANGES_AT_ONCE:
-                    await between_slices()
+                await pace()
                 continue
             await self._store.read_ahead(keys.STATE, [key[:2] + key[-16:] for key, _ in rows])  # the group and the job id
             if len(rows) == size:

@@ -17,6 +17,7 @@ from wheelsched.core.limits import FLOW_TASKS_MAX
 from wheelsched.model.commands import Fire
 from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY, JobState, due_at_ms
 from wheelsched.runtime.clock import VirtualClock
+from wheelsched.runtime.pacer import Share
 from wheelsched.runtime.precise_timer import alarm
 from wheelsched.runtime.wakeup import InterruptibleSleep
 from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget
@@ -27,11 +28,8 @@ HELD_MAX = 100  # the most held jobs that one `Fire` names
 IDLE_MS = 1_000
 # The pause between two batches of flows, so that claims for the first batch's tasks reach the log ahead of the second batch.
 FLOWS_PAUSE_S = 0.005
-# How long a slice of background work may take on a busy machine, and how long a due job takes to reach its worker or receiver.
-SLICE_MS, DELIVERY_MS = 15, 10
-# How long background work waits for a gap between due jobs. The shorter limit applies if it found no gap last time, because jobs are then
-# falling due continuously.
-YIELD_MS, YIELD_CROWDED_MS = 120, 5
+# How long a due job takes to reach its worker or receiver.
+DELIVERY_MS = 10
 
 
 class _JobsAwaitingWatermark(NamedTuple):
@@ -87,7 +85,6 @@ class FireLoop:
         self._flows: dict[int, deque[OverflowTimerRecord]] = {}  # by group: due flows, which are fired a few at a time
         self._lock = asyncio.Lock()
         self._next_ms = 0
-        self._yield_limit_ms = YIELD_MS
         self.on_hold = False
         self.wakeup = InterruptibleSleep(clock)
         self._inflight: InflightProposals[list[OverflowTimerRecord]] = InflightProposals(
@@ -142,26 +139,13 @@ class FireLoop:
         start = TIMER_KEY.pack(state.fire_at_ms, state.serial, state.version)
         return any(start in batch.records for batch in self._pending.get(group, ()))
 
-    async def yield_to_due_jobs(self) -> None:
-        """Wait until background work can run without delaying a precise job, or until a time limit passes.
-
-        Call this before each batch of background work. It waits while a precise job is about to fall due or is on its way to a worker.
-        Starting a job takes about a dozen event loop iterations, and a batch of background work could delay every one of them.
-        """
-        left_ms = 0 if isinstance(self._clock, VirtualClock) else self._yield_limit_ms
-        while (wait_ms := min(self._yield_wait_ms(), left_ms)) > 0:
-            await asyncio.sleep(wait_ms / 1000)
-            left_ms -= wait_ms
-        self._yield_limit_ms = YIELD_MS if left_ms else YIELD_CROWDED_MS
-
-    def _yield_wait_ms(self) -> int:
-        """Return how long background work should wait so that a precise job can reach its worker first.
-
-        Only a job that is about to fall due, or has just fallen due, counts. If there is none, the result is zero or negative.
-        """
-        now_ms, next_ms = self._clock.wall_ms(), self._timers.next_precise_ms()
-        at_ms = next_ms if next_ms is not None and next_ms <= now_ms + SLICE_MS else min(self._timers.precise_swept_ms, now_ms)
-        return at_ms + DELIVERY_MS - now_ms
+    def background_share(self) -> Share:
+        """Return how much of the event loop the pacer may use, given the precise jobs that are starting."""
+        if isinstance(self._clock, VirtualClock):
+            return Share.NORMAL
+        if self._budget.is_holding:
+            return Share.BESIDE_BURST
+        return Share.BESIDE_PRECISE_JOB if 0 <= self._clock.wall_ms() - self._timers.precise_swept_ms < DELIVERY_MS else Share.NORMAL
 
     def lag_ms(self) -> int:
         """Return how far firing is behind the clock: the age of the oldest due timer that is still in a wheel."""

@@ -29,8 +29,8 @@ from wheelsched.model.rows import (
     timer_flags,
 )
 from wheelsched.model.states import LEASED, Status, TimingLane
+from wheelsched.runtime.pacer import pace
 from wheelsched.runtime.wakeup import InterruptibleSleep
-from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.running.leases import Lease, LeaseTracker
@@ -249,7 +249,7 @@ class TimerLoader:
                 continue
             if header.start_deadline:
                 spec = decode_spec(split_job(row)[0])
-                self._leases.watch_start(job_id, fire_at_ms + spec.start_deadline_ms)
+                self._leases.watch_start(job_id, queue, lane, fire_at_ms, spec.start_deadline_ms)
             flags = timer_flags(queue.number, header.priority, KIND_JOB, header.callback)
             packed.append(TIMER.pack(fire_at_ms, serial, header.version, flags))
         self._timers.add_records(group, lane, b"".join(packed))
@@ -283,7 +283,7 @@ class TimerLoader:
                 async with self._lock:
                     has_more = self._read_next()
                 if has_more or not self._slice_count % SLICES_PER_YIELD:
-                    await (asyncio.sleep(0) if has_more or self._behind else between_slices())
+                    await (asyncio.sleep(0) if has_more or self._behind else pace())
                     if self._clock.mono_ms() >= again_ms:
                         break
             if not self.is_reading:
@@ -350,7 +350,7 @@ class TimerLoader:
             elif state.held or due_at_ms(state) > watermark:
                 self._timers.add(group, state, queue)
             if state.start_deadline_ms >= 0 and state.attempt == 0 and not (state.held and state.run is not None):
-                self._leases.watch_start(state.job_id, state.fire_at_ms + state.start_deadline_ms)
+                self._leases.watch_start(state.job_id, queue, lane, state.fire_at_ms, state.start_deadline_ms)
         self._on_ready(group, lane, pack(ready))
 
     def find_lease(self, group: int, job_id: bytes) -> Lease | None:

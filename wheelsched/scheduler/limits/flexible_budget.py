@@ -4,7 +4,8 @@ The budget limits how many flexible jobs are being claimed at once. A queue that
 
 - **Precise jobs are never held back.** While many are being claimed, a *burst*, no flexible job starts. Only jobs that a worker has taken
   count, so a precise job without a free worker holds up nothing. Pauses are limited in length, so flexible jobs cannot starve.
-- **Other work yields too.** During a pause flexible jobs stay in the timing wheel, and passes over all queues wait.
+- **Other work yields too.** During a pause flexible jobs stay in the timing wheel, and the pacer slows background work.
+- **A pause makes no job miss its start deadline.** While such a job could be waiting, its queue is *urgent* and is not limited.
 - **The size adapts.** It grows while queues wait and the node keeps up, and shrinks when the event loop lags or commits slow down.
 - **Tenants take turns by weight.** Within a round, the queue whose next job is nearest to the end of its window goes first.
 - **A queue that has the node to itself is not limited**, because it hands out its own precise jobs first anyway.
@@ -16,7 +17,7 @@ import asyncio
 import heapq
 import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final, Protocol
 
 import msgspec
@@ -24,6 +25,7 @@ import msgspec
 from wheelsched.core.clock import Clock
 
 # Sizes are in jobs. Each queue that has jobs being claimed adds this many, for the commands and the response that it needs by itself.
+# For precise jobs only one queue of each tenant does, so that a tenant cannot make a burst out of a few jobs.
 QUEUE_COST: Final = 10
 SIZE_MIN: Final = 100
 SIZE_START: Final = 400
@@ -37,6 +39,8 @@ LINGER_S: Final = 0.25
 # The longest pause. That allowance is earned back at `PAUSE_REFILL` seconds for each second without a burst.
 PAUSE_MAX_S: Final = 4.0
 PAUSE_REFILL: Final = 0.25
+# A shorter start deadline could pass during a pause, or in the line that forms meanwhile.
+URGENT_DEADLINE_MS: Final = 10_000
 TICK_S: Final = 0.05
 # The budget shrinks if the loop lags by this much, or if claims take this much longer than they do at best.
 LAG_MAX_S: Final = 0.025
@@ -81,18 +85,21 @@ class FlexibleBudget:
 
     Args:
         weight_of: Returns a tenant's weight.
-        on_resumed: Called when a pause ends.
+        on_resumed: Called when flexible jobs may be fired again.
+        on_burst: Called on every tick of a burst on this node, to tell the other nodes.
     """
 
-    def __init__(self, clock: Clock, weight_of: Callable[[str], int], on_resumed: Callable[[], None]) -> None:
+    def __init__(self, clock: Clock, weight_of: Callable[[str], int], on_resumed: Callable[[], None], on_burst: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._clock = clock
         self._weight_of = weight_of
         self._on_resumed = on_resumed
-        self.on_burst: Callable[[], None] = lambda: None  # called on every tick of a burst on this node, to tell the other nodes
+        self._on_burst = on_burst
         self.size = SIZE_START
         self.charges: dict[ChargedQueue, _Charge] = {}
         self._precise = self._flexible = 0  # the sums of the charges, with their queue costs
+        self._precise_queues: dict[str, int] = {}  # by tenant: how many of its queues have a precise charge
+        self._urgent: dict[int, dict[BudgetUser, None]] = {}  # by second of wall time
         # The pause.
         self.is_paused = False
         self._is_burst = self._had_own_burst = False
@@ -115,9 +122,28 @@ class FlexibleBudget:
         self._commit_s = self._best_commit_s = math.inf  # the quickest claim since the last tick, and of late
 
     @property
+    def is_holding(self) -> bool:
+        """Whether a burst of precise jobs is holding back other work."""
+        return self.is_paused or self._is_fire_held
+
+    def note_deadline(self, queue: BudgetUser, fire_at_ms: int, start_deadline_ms: int) -> None:
+        """Make a queue urgent from a flexible job's due time until its start deadline, if that is short."""
+        if start_deadline_ms <= URGENT_DEADLINE_MS:
+            now_s = self._clock.wall_ms() // 1_000
+            for second in range(max(fire_at_ms // 1_000, now_s), (fire_at_ms + start_deadline_ms) // 1_000 + 1):
+                if second not in self._urgent:
+                    self._urgent = {at_s: queues for at_s, queues in self._urgent.items() if at_s >= now_s} | {second: {}}
+                self._urgent[second][queue] = None
+
+    def urgent_queues(self) -> Collection[BudgetUser]:
+        return self._urgent.get(self._clock.wall_ms() // 1_000, ()) if self._urgent else ()
+
+    @property
     def fire_delay_ms(self) -> int | None:
         """How long due flexible jobs may stay in the timing wheel. None means until `on_resumed` is called."""
-        return None if self.is_paused or self._is_fire_held else FIRE_DELAY_WAITING_MS if self.waiting else 0
+        if self.is_paused or self._is_fire_held:
+            return FIRE_DELAY_WAITING_MS if self.urgent_queues() else None
+        return FIRE_DELAY_WAITING_MS if self.waiting else 0
 
     def lets_fire(self, precise_count: int) -> bool:
         """Return whether flexible jobs may be fired together with `precise_count` precise ones."""
@@ -126,19 +152,16 @@ class FlexibleBudget:
         if precise_count >= BURST_MIN and now_s >= self._held_fire_s + PAUSE_MAX_S:
             self._is_fire_held, self._held_fire_s = True, now_s
             self._loop.call_later(FIRE_HOLD_S, self._end_fire_hold)
-        return not (self.is_paused or self._is_fire_held)
+        return not (self.is_paused or self._is_fire_held) or bool(self.urgent_queues())
 
     def _end_fire_hold(self) -> None:
         self._is_fire_held = False
         self._on_resumed()
 
-    async def wait_out_burst(self) -> None:
-        """Wait until flexible jobs are not paused. Background work that visits every queue calls this between queues."""
-        while self.is_paused or self._is_fire_held:  # noqa: ASYNC110  # a pause ends on a tick
-            await asyncio.sleep(TICK_S)
-
     def allows(self, user: BudgetUser) -> bool:
         """Return whether `user` may reserve flexible jobs now."""
+        if self._urgent and user in self.urgent_queues():
+            return True
         if self.waiting or self._turn is not None:
             return user is self._turn
         return len(self.charges) <= (user in self.charges) or self._has_room()  # the former: it has the node to itself
@@ -157,7 +180,11 @@ class FlexibleBudget:
         if self._clock.wall_ms() - fire_at_ms > BACKLOG_AFTER_MS:
             return
         charge = self.charges.get(queue) or self.charges.setdefault(queue, _Charge())
-        self._precise += count if charge.precise else count + QUEUE_COST
+        if not charge.precise:
+            others = self._precise_queues.get(queue.tenant, 0)
+            self._precise_queues[queue.tenant] = others + 1
+            self._precise += 0 if others else QUEUE_COST
+        self._precise += count
         charge.precise += count
         if self._precise >= BURST_MIN or (are_last and self._is_burst and fire_at_ms <= self._burst_began_ms):
             self._had_own_burst = True
@@ -195,8 +222,13 @@ class FlexibleBudget:
             self._commit_s, charge.since_s = min(self._commit_s, now_s - charge.since_s), now_s
             self._serve_soon()
         if charge.precise > (left := reserved - charge.flexible):
-            self._precise -= charge.precise - left if left else charge.precise + QUEUE_COST
+            self._precise -= charge.precise - left
             charge.precise = left
+            if not left:
+                if others := self._precise_queues.pop(queue.tenant) - 1:
+                    self._precise_queues[queue.tenant] = others
+                else:
+                    self._precise -= QUEUE_COST
 
     # The line.
 
@@ -250,7 +282,7 @@ class FlexibleBudget:
             self.is_paused, self.size = self._pause_left_s >= LINGER_S, min(self.size, SIZE_START)
             self._start_ticking()
             if self._had_own_burst:
-                self.on_burst()
+                self._on_burst()
         self._burst_until_s = now_s + LINGER_S
 
     def _start_ticking(self) -> None:
@@ -283,12 +315,13 @@ class FlexibleBudget:
         """End the pause if the burst is over or has lasted too long. In the latter case, the budget stays small."""
         if self._had_own_burst or self._precise >= BURST_MIN:
             self._had_own_burst, self._burst_until_s = False, now_s + LINGER_S
-            self.on_burst()
+            self._on_burst()
         self._is_burst = now_s < self._burst_until_s
         if self.is_paused:
             self._pause_left_s = max(self._pause_left_s - elapsed_s, 0)
             if not self._is_burst or not self._pause_left_s:
                 self.is_paused = False
+            if not self.is_paused or self.urgent_queues():
                 self._on_resumed()
 
     def _adapt(self, lag_s: float) -> None:

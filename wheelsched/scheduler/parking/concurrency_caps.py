@@ -27,7 +27,7 @@ class JobConcurrencyLimit(ABC):
 
     __slots__ = ("group", "name", "reserved")
 
-    def __init__(self, name: Hashable, group: int) -> None:
+    def __init__(self, name: tuple[str, ...], group: int) -> None:
         self.name = name
         self.group = group
         self.reserved = 0  # admitted jobs whose claims have no result yet
@@ -94,7 +94,7 @@ class ScheduleConcurrencyLimit(JobConcurrencyLimit):
 
     __slots__ = ("_count_runs", "_parked", "definition_limit")
 
-    def __init__(self, name: Hashable, group: int, limit: int, count_runs: Callable[[], int | None]) -> None:
+    def __init__(self, name: tuple[str, ...], group: int, limit: int, count_runs: Callable[[], int | None]) -> None:
         super().__init__(name, group)
         self.definition_limit = limit
         self._count_runs = count_runs
@@ -156,6 +156,7 @@ class ConcurrencyLimitRegistry:
         self._new_key_cap = new_key_cap
         self._group_count = group_count
         self._caps: dict[Hashable, JobConcurrencyLimit] = {}
+        self._of_keys: dict[Hashable, dict[JobConcurrencyLimit, None]] = {}  # by (tenant, queue)
         self._of_schedules: dict[Hashable, ScheduleConcurrencyLimit] = {}
 
     def __len__(self) -> int:
@@ -176,6 +177,7 @@ class ConcurrencyLimitRegistry:
             return self._caps.get(name)
         if state.job_key:
             cap = self._new_key_cap(queue, state)
+            self._of_keys.setdefault(name[:2], {})[cap] = None
         else:
             assert state.run is not None
             tenant, schedule, group = state.tenant, state.run.schedule, group_of(state.job_id, self._group_count)
@@ -219,9 +221,9 @@ class ConcurrencyLimitRegistry:
         """Requeue the waiting runs of every schedule that is below its concurrency limit, and return their queues."""
         return [queue for cap in list(self._of_schedules.values()) if cap.has_parked for queue in self.unpark(cap)]
 
-    def unpark_all(self) -> list[QueueState]:
-        """Requeue the waiting jobs of every schedule and job key that is below its limit, and return their queues. This is O(limits)."""
-        return [queue for cap in list(self._caps.values()) if cap.has_parked for queue in self.unpark(cap)]
+    def of_keys(self, queue: QueueState) -> list[JobConcurrencyLimit]:
+        """Return the limits of a queue's job keys."""
+        return list(self._of_keys.get((queue.tenant, queue.name), ()))
 
     def has_parked(self, state: JobState) -> bool:
         """Return whether any job, perhaps this one, is waiting for the concurrency limit of this job's schedule or key."""
@@ -240,10 +242,14 @@ class ConcurrencyLimitRegistry:
     def _forget_idle(self, cap: JobConcurrencyLimit) -> None:
         if cap.is_idle and self._caps.get(cap.name) is cap:
             del self._caps[cap.name]
-            self._of_schedules.pop(cap.name, None)
+            if self._of_schedules.pop(cap.name, None) is None:
+                of_queue = self._of_keys[cap.name[:2]]
+                del of_queue[cap]
+                if not of_queue:
+                    del self._of_keys[cap.name[:2]]
 
 
-def cap_name(state: JobState) -> Hashable:
+def cap_name(state: JobState) -> tuple[str, ...] | None:
     """Return the key that identifies a job's concurrency limit: (tenant, queue, job key) or (tenant, schedule).
 
     Return None if the job has no job key and belongs to no schedule.

@@ -17,8 +17,8 @@ from wheelsched.model import job_keys, keys
 from wheelsched.model.job_keys import FRESH, RETRIES, JobKeySummary
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, ready_index_of
 from wheelsched.model.states import Priority
-from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit, cap_name
-from wheelsched.scheduler.parking.job_key_rate import JobKeyPacer
+from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
+from wheelsched.scheduler.parking.job_key_rate import JobKeyRateTimers
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.structures import without_partitions
 from wheelsched.scheduler.timers.wheels import pack
@@ -47,11 +47,11 @@ class JobKeyIndexReader:
         store: Store,
         watermark_ms: Callable[[int], int],
         will_read: Callable[[int, JobState], bool],
-        pacer: JobKeyPacer,
+        rates: JobKeyRateTimers,
         *,
         group_count: int,
     ) -> None:
-        self.pacer = pacer
+        self.rates = rates
         self._store = store
         self._watermark_ms = watermark_ms
         self._will_read = will_read
@@ -97,7 +97,7 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
     __slots__ = ("_digest", "_has_parked", "_queue", "_reader", "_reserved_ids", "unparked")
 
     def __init__(self, reader: JobKeyIndexReader, queue: QueueState, state: JobState, group: int) -> None:
-        super().__init__(cap_name(state), group)
+        super().__init__((state.tenant, state.queue, state.job_key), group)
         self._reader = reader
         self._queue = queue
         self._digest = key_digest(state.tenant, state.queue, state.job_key)
@@ -118,13 +118,13 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
 
     def capacity(self) -> int:
         """Return how many more jobs may be admitted. If the key must wait for its rate, also arrange to unpark its jobs afterwards."""
-        interval_ms, pacer = self._queue.settings.key_interval_ms, self._reader.pacer
+        interval_ms, rates = self._queue.settings.key_interval_ms, self._reader.rates
         if not interval_ms:
             return super().capacity()
         if self.reserved:
             return 0  # a start is recorded only when its claim is applied
-        if (next_start_ms := pacer.next_start_ms(self._row(), interval_ms)) is not None:
-            pacer.wake_at(self, next_start_ms)
+        if (next_start_ms := rates.next_start_ms(self._row(), interval_ms)) is not None:
+            rates.wake_at(self, next_start_ms)
             return 0
         return min(super().capacity(), 1)
 
@@ -225,6 +225,7 @@ class JobKeyBacklogParker:
         self._reader = reader
         self._group_count = group_count
         self._unsorted: deque[_JobsAwaitingKeyCheck] = deque()
+        self._unreviewed: dict[QueueState, list[JobConcurrencyLimit]] = {}  # keys whose queue has new limits
         self.changed: dict[JobConcurrencyLimit, None] = {}  # caps that `unpark_changed` has to look at
 
     def on_change(self, state: JobState) -> None:
@@ -236,16 +237,30 @@ class JobKeyBacklogParker:
             cap.unparked.discard(state.job_id)
             self.changed[cap] = None
 
-    def parks(self, queue: QueueState, state: JobState) -> bool:
+    def on_limits_changed(self, queue: QueueState) -> None:
+        """Check a queue's waiting keys against its new limits: a few in the next `unpark_changed`, and the rest through `sort_slice`."""
+        self._review(queue, self._caps.of_keys(queue))
+
+    def _review(self, queue: QueueState, caps: list[JobConcurrencyLimit]) -> None:
+        self.changed.update(dict.fromkeys(caps[:_SORTED_AT_ONCE]))
+        del caps[:_SORTED_AT_ONCE]
+        self._unreviewed.pop(queue, None)
+        if caps:
+            self._unreviewed[queue] = caps
+
+    def parks(self, queue: QueueState, state: JobState, *, is_loading: bool = False) -> bool:
         """Keep a QUEUED job out of its ready queue if its job key has a large backlog, and return whether it was kept out.
 
+        While its group `is_loading`, a job is also kept out if its key must wait for the rate, since thousands may be doing so.
         Call `unpark_changed` before the next await, so that the key's next jobs become ready.
         """
         if not queue.settings.limits_keys or not state.job_key:
             return False
         cap = self._caps.get(state)
-        if (cap is None or not cap.has_parked) and self._reader.row_of(state).job_count <= LARGE_KEY_JOBS:
-            return False
+        if (cap is None or not cap.has_parked) and (row := self._reader.row_of(state)).job_count <= LARGE_KEY_JOBS:
+            interval_ms = queue.settings.key_interval_ms if is_loading else 0
+            if not interval_ms or self._reader.rates.next_start_ms(row, interval_ms) is None:
+                return False
         cap = cap or self._caps.ensure(queue, state)
         assert isinstance(cap, JobKeyConcurrencyLimit)
         if state.job_id in cap.unparked:
@@ -286,9 +301,12 @@ class JobKeyBacklogParker:
         """Check one batch of the due jobs that were set aside because their job key might have a large backlog.
 
         Requeue the jobs whose keys turn out not to have one. Return the batch's queue, or None if no jobs are left to check.
+        Also continue the work of `on_limits_changed`.
         """
+        if (reviewed := next(iter(self._unreviewed), None)) is not None:
+            self._review(reviewed, self._unreviewed[reviewed])
         if not self._unsorted:
-            return None
+            return reviewed
         batch, size = self._unsorted.popleft(), _SORTED_AT_ONCE * TIMER_BYTES
         if len(batch.records) > size:
             self._unsorted.append(batch._replace(records=batch.records[size:]))

@@ -19,7 +19,7 @@ _WOKEN_AT_ONCE: Final = 64
 _CLOCK_SKEW_MAX_MS: Final = 60_000
 
 
-class JobKeyPacer:
+class JobKeyRateTimers:
     """Holds one timer for each job key whose jobs wait for its rate. `unpark(cap)` is called when the key may start another job."""
 
     def __init__(self, clock: Clock, unpark: Callable[[JobConcurrencyLimit], None]) -> None:

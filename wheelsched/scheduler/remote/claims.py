@@ -146,9 +146,8 @@ class RemoteClaims:
         self.demand = DemandSender(request, clock, self._spawn)
         self.acceptor = OfferAcceptor(self._claims, self._queues, self.demand, clock, epoch)
         self.offers = JobOfferSender(self._claims, self._queues, request, clock, self._spawn, self.give_back, salt=epoch)
-        self._claims.remote = self
+        self._claims.connect(self)
         self._announce_at_ms = 0
-        self._claims.budget.on_burst = self._on_burst
 
     # Lifecycle.
 
@@ -511,7 +510,7 @@ class RemoteClaims:
         for queue in waiter.queues:
             self.demand.touch(queue)
 
-    def _on_burst(self) -> None:
+    def on_burst(self) -> None:
         """Have the other nodes hold back their flexible jobs, because those would compete for the same workers and replicas."""
         if (now_ms := self._clock.mono_ms()) >= self._announce_at_ms:
             self._announce_at_ms = now_ms + BURST_MS

@@ -14,7 +14,7 @@ from wheelsched.core.ids import group_of
 from wheelsched.model import keys
 from wheelsched.model.rows import place_of
 from wheelsched.model.states import LEASED, Status
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace
 from wheelsched.scheduler.firing.timer_loader import TimerLoader
 from wheelsched.scheduler.running.leases import LeaseTracker
 from wheelsched.scheduler.timers.wheels import Timers
@@ -77,7 +77,7 @@ class ActiveJobLister:
                 and group_of(state.job_id, self._group_count) in groups
                 and (is_any or (lease := self._leases.get(state.job_id)) is None or lease.cancel_requested)
             ]
-            await between_slices()
+            await pace(tenant)
         for group, of_group in all_details.items():
             watermark_ms = self._watermark_ms(group)
             for start in range(0, len(of_group), _AT_ONCE):
@@ -89,4 +89,4 @@ class ActiveJobLister:
                     and details.queue.tenant == tenant
                     and queue in ("", details.queue.name)
                 ]
-                await between_slices()
+                await pace(tenant)

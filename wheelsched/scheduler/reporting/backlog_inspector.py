@@ -9,7 +9,7 @@ from wheelsched.core.ids import group_of_serial
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER, JobState, decode_state, due_at_ms, ready_index_of, status_of
 from wheelsched.model.states import Status
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace
 from wheelsched.scheduler.callbacks.callback_targets import CallbackTargetLimiter
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.store import Store
@@ -60,7 +60,7 @@ class QueueWaitInspector:
         while True:
             heads, dropped = self._read_heads(queue)
             if dropped:
-                await between_slices()
+                await pace(queue.tenant)
             if dropped < _READS_AT_ONCE:
                 return heads
 
@@ -106,7 +106,7 @@ class QueueWaitInspector:
             return len(ahead)
         count = 0
         for start in range(0, len(ahead), _READS_AT_ONCE):
-            await between_slices()
+            await pace(queue.tenant)
             count += sum(self._due_at_ms(*each) is not None for each in ahead[start : start + _READS_AT_ONCE])
             if count >= most:
                 break

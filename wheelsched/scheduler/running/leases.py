@@ -15,10 +15,14 @@ import msgspec
 
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import BY_CODE, OutcomeUnknown, Unavailable
-from wheelsched.model.commands import AnyCommand, ExpireAttempt
+from wheelsched.model.commands import ExpireAttempt
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Outcome, Status
+from wheelsched.runtime.pacer import pace
 from wheelsched.runtime.wakeup import InterruptibleSleep
+from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget
+from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.scheduler.running.expiries import ExpiryQueue
 from wheelsched.scheduler.running.lease_deadline_stash import LeaseDeadlineStash
 
 # Waking up this late means that the process stalled. Heartbeats sent meanwhile are still in the sockets, and must be read before any lease
@@ -55,7 +59,7 @@ class Lease(msgspec.Struct, gc=False):
     cancel_requested: bool
     state: JobState  # the job's state when it was claimed or loaded
     progress: bytes = b""
-    ending: bool = False  # an `ExpireAttempt` has been proposed, so heartbeats are rejected
+    ending: bool = False  # an `ExpireAttempt` has been queued, so heartbeats are rejected
     check_at_ms: int = -1  # the time of its live heap entry; entries with other times are stale
     schedule: tuple[str, str] | None = None  # (tenant, schedule name), if the job is a run of a schedule
 
@@ -64,15 +68,14 @@ class Lease(msgspec.Struct, gc=False):
 
 
 class LeaseTracker:
-    """Tracks the leases of running jobs and the start deadlines of waiting jobs. It proposes an `ExpireAttempt` command for each that runs
-    out.
-    """
+    """Tracks the leases of running jobs and the start deadlines of waiting jobs, and queues an expiry for each that runs out."""
 
     def __init__(
         self,
         clock: Clock,
         rng: Rng,
-        propose: Callable[[bytes, AnyCommand], object],
+        expiries: ExpiryQueue,
+        budget: FlexibleBudget,
         suspended: LeaseDeadlineStash[Lease],
         *,
         is_lapsed: Callable[[bytes], bool] = lambda _job_id: False,
@@ -80,7 +83,8 @@ class LeaseTracker:
     ) -> None:
         self._clock = clock
         self._rng = rng
-        self._propose = propose
+        self._expiries = expiries
+        self._budget = budget
         self._suspended = suspended
         self._is_lapsed = is_lapsed  # whether the leader lease of a job's group has lapsed, so that no heartbeat is accepted
         # The executor's heartbeats follow real time, not the virtual clock.
@@ -89,8 +93,8 @@ class LeaseTracker:
         self._leases: dict[bytes, Lease] = {}
         self._runs: dict[tuple[str, str], int] = {}  # the number of leased runs, by (tenant, schedule)
         self._heap: list[tuple[int, bytes, int]] = []  # (mono ms, job id, fencing), possibly outdated
-        self._unstarted: dict[bytes, int] = {}  # start deadlines (wall ms) of waiting jobs, by job id
-        self._starts: list[tuple[int, bytes]] = []  # heap of (wall ms, job id), possibly outdated
+        self._unstarted: dict[bytes, tuple[int, bytes, str]] = {}  # by job id: the live entry of `_starts`
+        self._starts: list[tuple[int, bytes, str]] = []  # heap of (start deadline in wall ms, job id, tenant), possibly outdated
         self.on_hold = False
         self.wakeup = InterruptibleSleep(clock)
 
@@ -228,22 +232,24 @@ class LeaseTracker:
             heapq.heappop(self._heap)
         return None
 
-    def watch_start(self, job_id: bytes, deadline_at_ms: int) -> None:
-        """Arrange to skip a job if no attempt has started by the wall time `deadline_at_ms`."""
-        self._unstarted[job_id] = deadline_at_ms
-        heapq.heappush(self._starts, (deadline_at_ms, job_id))
-        if self._starts[0][1] is job_id:
+    def watch_start(self, job_id: bytes, queue: QueueState, lane: int, fire_at_ms: int, start_deadline_ms: int) -> None:
+        """Arrange to skip a job if no attempt has started within `start_deadline_ms` of `fire_at_ms`."""
+        if lane:
+            self._budget.note_deadline(queue, fire_at_ms, start_deadline_ms)
+        entry = self._unstarted[job_id] = fire_at_ms + start_deadline_ms, job_id, queue.tenant
+        heapq.heappush(self._starts, entry)
+        if self._starts[0] is entry:
             self.wakeup.wake()
 
     def unwatch_start(self, job_id: bytes) -> None:
         """Cancel a job's start deadline, because the job has stopped waiting or was rescheduled."""
         if self._unstarted.pop(job_id, None) is not None and len(self._starts) > 2 * len(self._unstarted) + OUTDATED_MAX:
-            self._starts = [(at_ms, each) for each, at_ms in self._unstarted.items()]
+            self._starts = list(self._unstarted.values())
             heapq.heapify(self._starts)
 
     def _next_start_ms(self) -> int | None:
         """Return the earliest live start deadline, dropping the stale heap entries before it."""
-        while self._starts and self._unstarted.get(self._starts[0][1]) != self._starts[0][0]:
+        while self._starts and self._unstarted.get(self._starts[0][1]) is not self._starts[0]:
             heapq.heappop(self._starts)
         return self._starts[0][0] if self._starts else None
 
@@ -278,7 +284,7 @@ class LeaseTracker:
         return min(nexts, default=None)
 
     def run_once(self) -> int:
-        """Propose an `ExpireAttempt` for overdue leases and start deadlines, at most `EXPIRIES_MAX` of each. Return their number."""
+        """Queue an `ExpireAttempt` for overdue leases and start deadlines, at most `EXPIRIES_MAX` of each. Return their number."""
         if self.on_hold:
             return 0
         now_ms = self._clock.mono_ms()
@@ -300,16 +306,16 @@ class LeaseTracker:
         timed_out = lease.timeout_at_ms <= now_ms
         outcome = Outcome.TIMED_OUT if timed_out else Outcome.LEASE_EXPIRED
         jitter = self._rng.getrandbits(32)
-        self._propose(lease.job_id, ExpireAttempt(lease.job_id, lease.attempt, lease.fencing, int(outcome), jitter))
+        self._expiries.add(lease.state.tenant, ExpireAttempt(lease.job_id, lease.attempt, lease.fencing, int(outcome), jitter))
 
     def _skip_unstarted(self) -> int:
         now_wall = self._clock.wall_ms()
         count = 0
         # A job may still start exactly at its deadline. The state machine decides, using the entry's timestamp.
         while (start_ms := self._next_start_ms()) is not None and start_ms < now_wall and count < EXPIRIES_MAX:
-            _, job_id = heapq.heappop(self._starts)
+            _, job_id, tenant = heapq.heappop(self._starts)
             del self._unstarted[job_id]
-            self._propose(job_id, ExpireAttempt(job_id, 0, 0, int(Outcome.NONE), 0))
+            self._expiries.add(tenant, ExpireAttempt(job_id, 0, 0, int(Outcome.NONE), 0))
             count += 1
         return count
 
@@ -324,7 +330,8 @@ class LeaseTracker:
             if self._clock.mono_ms() - planned > STALL_MS:
                 await self.wakeup.wait_for_pending_io()
             self._suspended.forget_ended_terms()
-            self.run_once()
+            if self.run_once() >= EXPIRIES_MAX:
+                await pace()
 
 
 Beat = tuple[bytes, int, int, int | None, bytes | None]  # (job id, attempt, fencing token, lease ms, progress); None means unchanged

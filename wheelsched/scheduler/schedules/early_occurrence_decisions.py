@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
@@ -17,6 +16,7 @@ from wheelsched.cluster.replication.inflight_proposals import PATIENCE_S, Inflig
 from wheelsched.core.clock import Clock
 from wheelsched.engine.schedules import may_decide_ahead
 from wheelsched.model.commands import CreateOccurrenceJobEarly
+from wheelsched.runtime.pacer import pace, paced_writes
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.schedules.occurrences import SLICE
 from wheelsched.scheduler.timers.upcoming_occurrences import OccurrenceBucketKey, UpcomingOccurrenceIndex
@@ -24,9 +24,6 @@ from wheelsched.scheduler.timers.upcoming_occurrences import OccurrenceBucketKey
 # Fewer occurrences than this in one second are decided at their time, which then takes under 30 ms.
 CROWD_MIN = 200
 IDLE_S: Final = 0.5
-# The pauses between slices may stretch the work over this share of the remaining time, and leave the rest as a reserve.
-_TIME_SHARE: Final = 0.6
-_PAUSE_S_MAX: Final = 0.02
 
 
 class EarlyOccurrenceJobCreator:
@@ -36,25 +33,16 @@ class EarlyOccurrenceJobCreator:
     in small batches (*slices*).
 
     Args:
-        yield_to_due_jobs: Waits until a batch of background work will not delay a precise job.
         is_automatic: If False, as under a virtual clock, only `run_once` decides anything.
     """
 
     def __init__(
-        self,
-        replicas: MultiRaft,
-        clock: Clock,
-        upcoming: UpcomingOccurrenceIndex,
-        timetable: OccurrenceCalculator,
-        *,
-        yield_to_due_jobs: Callable[[], Awaitable[None]],
-        is_automatic: bool,
+        self, replicas: MultiRaft, clock: Clock, upcoming: UpcomingOccurrenceIndex, timetable: OccurrenceCalculator, *, is_automatic: bool
     ) -> None:
         self._replicas = replicas
         self._clock = clock
         self._upcoming = upcoming
         self._timetable = timetable
-        self._yield_to_due_jobs = yield_to_due_jobs
         self._is_automatic = is_automatic
         self._inflight: InflightProposals[None] = InflightProposals(replicas, on_late=lambda: None)
         self._crowded_s: set[int] = set()  # a second stays crowded while its occurrences are being decided
@@ -69,9 +57,9 @@ class EarlyOccurrenceJobCreator:
             if not self._slices:
                 await asyncio.sleep(IDLE_S)
                 continue
-            began_ms = self._clock.mono_ms()
-            await self._decide_slice(PATIENCE_S)
-            await self._pause(self._clock.mono_ms() - began_ms)
+            await pace()
+            async with paced_writes():
+                await self._decide_slice(PATIENCE_S)
 
     async def run_once(self) -> None:
         """Decide whether to run or skip every occurrence that may be decided early now, and wait until the commands are applied."""
@@ -102,21 +90,6 @@ class EarlyOccurrenceJobCreator:
 
     def _is_upgraded(self, group: int) -> bool:
         return self._replicas.group_state(group).format >= 2
-
-    async def _pause(self, spent_ms: int) -> None:
-        """Let other work run between two batches of schedule occurrences. `spent_ms` is how long the last batch took.
-
-        This sleeps briefly and then waits for a gap between due jobs. The pause is cut short so that the remaining batches finish before
-        their occurrences are due. Leaving them until then would delay other jobs just as much, and make the runs late too.
-        """
-        left_ms = self._slices[0].due_s * 1_000 - self._clock.wall_ms() if self._slices else 0
-        spare_s = (_TIME_SHARE * left_ms / max(len(self._slices), 1) - spent_ms) / 1_000
-        await asyncio.sleep(0)
-        if spare_s > 0:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(spare_s):
-                    await asyncio.sleep(min(spare_s / 4, _PAUSE_S_MAX))
-                    await self._yield_to_due_jobs()
 
     async def _decide_slice(self, patience_s: float | None) -> None:
         """Propose the commands that run or skip the next planned batch of occurrences. Wait up to `patience_s` for them to be applied."""

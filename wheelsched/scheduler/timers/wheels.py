@@ -31,7 +31,7 @@ _KINDS = bytes(byte & 7 for byte in range(256))
 _RUNS_OF_KIND = re.compile(rb"(?s)(.)\1*")
 
 
-# A group has three wheels, swept in this order. Retries have their own, so that `next_precise_ms` reflects only times that a user chose.
+# A group has three wheels, swept in this order. Retries have their own, so that `precise_swept_ms` reflects only times that a user chose.
 # Retry times are random, and endpoints that are down produce hundreds of retries a second.
 _PRECISE, _RETRIES, _FLEXIBLE = range(3)
 LANE_OF_RANK = (0, 0, 1)
@@ -85,7 +85,6 @@ class Timers:
         self._wheels = [
             wheels.wheel(index) for wheels, count in zip(self._sets, (_FLEXIBLE, 1), strict=True) for index in range(count * group_count)
         ]
-        self._precise = self._wheels[:group_count]
         self.precise_swept_ms = 0  # when a precise timer was last swept
         self._details: list[dict[int, OverflowTimerRecord]] = [{} for _ in range(group_count)]
         self._next: list[dict[int, OverflowTimerRecord]] = [{} for _ in range(group_count)]
@@ -239,10 +238,6 @@ class Timers:
             flexible_ms += flexible_delay_ms
             return flexible_ms if first_ms < 0 else min(first_ms, flexible_ms)
         return None if first_ms < 0 else first_ms
-
-    def next_precise_ms(self) -> int | None:
-        """Return when the next precise job is due, not counting retries, or None if there is no such timer."""
-        return min([deadline for wheel in self._precise if (deadline := wheel.next_deadline()) >= 0], default=None)
 
     def sweep(self, now_ms: int, takes_flexible: Callable[[int], bool]) -> tuple[list[DueTimers], bool]:
         """Remove the timers that are due by `now_ms`, at most `SWEEP_RECORDS_MAX`. Return them, and whether more are due.

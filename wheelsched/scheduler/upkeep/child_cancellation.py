@@ -9,12 +9,13 @@ import asyncio
 from typing import Final
 
 from wheelsched.cluster.replication import MultiRaft
-from wheelsched.cluster.replication.inflight_proposals import PATIENCE_S, InflightProposals
+from wheelsched.cluster.replication.inflight_proposals import InflightProposals
 from wheelsched.core.clock import Clock
 from wheelsched.core.limits import CHILDREN_CANCELLED_AT_ONCE
 from wheelsched.model import keys
 from wheelsched.model.commands import CancelChildren
 from wheelsched.model.fan_out import cancellations_prefix
+from wheelsched.runtime.pacer import WRITE_PATIENCE_S, paced_writes
 from wheelsched.runtime.wakeup import InterruptibleSleep
 from wheelsched.store import Store
 
@@ -53,10 +54,12 @@ class ChildCancellationLoop:
             return False
         async with self._lock:
             for group in [group for group in self._cursors if group not in self._inflight]:
-                if self._has_work(group):
-                    self._inflight.propose(group, [CancelChildren(self._cursors[group], CHILDREN_CANCELLED_AT_ONCE)], None)
-                else:
-                    del self._cursors[group]
+                async with paced_writes():
+                    if group in self._cursors and self._has_work(group):
+                        self._inflight.propose(group, [CancelChildren(self._cursors[group], CHILDREN_CANCELLED_AT_ONCE)], None)
+                        await self._inflight.wait(patience_s)
+                    else:
+                        self._cursors.pop(group, None)
             await self._inflight.wait(patience_s)
             applied = {
                 group: replies[0].cursor for group, _, replies in self._inflight.take_completed() if not isinstance(replies, Exception)
@@ -66,5 +69,5 @@ class ChildCancellationLoop:
 
     async def run(self) -> None:
         while True:
-            if not await self.run_once(patience_s=PATIENCE_S):
+            if not await self.run_once(patience_s=WRITE_PATIENCE_S):
                 await self._wakeup.wait_until(self._clock.mono_ms() + _IDLE_MS)

@@ -8,7 +8,7 @@ read it. Leases, retries and held jobs can be looked up directly.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
@@ -19,6 +19,7 @@ from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import JobState, decode_state, due_at_ms, ready_index_of, status_of
 from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import LEASED, Status, TimingLane
+from wheelsched.runtime.pacer import pace, pace_check
 from wheelsched.scheduler.callbacks.callback_targets import CallbackTargetLimiter
 from wheelsched.scheduler.firing.fire_loop import FireLoop
 from wheelsched.scheduler.firing.timer_loader import TimerLoader
@@ -32,8 +33,6 @@ from wheelsched.store import Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 
 SLICE_ROWS = 200
-# The sweep pauses between slices so that it takes a few percent of a core at most.
-PAUSE_S = 0.05
 # A job that became due this recently may still be waiting for its `Fire` to be applied.
 GRACE_MS = 5_000
 
@@ -84,22 +83,22 @@ class MemoryConsistencyCheck:
         while True:
             await asyncio.sleep(self._interval_s)
             if not self._loader.is_behind:
-                await self.sweep(pause_s=PAUSE_S)
+                await self.sweep(pace_check)
 
-    async def sweep(self, *, pause_s: float = 0.0) -> int:
+    async def sweep(self, rest: Callable[[], Awaitable[None]] = pace) -> int:
         """Compare disk and memory once for every group that this node leads, and return how many missing jobs were restored to memory.
 
-        Jobs are checked in batches, with a pause of `pause_s` between them.
+        Jobs are checked in batches, and `rest` is awaited between them.
         """
         repairs = 0
         for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
             for group in list(self._led):
-                await self._firing.yield_to_due_jobs()
-                repairs += await self._sweep_group(group, lane, pause_s)
+                await pace()
+                repairs += await self._sweep_group(group, lane, rest)
         self.sweep_count += 1
         return repairs
 
-    async def _sweep_group(self, group: int, lane: int, pause_s: float) -> int:
+    async def _sweep_group(self, group: int, lane: int, rest: Callable[[], Awaitable[None]]) -> int:
         prefix = keys.job_range(group, lane, 0)[:3]
         start = self._heads.lower_bound(keys.JOBS, prefix)
         repairs = 0
@@ -111,8 +110,7 @@ class MemoryConsistencyCheck:
             if len(rows) < SLICE_ROWS:
                 return repairs
             start = rows[-1][0] + b"\0"
-            await asyncio.sleep(pause_s)
-            await self._firing.yield_to_due_jobs()
+            await rest()
         return repairs  # the group was lost, or is being reloaded
 
     def _settled_ms(self, group: int) -> int:

@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 
 from wheelsched.model.rows import CALLBACK_INDEX_BASE
+from wheelsched.runtime.pacer import pace
 from wheelsched.scheduler.claims.broker import ClaimBroker
-from wheelsched.scheduler.firing.fire_loop import FireLoop
 from wheelsched.scheduler.firing.timer_loader import TimerLoader
 from wheelsched.scheduler.parking.job_key_concurrency import JobKeyBacklogParker
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
@@ -36,14 +36,12 @@ class ReadyQueueRefiller:
         loader: TimerLoader,
         large_keys: JobKeyBacklogParker,
         claims: ClaimBroker,
-        firing: FireLoop,
         suspended: LeaseDeadlineStash[Lease],
     ) -> None:
         self._queues = queues
         self._loader = loader
         self._large_keys = large_keys
         self._claims = claims
-        self._firing = firing
         self._suspended = suspended
 
     async def run(self) -> None:
@@ -63,17 +61,13 @@ class ReadyQueueRefiller:
             unpark_keys(self._large_keys, self._claims)
             self._claims.serve(sorted_queue)
             busy = True
-            await self._firing.yield_to_due_jobs()
-            await asyncio.sleep(0)
+            await pace()
         for queue in self._queues.spilled():
             for lane, ready_index, _ in list(queue.spilled()):
-                if (
-                    ready_index >= CALLBACK_INDEX_BASE or len(queue.ready_queue(lane, ready_index)) > 2 * REFILL_ROWS
-                ):  # yield only if workers have enough jobs left
-                    await self._firing.yield_to_due_jobs()
                 self._refill_slice(queue, lane, ready_index)
                 busy = True
-                await asyncio.sleep(0)
+                can_wait = ready_index >= CALLBACK_INDEX_BASE or len(queue.ready_queue(lane, ready_index)) > 2 * REFILL_ROWS
+                await (pace() if can_wait else asyncio.sleep(0))
         return busy
 
     def _refill_slice(self, queue: QueueState, lane: int, ready_index: int) -> None:

@@ -7,9 +7,8 @@ scans, each scan works out the earliest time at which the next could find an exp
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -25,8 +24,8 @@ from wheelsched.model.flows import needs_task_job
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState, decode_done, decode_state
 from wheelsched.model.states import FINAL, Status
+from wheelsched.runtime.pacer import pace, paced, paced_writes
 from wheelsched.runtime.wakeup import InterruptibleSleep
-from wheelsched.runtime.yielding import between_slices
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.store import Rows, Store
@@ -41,7 +40,6 @@ STRETCH_MS_MIN: Final = 3_600_000
 RUNNING_FLOW_RECHECK_MS: Final = 60_000
 # How long to wait for a purge to be applied. Purging is not urgent, so a slower group is skipped until it responds.
 PATIENCE_S: Final = 1.0
-QUEUES_PER_ITERATION: Final = 1_000
 _NEVER_MS: Final = 1 << 62
 _LAST: Final = b"\xff" * 24  # a position after every job in a range
 _PURGED = sorted((*FINAL, Status.DISCARDED))
@@ -84,7 +82,6 @@ class JobPurger:
         self._led = led
         self._interval_ms = int(interval_s * 1000)
         self.on_hold = False
-        self.wait_out_burst: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)  # see `FlexibleBudget`
         self._next_ms = 0
         self._swept_ms: int | None = None  # when the previous sweep began
         self._next_scans: dict[QueueState, _NextPurgeScan] = {}
@@ -127,12 +124,10 @@ class JobPurger:
         if deleted := {queue.number for queue in self._next_scans.keys() - queues}:  # queues deleted with their tenants
             self._next_scans = {queue: next_scan for queue, next_scan in self._next_scans.items() if queue.number not in deleted}
             self._forget(range_id for range_id in self._stretches if range_id[1] in deleted)
-        for number, queue in enumerate(queues):
+        async for queue in paced(queues):
             if groups := self._groups_to_scan(queue, begun, now_ms):
-                await self.wait_out_burst()
                 removed += await self._scan_queue(queue, groups, now_ms)
-            if groups or not number % QUEUES_PER_ITERATION:
-                await between_slices()  # a queue takes about a hundred seeks, so yield to the event loop
+                await pace()
         self._swept_ms = now_ms
         return removed
 
@@ -240,7 +235,7 @@ class JobPurger:
                 _append(stretches, _ScannedRange(command.after, check_at_ms, len(left_ms)))
             if len(rows) < SLICE_JOBS:
                 return removed
-            await between_slices()  # yield, since there may be millions of rows
+            await pace()
         _append(stretches, _ScannedRange(end, now_ms, 0))  # the next sweep continues here
         return removed
 
@@ -279,8 +274,11 @@ class JobPurger:
         self._inflight.take_completed()
         if group in self._inflight:
             return 0
-        self._inflight.propose(group, [command], None)
-        await self._inflight.wait(PATIENCE_S)
+        async with paced_writes():
+            if self.on_hold:
+                return 0
+            self._inflight.propose(group, [command], None)
+            await self._inflight.wait(PATIENCE_S)
         return sum(
             reply.count for _, _, replies in self._inflight.take_completed() if not isinstance(replies, Exception) for reply in replies
         )

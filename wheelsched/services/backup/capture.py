@@ -20,7 +20,7 @@ from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Configuration, InstallSnapshot
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace
 from wheelsched.services.backup.format import MANIFEST, BackupGroupWriter, BackupManifest, ManifestGroupEntry, group_name, write_manifest
 from wheelsched.services.backup.object_store import move_file
 from wheelsched.store import Store
@@ -94,7 +94,7 @@ class BackupSnapshotReader:
                 view.ahead = b""
                 chunks.append(chunk)
                 size += len(chunk)
-                await between_slices()  # reading a chunk takes about a millisecond
+                await pace()
             view.ahead = chunk
         finally:
             view.is_busy = False

@@ -29,7 +29,7 @@ from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.upkeep.retention import JobPurger
 from wheelsched.store import Store
@@ -39,7 +39,6 @@ EVERY_S: Final = 3_600
 AGAIN_MS: Final = 60_000
 # Limits the total size of the buffered lines, and therefore the size of a file before compression.
 FILE_BYTES_MAX = 32 * 1024 * 1024
-_LINES_AT_ONCE: Final = 16
 
 log = structlog.get_logger()
 
@@ -117,12 +116,10 @@ class ArchivingPurger(JobPurger):
     async def _remove(self, group: int, command: PurgeFinishedJobs, over: Sequence[JobState]) -> int:
         if command.status == Status.DISCARDED or command.tenant == SYSTEM:
             return await self._propose(group, command)
-        for number, state in enumerate(over, 1):
+        async for state in paced(over):
             # A range may be scanned again from its start, and collected rows are still there until they are purged.
             if state.job_id not in self._collected:
                 await self._collect(group, command, state)
-            if number % _LINES_AT_ONCE == 0:
-                await between_slices()
         if self._is_failing:
             await self._write_and_purge()  # a small write tests whether the object store is back as well as a full file does
         return len(over)

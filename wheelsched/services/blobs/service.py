@@ -23,8 +23,8 @@ from wheelsched.model import keys
 from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
+from wheelsched.runtime.pacer import pace
 from wheelsched.runtime.per_process_settings import has_local_blobs
-from wheelsched.runtime.yielding import between_slices
 from wheelsched.store import Store
 from wheelsched.store.object_store import MEMORY_URL, PIECE_BYTES, ObjectStore
 
@@ -224,7 +224,7 @@ class BlobService:
                 if prefixes[index] == found:
                     referenced.add(refs[index])
                     index += 1
-                await between_slices()
+                await pace()
             self._leaders.require(group)  # if leadership was lost, the group's rows may have been removed during the scan
         return referenced
 

@@ -32,6 +32,11 @@ class BroadcastPage(msgspec.Struct, array_like=True, frozen=True):
     messages: list[tuple[str, bytes]]
     position: Position
     missed: bool
+    numbers: list[int] = []  # of the messages; a leader of release 0.3.0 sends none
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(len(payload) for _, payload in self.messages)
 
 
 class _Message(msgspec.Struct, gc=False):
@@ -108,13 +113,20 @@ class BroadcastBuffer:
             after, missed = self._last_number if position == NOW else 0, position not in (NOW, OLDEST)
         unread = (islice(each.messages, bisect_right(each.messages, after, key=_number_of), None) for each in channels)
         found: list[tuple[str, bytes]] = []
+        numbers: list[int] = []
         size_bytes = 0
         for message in heapq.merge(*unread, key=_number_of):
             size_bytes += len(message.payload)
             if len(found) == limit or size_bytes > limits.BROADCAST_REQUEST_BYTES_MAX:
-                return BroadcastPage(found, (self._epoch, message.number - 1), missed)
+                return BroadcastPage(found, (self._epoch, message.number - 1), missed, numbers)
             found.append((message.channel, message.payload))
-        return BroadcastPage(found, (self._epoch, self._last_number), missed)
+            numbers.append(message.number)
+        return BroadcastPage(found, (self._epoch, self._last_number), missed, numbers)
+
+    def payloads(self, epoch: int, numbers: Sequence[int]) -> list[bytes] | None:
+        """Return the payloads of the messages with these ascending numbers, or None if one of them has been dropped."""
+        first = self._last_number - len(self._messages) + 1
+        return [self._messages[number - first].payload for number in numbers] if epoch == self._epoch and numbers[0] >= first else None
 
     def expire(self, now_ms: int) -> None:
         """Drop the messages that are too old, and the channels that have had no newer ones."""

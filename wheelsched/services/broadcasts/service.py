@@ -6,10 +6,12 @@ Only that group's leadership is used: nothing enters its log. When the leader ch
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from operator import attrgetter
 from typing import Final
+
+from msgspec.structs import replace
 
 from wheelsched.cluster.routing.router import CALL_MS, NO_LEADER, LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
@@ -21,12 +23,17 @@ from wheelsched.model import keys
 from wheelsched.model.effects import Effect, TenantChanged
 from wheelsched.model.tenants import tenant_key
 from wheelsched.services.broadcasts.buffer import BroadcastBuffer, BroadcastPage, Position
+from wheelsched.services.broadcasts.payload_cache import PayloadCache
 from wheelsched.store import Store
 
 _EXPIRE_EVERY_S: Final = 10.0
+# A larger page is sent without its payloads, which the reading node then fetches once for all of its subscribers.
+SMALL_PAGE_BYTES: Final = 4_096
 
 PUBLISH: Final[Rpc[None]] = Rpc("publish_broadcasts", tuple[str, list[tuple[str, bytes]], str], None, is_safe=True)
 READ: Final[Rpc[BroadcastPage]] = Rpc("read_broadcasts", tuple[str, list[str], Position, int], BroadcastPage, is_safe=True)
+LIST: Final[Rpc[BroadcastPage]] = Rpc("list_broadcasts", tuple[str, list[str], Position, int], BroadcastPage, is_safe=True)
+FETCH: Final[Rpc[list[bytes] | None]] = Rpc("fetch_broadcasts", tuple[str, int, list[int]], list[bytes] | None, is_safe=True)
 WAIT: Final[Rpc[None]] = Rpc("wait_for_broadcasts", tuple[str, list[str], Position, int], None, is_safe=True)
 
 _size_of: Final = attrgetter("size_bytes")
@@ -35,7 +42,11 @@ _size_of: Final = attrgetter("size_bytes")
 class BroadcastService:
     """Holds the buffers of the tenants whose group this node leads, and reaches the others' through their leaders."""
 
-    def __init__(self, store: Store, leaders: LeaderRouter, clock: Clock, rng: Rng) -> None:
+    def __init__(self, store: Store, leaders: LeaderRouter, clock: Clock, rng: Rng, cluster_format: Callable[[], int]) -> None:
+        self._cluster_format = cluster_format
+        self._fetched = PayloadCache(
+            clock, lambda tenant, epoch, numbers: leaders.ask(self.group_of(tenant), FETCH, tenant, epoch, numbers)
+        )
         self._store = store
         self._leaders = leaders
         self._clock = clock
@@ -44,6 +55,8 @@ class BroadcastService:
         self.waiters: dict[tuple[str, str], dict[asyncio.Future[None], None]] = {}  # by tenant and channel, in order of arrival
         leaders.serve(PUBLISH, self._publish_here)
         leaders.serve(READ, self._read_here)
+        leaders.serve(LIST, self._list_here)
+        leaders.serve(FETCH, self._fetch_here)
         leaders.serve(WAIT, self._wait_here)
 
     def group_of(self, tenant: str) -> int:
@@ -56,7 +69,16 @@ class BroadcastService:
 
     async def read(self, tenant: str, channels: list[str], position: Position, limit: int) -> BroadcastPage:
         """Return up to `limit` messages that follow `position`, without waiting."""
-        return await self._leaders.ask(self.group_of(tenant), READ, tenant, channels, position, limit)
+        group = self.group_of(tenant)
+        # Before format 4, the leader may run a release that has only `READ`.
+        if self._cluster_format() < 4 or self._leaders.leader_of(group) == self._leaders.own_id:
+            return await self._leaders.ask(group, READ, tenant, channels, position, limit)
+        page = await self._leaders.ask(group, LIST, tenant, channels, position, limit)
+        if page.size_bytes or not page.messages:
+            return page
+        if (payloads := await self._fetched.get(tenant, page.position[0], page.numbers)) is None:
+            return BroadcastPage([], (page.position[0], page.numbers[0]), missed=True)  # the oldest is dropped first
+        return replace(page, messages=[(channel, payload) for (channel, _), payload in zip(page.messages, payloads, strict=True)])
 
     async def wait(self, tenant: str, channels: list[str], position: Position, wait_ms: int) -> None:
         """Wait up to `wait_ms` for a message after `position`, or for a change of leader. The caller then reads.
@@ -92,6 +114,13 @@ class BroadcastService:
 
     def _read_here(self, tenant: str, channels: list[str], position: Position, limit: int) -> BroadcastPage:
         return self._buffer_here(tenant).read(channels, position, limit)
+
+    def _list_here(self, tenant: str, channels: list[str], position: Position, limit: int) -> BroadcastPage:
+        page = self._read_here(tenant, channels, position, limit)
+        return page if page.size_bytes <= SMALL_PAGE_BYTES else replace(page, messages=[(channel, b"") for channel, _ in page.messages])
+
+    def _fetch_here(self, tenant: str, epoch: int, numbers: list[int]) -> list[bytes] | None:
+        return self._buffer_here(tenant).payloads(epoch, numbers)
 
     async def _wait_here(self, tenant: str, channels: list[str], position: Position, wait_ms: int) -> None:
         # Nothing is awaited between this check and joining the waiters, so no message can arrive unnoticed.
@@ -139,5 +168,6 @@ class BroadcastService:
         """Free the expired messages of tenants that have gone quiet, until cancelled."""
         while True:
             await asyncio.sleep(_EXPIRE_EVERY_S)
+            self._fetched.trim()
             for buffer in self.buffers.values():
                 buffer.expire(self._clock.mono_ms())

@@ -118,8 +118,6 @@ class CallbackExecutorSession:
         A probe is a callback sent to test whether a target has recovered. One that finds the target unavailable does not count as an
         attempt, so its job is released instead of completed, and keeps its start deadline.
         """
-        if all(end.endpoint >= CircuitBreakerCallOutcome.FAILURE for end in ends):
-            await self._callbacks.yield_to_due_jobs()  # failures come in thousands and only lead to a backoff, so they can wait
         commands: list[AnyCommand] = []
         for end in ends:
             counts = self._end(end)

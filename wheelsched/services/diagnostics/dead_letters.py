@@ -9,11 +9,10 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model.states import Status
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
@@ -75,20 +74,19 @@ class DeadLetterGrouper:
             for sort_keys in await self._leaders.ask_all(
                 DEAD_SORT_KEYS, lambda groups: (replace(wanted, descending=True), groups, None, JOBS_MAX)
             ):
-                await between_slices()
+                await pace(tenant)
                 newest = sorted(newest + sort_keys, reverse=True)[:JOBS_MAX]
             span.start = newest[-1] if newest else span.start
         parts = await self._leaders.ask_all(DEAD_GROUPS, lambda groups: (wanted, groups, span))
         merged: _Groups = {}
-        async for some in in_slices([group for groups, _ in parts for group in groups], 1_000):
-            for group in some:
-                _add(merged, group)
+        async for group in paced([group for groups, _ in parts for group in groups], tenant):
+            _add(merged, group)
         largest = _largest(merged)
         return largest, is_all and sum(group.jobs for group in largest) == sum(count for _, count in parts)
 
     async def _count_here(self, wanted: JobFilter) -> int:
         queues = [queue for queue in self._dispatcher.queues.of_tenant(wanted.tenant) if wanted.queue in ("", queue.name)]
-        return sum([queue.sums()[-1] async for some in in_slices(queues, 1_000) for queue in some])
+        return sum([queue.sums()[-1] async for queue in paced(queues, wanted.tenant)])
 
     async def _groups_here(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange) -> _Part:
         found: _Groups = {}

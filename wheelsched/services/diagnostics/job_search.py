@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.cluster.routing.paging import PageByteBudget, in_slices
+from wheelsched.cluster.routing.paging import PageByteBudget
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.ids import ID_BYTES, group_of, key_digest, partition_of
@@ -22,7 +22,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import decode_state, place_of
 from wheelsched.model.states import FINAL, Status
 from wheelsched.model.tenants import covers
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
@@ -36,7 +36,6 @@ IDS_SCANNED_MAX = 100_000
 FINISHED_SCANNED_MAX = 20_000
 _ROW_BYTES: Final = 2_048
 _IDS_AT_ONCE: Final = 1_000
-_QUEUES_AT_ONCE: Final = 200
 # Lists show an id as an ellipsis and its last 8 digits.
 _ID_END: Final = re.compile(r"(?:job_|…|\.\.\.)?([0-9a-f]{8,32})")
 
@@ -116,23 +115,22 @@ class JobSearchService:
             if len(rows) < _IDS_AT_ONCE:
                 break
             end = rows[-1][0]
-            await between_slices()
+            await pace(query.tenant)
         return found
 
     async def _by_key_here(self, query: JobSearchQuery, groups: Sequence[int]) -> JobSearchPage:
         self._leaders.require(*groups)
         found = JobSearchPage()
         ranges: list[tuple[str, bytes, Status]] = []  # (queue, the key's digest, a final status that the queue has jobs of)
-        async for queues in in_slices(list(self._queues.of_tenant(query.tenant)), _QUEUES_AT_ONCE):
-            for queue in queues:
-                digest = key_digest(query.tenant, queue.name, query.text)
-                if not query.includes(queue.name) or (group := group_of(digest, self._leaders.group_count)) not in groups:
-                    continue
-                ranges += [(queue.name, digest, status) for status in FINAL if any(queue.cells[3 * status : 3 * status + 3])]
-                if any(queue.cells[: 3 * Status.SUCCEEDED]) and found.is_exact:
-                    wanted = JobFilter(query.tenant, queue.name, descending=True, is_basic=True, job_key=query.text)
-                    page = await self._jobs.page_here(wanted, [group], None, MATCHES_MAX + 1)
-                    found = _with_jobs(found, page.jobs, is_exact=page.cursor is None)
+        async for queue in paced(list(self._queues.of_tenant(query.tenant)), query.tenant):
+            digest = key_digest(query.tenant, queue.name, query.text)
+            if not query.includes(queue.name) or (group := group_of(digest, self._leaders.group_count)) not in groups:
+                continue
+            ranges += [(queue.name, digest, status) for status in FINAL if any(queue.cells[3 * status : 3 * status + 3])]
+            if any(queue.cells[: 3 * Status.SUCCEEDED]) and found.is_exact:
+                wanted = JobFilter(query.tenant, queue.name, descending=True, is_basic=True, job_key=query.text)
+                page = await self._jobs.page_here(wanted, [group], None, MATCHES_MAX + 1)
+                found = _with_jobs(found, page.jobs, is_exact=page.cursor is None)
         for name, digest, status in ranges:
             finished = await self._finished(query, name, digest, status, FINISHED_SCANNED_MAX // len(ranges))
             found = _with_jobs(found, finished.jobs, is_exact=finished.is_exact)

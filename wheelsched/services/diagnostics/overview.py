@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from operator import add
 from typing import Final
 
 import msgspec
@@ -15,14 +16,13 @@ import msgspec
 from wheelsched.cluster.membership.failure_domains import FailureDomain
 from wheelsched.cluster.membership.service import MembershipService
 from wheelsched.cluster.membership.standby_lag import BEHIND_MS, describe_stopped_groups
-from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.model.states import Status
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queue_stats import STEP_COUNT, STEP_MS, Quantiles, TenantActivityHistory
 from wheelsched.scheduler.ready.queues import QueueState
@@ -37,7 +37,6 @@ HELD: Final = (
 )
 # Check the cluster even without requests, so that the overview can say since when a node has been down.
 _WATCH_S: Final = 10.0
-_IDLE_QUEUES_AT_ONCE: Final = 500
 _RISK_CODES: Final[dict[FailureDomain, TroubleCode]] = {FailureDomain.ZONE: "zone-risk", FailureDomain.MACHINE: "machine-risk"}
 
 
@@ -165,8 +164,8 @@ class OverviewService:
     async def _count_finished(self, tenant: str) -> tuple[int, int, int]:
         """Return a tenant's numbers of succeeded, cancelled and skipped jobs."""
         cells = [0] * 3 * Status.DISCARDED
-        async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), 1_000):
-            cells = list(map(sum, zip(cells, *(queue.cells for queue in queues), strict=False)))
+        async for queue in paced(list(self._dispatcher.queues.of_tenant(tenant)), tenant):
+            cells = list(map(add, cells, queue.cells))
         succeeded, cancelled, skipped = (sum(cells[3 * at : 3 * at + 3]) for at in (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED))
         return succeeded, cancelled, skipped
 
@@ -190,16 +189,11 @@ class OverviewService:
         while True:
             step, within_ms = divmod(clock.wall_ms(), STEP_MS)
             await clock.sleep_until(clock.mono_ms() + STEP_MS - within_ms)
-            queues, looked_at = self._dispatcher.queues, 0
-            for tenant in list(queues.hours):
-                of_tenant = queues.of_tenant(tenant)
-                looked_at += len(of_tenant)
+            queues = self._dispatcher.queues
+            async for tenant in paced(list(queues.hours)):
                 # A step without a sample reads as zero, so idle tenants need none.
-                if looked_at > _IDLE_QUEUES_AT_ONCE or not all(map(_is_idle, of_tenant)):
-                    looked_at = 0
-                    await self._dispatcher.budget.wait_out_burst()
+                if not all([_is_idle(queue) async for queue in paced(list(queues.of_tenant(tenant)))]):
                     await self._record_totals(tenant, step)
-                    await between_slices()
 
     async def _record_totals(self, tenant: str, from_step: int) -> list[int]:
         """Return a tenant's numbers of scheduled, queued, running, retrying and dead jobs.
@@ -208,8 +202,8 @@ class OverviewService:
         `from_step` to now gets these counts. A virtual clock may have jumped over several steps, and nothing changed during the jump.
         """
         sums = [0] * 5
-        async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), 200):
-            sums = [sum(counts) for counts in zip(sums, *(_sample(queue, from_step) for queue in queues), strict=True)]
+        async for queue in paced(list(self._dispatcher.queues.of_tenant(tenant)), tenant):
+            sums = list(map(add, sums, _sample(queue, from_step)))
         if (hour := self._dispatcher.queues.hours.get(tenant)) is not None:
             step = self._clock.wall_ms() // STEP_MS
             hour.fill("ready", from_step, step, max(sums[1], 0))

@@ -16,7 +16,7 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model import events, keys
 from wheelsched.model.rows import JobState, place_of
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import paced
 from wheelsched.services.jobs import SCANNED_MAX, JobService
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
@@ -24,7 +24,6 @@ from wheelsched.store import Store
 # An event's sort key across all groups: (time in ms, group, the event's number in its group).
 _SORT_KEY: Final = struct.Struct(">QHQ")
 _NEWEST: Final = (2**62, 0, 0)
-_EVENTS_AT_ONCE: Final = 50
 
 _Part = tuple[list[tuple[bytes, JobRecord]], bytes | None]  # jobs with their sort keys, and the sort key at which reading stopped
 
@@ -53,11 +52,9 @@ class RecentJobLister:
         self._leaders.require(*groups)
         found: list[tuple[bytes, JobRecord]] = []
         budget = PageByteBudget()
-        for scanned, (sort_key, state) in enumerate(self._events(wanted.tenant, groups, cursor)):
+        async for scanned, (sort_key, state) in paced(enumerate(self._events(wanted.tenant, groups, cursor)), wanted.tenant):
             if len(found) == limit or scanned == SCANNED_MAX:
                 return found, cursor
-            if scanned % _EVENTS_AT_ONCE == 0:
-                await between_slices()
             if state is not None and (record := self._unchanged_since(wanted, state)) is not None:
                 if not budget.takes(record):
                     return found, cursor

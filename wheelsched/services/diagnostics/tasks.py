@@ -7,15 +7,12 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.model.tenants import covers
+from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.reporting.task_stats import TaskStatistics, TaskTotals
-
-# Summing this many busy tasks takes about 1 ms.
-_TASKS_AT_ONCE: Final = 20
 
 Position = tuple[str, str]  # (queue, task)
 
@@ -50,11 +47,10 @@ class TaskLister:
         """
         pages = await self._leaders.ask_everyone(LIST_TASKS, tenant, queues, after, limit + 1, timeout_ms=2_000)
         tasks: dict[Position, TaskActivity] = {}
-        async for parts in in_slices([part for page in pages.values() for part in page], 10 * _TASKS_AT_ONCE):
-            for part in parts:
-                if (first := tasks.setdefault((part.queue, part.task), part)) is not part:
-                    first.running += part.running
-                    first.totals.add(part.totals)
+        async for part in paced([part for page in pages.values() for part in page], tenant):
+            if (first := tasks.setdefault((part.queue, part.task), part)) is not part:
+                first.running += part.running
+                first.totals.add(part.totals)
         return [tasks[position] for position in sorted(tasks)[:limit]], len(tasks) > limit
 
     async def _page_here(self, tenant: str, queues: tuple[str, ...] | None, after: Position, limit: int) -> list[TaskActivity]:
@@ -66,6 +62,5 @@ class TaskLister:
         ]
         return [
             TaskActivity(queue, task, history.running, history.totals(now_ms))
-            async for some in in_slices(sorted(found, key=itemgetter(0, 1))[:limit], _TASKS_AT_ONCE)
-            for queue, task, history in some
+            async for queue, task, history in paced(sorted(found, key=itemgetter(0, 1))[:limit], tenant)
         ]

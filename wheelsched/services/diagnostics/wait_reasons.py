@@ -150,7 +150,7 @@ class WaitExplainer:
         if state.job_key and 0 <= (limit := settings.max_concurrency_per_key) <= self._dispatcher.key_reader.row_of(state).leased:
             yield "key-busy", f"its job key is at the queue's limit of {limit:,} running per key (max_concurrency_per_key)"
         if state.job_key and settings.key_interval_ms:
-            at_ms = self._dispatcher.key_pacer.next_start_ms(self._dispatcher.key_reader.row_of(state), settings.key_interval_ms)
+            at_ms = self._dispatcher.key_rates.next_start_ms(self._dispatcher.key_reader.row_of(state), settings.key_interval_ms)
             if at_ms is not None:
                 yield "key-rate", f"its job key may start its next job at {format_instant(at_ms)} (rate_per_key_per_s)"
         if state.callback:

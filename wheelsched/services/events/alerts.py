@@ -6,7 +6,6 @@ it again.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -17,7 +16,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.model import events, keys
 from wheelsched.model.commands import ReportTrouble
 from wheelsched.model.events import TROUBLE, QueueTroubleRow, key_of
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace, paced_writes
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.events.sinks import SinkService
 from wheelsched.services.queue_problems import DetectedProblem
@@ -82,7 +81,7 @@ class QueueProblemMonitor:
                 for key, data in rows:
                     row = events.decode_trouble(data)
                     found[events.name_in(key, 0), row.queue, row.code] = row
-                await between_slices()
+                await pace()
         return found
 
     async def _propose_own(self, commands: list[ReportTrouble]) -> None:
@@ -92,7 +91,8 @@ class QueueProblemMonitor:
         """
         pairs = [(self._dispatcher.group_of_schedule(command.tenant, command.trouble.queue), command) for command in commands]
         own = [(group, command) for group, command in pairs if group in self._dispatcher.led]
-        await (self._leaders.propose(own) if own else asyncio.sleep(0))
+        async with paced_writes():
+            await (self._leaders.propose(own) if own else pace())
 
 
 def _row(trouble: DetectedProblem) -> QueueTroubleRow:

@@ -13,7 +13,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.model import events, keys
 from wheelsched.model.commands import TrimFeed
 from wheelsched.model.events import EVENTS, key_of
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace, paced_writes
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.events.alerts import QueueProblemMonitor
 from wheelsched.store import Store
@@ -76,23 +76,23 @@ class EventFeedMaintenance:
     async def _trim(self, group: int, before_ms: int) -> int:
         """Delete a group's events from before `before_ms`. Return its new `_next_cutoff_ms`."""
         # Each tenant's oldest event lies in a block of its own, which nothing else keeps in the caches.
-        await self._dispatcher.budget.wait_out_burst()
+        await pace()
         known_tenants = {queue.tenant for queue in self._dispatcher.queues}
         await self._store.read_ahead(keys.META, [key_of(group, EVENTS, tenant) for tenant in known_tenants])
         start = key_of(group, EVENTS)
         end = keys.prefix_end(start)
         oldest_ms = self._clock.wall_ms()
         while True:
-            await self._dispatcher.budget.wait_out_burst()
             oldest: dict[str, int] = {}  # time of each tenant's oldest event; one seek per tenant
             while len(oldest) < _TRIMMED_AT_ONCE and (rows := self._store.scan(keys.META, start, end, 1)):
                 tenant = events.name_in(rows[0][0], 0)
                 oldest[tenant] = events.position_in(rows[0][0])[0]
                 start = keys.prefix_end(key_of(group, EVENTS, tenant))
-                await between_slices()  # a seek takes about 0.1 ms, and a job's start takes several turns of the loop
+                await pace()
             if not oldest:
                 return oldest_ms if oldest_ms >= before_ms else before_ms + self._keep_ms // _TRIMS_PER_RETENTION
             oldest_ms = min(oldest_ms, *oldest.values())
             if tenants := [tenant for tenant, at_ms in oldest.items() if at_ms < before_ms]:
                 self._leaders.require(group)
-                await self._leaders.propose([(group, TrimFeed(tenants, before_ms))])
+                async with paced_writes():
+                    await self._leaders.propose([(group, TrimFeed(tenants, before_ms))])

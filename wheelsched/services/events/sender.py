@@ -21,7 +21,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.callbacks import OutgoingWebhookRequest, decode_target, origin_of
 from wheelsched.model.events import EventFilter, Position, SinkCursorRow, SinkRow
 from wheelsched.model.signing import host_secret
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace
 from wheelsched.scheduler.callbacks.callback_targets import CallbackRouteState, CallbackTargetLimiter
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.events.batch_queue import SinkBatchQueue
@@ -232,7 +232,7 @@ class SinkSender:
         is_filtering = False  # the last slice had events that the sink does not want, so filling the batch may take a long scan
         while True:
             async with self._reading:  # read one slice per event loop iteration, however many streams there are
-                await (between_slices() if is_filtering else asyncio.sleep(0))
+                await (pace() if is_filtering else asyncio.sleep(0))
             self._skip_trimmed(stream)
             after = max(batch.end, stream.progress.position)
             found = self._feed.read_here(sink.tenant, {group: after}, sink.row.wanted, min(count - len(batch.events), SLICE_EVENTS))

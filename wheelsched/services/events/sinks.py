@@ -17,7 +17,7 @@ from wheelsched.model.commands import NoteSinkProgress
 from wheelsched.model.effects import Effect, JobsChanged, QueueTroubleReported, SinkChanged
 from wheelsched.model.events import PROGRESS, SINKS, SinkCursorRow, SinkRow, key_of
 from wheelsched.runtime.metrics import Samples
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace
 from wheelsched.scheduler.callbacks.callback_targets import CallbackRouteState
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.callbacks.signing import SigningKeyService
@@ -31,7 +31,7 @@ log = structlog.get_logger()
 # Delays before progress is saved to the log: after a batch, and after only filtered events, which cannot cause duplicates.
 _SAVE_S, _SAVE_FILTERED_S = 1.0, 60.0
 # Each of these slices takes 1 or 2 ms.
-_STARTED_AT_ONCE, _SAVED_AT_ONCE, _SCAN = 50, 250, 1_000
+_SAVED_AT_ONCE, _SCAN = 250, 1_000
 
 
 class SinkHealth(msgspec.Struct, array_like=True):
@@ -115,7 +115,7 @@ class SinkService:
                 for group in self._dispatcher.led:
                     stream = self._stream(sink, group)
                     health.add(SinkHealth(self._sender.oldest_waiting_ms(stream) or 0, stream.progress.missed_until_ms, stream.error))
-            await between_slices()
+            await pace(tenant)
         return found
 
     def read(self) -> None:
@@ -200,15 +200,13 @@ class SinkService:
                     await self._start_streams(tasks)
 
     async def _start_streams(self, tasks: asyncio.TaskGroup) -> None:
-        pending, self._pending, checked = self._pending, {}, 0
+        pending, self._pending = self._pending, {}
         for tenant, group in pending:
             for name in list(self._sinks.get(tenant, ())):
                 sink = self._sinks.get(tenant, {}).get(name)
                 if sink is not None and group in self._dispatcher.led and (stream := self._stream(sink, group)).task is None:
                     stream.task = tasks.create_task(self._catch_up(stream), name=f"sink {sink.name} of group {group}")
-                checked += 1
-                if not checked % _STARTED_AT_ONCE:
-                    await between_slices()
+                await pace()
 
     async def _catch_up(self, stream: SinkGroupDeliveryState) -> None:
         try:

@@ -14,7 +14,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditAuthor, AuditRow
 from wheelsched.model.commands import RecordAudit
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import paced
 from wheelsched.services.tenants.auth import VIA
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
@@ -74,11 +74,9 @@ class AuditLog:
         found: list[AuditRow] = []
         budget = PageByteBudget()
         rows = heapq.merge(*(self._rows(group, wanted, after) for group in groups))
-        for count, (sort_key, data) in enumerate(rows):
+        async for count, (sort_key, data) in paced(enumerate(rows), wanted.tenant or ""):
             if count == SCANNED_MAX:
                 return found, sort_key
-            if count % 500 == 499:
-                await between_slices()
             row = audit.decode(data)
             if not wanted.matches(row):
                 continue

@@ -18,6 +18,7 @@ from wheelsched.model import keys, tenants
 from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, CreateToken, DropTenant, PutTenant, Reply, RevokeToken, RotateToken, WipeTenant
 from wheelsched.model.tenants import TenantRow, TokenRow
+from wheelsched.runtime.pacer import paced_writes
 from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.store import Store
 
@@ -170,10 +171,13 @@ class TenantService:
     async def _wipe(self, tenant: str, groups: Sequence[int]) -> int:
         """Remove a tenant's data from these groups, and return how many items were removed."""
         count = 0
-        while groups:
-            replies = await self._leaders.propose([(group, WipeTenant(tenant, WIPED_AT_ONCE)) for group in groups])
-            count += sum(reply.count for reply in replies)
-            groups = [group for group, reply in zip(groups, replies, strict=True) if reply.refusal or reply.count == WIPED_AT_ONCE]
+        for group in groups:
+            while True:
+                async with paced_writes(tenant):
+                    (reply,) = await self._leaders.propose([(group, WipeTenant(tenant, WIPED_AT_ONCE))])
+                count += reply.count
+                if not reply.refusal and reply.count != WIPED_AT_ONCE:
+                    break
         return count
 
 

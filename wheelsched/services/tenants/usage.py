@@ -11,12 +11,11 @@ from typing import Final, NamedTuple
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model.states import Status
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import PRIORITY_COUNT
 
 _UNFINISHED_CELLS: Final = Status.SUCCEEDED * PRIORITY_COUNT
-_QUEUES_AT_ONCE: Final = 2_000  # about 2 ms
 
 
 class TenantJobUsage(NamedTuple):
@@ -50,16 +49,13 @@ class TenantUsageTracker:
         return [TenantJobUsage(*map(sum, zip(*parts, strict=True))) for parts in zip(*found, strict=True)]
 
     async def _stocks_here(self, tenants: Sequence[str]) -> list[TenantJobUsage]:
-        stocks, seen = [], 0
-        for tenant in tenants:
+        stocks = []
+        async for tenant in paced(tenants):
             running = pending = stored_bytes = 0
-            for queue in list(self._queues.of_tenant(tenant)):
+            async for queue in paced(list(self._queues.of_tenant(tenant)), tenant):
                 running += queue.running
                 pending += sum(queue.cells[:_UNFINISHED_CELLS])
                 stored_bytes += queue.stored_bytes
-                seen += 1
-                if not seen % _QUEUES_AT_ONCE:
-                    await between_slices()
             stocks.append(TenantJobUsage(running, pending, stored_bytes))
         return stocks
 

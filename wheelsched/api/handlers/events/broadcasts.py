@@ -10,6 +10,7 @@ import msgspec
 
 from wheelsched.api.codec import credential_detection, cursors, idempotency
 from wheelsched.api.codec.query_params import choice_in
+from wheelsched.api.context.fair_queue import BYTES_PER_ITEM, ITEMS_MAX
 from wheelsched.api.context.long_polls import TIMER_SLACK_S, wait_at_leader
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import limits
@@ -19,7 +20,9 @@ from wheelsched.core.schemas.base import check_name
 from wheelsched.core.schemas.broadcasts import BroadcastBatch, BroadcastInfo, BroadcastList
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.node import Node
+from wheelsched.runtime.pacer import pace
 from wheelsched.services.broadcasts.buffer import NOW, OLDEST, Position
+from wheelsched.services.broadcasts.service import SMALL_PAGE_BYTES
 
 _decode_position: Final = msgspec.msgpack.Decoder(Position).decode
 
@@ -52,6 +55,9 @@ async def poll(node: Node, request: Request) -> Response:
         if page.messages or page.missed or left_s < TIMER_SLACK_S or request.shared.draining:
             break
         await wait_at_leader(node.access, request, partial(node.broadcasts.wait, tenant, channels, position), left_s)
+    if page.size_bytes > SMALL_PAGE_BYTES:  # hundreds of subscribers may have been woken for it together
+        await request.shared.work_queue.pass_through(tenant, min(page.size_bytes // BYTES_PER_ITEM, ITEMS_MAX))
+        await pace(tenant)
     node.access.check_valid(request.caller, tenant)
     messages = [BroadcastInfo(channel=channel, payload=msgspec.Raw(payload)) for channel, payload in page.messages]
     return ok(BroadcastList(messages=messages, next_cursor=codec.cursor(msgspec.msgpack.encode(position)) or "", missed=page.missed))

@@ -27,7 +27,7 @@ from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.settings import Settings
 from wheelsched.model.commands import decode_entry
 from wheelsched.raft import Entry, EntryKind
-from wheelsched.runtime.yielding import between_slices
+from wheelsched.runtime.pacer import pace
 from wheelsched.services.backup.continuous import layout
 from wheelsched.services.backup.continuous.blob_mirror import BlobMirror
 from wheelsched.services.backup.continuous.layout import BaseCopy, GroupHead, LogChain, LogSegment
@@ -233,7 +233,7 @@ class GroupBackupWriter:
             entries += found
             size += entry_bytes(found)
             first += len(found)
-            await between_slices()
+            await pace()
         return entries, size
 
     async def _write_segment(self, chain: LogChain, segment: LogSegment) -> None:
