@@ -13,7 +13,7 @@ would stall the loop for longer than a lease, and so cause the next lapse. Two r
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 import structlog
@@ -260,15 +260,15 @@ class LeadershipTracker:
             raft.step(TimeoutNow(replica.group, raft.node_id, raft.node_id, raft.term))
             self._touch(replica)
 
-    def successor(self, replica: Replica) -> int:
+    def successor(self, replica: Replica, avoid: Collection[int]) -> int:
         """Return the best node to transfer the leadership to: the most up-to-date other voter that responded recently, or 0 if none."""
         leadership = replica.raft.leadership
         if leadership is None:
             return 0
         voters = replica.raft.configuration.voters
         heard = [
-            (-peer.match, node)
+            (node in avoid, -peer.match, node)
             for node, peer in leadership.peers.items()
             if node in voters and node != replica.raft.node_id and peer.recent_active
         ]
-        return min(heard)[1] if heard else 0
+        return min(heard)[2] if heard else 0

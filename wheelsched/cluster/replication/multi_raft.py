@@ -85,6 +85,10 @@ SATURATED_MS, WAVE_MS, WAVE_REST = 500, 50, 4
 SATURATED_ENTRIES = 12
 # With this many writes waiting for an fsync, the node stops processing all input, heartbeats included.
 WRITES_UNSYNCED_MAX = 8
+# New commands normally wait for the fsync of the node's earlier ones, which batches them. But a node that also follows other groups syncs
+# without a break, so that wait and their own write each take up to two fsyncs. The disk therefore counts as *slow* for `SLOW_DISK_MS` after
+# an fsync has run for `SLOW_SYNC_MS`. Entries are then proposed at that interval, and more writes may be waiting.
+SLOW_SYNC_MS, SLOW_DISK_MS, SLOW_WRITES_UNSYNCED_MAX = 20, 250, 128
 INBOUND_MESSAGES_MAX = 20_000
 # A group with this many committed but unapplied entries gets no new proposals.
 APPLY_BACKLOG_MAX = 20_000
@@ -196,6 +200,7 @@ class MultiRaft:
         self._idle = asyncio.Event()
         self._idle.set()
         self._saturated_until_ms = self._wave_until_ms = 0
+        self._slow_disk_until_ms = self._next_proposal_ms = 0
         self._tick_due = False
         self._tick_count = 0
         self._stopping = False
@@ -506,11 +511,11 @@ class MultiRaft:
     def is_answered_late(self) -> bool:
         return self._leaderships.is_answered_late
 
-    async def hand_over(self, *, within_ms: int = STOP_WAIT_MS) -> int:
+    async def hand_over(self, *, within_ms: int = STOP_WAIT_MS, avoid: Collection[int] = ()) -> int:
         """Transfer the leadership of each group that this node leads to the group's most up-to-date other voter.
 
         Wait at most `within_ms`, and return how many groups this node still leads. Groups in which it is the only voter are ignored. A node
-        calls this when it is about to stop or is unfit to lead.
+        calls this when it is about to stop or is unfit to lead. The nodes in `avoid` are a last resort.
         """
         until_ms = self._clock.mono_ms() + within_ms
         while True:
@@ -518,7 +523,7 @@ class MultiRaft:
             if not led or self._clock.mono_ms() >= until_ms:
                 return len(led)
             for replica in led:
-                to = self._leaderships.successor(replica)
+                to = self._leaderships.successor(replica, avoid)
                 if to and not replica.transferring:
                     with suppress(Unavailable, InvalidRequest):
                         self.transfer(replica.group, to)
@@ -625,7 +630,9 @@ class MultiRaft:
     def _iterate(self) -> None:
         """Do everything that can be done without waiting for the disk."""
         self.iteration_count += 1
-        is_open = self._writer.written - self._writer.synced < WRITES_UNSYNCED_MAX
+        is_open = self._writer.written - self._writer.synced < (
+            SLOW_WRITES_UNSYNCED_MAX if self._slow_disk_until_ms else WRITES_UNSYNCED_MAX
+        )
         if is_open:
             if self._inbound:
                 self._step_messages()
@@ -667,9 +674,16 @@ class MultiRaft:
                 # The process was stalled. Read the messages that piled up in the sockets first, or live peers would seem silent.
                 for _ in range(3):
                     await asyncio.sleep(0)
+            self._check_disk_speed()
             self._tick_due = True
             self._wake.set()
             next_ms += tick_ms * (1 + late_ms // tick_ms)  # skip missed ticks, but stay on the same schedule
+
+    def _check_disk_speed(self) -> None:
+        if not self._is_alone and self._store.sync_pending_ms() >= SLOW_SYNC_MS:
+            self._slow_disk_until_ms = self._clock.mono_ms() + SLOW_DISK_MS
+        elif self._clock.mono_ms() >= self._slow_disk_until_ms:
+            self._slow_disk_until_ms = 0
 
     async def wait_idle(self) -> None:
         """Wait until everything proposed so far has been applied or lost."""
@@ -763,7 +777,8 @@ class MultiRaft:
         if not busy:
             return
         stamp_ms = self._clock.wall_ms()
-        is_free = self._writer.proposed <= self._writer.synced and (not self._saturated_until_ms or self._may_begin_wave())
+        is_disk_ready = self._writer.proposed <= self._writer.synced or self._may_overtake_sync()
+        is_free = is_disk_ready and (not self._saturated_until_ms or self._may_begin_wave())
         if is_free:
             replicas = self._replicas
             self._before_entries(((group, replicas[group].inbox) for group in busy if not replicas[group].grace_until_ms), stamp_ms)
@@ -780,6 +795,13 @@ class MultiRaft:
                 self._dirty[replica] = None
             if replica.inbox:
                 self._inboxes.busy[group] = None
+
+    def _may_overtake_sync(self) -> bool:
+        """Return whether the disk is so slow that commands should not wait for the fsync of earlier ones. If so, begin a new interval."""
+        if not self._slow_disk_until_ms or (now_ms := self._clock.mono_ms()) < self._next_proposal_ms:
+            return False
+        self._next_proposal_ms = now_ms + SLOW_SYNC_MS
+        return True
 
     def _may_begin_wave(self) -> bool:
         """Return whether a saturated node may propose now. If so, the wave counts as begun."""
