@@ -139,6 +139,16 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddiskslow
 
+      # A node may lead again between its relapses, so this looks at the share of the time.
+      - alert: WheelschedNodeDegraded
+        expr: avg_over_time(wheelsched_node_degraded[10m]) > 0.25
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $labels.instance }} was too sick to lead for {{ $value | humanizePercentage }} of the last 10 minutes'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          runbook_url: docs/runbooks.md#wheelschednodedegraded
+
       - alert: WheelschedClock
         expr: abs(wheelsched_clock_offset_seconds) > 0.2
         for: 2m

@@ -36,6 +36,7 @@ tests:
       - {series: 'wheelsched_fsync_seconds_bucket{le="5.0"}', values: '0+1000x70'}
       - {series: 'wheelsched_fsync_seconds_bucket{le="+Inf"}', values: '0+1000x70'}
       - {series: 'wheelsched_clock_offset_seconds{peer="n2"}', values: '0.15x70'}
+      - {series: wheelsched_node_degraded, values: '0x64 1 0x4'}
       - {series: 'wheelsched_replica_lag_entries', values: '90000x70'}
       - {series: 'wheelsched_audit_repairs_total', values: '1x70'}
       - {series: 'wheelsched_backup_success_timestamp_seconds', values: '-90000x70'}
@@ -153,6 +154,13 @@ tests:
       - {series: 'wheelsched_fsync_seconds_bucket{le="+Inf"}', values: '0+1000x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDiskSlow"}', value: 1}]}
+
+  - name: WheelschedNodeDegraded
+    interval: 1m
+    input_series:
+      - {series: wheelsched_node_degraded, values: '0x60 1 0 1 1 0 1 1 1 1 0'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedNodeDegraded"}', value: 1}]}
 
   - name: WheelschedClock
     interval: 1m

@@ -41,11 +41,13 @@ class Answer(NamedTuple):
     endpoint: CircuitBreakerCallOutcome
     outcome: Outcome
     retry_after_s: float = -1
+    error_type: str = "http-status"
 
 
 OK: Final = Answer(0.1, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED)
 FAILS: Final = Answer(0.1, CircuitBreakerCallOutcome.FAILURE, Outcome.RETRYABLE_FAILURE)
 DOWN: Final = Answer(0.1, CircuitBreakerCallOutcome.UNAVAILABLE, Outcome.RETRYABLE_FAILURE)
+REFUSED: Final = DOWN._replace(error_type="connection")
 GONE: Final = Answer(0.1, CircuitBreakerCallOutcome.ALIVE, Outcome.FATAL_FAILURE)
 HANGS: Final = Answer(30, CircuitBreakerCallOutcome.FAILURE, Outcome.TIMED_OUT)
 
@@ -150,7 +152,7 @@ class Calling:
             b"",
             retry_after_ms,
             answer.endpoint,
-            "http-status",
+            answer.error_type,
             "no",
         )
         await self.service.complete_many([end])

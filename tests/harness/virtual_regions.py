@@ -27,7 +27,8 @@ from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettin
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, SchedulerSettings, Settings, StoreSettings
 from wheelsched.model.formats import NEWEST_FORMAT
-from wheelsched.node import Node, build, open_node
+from wheelsched.node import Node, build, open_node, vitals
+from wheelsched.runtime.metrics import Metrics
 from wheelsched.store import StoreError
 
 _SMALL_LOGS: Final = {"compact_entries": 10, "keep_entries": 12, "digest_window": 8, "small_snapshot_rows": 20, "copy_rows": 10}
@@ -58,8 +59,14 @@ class VirtualRegions:
         seeded = SimpleNamespace(Random=random.Random, SystemRandom=lambda: random.Random(self.rng.random()))
         patch.setattr(build, "random", seeded)
         patch.setattr(build, "open_real_clock", lambda _settings: self.clock)
-        patch.setattr(build, "open_store", lambda settings, _metrics: self.disks[settings.node.id])
+        patch.setattr(build, "open_store", self._open_store)
+        patch.setattr(vitals, "process_time", lambda: 0.0)  # work takes no virtual time
         patch.setattr(build, "RaftReplicaSettings", partial(RaftReplicaSettings, tick_ms=100, leave_ms=1_000, **_SMALL_LOGS))
+
+    def _open_store(self, settings: Settings, metrics: Metrics) -> SlowStore:
+        disk = self.disks[settings.node.id]
+        disk.on_sync_s = metrics.fsync.observe
+        return disk
 
     def _new_disk(self) -> SlowStore:
         return SlowStore(lambda: self.rng.randint(1, 4))

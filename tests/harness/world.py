@@ -139,6 +139,9 @@ class SlowStore(MemoryStore):
     def __init__(self, delay_ms: Callable[[], int]) -> None:
         super().__init__(fatal=_fatal)
         self._delay_ms = delay_ms
+        self._began_at_s = 0.0
+        self.extra_delay_ms = 0  # makes the disk sick, which `sync_pending_ms` then shows
+        self.on_sync_s: Callable[[float], None] = lambda _seconds: None
         self._waiters: list[asyncio.Future[None]] = []
         self._is_syncing = False
 
@@ -150,10 +153,14 @@ class SlowStore(MemoryStore):
             self._begin()
         await future
 
+    def sync_pending_ms(self) -> float:
+        return (asyncio.get_running_loop().time() - self._began_at_s) * 1_000 if self._is_syncing and self.extra_delay_ms else 0.0
+
     def _begin(self) -> None:
-        self._is_syncing = True
+        self._is_syncing, self._began_at_s = True, asyncio.get_running_loop().time()
         waiters, self._waiters = self._waiters, []
-        asyncio.get_running_loop().call_later(self._delay_ms() / 1_000, self._finish, len(self._unsynced), waiters)
+        self.on_sync_s(delay_s := (self._delay_ms() + self.extra_delay_ms) / 1_000)
+        asyncio.get_running_loop().call_later(delay_s, self._finish, len(self._unsynced), waiters)
 
     def _finish(self, covered: int, waiters: Sequence[asyncio.Future[None]]) -> None:
         if self._closed:

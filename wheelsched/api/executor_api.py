@@ -165,6 +165,8 @@ class ExecutorRequestHandler:
         for beat, (job_id, _, fencing) in zip(beats, tokens, strict=True):
             if beat.progress:
                 self._service.on_running(job_id, fencing)
+            elif beat.progress is not None:
+                self._service.on_connecting(job_id, fencing)
         replies = await self._service.heartbeat_many(tokens)
         return ok(HeartbeatResults(results=[attempts.beat_result(reply, "") for reply in replies]))
 

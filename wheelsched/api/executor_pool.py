@@ -35,6 +35,7 @@ class ExecutorProcessPool:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._processes: list[ExecutorSupervisor] = []
+        self._sessions: list[CallbackExecutorSession] = []
         self._servers: list[HttpServer] = []
         self._running: asyncio.Task[None] | None = None
 
@@ -42,6 +43,7 @@ class ExecutorProcessPool:
         """Wait for the first callback, then start the processes and keep them running."""
         self._running = asyncio.current_task()
         await self._node.dispatcher.callbacks.any_seen.wait()
+        self._node.vitals.watch_executors(lambda: sum(session.request_count for session in self._sessions))
         with ExitStack() as folders:
             try:
                 async with asyncio.TaskGroup() as tasks:
@@ -56,6 +58,7 @@ class ExecutorProcessPool:
     async def _prepare(self, number: int, folders: ExitStack) -> ExecutorSupervisor:
         node = self._node
         service = CallbackExecutorSession(node, node.dispatcher.callbacks, node.metrics, self._expire)
+        self._sessions.append(service)
         name = f".executor-{number}.sock"
         path = self._path(name) or _spare_path(name, folders)
         try:
@@ -118,6 +121,7 @@ class ExecutorProcessPool:
     def stop(self) -> None:
         """Stop starting callbacks, and tell the executors to exit once those in flight have ended."""
         self._node.dispatcher.callbacks.drain()
+        self._node.vitals.watch_executors(None)
         if self._running is not None and not self._processes:
             self._running.cancel()
         for process in self._processes:

@@ -32,6 +32,7 @@ log = structlog.get_logger("wheelsched.executor")
 # How often leases are checked. It is frequent enough to renew the shortest possible lease after a third of its length.
 _LEASE_CHECK_S: Final = LEASE_S_MIN / 4
 # The first heartbeat tells the node that a call has a connection, which widens its target's window. Later ones learn of a cancellation.
+# A call without a connection keeps the short interval, so that the node soon notices if it has lost its route to the receivers.
 _FIRST_BEAT_S: Final = 0.8
 _BEAT_INTERVAL_S_MAX: Final = 5.0
 # How long a call may continue after the executor has learned that its job was cancelled.
@@ -57,6 +58,11 @@ class _InFlightCallback:
     progress: HttpRequestProgress
     task: asyncio.Task[None] | None = None
     cancel_at_s: float | None = None
+
+    @property
+    def is_connected(self) -> bool | None:
+        """Whether the request has a connection, or None if it has finished or is still being signed."""
+        return None if self.task is None or self.progress.is_signing_blob else self.progress.is_connected
 
 
 class Executor:
@@ -181,7 +187,7 @@ class Executor:
                     await self._beat(due, now_s)
 
     async def _beat(self, calls: list[_InFlightCallback], now_s: float) -> None:
-        beats = [Heartbeat(call.job.lease_token, progress=call.task is not None and call.progress.is_connected) for call in calls]
+        beats = [Heartbeat(call.job.lease_token, progress=call.is_connected) for call in calls]
         answers = await self._client.heartbeat_many(beats)
         for call, answer in zip(calls, answers, strict=True):
             if isinstance(answer, StaleLease | NotFound):
@@ -191,7 +197,7 @@ class Executor:
                     call.task = None
                     self._forget(call.job.lease_token)
             elif not isinstance(answer, WheelschedError):
-                call.beat_at_s = now_s + min(call.lease_s / 3, _BEAT_INTERVAL_S_MAX)
+                call.beat_at_s = now_s + min(call.lease_s / 3, _FIRST_BEAT_S if call.is_connected is False else _BEAT_INTERVAL_S_MAX)
                 if answer.cancel_requested and call.cancel_at_s is None:
                     call.cancel_at_s = now_s + CANCEL_GRACE_S
 

@@ -97,6 +97,7 @@ class GaugeCollector:
         at_risk = {} if membership is None else {risk.domain: risk.group_count for risk in membership.risks()}
         yield "groups_at_zone_risk", (), at_risk.get(FailureDomain.ZONE, 0)
         yield "groups_at_machine_risk", (), at_risk.get(FailureDomain.MACHINE, 0)
+        yield "node_degraded", (), membership is not None and self._node.replicas.node_id in membership.degraded_nodes()
         yield "standby", (), self._node.roster.is_standby
         yield "standby_lag_seconds", (), 0 if membership is None else max(membership.standby_lag.lags_ms().values(), default=0) / 1000
         yield "era", (), 0 if membership is None else membership.table.era

@@ -1,6 +1,7 @@
 """Background checks of a node's own disk, clock and network.
 
-An unhealthy node transfers its leaderships, and a node that cannot write stops.
+A node that cannot act as a leader transfers its leaderships, and a node that cannot write stops. Whether a node is merely worse than its
+peers is for the meta group's leader to judge (`cluster/membership/node_health.py`).
 """
 
 from __future__ import annotations
@@ -21,8 +22,6 @@ TRIM_PREFIXES: Final = 2
 # A node that responds but cannot write is worse than a dead one, because others would wait for it forever.
 SYNC_STALL_MS: Final = 30_000
 HEALTH_CHECK_INTERVAL_S: Final = 0.1
-# Commits also wait for the leader's disk, so a slow node gives up its groups. It may lead again, since slowness can be brief.
-SLOW_SYNC_MS: Final = 250
 SLOW_COOLDOWN_MS: Final = 10_000
 HAND_OVER_RETRY_S: Final = 2.0
 
@@ -35,7 +34,7 @@ async def watch_leader_health(node: NodeComponents) -> None:
     The node is unfit in these cases:
 
     - Its clock is wrong. If the node is elected again while that lasts, it transfers the leadership again.
-    - Its disk or network is slow, so the others would commit faster without it. This triggers at most one transfer every ten seconds,
+    - Its heartbeats are answered too late for it to hold a leader lease. This triggers at most one transfer every ten seconds,
       because the other nodes may be just as slow.
     - It cannot reach another leader that its peers can reach. Workers connected to that leader could not claim from this node's groups.
     - It is stopping, and waits for its HTTP callbacks in flight. It starts no others meanwhile.
@@ -45,22 +44,21 @@ async def watch_leader_health(node: NodeComponents) -> None:
     while True:
         if guard is not None:
             guard.check()
-        now_ms, pending_ms = node.clock.mono_ms(), int(node.store.sync_pending_ms())
-        is_slow = False
-        if now_ms >= cooldown_until_ms and node.replicas.is_answered_late:
-            is_slow = True
-            log.warning("peers_slow", remedy="check this node's network and load; it is transferring its leaderships")
-        elif now_ms >= cooldown_until_ms and pending_ms >= SLOW_SYNC_MS and node.dispatcher.led:
-            is_slow = True
-            log.warning("disk_slow", fsync_takes_ms=pending_ms, groups_handed_over=len(node.dispatcher.led))
+        is_slow = node.clock.mono_ms() >= cooldown_until_ms and node.replicas.is_answered_late
         if is_slow:
-            cooldown_until_ms = now_ms + SLOW_COOLDOWN_MS
+            cooldown_until_ms = node.clock.mono_ms() + SLOW_COOLDOWN_MS
+            log.warning("peers_slow", remedy="check this node's network and load; it is transferring its leaderships")
         is_clock_off = guard is not None and guard.is_off and node.dispatcher.led
         is_behind = node.leaders.reach.connectivity is NodeServingStatus.BEHIND
-        if (is_slow or is_clock_off or is_behind or node.dispatcher.callbacks.is_finishing_calls) and await node.replicas.hand_over():
+        if (is_slow or is_clock_off or is_behind or node.dispatcher.callbacks.is_finishing_calls) and await hand_over_leaderships(node):
             # Pause after a failed transfer: a group accepts no proposals during one, and over a slow link it may fail repeatedly.
             await asyncio.sleep(HAND_OVER_RETRY_S)
         await asyncio.sleep(HEALTH_CHECK_INTERVAL_S)
+
+
+async def hand_over_leaderships(node: NodeComponents) -> int:
+    """Transfer this node's leaderships, if possible to nodes that are not degraded. Return how many it still has."""
+    return await node.replicas.hand_over(avoid=() if node.membership is None else node.membership.degraded_nodes())
 
 
 async def release_workers(node: NodeComponents) -> None:

@@ -30,7 +30,8 @@ from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, Reply, ResumeDispatchAfterRestore
 from wheelsched.node.components import NodeComponents
 from wheelsched.node.damage_check import DamageChecker
-from wheelsched.node.health_checks import release_workers, watch_disk, watch_leader_health
+from wheelsched.node.health_checks import hand_over_leaderships, release_workers, watch_disk, watch_leader_health
+from wheelsched.node.vitals import VitalsSampler
 from wheelsched.runtime.pacer import pacing
 from wheelsched.scheduler.firing.due_row_reader import DueRowReader
 from wheelsched.services.diagnostics.overview import HELD
@@ -72,6 +73,7 @@ class Node(NodeComponents):
         self.removed = ""  # if the node stopped because it was removed from the cluster, the reason
         self.failure = ""  # if the node stopped itself because of its disk, the message for the operator
         self.checker = DamageChecker(self, lambda: self.cluster.view(), self._fail)  # `join` replaces `cluster`
+        self.vitals = VitalsSampler(self)
         self._hands_over = True
         self.promotion: ForcedPromotionCoordinator | None = None  # set by `join`
         self.started_at_s = time.time()
@@ -83,6 +85,8 @@ class Node(NodeComponents):
         if self.network is not None:
             self.background_tasks |= {
                 "fitness": partial(watch_leader_health, self),
+                "vitals": self.vitals.run,
+                "unreachable hosts": self.targets.compare_reachability,
                 "polls": partial(release_workers, self),
                 "membership": self._run_membership,
             }
@@ -91,7 +95,7 @@ class Node(NodeComponents):
         """Attach the cluster's membership and promotion services, and serve their RPCs. Call this before `run`."""
         self.membership = membership
         self.background_tasks["standby lag"] = membership.standby_lag.run
-        membership.local.register(self.leaders)
+        membership.register(self.leaders)
         self.promotion = promotion
         if promotion is not None:
             self.background_tasks["standby saves"] = promotion.local.run
@@ -180,7 +184,7 @@ class Node(NodeComponents):
             return
         # Deliver the jobs already leased to other nodes' workers first, or they would be stuck until their leases expire.
         await claims.settle(SETTLE_S)
-        left = await self.replicas.hand_over()
+        left = await hand_over_leaderships(self)
         claims.offers.is_closed = True  # jobs of the groups that nobody took over would be leased but never delivered
         log.info("leaderships_handed_over", left=left)
         await claims.settle(SETTLE_S)
@@ -333,7 +337,13 @@ class Node(NodeComponents):
         free_bytes = self.store.statistics().disk_free_bytes
         lag_ms = self.dispatcher.firing.lag_ms()
         return NodeHealthReport(
-            self.readiness().reasons, free_bytes, lag_ms, self.zones.version, self.leaders.reach.unreached, self.checker.damage
+            self.readiness().reasons,
+            free_bytes,
+            lag_ms,
+            self.zones.version,
+            self.leaders.reach.unreached,
+            self.checker.damage,
+            self.vitals.latest,
         )
 
 

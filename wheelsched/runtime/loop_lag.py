@@ -16,6 +16,8 @@ class LoopLagMonitor:
     def __init__(self) -> None:
         self._recent: deque[float] = deque([0.0] * _SAMPLES, maxlen=_SAMPLES)
         self._largest_s = 0.0
+        self.total_s = 0.0  # the sum of all samples
+        self.sample_count = 0
         self._due_s: float | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -28,6 +30,8 @@ class LoopLagMonitor:
                 await asyncio.sleep(INTERVAL_S)
                 self._recent.append(max(0.0, loop.time() - self._due_s))
                 self._largest_s = max(self._recent)
+                self.total_s += self._recent[-1]
+                self.sample_count += 1
         finally:
             self._due_s = None
 

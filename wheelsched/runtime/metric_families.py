@@ -129,6 +129,7 @@ SECTIONS: Final = {
         MetricFamily("counter", "raft_elections_total", "Elections won by this node, including leadership transfers."),
         MetricFamily("histogram", "commit_latency_seconds", "Time from proposing a write until it is durable on a majority and applied."),
         MetricFamily("gauge", "replica_lag_entries", "Largest lag of a connected follower in the groups that this node leads."),
+        MetricFamily("gauge", "node_degraded", "1 while this node may lead no group, because it is much worse than its peers."),
         MetricFamily("gauge", "peer_up", "1 while this node is connected to the peer.", "peer"),
         MetricFamily("gauge", "clock_offset_seconds", "How far the peer's clock is ahead of this node's; absent if unknown.", "peer"),
         MetricFamily("gauge", "groups_at_zone_risk", "Groups that would lose their majority with one zone; 0 if no node names a zone."),

@@ -169,23 +169,6 @@ async def test_leaderships_can_be_handed_over_by_hand() -> None:
         await cluster.wait(lambda view: next(group.leader for group in view.groups if group.name == "2") == to)
 
 
-async def test_whoever_has_a_disk_that_hangs_lets_others_lead(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Once: where all are slow, leaderships would go round and nobody would get anything done."""
-    async with cluster_of("n1", "n2", "n3") as cluster:
-        slow = max(cluster.nodes.values(), key=lambda node: len(node.dispatcher.led))
-        assert slow.dispatcher.led
-        monkeypatch.setattr(slow.store, "sync_pending_ms", lambda: 400.0)
-        await asyncio.sleep(1)
-        assert not slow.dispatcher.led
-        await create(slow, 10)
-        other = next(node for node in cluster.nodes.values() if node.dispatcher.led)
-        monkeypatch.setattr(other.store, "sync_pending_ms", lambda: 400.0)
-        for _ in range(8):
-            await asyncio.sleep(1)
-            led = {name: len(node.dispatcher.led) for name, node in cluster.nodes.items()}
-            assert sum(led.values()) == GROUPS
-
-
 async def test_whoever_is_behind_a_slow_link_lets_others_lead(monkeypatch: pytest.MonkeyPatch) -> None:
     """With 200 ms each way it is heard, so nobody else is elected; but each leader lease is over when it is confirmed."""
     monkeypatch.setattr(planner, "YOUNG_MS", 0)

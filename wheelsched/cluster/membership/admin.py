@@ -248,6 +248,7 @@ class ClusterAdmin:
     def _fault_warnings(self, state: MembershipPlanInput) -> Iterator[str]:
         for node, report in state.reports.items():
             yield from _damage_warnings(self._table.name_of(node), report.health)
+        yield from self._membership.describe_degraded().values()
         for name in self._emptied_nodes():
             remedy = "restore a backup" if state.replication_factor == 1 else f"run `wheelsched cluster replace {name}`"
             yield f"{name} has lost its data directory; put it back, or {remedy}"
@@ -263,7 +264,7 @@ class ClusterAdmin:
             raise Unavailable("the cluster is still forming; retry in a second", retry_after_s=1)
         reports = await self._membership.reports()
         table.refresh()
-        return MembershipPlanInput(table.members, table.groups, table.replication_factor, reports)
+        return self._membership.plan_input(reports)
 
     def _member(self, row: MemberRow, state: MembershipPlanInput | None) -> MemberView:
         report = state.reports.get(row.raft_id) if state is not None else None

@@ -6,7 +6,8 @@ step follows from the report of the group's leader. A new leader of the meta gro
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -29,6 +30,8 @@ YOUNG_MS: Final = 60_000  # a node with less uptime is left out of leader balanc
 class MembershipPlanInput:
     """The input for planning replica moves and leadership transfers: the member table, and the status reports of the nodes that responded.
 
+    `degraded`: the nodes that are too sick to lead (`node_health.py`).
+    `long_absent`: the nodes that have been unreachable for `cluster.replace_after_s`.
     `leaders`: maps each group to its leader and that leader's report on the group. If several nodes claim to lead, the highest term wins.
     `is_switching`: the standby and active nodes are swapping roles, so some voters are still on nodes that have become standby nodes.
     """
@@ -37,6 +40,8 @@ class MembershipPlanInput:
     groups: Mapping[int, GroupPlacementRow]
     replication_factor: int
     reports: Mapping[int, NodeStatusReport]
+    degraded: Collection[int] = ()
+    long_absent: Collection[int] = ()
     leaders: dict[int, tuple[int, GroupStatusReport]] = field(default_factory=dict)
     spread: FailureDomainSpread = field(init=False)
     is_switching: bool = field(init=False)
@@ -76,7 +81,11 @@ class MembershipPlanInput:
         return row is None or row.state in (MemberState.DRAINING, MemberState.REMOVED)
 
     def may_lead(self, node: int) -> bool:
-        """Return whether the node may be made a leader: it is neither leaving nor a standby node, and its clock is not wrong."""
+        """Return whether the node may be made a leader: it is not leaving, degraded or a standby node, and its clock is not wrong."""
+        return self.can_lead(node) and node not in self.degraded
+
+    def can_lead(self, node: int) -> bool:
+        """Return whether the node may be made a leader as a last resort, which includes a degraded node."""
         report = self.reports.get(node)
         return not self.must_leave(node) and not self.is_standby(node) and (report is None or not report.is_clock_off)
 
@@ -87,6 +96,10 @@ class MembershipPlanInput:
         """
         health = self.reports[node].health
         return health is not None and any(peer in self.reports for peer in health.unreached)
+
+    def is_dead(self, node: int, group: int) -> bool:
+        """Return whether a node has been absent for long, and the group has a leader that does not hear from it either."""
+        return node in self.long_absent and node not in self.reports and group in self.leaders and self.leaders[group][1].lag(node) is None
 
     def is_gone(self, node: int) -> bool:
         row = self.members.get(node)
@@ -255,15 +268,34 @@ def plan_handovers(state: MembershipPlanInput) -> list[MembershipStep]:
     steps: list[MembershipStep] = []
     for group, (leader, seen) in sorted(state.leaders.items()):
         if state.must_leave(leader) and not seen.outgoing and not seen.transferee:
-            row = state.groups.get(group)
-            # Skip a node that is being removed from this group, or the two would pass the leadership back and forth forever.
-            leaves = row.change.leave if row is not None and row.change is not None else 0
-            candidates = [node for node in seen.voters if state.may_lead(node) and node != leaves]
-            to = most_caught_up(candidates, seen, first=_preferred(state, group))
+            candidates = [node for node in seen.voters if state.can_lead(node) and node != _leaving(state, group)]
+            healthy = list(filter(state.may_lead, candidates))
+            to = most_caught_up(healthy, seen, first=_preferred(state, group)) or most_caught_up(candidates, seen)
             if to:
                 steps.append(MembershipStep(group, MembershipStepKind.TRANSFER, to))
     others = [step for step in steps if step.group != META_GROUP]
     return others or steps
+
+
+def plan_evacuation(state: MembershipPlanInput) -> list[MembershipStep]:
+    """Return transfers that spread the leaderships of degraded nodes over the others. A group with no better voter keeps its leader."""
+    fit = {node for node in state.candidates() if state.may_lead(node) and not state.has_broken_link(node)}
+    led = Counter(leader for leader, _ in state.leaders.values())
+    steps: list[MembershipStep] = []
+    for group, (leader, seen) in sorted(state.leaders.items()):
+        if leader in state.degraded and not seen.outgoing and not seen.transferee:
+            targets = fit.intersection(seen.voters) - {_leaving(state, group)}
+            if ready := [(led[node], node) for node in targets if seen.is_caught_up(node, TRANSFER_LAG_ENTRIES_MAX)]:
+                _, to = min(ready)
+                led[to] += 1
+                steps.append(MembershipStep(group, MembershipStepKind.TRANSFER, to))
+    return steps
+
+
+def _leaving(state: MembershipPlanInput, group: int) -> int:
+    """Return the node that is being removed from a group, or 0. If it got the leadership, it would only pass that back."""
+    row = state.groups.get(group)
+    return row.change.leave if row is not None and row.change is not None else 0
 
 
 def is_uneven(state: MembershipPlanInput) -> bool:

@@ -2,20 +2,23 @@
 
 Every node runs a reconciler, but only the one on the meta group's leader acts. Up to four times a second, it reads the table, collects a
 report from every node, records the changes to make in the meta group's log, and sends each group's leader its next step. It keeps no state
-that a successor would need, because a new leader sees the same table and the same groups.
+that a successor would need, because a new leader sees the same table, groups and health records.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Final
 
 import structlog
 
+from wheelsched.cluster.membership.health_records import HEALTH_RECORDS, HealthRecordCache, describe_degraded
 from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.member_table import MemberTable, Propose
+from wheelsched.cluster.membership.node_health import judge_health
 from wheelsched.cluster.membership.placement import plan_changes
 from wheelsched.cluster.membership.planner import (
     CHANGES_MAX,
@@ -23,6 +26,7 @@ from wheelsched.cluster.membership.planner import (
     give_up,
     is_uneven,
     next_step,
+    plan_evacuation,
     plan_handovers,
     plan_members,
     plan_transfer,
@@ -76,6 +80,8 @@ class MembershipReconciler:
         leads_meta: Callable[[], bool],
         on_members: Callable[[MemberTable], None],
         removed_because: Callable[[], str] = str,
+        is_connected: Callable[[int], bool] = lambda _node: True,
+        replace_after_ms: int = 0,
     ) -> None:
         """Create the reconciler.
 
@@ -83,6 +89,7 @@ class MembershipReconciler:
         `propose`: commits a command to the meta group.
         `on_members`: is called on every node when the table changes, to update the transport's peers.
         `removed_because`: returns the notice from a peer if this node was removed while it was down, or else an empty string.
+        `replace_after_ms`: how long a node must be without a connection to this one before its replicas are replaced, or 0 for never.
         """
         self._table = table
         self._identity = identity
@@ -100,6 +107,11 @@ class MembershipReconciler:
         self._silent_since: dict[int, int] = {}  # group -> since when the node being added has not responded
         self._round_trips_ms: dict[int, int] = {}  # of each node's last report request
         self._faults = local.faults
+        self._is_connected = is_connected
+        self._replace_after_ms = replace_after_ms
+        self._absent_since: dict[int, int] = {}  # by node; followers track this too, so that an election does not restart the wait
+        self._evacuated_mono_ms = -TRANSFER_PAUSE_MS
+        self.health = HealthRecordCache(identity.raft_id, clock)
 
     async def run(self) -> None:
         """Reconcile until cancelled. Raise `NodeRemovedError` if this node learns that it has been removed."""
@@ -115,6 +127,7 @@ class MembershipReconciler:
     async def run_once(self) -> None:
         """Refresh the table and, if this node leads the meta group, take the next steps."""
         self._refresh()
+        self._note_absences()
         if not self._leads_meta():
             self._reset()
             return
@@ -124,10 +137,12 @@ class MembershipReconciler:
         now_ms = self._clock.mono_ms()
         if not self._is_busy() and now_ms - self._asked_mono_ms < IDLE_MS:
             return
-        self._asked_mono_ms = now_ms
-        state = self._plan_input(await self.reports())
+        elapsed_ms, self._asked_mono_ms = now_ms - self._asked_mono_ms, now_ms
+        reports = await self.reports()
+        await self._judge_health(reports, elapsed_ms)
+        state = self.plan_input(reports)
         if await self._record(state):
-            state = self._plan_input(state.reports)
+            state = self.plan_input(state.reports)
         if not self._leads_meta():
             return
         transfers = self._transfers(state)
@@ -163,9 +178,34 @@ class MembershipReconciler:
             or is_switching(table.members, table.groups)
         )
 
-    def _plan_input(self, reports: Mapping[int, NodeStatusReport]) -> MembershipPlanInput:
-        table = self._table
-        return MembershipPlanInput(table.members, table.groups, table.replication_factor, reports)
+    def plan_input(self, reports: Mapping[int, NodeStatusReport]) -> MembershipPlanInput:
+        table, now_ms = self._table, self._clock.mono_ms()
+        long_absent = {node for node, since_ms in self._absent_since.items() if 0 < self._replace_after_ms <= now_ms - since_ms}
+        return MembershipPlanInput(table.members, table.groups, table.replication_factor, reports, self.health.degraded(), long_absent)
+
+    # ---- the nodes' health
+
+    def _note_absences(self) -> None:
+        absent = (row.raft_id for row in self._table.live() if not self._is_connected(row.raft_id))
+        self._absent_since = {node: self._absent_since.get(node, self._clock.mono_ms()) for node in absent}
+
+    async def _judge_health(self, reports: Mapping[int, NodeStatusReport], elapsed_ms: int) -> None:
+        """Update the health records and send them to the other nodes. A cluster that has been healthy has none, and sends nothing."""
+        vitals = {node: report.health.vitals for node, report in reports.items() if report.health and report.health.vitals}
+        earlier = self.health.records
+        records = judge_health(earlier, self.plan_input({}).active(), vitals, elapsed_ms)
+
+        async def send(node: int) -> None:
+            with suppress(WheelschedError):
+                await self._ask(node, HEALTH_RECORDS.name, HEALTH_RECORDS.encode((records,)), INTERVAL_MS)
+
+        if records or earlier:
+            self.health.update(records)
+            await asyncio.gather(*(send(node) for node in vitals if node != self._identity.raft_id))
+
+    def describe_degraded(self) -> dict[int, str]:
+        """Return a sentence for the operator about each degraded node."""
+        return {node: describe_degraded(self._table.name_of(node), record) for node, record in self.health.degraded().items()}
 
     # ---- collecting reports
 
@@ -274,17 +314,22 @@ class MembershipReconciler:
     def _transfers(self, state: MembershipPlanInput) -> list[MembershipStep]:
         """Return the leadership transfers to start now.
 
-        All transfers away from draining nodes start immediately. If there are none, return at most one transfer that evens out how many
-        groups each node leads, and only after those numbers have been uneven for `UNEVEN_MS`.
+        All transfers away from draining or degraded nodes start together. If there are none, return at most one transfer that evens out
+        how many groups each node leads, and only after those numbers have been uneven for `UNEVEN_MS`.
         """
         handovers = plan_handovers(state)
         if handovers:
             self._uneven_since = None
             return handovers
         now_ms = self._clock.mono_ms()
+        near = {node: report for node, report in state.reports.items() if self.round_trip_ms(node) < FAR_MS or node in state.degraded}
+        state = self.plan_input(near)
+        # A group accepts no proposals during a transfer, so one that fails is not repeated at once.
+        if state.degraded and now_ms - self._evacuated_mono_ms >= TRANSFER_PAUSE_MS and (evacuation := plan_evacuation(state)):
+            self._evacuated_mono_ms = now_ms
+            return evacuation
         if now_ms - self._transferred_mono_ms < TRANSFER_PAUSE_MS:
             return []
-        state = self._plan_input({node: report for node, report in state.reports.items() if self.round_trip_ms(node) < FAR_MS})
         if not is_uneven(state):
             self._uneven_since = None
             return []

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 import structlog
 
+from wheelsched.cluster.membership.node_health import NodeVitals
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.settings_and_status import CopyProgress
 from wheelsched.cluster.routing.rpc import BareRpc, Rpc, RpcServer
@@ -88,6 +89,7 @@ class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `reasons`: why the node is not ready; empty if it is ready.
     `unreached`: the peers that it has no connection to.
     `damage`: what its background check found wrong with its stored data, or empty.
+    `vitals`: what it is compared with its peers by, or None from an older release.
     """
 
     reasons: tuple[str, ...]
@@ -96,6 +98,7 @@ class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     time_zone_data: str
     unreached: tuple[int, ...] = ()
     damage: str = ""
+    vitals: NodeVitals | None = None
 
 
 class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler
+from wheelsched.cluster.membership.health_records import HEALTH_RECORDS
 from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor, Propose
 from wheelsched.cluster.membership.placement_risks import PlacementRisk, find_risks
@@ -14,6 +15,7 @@ from wheelsched.cluster.membership.rpcs import MembershipRpcHandler, NodeHealthR
 from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.membership.standby_lag import StandbyLagMonitor
 from wheelsched.cluster.replication.multi_raft import MultiRaft
+from wheelsched.cluster.routing.rpc import RpcServer
 from wheelsched.cluster.transport.handshake import PromotionPeerDenylist
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock
@@ -48,6 +50,7 @@ class MembershipService:
         roster: StandbyRoster,
         standby_lag_max_s: int = 0,
         replication_factor: int = 0,
+        replace_after_s: int = 0,
     ) -> None:
         """Build the components, and set the transport's peers from the member table. From now on, new nodes can join through this node.
 
@@ -80,9 +83,7 @@ class MembershipService:
             standby_lag_ms=self.standby_lag.lag_ms,
             replication_factor=lambda: self._replication_factor,
         )
-        self.changes = MemberTableEditor(
-            self.table, propose, clock, is_connected=lambda node: node == identity.raft_id or transport.is_connected(node)
-        )
+        self.changes = MemberTableEditor(self.table, propose, clock, is_connected=self._is_connected)
         self.reconciler = MembershipReconciler(
             self.table,
             identity,
@@ -93,6 +94,8 @@ class MembershipService:
             leads_meta=lambda: replicas.leads(META_GROUP),
             on_members=self._on_members,
             removed_because=lambda: transport.removed_because,
+            is_connected=self._is_connected,
+            replace_after_ms=replace_after_s * 1_000,
         )
         offsets = transport.offsets
         self.admin = ClusterAdmin(
@@ -110,6 +113,16 @@ class MembershipService:
     @property
     def cluster_id(self) -> bytes:
         return self._identity.cluster_id
+
+    def register(self, server: RpcServer) -> None:
+        self.local.register(server)
+        server.serve(HEALTH_RECORDS, self.reconciler.health.update)
+
+    def _is_connected(self, node: int) -> bool:
+        return node == self._identity.raft_id or self._transport.is_connected(node)
+
+    def degraded_nodes(self) -> Collection[int]:
+        return self.reconciler.health.degraded()
 
     def _on_members(self, table: MemberTable) -> None:
         use_members(self._transport, table, self._identity, self._nodes, self._roster)

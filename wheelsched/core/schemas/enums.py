@@ -40,6 +40,7 @@ TroubleCode = Literal[
     "late",
     "dying",
     "node-down",
+    "node-degraded",
     "no-leader",
     "disk-low",
     "clock-off",

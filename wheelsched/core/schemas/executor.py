@@ -95,10 +95,10 @@ class CallbackCompletionBatchRequest(msgspec.Struct, forbid_unknown_fields=True)
 
 
 class CallbackHeartbeat(msgspec.Struct, forbid_unknown_fields=True):
-    """The renewal of one callback's lease. `progress` says whether its request has a connection."""
+    """The renewal of one callback's lease. `progress` says whether its request has a connection, or is None if it needs none now."""
 
     token: str
-    progress: bool = False
+    progress: bool | None = None
 
 
 class CallbackHeartbeatBatchRequest(msgspec.Struct, forbid_unknown_fields=True):

@@ -41,6 +41,7 @@ from wheelsched.scheduler.callbacks.callback_targets import (
     CallbackTargetLimiter,
 )
 from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState, CircuitBreaker, CircuitBreakerCallOutcome
+from wheelsched.scheduler.callbacks.host_reachability import HostReachability
 from wheelsched.scheduler.claims.reserved_job_rows import ReservedJob
 from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget
 from wheelsched.scheduler.parking.parked_jobs import ReadyQueueRef
@@ -105,6 +106,7 @@ class CallbackJobDispatcher:
         self._weight_of = weight_of
         self._loop = asyncio.get_running_loop()
         self.targets = CallbackTargetLimiter(slot_count, self.now_ms)
+        self.reachability = HostReachability(self.now_ms)
         # Queues that may have ready callbacks, by lane. They are grouped by tenant, so that a tenant without capacity is skipped in one
         # step even if it has thousands of queues.
         self._ready: tuple[_ReadyQueues, _ReadyQueues] = ({}, {})
@@ -408,6 +410,11 @@ class CallbackJobDispatcher:
         if (call := self._calls.get((job_id, fencing))) is not None:
             self.targets.on_running(call)
             self._unpark_soon()
+
+    def record_reachability(self, job_id: bytes, fencing: int, *, is_reached: bool) -> None:
+        """Note that a call in flight has got a response from its host, or that it has no connection."""
+        if (call := self._calls.get((job_id, fencing))) is not None:
+            self.reachability.record((call.target.tenant, call.target.name), is_reached=is_reached)
 
     def on_given_back(self, jobs: Sequence[ClaimedJob]) -> None:
         """Free the call slots of jobs that were leased but never reached the executor. Jobs that are not callbacks are ignored."""

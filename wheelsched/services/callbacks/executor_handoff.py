@@ -22,6 +22,7 @@ from wheelsched.scheduler.running.leases import Beat, HeartbeatReply
 SILENT_S_MAX: Final = 60.0
 CHECK_INTERVAL_S: Final = 1.0
 ADDRESS_REFUSED: Final = "address-refused"  # an error type
+_RESPONSE_KINDS: Final = ("", "http-status", "redirect")  # the error types of calls that got a response
 _PROBE_MESSAGE_LENGTH_MAX: Final = 100
 
 
@@ -100,6 +101,10 @@ class CallbackExecutorSession:
         """Note that a callback has a connection, and is waiting for its response."""
         self._callbacks.on_running(job_id, fencing)
 
+    def on_connecting(self, job_id: bytes, fencing: int) -> None:
+        """Note that a callback still has no connection, a second or more after it began."""
+        self._callbacks.record_reachability(job_id, fencing, is_reached=False)
+
     def _end_forgotten(self) -> None:
         """Stop counting a callback as in flight if the executor has sent no heartbeat for it in `SILENT_S_MAX` seconds.
 
@@ -147,6 +152,8 @@ class CallbackExecutorSession:
         """Update the circuit breaker and metrics with a callback's result. Return whether the call uses up one of the job's attempts."""
         self._metrics.callback_addresses_refused += end.kind == ADDRESS_REFUSED
         key = (end.job_id, end.fencing)
+        if (is_reached := end.kind in _RESPONSE_KINDS) or end.endpoint is CircuitBreakerCallOutcome.UNAVAILABLE:
+            self._callbacks.record_reachability(*key, is_reached=is_reached)
         counts = (
             self._finish_request(*key, end.endpoint, retry_after_ms=end.retry_after_ms, error=end.message) and key not in self._uncounted
         )

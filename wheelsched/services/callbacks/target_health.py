@@ -5,6 +5,7 @@ A target is the `scheme://host:port` of a callback URL. Each node has its own ci
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Final
 
@@ -16,6 +17,9 @@ from wheelsched.core.clock import Clock
 from wheelsched.scheduler.callbacks.callback_queue import CallbackJobDispatcher
 from wheelsched.scheduler.callbacks.callback_targets import CallbackHostState
 from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState
+from wheelsched.scheduler.callbacks.host_reachability import Host
+
+COMPARE_INTERVAL_S: Final = 1.0
 
 
 class CallbackTargetHealth(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -35,6 +39,7 @@ class CallbackTargetHealth(msgspec.Struct, array_like=True, frozen=True, gc=Fals
 
 
 TARGET_VIEWS: Final[Rpc[list[CallbackTargetHealth]]] = Rpc("target_views", tuple[str], list[CallbackTargetHealth], is_safe=True)
+RESPONSE_AGES: Final[Rpc[list[int | None]]] = Rpc("host_response_ages", tuple[list[Host]], list[int | None], is_safe=True)
 RESET_TARGET: Final[Rpc[CallbackTargetHealth | None]] = Rpc("reset_target", tuple[str, str], CallbackTargetHealth | None, is_safe=True)
 
 
@@ -47,6 +52,18 @@ class TargetHealthService:
         self._clock = clock
         leaders.serve(TARGET_VIEWS, self._views_here)
         leaders.serve(RESET_TARGET, self._reset_here)
+        leaders.serve(RESPONSE_AGES, lambda hosts: list(map(callbacks.reachability.response_age_ms, hosts)))
+
+    async def compare_reachability(self) -> None:
+        """Keep asking the other nodes whether they reach the hosts that this node fails to connect to. Run until cancelled."""
+        reachability = self._callbacks.reachability
+        while True:
+            await asyncio.sleep(COMPARE_INTERVAL_S)
+            if hosts := reachability.take_suspects():
+                asked_at_ms = self._callbacks.now_ms()
+                responses = await self._leaders.ask_everyone(RESPONSE_AGES, hosts, but=(self._leaders.own_id,))
+                for host, *ages_ms in zip(hosts, *responses.values(), strict=False):
+                    reachability.compare(host, ages_ms, asked_at_ms)
 
     async def all(self, tenant: str) -> Sequence[CallbackTargetHealth]:
         """Return a tenant's targets that were called recently or are unhealthy, sorted by name."""
@@ -62,9 +79,9 @@ class TargetHealthService:
         return _merge_views(views) if views else None
 
     async def _views_here(self, tenant: str) -> list[CallbackTargetHealth]:
-        return [self._view(host) for host in self._callbacks.targets.hosts(tenant)]
+        return [self._view(tenant, host) for host in self._callbacks.targets.hosts(tenant)]
 
-    def _view(self, host: CallbackHostState) -> CallbackTargetHealth:
+    def _view(self, tenant: str, host: CallbackHostState) -> CallbackTargetHealth:
         breaker = host.worst_breaker
         next_at_ms = -1
         if breaker.state is BreakerState.OPEN or breaker.is_slowed:
@@ -74,7 +91,7 @@ class TargetHealthService:
 
     async def _reset_here(self, tenant: str, target: str) -> CallbackTargetHealth | None:
         found = self._callbacks.reset(tenant, target)
-        return None if found is None else self._view(found)
+        return None if found is None else self._view(tenant, found)
 
 
 def _merge_views(views: Sequence[CallbackTargetHealth]) -> CallbackTargetHealth:

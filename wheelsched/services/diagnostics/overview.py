@@ -253,6 +253,9 @@ class OverviewService:
             if condition.lag_ms >= DISPATCH_LATE_MS:
                 yield "dispatch-late", node, 1, f"node {self._name_of(node)} is firing timers {condition.lag_ms / 1000:.1f} s late"
         if (membership := self._membership()) is not None:
+            for node, detail in membership.reconciler.describe_degraded().items():
+                if node in conditions:
+                    yield "node-degraded", node, 1, detail
             for risk in membership.risks():
                 yield _RISK_CODES[risk.domain], 0, risk.group_count, risk.detail
         if behind := [lag_ms for condition in conditions.values() for lag_ms in condition.standby_lags_ms if lag_ms >= BEHIND_MS]:

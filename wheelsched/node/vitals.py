@@ -1,0 +1,68 @@
+"""Measures what the cluster compares its nodes by (`cluster/membership/node_health.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from time import process_time
+from typing import Final, NamedTuple
+
+from wheelsched.cluster.membership.node_health import NodeVitals
+from wheelsched.node.components import NodeComponents
+
+INTERVAL_S: Final = 1.0
+# An executor asks for work every second, once it has started. Samples are counted instead of time, so that a stall of the node itself is
+# not blamed on the executor.
+SILENT_SAMPLES: Final = 2
+STARTING_SAMPLES: Final = 30
+
+
+class _Totals(NamedTuple):
+    elapsed_s: float
+    cpu_s: float
+    fsync_s: float
+    fsync_count: float
+    lag_s: float
+    lag_count: float
+
+
+class VitalsSampler:
+    """Keeps the node's vitals for the last second in `latest`."""
+
+    def __init__(self, node: NodeComponents) -> None:
+        self._node = node
+        self._read_request_count: Callable[[], int] | None = None
+        self._request_count = self._silent_samples = 0
+        self.latest = NodeVitals()
+
+    def watch_executors(self, read_request_count: Callable[[], int] | None) -> None:
+        """Expect the executors' number of requests to keep growing. None means that no executor should be running."""
+        self._read_request_count = read_request_count
+
+    async def run(self) -> None:
+        totals = self._read_totals()
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            earlier, totals = totals, self._read_totals()
+            self.latest = self._sample(_Totals(*(now - before for now, before in zip(totals, earlier, strict=True))))
+
+    def _read_totals(self) -> _Totals:
+        fsync, lag = self._node.metrics.fsync, self._node.lag
+        return _Totals(asyncio.get_running_loop().time(), process_time(), fsync.sum, fsync.count, lag.total_s, lag.sample_count)
+
+    def _sample(self, added: _Totals) -> NodeVitals:
+        fsync_ms = 1_000 * added.fsync_s / added.fsync_count if added.fsync_count else self._node.store.sync_pending_ms() or None
+        return NodeVitals(
+            fsync_ms=None if fsync_ms is None else round(fsync_ms),
+            loop_lag_ms=round(1_000 * added.lag_s / max(added.lag_count, 1)),
+            cpu_percent=round(100 * added.cpu_s / added.elapsed_s),
+            is_sender_silent=self._check_silence(),
+            lacks_egress=self._node.dispatcher.callbacks.reachability.lacks_egress(),
+        )
+
+    def _check_silence(self) -> bool:
+        if self._read_request_count is None:
+            return False
+        earlier, self._request_count = self._request_count, self._read_request_count()
+        self._silent_samples = self._silent_samples + 1 if self._request_count == earlier else 0
+        return self._silent_samples >= (SILENT_SAMPLES if self._request_count else STARTING_SAMPLES)
