@@ -59,7 +59,6 @@ from wheelsched.model.states import LANES, Status, TimingLane
 from wheelsched.model.tenants import SYSTEM, tenant_key
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.runtime.task_metrics import TaskMetrics
 from wheelsched.scheduler.bulk_job_changes import Tracker
 from wheelsched.scheduler.callbacks.callback_queue import CallbackJobDispatcher
 from wheelsched.scheduler.claims import claim_on_fire
@@ -78,6 +77,7 @@ from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.reporting.active_job_listing import ActiveJobLister
 from wheelsched.scheduler.reporting.backlog_inspector import QueueWaitInspector
 from wheelsched.scheduler.reporting.job_metrics import JobMetrics
+from wheelsched.scheduler.reporting.task_metrics import task_samples
 from wheelsched.scheduler.reporting.task_stats import TaskStatistics
 from wheelsched.scheduler.running.expiries import ExpiryQueue
 from wheelsched.scheduler.running.lease_deadline_stash import LeaseDeadlineStash
@@ -165,9 +165,8 @@ class Dispatcher:
         )
         self.caps = ConcurrencyLimitRegistry(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
         self._large_keys = JobKeyBacklogParker(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
-        task_metrics = TaskMetrics()
-        metrics.sources.append(task_metrics.samples)
-        self.tasks = TaskStatistics(task_metrics)
+        self.tasks = TaskStatistics()
+        metrics.sources.append(partial(task_samples, self.tasks, clock))
         recorder = JobMetrics(metrics, self.queues, self.tasks, self.leases, self._has_dead_step)
         self.callbacks = CallbackJobDispatcher(lambda: self.claims, self.budget, callback_slots, weight_of)
         self.claims: ClaimBroker = ClaimBroker(store, replicas, group_count, self.caps, self.budget, self.callbacks, recorder.on_started)

@@ -11,6 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.harness.callers import open_callers
 from tests.harness.cluster import open_test_cluster
 from tests.support.backups import back_up, restored_node
+from wheelsched.client import AsyncClient
 from wheelsched.testing import open_test_node
 
 ODD_NAME = '<b>"a\\b"\n\x1b[31m\u202e'
@@ -99,14 +100,14 @@ async def test_durations_are_within_a_tenth_and_leave_the_list_after_an_hour():
 
 async def test_tasks_beyond_the_limits_are_summed_and_idle_ones_make_room(monkeypatch):
     monkeypatch.setattr("wheelsched.scheduler.reporting.task_stats.TASKS_OF_TENANT_MAX", 2)
-    monkeypatch.setattr("wheelsched.runtime.task_metrics.TASK_LABELS_MAX", 3)
     async with open_test_node() as node:
         for task in "abcdea":
             await run(node, task)
         assert await counts(node) == {None: (0, 3, 0, 0), "a": (0, 2, 0, 0), "b": (0, 1, 0, 0)}
         succeeded = {task: value for (_, task, outcome), value in (await task_metrics(node)).items() if outcome == "succeeded"}
-        assert succeeded == {"a": 2, "b": 1, "c": 1, "other": 2}
+        assert succeeded == {"a": 2, "b": 1, "": 3}
         await node.advance(s=3_900)
+        assert await task_metrics(node) == {}
         await run(node, "f")
         assert await counts(node) == {"f": (0, 1, 0, 0)}
 
@@ -115,7 +116,6 @@ async def test_a_deleted_queue_takes_its_tasks_and_their_metrics_along():
     async with open_test_node() as node:
         await run(node, "send", "fatal_failure")
         await node.client.dead_letters.discard("q", "all")
-        await node.advance(s=2 * 86_400)
         await run(node, "kept", queue="other")
         assert ("dead_total", "send", None) in await task_metrics(node)
         await node.client.queues.delete("q")
@@ -250,3 +250,16 @@ def test_the_command_sorts_a_table_and_escapes_names(call, fake):
     assert lines[1].split() == ["q", "slow", "1", "2", "3", "0", "0.500s", "8.000s", "9.000s"]
     assert [line.split()[1] for line in lines[2:]] == [r"a\x1b[2J", "(other"]
     assert json.loads(call("tasks", "--json", "--url", fake.url)[1]) == {"tasks": tasks}
+
+
+async def test_one_tenants_many_tasks_leave_metrics_for_another_tenant(monkeypatch):
+    monkeypatch.setattr("wheelsched.scheduler.reporting.task_metrics.HISTOGRAMS_MAX", 2)
+    async with open_test_node(serve=True) as node, AsyncClient(node.url, tenant="acme") as acme:
+        for task in "abc":
+            await run(node, task)
+        await acme.tenants.put("acme")
+        await acme.jobs.create("q", labels={"task": "only"})
+        await acme.claim("q")
+        found = await task_metrics(node)
+        assert {task for name, task, _ in found if name == "dead_total"} == {"a", "b", "c", "only"}
+        assert {task for name, task, _ in found if name == "duration_seconds_count"} == {"a", "only"}

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.model.rows import JobState
-from wheelsched.runtime.task_metrics import TaskMetrics
+from wheelsched.runtime.metrics import RUN_BOUNDS_S, Histogram
 
 STEP_MS: Final = 300_000
 # The current step is incomplete, so twelve more are needed to cover a whole hour.
@@ -62,12 +62,16 @@ class TaskTotals(msgspec.Struct, array_like=True):
 
 
 class TaskHistory:
-    """One task's running jobs, and its totals for each recent step in which an attempt ended."""
+    """One task's running jobs, and its totals for each recent step in which an attempt ended.
 
-    __slots__ = ("running", "steps")
+    `failed`, `dead` and `duration` are for the metrics, and cover the whole time for which the task has been tracked.
+    """
+
+    __slots__ = ("dead", "duration", "failed", "running", "steps")
 
     def __init__(self) -> None:
-        self.running = 0
+        self.running = self.failed = self.dead = 0
+        self.duration = Histogram(RUN_BOUNDS_S)
         self.steps: dict[int, TaskTotals] = {}
 
     def totals(self, now_ms: int) -> TaskTotals:
@@ -89,17 +93,16 @@ def first_step(now_ms: int) -> int:
 class TaskStatistics:
     """Counts the attempts of each tenant's tasks, for `GET /v1/tasks` and for the metrics.
 
-    `running` has the name and history of each leased job's task, by job id. It is empty if no such job has a task, so callers on hot paths
+    `running` has the history of each leased job's task, by job id. It is empty if no such job has a task, so callers on hot paths
     check it first.
     """
 
-    def __init__(self, metrics: TaskMetrics) -> None:
-        self._metrics = metrics
+    def __init__(self) -> None:
         self._histories: dict[str, dict[str, dict[str, TaskHistory]]] = {}  # by tenant, queue and task
         self._counts: Counter[str] = Counter()  # by tenant
         self._count = 0
         self._swept_step = 0
-        self.running: dict[bytes, tuple[str, TaskHistory]] = {}
+        self.running: dict[bytes, TaskHistory] = {}
 
     def on_leased(self, job: JobState, task: str) -> None:
         """Remember the task of a job whose attempt has started, or has been taken over from an earlier leader."""
@@ -107,13 +110,12 @@ class TaskStatistics:
             return
         history = self._histories.get(job.tenant, {}).get(job.queue, {}).get(task) or self._add(job, task)
         history.running += 1
-        self.running[job.job_id] = task, history
+        self.running[job.job_id] = history
 
     def on_ended(self, job: JobState, *, has_failed: bool, is_dead: bool = False) -> None:
         """Count an attempt that has succeeded or failed, if its job has a task. `job` is the state after the attempt."""
-        if (found := self.running.pop(job.job_id, None)) is None:
+        if (history := self.running.pop(job.job_id, None)) is None:
             return
-        task, history = found
         history.running -= 1
         at_ms = job.updated_at_ms
         ran_ms, step = max(at_ms - job.started_at_ms, 0), at_ms // STEP_MS
@@ -130,18 +132,22 @@ class TaskStatistics:
         totals.last_at_ms = at_ms
         index = int(log2(ran_ms) * _BINS_PER_DOUBLING) if ran_ms else -1
         totals.durations[index] = totals.durations.get(index, 0) + 1
-        self._metrics.observe(job.tenant, job.queue, task, ran_ms / 1000, has_failed=has_failed, is_dead=is_dead)
+        history.failed += has_failed
+        history.dead += is_dead
+        history.duration.observe(ran_ms / 1000)
 
     def forget_jobs(self, job_ids: Iterable[bytes]) -> None:
         """Stop tracking attempts that neither succeeded nor failed here, such as those that were released or have a new leader."""
         for job_id in job_ids:
             if (found := self.running.pop(job_id, None)) is not None:
-                found[1].running -= 1
+                found.running -= 1
 
     def forget_queue(self, tenant: str, queue: str) -> None:
-        self._metrics.forget_queue(tenant, queue)
         for task in list(self._histories.get(tenant, {}).get(queue, ())):
             self._remove(tenant, queue, task)
+
+    def tenants(self) -> list[str]:
+        return list(self._histories)
 
     def of_tenant(self, tenant: str) -> Iterator[tuple[str, str, TaskHistory]]:
         """Yield the queue, name and history of each of a tenant's tasks."""
@@ -149,8 +155,7 @@ class TaskStatistics:
 
     def _add(self, job: JobState, task: str) -> TaskHistory:
         """Return a new history for a task, or the history of the queue's other tasks if there are too many."""
-        self._metrics.register(job.tenant, job.queue, task)
-        self._sweep(job.updated_at_ms)
+        self.sweep(job.updated_at_ms)
         if self._counts[job.tenant] >= TASKS_OF_TENANT_MAX or self._count >= TASKS_MAX:
             task = OTHER_TASKS
         tasks = self._histories.setdefault(job.tenant, {}).setdefault(job.queue, {})
@@ -160,7 +165,7 @@ class TaskStatistics:
             self._count += 1
         return tasks[task]
 
-    def _sweep(self, now_ms: int) -> None:
+    def sweep(self, now_ms: int) -> None:
         """Remove the tasks that have been idle for an hour, at most once in each step."""
         if self._swept_step != now_ms // STEP_MS:
             self._swept_step = now_ms // STEP_MS
