@@ -37,7 +37,8 @@ def python_files() -> GeneratedFiles:
         "tenant settings": _documented_fields("A tenant's share and quotas. A limit of None means unlimited.", tenant, _record_type),
     }
     yield python_file("wheelsched/client/types.py", records)
-    yield python_file("wheelsched/client/tenancy.py", {"put": _put_tenant(tenant)})
+    changes = _documented_fields("Changes to a tenant's settings. None removes a limit.", tenant, _option_type)
+    yield python_file("wheelsched/client/tenancy.py", {"settings": changes, "put": _put_tenant(tenant)})
 
 
 def other_files() -> GeneratedFiles:

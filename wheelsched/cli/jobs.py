@@ -338,7 +338,11 @@ def set_(session: CommandContext, job_id: str, if_version: int | None, **options
     changes = given_options(options)
     if not changes:
         raise click.UsageError("nothing to change; give at least one option, such as --delay 1h")
-    job = session.remote.call_json(session.client.jobs.set, full_id(session, job_id), if_version=if_version, **changes)
+    job_id = full_id(session, job_id)
+    if "labels" in changes:
+        current = session.remote.call_json(session.client.jobs.get, job_id, fetch_blob=False)
+        changes["labels"], if_version = current["labels"] | changes["labels"], if_version or current["version"]
+    job = session.remote.call_json(session.client.jobs.set, job_id, if_version=if_version, **changes)
     session.output.result(job, f"{job['job_id']} {job['status']} for {job['fire_at']}, version {job['version']}")
 
 

@@ -12,6 +12,7 @@ from wheelsched.cli.callback_options import parse_statuses
 from wheelsched.cli.errors import OK
 from wheelsched.cli.options import DURATION, CommandContext, ParamType, remote_options
 from wheelsched.cli.setting_options import setting_options
+from wheelsched.core.errors import NotFound
 from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.core.schemas.declarations import DeclaredField
 from wheelsched.core.schemas.queues import QueuePut
@@ -179,8 +180,8 @@ _OWN_SYNTAX: Final[dict[str, dict[str, Any]]] = {
 }
 
 
-def _parsing(setting: DeclaredField) -> dict[str, Any]:
-    """Return how the option of a queue setting is parsed. An omitted option is None, which leaves the setting unchanged."""
+def change_parsing(setting: DeclaredField) -> dict[str, Any]:
+    """Return how the option of a `set` command is parsed. An omitted option is None, which leaves the setting unchanged."""
     if setting.is_struct:
         return dict(_OWN_SYNTAX[setting.name])
     if setting.kind is bool:
@@ -195,7 +196,7 @@ def _parsing(setting: DeclaredField) -> dict[str, Any]:
 
 @queues.command("set")
 @click.argument("queue")
-@setting_options(QueuePut, _parsing)
+@setting_options(QueuePut, change_parsing)
 @click.option("--reset", is_flag=True, help="Reset all other settings to their defaults.")
 @remote_options
 def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
@@ -208,14 +209,24 @@ def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
       wheelsched queues set mail --rate none
       wheelsched queues set mail --reset
     """
-    changes = {name: None if value == "none" else value for name, value in given.items() if value is not None}
+    changes: dict[str, Any] = {name: None if value == "none" else value for name, value in given.items() if value is not None}
     if not changes and not reset:
         raise click.UsageError("nothing to change; give at least one option, or --reset for the defaults")
+    if changes.get("retry") and not reset:
+        changes["retry"] = _current_backoffs(session, queue) | changes["retry"]
     answer = session.remote.call_json(session.client.queues.put if reset else session.client.queues.set, queue, **changes)
     session.output.result(answer, f"{queue}: " + ", ".join(f"{name} {_told(value)}" for name, value in answer.get("settings", {}).items()))
     for warning in answer.get("warnings", ()):
         session.output.say(f"warning: {warning}")
     return OK
+
+
+def _current_backoffs(session: CommandContext, queue: str) -> dict[str, float]:
+    try:
+        retry = session.remote.call_json(session.client.queues.get, queue)["settings"].get("retry") or {}
+    except NotFound:
+        return {}
+    return {name: value for name, value in retry.items() if name.endswith("_backoff_s")}
 
 
 def _told(value: Any) -> str:

@@ -42,6 +42,7 @@ UNSETTABLE: Final = (
     "window_s",
     "start_deadline_s",
     "tasks",
+    "labels",
     *UNSETTABLE_TARGET_FIELDS,
 )
 
@@ -215,14 +216,21 @@ def set_(session: CommandContext, name: str, unset: tuple[str, ...], if_version:
       wheelsched schedules set poll --timeout 10m --unset end_at
       wheelsched schedules set sync --callback https://api.example.com/v2/sync --retry-on 404
     """
-    changes: dict[str, Any] = given_options(options) | {name: None for name in unset if name not in UNSETTABLE_TARGET_FIELDS}
+    given = given_options(options)
+    changes: dict[str, Any] = given | {name: None for name in unset if name not in UNSETTABLE_TARGET_FIELDS}
     of_target = [name for name in unset if name in UNSETTABLE_TARGET_FIELDS]
-    if of_target or "target" in changes:
+    current: dict[str, Any] = {}
+    if of_target or given.keys() & {"target", "labels", "every_s"}:
         current = session.remote.call_json(session.client.schedules.get, name)
+        if_version = if_version or current["version"]
+    if "labels" in given:
+        changes["labels"] = ({} if "labels" in unset else current["job_template"].get("labels", {})) | given["labels"]
+    if changes.get("every_s") and current.get("anchor_at"):
+        changes.setdefault("anchor_at", current["anchor_at"])
+    if of_target or "target" in changes:
         if changes.keys() & {"payload", "payload_ref"}:
             of_target.append("body")  # a payload takes its place
         changes["target"] = merge_target(current["job_template"].get("target", {}), changes.get("target", {}), of_target)
-        if_version = if_version or current["version"]
     if not changes:
         raise click.UsageError('nothing to change; give at least one option, such as --cron "30 9 * * *"')
     _report(session, session.remote.call_json(session.client.schedules.set, name, if_version=if_version, **changes))

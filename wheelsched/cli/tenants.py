@@ -7,7 +7,9 @@ from typing import Any
 import click
 
 from wheelsched.cli.options import DURATION, CommandContext, remote_options, require_confirmation
+from wheelsched.cli.queues import change_parsing
 from wheelsched.cli.setting_options import setting_options
+from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import SETTING_MAX
 from wheelsched.core.schemas.declarations import DeclaredField
 from wheelsched.core.schemas.tenants import TenantPut
@@ -41,15 +43,59 @@ def _parsing(setting: DeclaredField) -> dict[str, Any]:
 def put(session: CommandContext, name: str, **settings: Any) -> None:
     """Create a tenant, or replace its settings.
 
-    Settings that you omit are reset to their defaults.
+    Settings that you omit are reset to their defaults. `tenants set` keeps them.
 
     \b
     Example:
       wheelsched tenants put acme
       wheelsched tenants put acme --weight 3 --creates-per-s 500 --max-pending 1000000
     """
+    before = _settings_if_known(session, name)
     answer = session.remote.call_json(session.client.tenants.put, name, **settings)
     session.output.result(answer, f"saved tenant {name}; give it access with `wheelsched tokens create NAME --tenant {name} --scope …`")
+    omitted = [key for key, value in settings.items() if value is None or value is False]
+    if reset := [f"{key} (was {before[key]})" for key in omitted if key in before and before[key] != answer["settings"].get(key)]:
+        session.output.say(f"warning: this reset {', '.join(reset)}; `wheelsched tenants set` keeps the settings that you omit")
+
+
+def _settings_if_known(session: CommandContext, name: str) -> dict[str, Any]:
+    """Return a tenant's settings, or none if it is new or cannot be read quickly. `put` must work while a group has no leader."""
+    remote = session.remote.with_timeout(timeout_s=3, retries=0)
+    try:
+        return dict(remote.call_json(remote.client.tenants.get, name)["settings"])
+    except WheelschedError:
+        return {}
+
+
+@tenants.command("set")
+@click.argument("name")
+@setting_options(TenantPut, change_parsing)
+@remote_options
+def set_(session: CommandContext, name: str, **given: Any) -> None:
+    """Change the given settings of a tenant.
+
+    \b
+    Example:
+      wheelsched tenants set acme --weight 3
+      wheelsched tenants set acme --max-pending none
+    """
+    changes: dict[str, Any] = {key: None if value == "none" else value for key, value in given.items() if value is not None}
+    if not changes:
+        raise click.UsageError("nothing to change; give at least one option, such as --weight 3")
+    answer = session.remote.call_json(session.client.tenants.set, name, **changes)
+    session.output.result(answer, f"{name}: " + ", ".join(f"{key} {value}".lower() for key, value in answer["settings"].items()))
+
+
+def usage_cell(tenant: dict[str, Any], figure: str, limit: str) -> str:
+    """Format a tenant's usage beside its limit, as in `7 of 100`."""
+    used, most = f"{tenant['usage'][figure]:,}" if "usage" in tenant else "?", tenant["settings"][limit]
+    return used if most is None else f"{used} of {most:,}"
+
+
+def _cells(tenant: dict[str, Any]) -> tuple[object, ...]:
+    limits = {"running": "max_concurrency", "creates_per_s": "creates_per_s", "pending": "max_pending", "stored_bytes": "max_stored_bytes"}
+    usage, settings = [usage_cell(tenant, *pair) for pair in limits.items()], tenant["settings"]
+    return tenant["name"], settings["weight"], *usage, settings["max_due_per_minute"], "deleting" if tenant["deleting"] else None
 
 
 @tenants.command()
@@ -69,20 +115,18 @@ def get(session: CommandContext, name: str) -> None:
 @click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
 @remote_options
 def list_(session: CommandContext, limit: int) -> None:
-    """List tenants by name.
+    """List tenants with their usage and limits.
 
     \b
     Example:
       wheelsched tenants list
     """
     found = list(session.remote.listed(session.client.tenants.list, key="tenants", limit=limit))
-    settings = ("weight", "max_concurrency", "creates_per_s", "max_pending", "max_stored_bytes", "max_due_per_minute")
-    rows = ((each["name"], *(each["settings"][name] for name in settings), "deleting" if each["deleting"] else None) for each in found)
     session.output.listing(
         "tenants",
         found,
-        ("TENANT", ">WEIGHT", ">MAX RUNNING", ">CREATES/S", ">MAX PENDING", ">MAX BYTES", ">DUE/MIN", "STATE"),
-        rows,
+        ("TENANT", ">WEIGHT", ">RUNNING", ">CREATES/S", ">PENDING", ">BYTES", ">MAX DUE/MIN", "STATE"),
+        map(_cells, found),
         limit=limit,
     )
 

@@ -126,6 +126,7 @@ class BlockingTokens(Blocking[Tokens]):
 
 class BlockingTenants(Blocking[Tenants]):
     put = blocking(Tenants.put)
+    set = blocking(Tenants.set)
     get = blocking(Tenants.get)
     list = blocking(Tenants.list)
     delete = blocking(Tenants.delete)

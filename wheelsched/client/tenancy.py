@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
+from typing import Any, TypedDict, Unpack
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -15,6 +16,34 @@ from wheelsched.client.transport import Repeat
 from wheelsched.client.types import AuditEntry, MadeToken, Page, Tenant, Token
 from wheelsched.core.errors import NotFound
 from wheelsched.core.schemas.enums import ScopeName
+
+
+class TenantChanges(TypedDict, total=False):
+    # BEGIN GENERATED settings: `make generate` writes this from `TenantPut`.
+    """Changes to a tenant's settings. None removes a limit.
+
+    Attributes:
+        weight: The tenant's share of request processing and callback slots when tenants compete for them. The default is 1.
+        max_concurrency: How many of the tenant's jobs may run at once, including callbacks.
+        creates_per_s: How many jobs the tenant may create per second.
+        max_pending: How many unfinished jobs the tenant may have before creates are rejected.
+        max_stored_bytes: How many bytes the tenant's jobs may occupy, including finished ones, before creates are rejected.
+        max_due_per_minute: How many jobs the tenant may create for any one UTC minute.
+        reject_credentials: Reject payloads, labels, headers, checkpoints and broadcasts with an obvious credential.
+    """
+
+    weight: int | None
+    max_concurrency: int | None
+    creates_per_s: int | None
+    max_pending: int | None
+    max_stored_bytes: int | None
+    max_due_per_minute: int | None
+    reject_credentials: bool | None
+    # END GENERATED
+
+
+class _StoredSettings(msgspec.Struct):
+    settings: dict[str, Any]
 
 
 class _TokenPage(msgspec.Struct):
@@ -174,6 +203,16 @@ class Tenants:
         return await self._calls.ask("PUT", _path(name), Tenant, body=encode_object(body))
 
     # END GENERATED
+
+    async def set(self, name: str, **changes: Unpack[TenantChanges]) -> Tenant:
+        """Change some settings of the tenant `name`. Settings that you omit are kept, and None restores a default. Raises `NotFound`.
+
+        This reads the settings and writes them all back, so two concurrent calls can overwrite each other.
+        """
+        current = (await self._calls.ask("GET", _path(name), _StoredSettings)).settings
+        # False is every flag's default, and an older node rejects a setting that it does not know.
+        body = {setting: value for setting, value in {**current, **changes}.items() if value is not False}
+        return await self._calls.ask("PUT", _path(name), Tenant, body=encode_object(given(**body)))
 
     async def get(self, name: str) -> Tenant:
         """Return the settings and usage of the tenant `name`. Raises `NotFound` if there is no such tenant."""
