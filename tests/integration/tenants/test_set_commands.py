@@ -10,7 +10,8 @@ import pytest_asyncio
 
 from tests.harness.serving import serving
 
-TENANT = "--weight 2 --max-concurrency 0 --creates-per-s 5 --max-pending 7 --max-stored-bytes 900 --max-due-per-minute 20000 --reject-credentials"
+TENANT = "--weight 2 --max-concurrency 0 --creates-per-s 5 --max-pending 7 --max-stored-bytes 900"
+TENANT += " --max-due-per-minute 20000 --reject-credentials"
 QUEUE = "--max-concurrency 3 --rate 1/h --lease 7s --weights 5,3,1 --retry 24h,2s,9s --retry-on 404 --private --late-after 5m"
 WORK = "--label task=send --label a=1 --window 30s"
 TASK = "--payload [1] --backoff 3s --max-backoff 9s --timeout 7s --start-deadline 1h"
