@@ -10,11 +10,11 @@ from wheelsched.cluster.membership.health_records import HealthRecordCache
 from wheelsched.cluster.membership.node_health import HealthRecord, NodeVitals, find_symptoms, judge_health
 from wheelsched.runtime.clock import VirtualClock
 
-WELL = NodeVitals(fsync_ms=2, loop_lag_ms=1, cpu_percent=5)
+WELL = NodeVitals(fsync_ms=2, loop_lag_ms=1, cpu_percent=10)
 IDLE = NodeVitals()
 SLOW = NodeVitals(fsync_ms=150)
 STARVED = NodeVitals(fsync_ms=95, loop_lag_ms=60, cpu_percent=5)
-BUSY = NodeVitals(fsync_ms=20, loop_lag_ms=300, cpu_percent=60)
+BUSY = NodeVitals(fsync_ms=80, loop_lag_ms=300, cpu_percent=60)
 SILENT = NodeVitals(is_sender_silent=True)
 
 
@@ -54,7 +54,8 @@ def test_a_node_is_degraded_after_three_seconds_with_a_symptom(sick, cause):
         pytest.param((SLOW, IDLE, IDLE), id="the other disks are unmeasured"),
         pytest.param((NodeVitals(fsync_ms=40), WELL, WELL), id="slower but fast enough"),
         pytest.param((BUSY, WELL, WELL), id="a burst on one node"),
-        pytest.param((STARVED, STARVED, BUSY), id="an overloaded machine"),
+        pytest.param((NodeVitals(81, 367, 7), NodeVitals(9, 31, 6), NodeVitals(18, 15, 8)), id="a burst on an overloaded machine"),
+        pytest.param((STARVED, STARVED, STARVED), id="all are throttled"),
         pytest.param((SILENT, SILENT, SILENT), id="no node can send"),
     ],
 )

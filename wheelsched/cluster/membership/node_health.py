@@ -17,8 +17,8 @@ from msgspec.structs import replace
 SLOWER_FACTOR: Final = 4
 FSYNC_MS_MIN: Final = 50
 LOOP_LAG_MS_MIN: Final = 40
-# The lag of a node that gets this much of a core comes from its own work, which would only move with its groups.
-BUSY_CPU_PERCENT: Final = 20
+# Lag counts only if the node gets at most this share of the median node's CPU time. Otherwise it just has more work, which would move too.
+STARVED_CPU_SHARE: Final = 0.75
 # A node is degraded once it has had symptoms for this long. Time without them counts back at half the rate.
 SICK_MS: Final = 3_000
 # A report describes about one second, so it counts for no more than that, however late it is.
@@ -101,13 +101,14 @@ def find_symptoms(vitals: Mapping[int, NodeVitals]) -> dict[int, str]:
     """Return the nodes that are much worse than their peers at this moment, each with a description for the operator."""
     usual_fsync_ms = median_high([own.fsync_ms for own in vitals.values() if own.fsync_ms is not None] or [0])
     usual_lag_ms = median_high([own.loop_lag_ms for own in vitals.values()] or [0])
+    starved_cpu_percent = STARVED_CPU_SHARE * median_high([own.cpu_percent for own in vitals.values()] or [0])
     can_any_send = any(not own.is_sender_silent and not own.lacks_egress for own in vitals.values())
     symptoms = {}
     for node, own in vitals.items():
-        # A process that is kept from running also measures slow fsyncs, so the lag comes first.
-        if own.loop_lag_ms >= max(LOOP_LAG_MS_MIN, SLOWER_FACTOR * usual_lag_ms) and own.cpu_percent < BUSY_CPU_PERCENT:
+        # A process that is busy or kept from running also measures slow fsyncs, so those count only if they exceed its lag.
+        if own.loop_lag_ms >= max(LOOP_LAG_MS_MIN, SLOWER_FACTOR * usual_lag_ms) and own.cpu_percent <= starved_cpu_percent:
             symptoms[node] = f"its event loop runs {own.loop_lag_ms:,} ms late while it gets only {own.cpu_percent}% of a core"
-        elif (own.fsync_ms or 0) >= max(FSYNC_MS_MIN, SLOWER_FACTOR * usual_fsync_ms):
+        elif (own.fsync_ms or 0) >= max(FSYNC_MS_MIN, SLOWER_FACTOR * usual_fsync_ms, own.loop_lag_ms):
             symptoms[node] = f"its fsyncs take {own.fsync_ms:,} ms, compared with {usual_fsync_ms:,} ms on other nodes"
         elif own.is_sender_silent and can_any_send:
             symptoms[node] = "its callback process is not responding"
