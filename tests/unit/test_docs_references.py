@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.drill.audit import RULES
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "tests/cases.md", *ROOT.glob("examples/*/*.md"), *sorted((ROOT / "docs").rglob("*.md"))]
 
@@ -61,6 +63,24 @@ def test_tests_named_in_pages_exist() -> None:
     assert named
     missing = named - known
     assert not missing
+
+
+def table_rows_of(text: str) -> list[list[str]]:
+    """Return the cells of every table row, without the headers and without bold type."""
+    return [row.replace("**", "").split(" | ") for row in re.findall(r"^\| (?!---)(.*) \|$(?!\n\| ---)", text, re.MULTILINE)]
+
+
+def test_each_guarantee_names_a_test_or_a_rule_of_the_drill() -> None:
+    """A row of the table of checks quotes the first words of a row on the page of guarantees."""
+    section = prose_of(ROOT / "docs/contributing/correctness.md").partition("\n## What checks each guarantee\n")[2].partition("\n## ")[0]
+    checks = {row[0]: row[1] for row in table_rows_of(section)}
+    promises = [row[0] for row in table_rows_of(prose_of(ROOT / "docs/guarantees.md"))]
+    assert promises
+    assert [next((start for start in checks if promise.startswith(start)), promise) for promise in promises] == list(checks)
+    assert not [start for start, check in checks.items() if not re.search(r"rule \d|`test_", check)]
+    assert {int(number) for number in re.findall(r"rule (\d+)", section)} <= set(range(1, len(RULES) + 1))
+    drill = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests/drill").glob("*.py"))
+    assert not [action for action in re.findall(r"after `(\w+)`", section) if f"def {action}(" not in drill]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
