@@ -109,7 +109,7 @@ def test_the_fastapi_example_passes_its_tests_and_its_worker_relays_the_outbox(t
     project.run("-c", "from shop.web import place_order; place_order('bob@example.com')")
     command = ("-m", "wheelsched.cli", "worker", "shop.tasks:app", "--url", node.url, "--outbox")
     with project.worker(*command, "shop.db:outbox"), Client(node.url) as client:
-        assert [(job.status, job.payload) for job in wait_finished(client, "shipping", 1)] == [("SUCCEEDED", {"order": 2})]
+        assert [(job.status, job.payload["args"]) for job in wait_finished(client, "shipping", 1)] == [("SUCCEEDED", [2])]
     assert "expected an Outbox" in project.run(*command, "shop.db:engine", exit_code=2)
 
 
@@ -136,7 +136,7 @@ def test_the_django_worker_runs_orm_handlers_and_survives_a_database_restart(
     project.run("manage.py", "migrate")
     order = (
         "from shop.views import *; from shop.tasks import count_orders; pk = place_order('ada@example.com').pk;"
-        "ask_for_review.create_on_commit({'order': pk}); count_orders.enqueue('ada@example.com')"
+        "ask_for_review.delay_on_commit(pk); count_orders.enqueue('ada@example.com')"
     )
     # With one slot, the jobs after the restart get the thread and the process whose connections have broken.
     with project.worker("manage.py", "wheelsched", "worker", "--noreload", "--slots", "1"), Client(node.url) as client:
@@ -146,7 +146,7 @@ def test_the_django_worker_runs_orm_handlers_and_survives_a_database_restart(
                 assert [(job.status, job.attempt) for job in wait_finished(client, queue, count)] == [("SUCCEEDED", 1)] * count
             postgres.restart()
         assert sorted(job.result for job in wait_finished(client, "default", 2)) == [1, 2]
-        assert client.schedules.get("reports").labels["wheelsched.app"] == "config"
+        assert client.schedules.get("reports.shop.tasks.count_unshipped").labels["wheelsched.app"] == "config"
     with psycopg.connect(postgres.url(project.environment["PGDATABASE"])) as connection:
         rows = connection.execute("SELECT shipped, invoice FROM shop_order ORDER BY id").fetchall()
     assert rows == [(True, f"Invoice {number} for ada@example.com") for number in (1, 2)]

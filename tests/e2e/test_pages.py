@@ -34,8 +34,8 @@ class Printing(sentry_sdk.Transport):
 
 sentry_sdk.init("http://key@127.0.0.1/1", transport=Printing, auto_enabling_integrations=False)
 with SyncTestNode() as node:
-    tracked.invert.create_blocking(0)
-    tracked.invert.create_blocking(2)
+    tracked.invert.delay(0)
+    tracked.invert.delay(2)
     node.work_off(tracked.app)
 """
 
@@ -66,13 +66,13 @@ def test_the_jobs_of_the_readme_get_done_and_are_seen_in_the_console(reader: Rea
             await page.goto(f"{reader.url}/ui/")
             user = User(page)
             await user.follow("Schedules")
-            await user.follow("hello")
+            await user.follow("default.tasks.hello")
             await user.sees("Runs and skips", "SUCCEEDED")
 
     reader.follow(ROOT / "README.md")
     with Client(reader.url) as client:
         wanted = {"ada", "bob", "eve"}
-        wait_until(lambda: {job.payload["to"] for job in client.jobs.list(queue="mail", status="SUCCEEDED")} == wanted, timeout_s=120)
+        wait_until(lambda: {job.payload["args"][0] for job in client.jobs.list(queue="mail", status="SUCCEEDED")} == wanted, timeout_s=120)
     if CHROMIUM:
         asyncio.run(look())
 

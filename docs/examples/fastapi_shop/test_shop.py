@@ -9,7 +9,7 @@ def test_an_order_is_shipped_and_reviewed(wheelsched_sync):
         order = web.post("/orders?email=ada@example.com").json()
         web.post(f"/orders/{order}/delivered")
 
-    wheelsched_sync.assert_created(ship, payload={"order": order})
+    wheelsched_sync.assert_created(ship.new(order))
     assert [end.status for end in wheelsched_sync.work_off(app)] == ["SUCCEEDED"]
     with Session() as session:
         assert session.get_one(Order, order).status == "shipped"

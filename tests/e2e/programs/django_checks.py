@@ -155,7 +155,7 @@ class TasksApi(WithNode, TestCase):
         self.assertEqual((self.finish(result).status, result.errors[0].exception_class.__name__), ("FAILED", "TaskFailed"))
 
     def test_other_ids_have_no_result(self):
-        for other in ("", "nonsense", "job_" + "0" * 32, ship.create_blocking({"order": 1}).job_id):
+        for other in ("", "nonsense", "job_" + "0" * 32, ship.delay(1).job_id):
             with self.assertRaises(exceptions.TaskResultDoesNotExist):
                 divide.get_result(other)
 
@@ -181,12 +181,12 @@ class TasksApi(WithNode, TestCase):
 class Outboxes(WithNode, TransactionTestCase):
     def test_only_committed_rows_are_relayed_and_keys_keep_their_order(self):
         with transaction.atomic():
-            create_on_commit(*(ship.new({"order": n}, job_key="k", on_conflict="replace", delay_s=60) for n in range(3)))
+            create_on_commit(*(ship.options(job_key="k", on_conflict="replace", delay_s=60).new(n) for n in range(3)))
             with transaction.atomic():
-                ship.create_on_commit({"order": 9})
+                ship.delay_on_commit(9)
                 transaction.set_rollback(True)
         self.node.assert_created(ship, count=3)
-        self.node.assert_created(ship, payload={"order": 2}, status="SCHEDULED")
+        self.node.assert_created(ship.new(2), status="SCHEDULED")
         self.assertFalse(OutboxRow.objects.exists())
 
     def test_the_command_lists_and_retries_rejected_rows(self):
@@ -194,9 +194,9 @@ class Outboxes(WithNode, TransactionTestCase):
             call_command("wheelsched", "outbox", *arguments, stdout=(out := io.StringIO()))
             return out.getvalue()
 
-        ship.create_on_commit({"order": 1})
+        ship.delay_on_commit(1)
         OutboxRow.objects.update(body='{"queue": "shipping", "run_at": "2999-01-01T00:00:00Z"}')
-        ship.create_on_commit({"order": 2})
+        ship.delay_on_commit(2)
         self.assertEqual(Relay(get_outbox("default")).flush(), 1)
         self.assertIn("run-at-too-far", run())
         self.assertEqual((run("--retry"), run()), ("default: rows to retry: 1\n", "default: no rejected rows\n"))
@@ -220,7 +220,7 @@ class Outboxes(WithNode, TransactionTestCase):
 
     def test_a_database_without_a_relay_is_rejected(self):
         with self.assertRaisesRegex(ImproperlyConfigured, "OUTBOX_DATABASES"):
-            ship.create_on_commit({"order": 1}, using="other")
+            ship.options(using="other").delay_on_commit(1)
 
     def test_plain_start_and_stop_hooks_can_use_the_orm(self):
         hooks = replace(worker.load_project()._hooks, on_start=[Order.objects.create], on_stop=[Order.objects.create])
@@ -229,7 +229,7 @@ class Outboxes(WithNode, TransactionTestCase):
         self.assertEqual((Order.objects.count(), os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE")), (2, None))
 
     def test_an_async_handler_leaves_no_connection_open(self):
-        ask_for_review.create_blocking({"order": Order.objects.create().pk})
+        ask_for_review.delay(Order.objects.create().pk)
         self.assertEqual([end.status for end in self.node.work_off()], ["SUCCEEDED"])
         self.assertTrue(connection.vendor == "sqlite" or connection.connection is None)
 

@@ -13,7 +13,7 @@ class OrderTests(TestCase):
 
     def test_an_order_is_shipped_and_reviewed(self):
         pk = self.client.post("/orders", {"email": "ada@example.com"}).json()["order"]
-        self.node.assert_created(ship, payload={"order": pk})
+        self.node.assert_created(ship.new(pk))
         self.node.work_off()
         order = Order.objects.get(pk=pk)
         self.assertEqual((order.shipped, order.invoice), (True, f"Invoice {pk} for ada@example.com"))

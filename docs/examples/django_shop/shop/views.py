@@ -12,9 +12,9 @@ from shop.tasks import ask_for_review, render_invoice, ship
 @transaction.atomic
 def place_order(email: str) -> Order:
     order = Order.objects.create(email=email)
-    ship.create_on_commit({"order": order.pk})
-    render_invoice.create_on_commit({"order": order.pk})
-    ask_for_review.create_on_commit({"order": order.pk}, delay_s=timedelta(days=3))
+    ship.delay_on_commit(order.pk)
+    render_invoice.delay_on_commit(order.pk)
+    ask_for_review.options(delay_s=timedelta(days=3)).delay_on_commit(order.pk)
     return order
 
 

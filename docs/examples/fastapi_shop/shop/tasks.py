@@ -1,13 +1,7 @@
-from pydantic import BaseModel
-
 from shop.db import Order, Session
-from wheelsched.worker import App, Job
+from wheelsched.worker import App, Job, current_job
 
 app = App()
-
-
-class OrderRef(BaseModel):
-    order: int
 
 
 @app.around
@@ -16,11 +10,11 @@ def transaction(job: Job):
         yield
 
 
-@app.task("shipping", timeout_s=30)
-def ship(job: Job[OrderRef]) -> None:
-    job.state.db.get_one(Order, job.payload.order).status = "shipped"
+@app.function("shipping", timeout_s=30)
+def ship(order: int) -> None:
+    current_job().state.db.get_one(Order, order).status = "shipped"
 
 
-@app.task("reviews")
-def ask_for_review(job: Job[OrderRef]) -> str:
-    return f"asked {job.state.db.get_one(Order, job.payload.order).email}"
+@app.function("reviews")
+def ask_for_review(order: int) -> str:
+    return f"asked {current_job().state.db.get_one(Order, order).email}"

@@ -24,11 +24,11 @@ def place_order(email: str) -> int:
     with Session.begin() as session:
         session.add(order := Order(email=email))
         session.flush()
-        outbox.add(session, tasks.ship.new(tasks.OrderRef(order=order.id)))
+        outbox.add(session, tasks.ship.new(order.id))
         return order.id
 
 
 @api.post("/orders/{order}/delivered")
 async def delivered(order: int) -> str:
-    job = await tasks.ask_for_review.create(tasks.OrderRef(order=order), delay_s=timedelta(days=3), idempotency_key=f"review-{order}")
+    job = await tasks.ask_for_review.options(delay_s=timedelta(days=3), idempotency_key=f"review-{order}").delay_async(order)
     return job.job_id
