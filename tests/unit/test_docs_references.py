@@ -71,10 +71,10 @@ def table_rows_of(text: str) -> list[list[str]]:
 
 
 def test_each_guarantee_names_a_test_or_a_rule_of_the_drill() -> None:
-    """A row of the table of checks quotes the first words of a row on the page of guarantees."""
+    """A row of the table of checks quotes the first words of a guarantee, or of a cause of a second run."""
     section = prose_of(ROOT / "docs/contributing/correctness.md").partition("\n## What checks each guarantee\n")[2].partition("\n## ")[0]
     checks = {row[0]: row[1] for row in table_rows_of(section)}
-    promises = [row[0] for row in table_rows_of(prose_of(ROOT / "docs/guarantees.md"))]
+    promises = [row[0] for row in table_rows_of(prose_of(ROOT / "docs/guarantees.md").partition("\n### ")[0])]
     assert promises
     assert [next((start for start in checks if promise.startswith(start)), promise) for promise in promises] == list(checks)
     assert not [start for start, check in checks.items() if not re.search(r"rule \d|`test_", check)]
