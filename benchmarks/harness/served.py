@@ -24,6 +24,7 @@ def served_cluster(
     tree: Path = ROOT,
     *,
     balanced: bool = True,
+    group_count: int = GROUP_COUNT_DEFAULT,
     settings: Mapping[str, object] | None = None,
     prepare: Callable[[ClusterProcesses], None] = lambda _: None,
 ) -> Iterator[ClusterProcesses]:
@@ -33,7 +34,7 @@ def served_cluster(
     `prepare` is called before the nodes start.
     """
     with temporary_directory() as folder:
-        cluster = ClusterProcesses(folder, size, group_count=GROUP_COUNT_DEFAULT, settings={**_SETTINGS, **(settings or {})})
+        cluster = ClusterProcesses(folder, size, group_count=group_count, settings={**_SETTINGS, **(settings or {})})
         for node in cluster.nodes.values():
             node.release = tree
         prepare(cluster)

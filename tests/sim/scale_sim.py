@@ -327,12 +327,15 @@ class TenantLoad(Load):
         for some in (self.tenants[start : start + 100] for start in range(0, len(self.tenants), 100)):
             await asyncio.gather(*map(self._create, some))
         for name in cluster.names:
-            self.spawn(Executor(self, cluster, name).run())
+            self.spawn(self._new_executor(name).run())
         for tenant in self.tenants:
             if not tenant.fields:
                 self.spawn(Worker(self, Client(cluster, self._rng.choice(names), self._rng, tenant.client.tenant), "worker").run())
         await self.top_of_hour(1, ahead_s=0)
         await asyncio.sleep(SETTLE_S)
+
+    def _new_executor(self, name: str) -> Executor:
+        return Executor(self, self._cluster, name)
 
     async def _create(self, tenant: Tenant) -> None:
         node, name = self._cluster.names[0], tenant.client.tenant

@@ -138,7 +138,7 @@ class ExecutorRequestHandler:
             if job.state.tenant in signing:
                 with LogAndSuppressErrors("callback encoding", tenant=job.state.tenant, queue=job.state.queue):
                     retry_on = self._node.queues.settings(job.state.tenant, job.state.queue).retry_on
-                    encoded.append(encode(_render_callback(job, signing[job.state.tenant], retry_on)))
+                    encoded.append(encode(_render_callback(job, signing[job.state.tenant], retry_on, self._service.beat_ms_of(job))))
                     handed_out.append(job)
                     continue
                 self._service.abandon(job.state.job_id, job.state.attempt, job.state.fencing)
@@ -194,7 +194,7 @@ def _decoded(raw: bytes, kind: type[T]) -> T:
         raise InvalidRequest(str(error)) from None
 
 
-def _render_callback(job: ClaimedJob, signing: Sequence[SigningKey], queue_retry_on: Sequence[int]) -> ClaimedCallbackInfo:
+def _render_callback(job: ClaimedJob, signing: Sequence[SigningKey], queue_retry_on: Sequence[int], beat_ms: int) -> ClaimedCallbackInfo:
     target = decode_target(job.spec.target)
     if queue_retry_on:
         target = msgspec.structs.replace(target, retry_on=[*target.retry_on, *queue_retry_on])
@@ -202,6 +202,7 @@ def _render_callback(job: ClaimedJob, signing: Sequence[SigningKey], queue_retry
     return ClaimedCallbackInfo(
         tenant=job.state.tenant,
         target=target,
+        beat_ms=beat_ms,
         signing_secrets=[host_secret(key.key, host) for key in signing],
         **responses.claimed_fields(job),
     )

@@ -20,6 +20,7 @@ from wheelsched.core.errors import InvalidRequest, NotFound, StaleLease, Wheelsc
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMessage
+from wheelsched.executor.held_reports import HeldReports
 from wheelsched.executor.node_client import UndecodableCallbackJob, claim_callbacks
 from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, CallbackTransportFailure, end_of
 from wheelsched.executor.sender import CallbackSender, HttpRequestProgress
@@ -77,6 +78,7 @@ class Executor:
         self._caller = caller
         self._worker = f"executor.{settings.node}"
         self._reporter = Reporter(self._send_reports, self)
+        self._held_reports = HeldReports(self._reporter.submit, lambda: time.time_ns() // 1_000_000)
         self._backoff = Backoff(initial_s=0.05, cap_s=1.0)
         self._rng = Random()
         # The callbacks in flight, by lease token. An entry stays until the node has accepted its outcome.
@@ -161,7 +163,7 @@ class Executor:
             end = end_of(job.lease_token, response, retry_on=job.target.retry_on, now_s=time.time(), jitter=self._rng.random())
             tracing.processed("timed_out" if end.has_timed_out else end.outcome, end.error)
         call.task = None
-        self._reporter.submit(end or _internal_failure(job.lease_token))
+        self._held_reports.add(end or _internal_failure(job.lease_token), job.beat_ms)
 
     def _abort(self, call: _InFlightCallback, reason: str, *, is_cancelled: bool = False) -> None:
         """Close a call's connection, and report that its attempt has ended."""

@@ -86,6 +86,7 @@ from wheelsched.scheduler.schedules.early_occurrence_decisions import EarlyOccur
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.schedules.occurrences import OccurrenceLoop
 from wheelsched.scheduler.structures import split_by_queue
+from wheelsched.scheduler.timers.beat import NodeBeat
 from wheelsched.scheduler.timers.wheels import DueTimers, OverflowTimerRecord, Timers, pack
 from wheelsched.scheduler.upkeep.child_cancellation import ChildCancellationLoop
 from wheelsched.scheduler.upkeep.consistency_check import MemoryConsistencyCheck
@@ -153,7 +154,10 @@ class Dispatcher:
         self.timers = Timers(group_count, clock.wall_ms(), settings.occurrence_lead_s)
         self.entry_budget = LogEntryWorkBudget(store, replicas.job_cache, self.timers.flows)
         self._suspended: LeaseDeadlineStash[Lease] = LeaseDeadlineStash(clock, replicas.term_of, group_count)
-        self.budget = FlexibleBudget(clock, weight_of, lambda: self.firing.wakeup.wake(), lambda: self.claims.announce_burst())
+        self.beat = NodeBeat(clock, 0 if isinstance(clock, VirtualClock) else 40)
+        self.budget = FlexibleBudget(
+            clock, weight_of, lambda: self.firing.wakeup.wake(), lambda: self.claims.announce_burst(), self.beat.usual_precise_count
+        )
         self.expiries = ExpiryQueue(replicas, group_count)
         self.leases = LeaseTracker(
             clock, rng, self.expiries, self.budget, self._suspended, is_lapsed=self._is_lapsed, is_virtual=isinstance(clock, VirtualClock)
@@ -168,7 +172,7 @@ class Dispatcher:
         self.tasks = TaskStatistics()
         metrics.sources.append(partial(task_samples, self.tasks, clock))
         recorder = JobMetrics(metrics, self.queues, self.tasks, self.leases, self._has_dead_step)
-        self.callbacks = CallbackJobDispatcher(lambda: self.claims, self.budget, callback_slots, weight_of)
+        self.callbacks = CallbackJobDispatcher(lambda: self.claims, self.budget, self.beat, self._has_fired, callback_slots, weight_of)
         self.claims: ClaimBroker = ClaimBroker(store, replicas, group_count, self.caps, self.budget, self.callbacks, recorder.on_started)
         self.loader = TimerLoader(
             store,
@@ -210,6 +214,8 @@ class Dispatcher:
             on_named=self._hold_again,
             occurrences=self.occurrences,
             budget=self.budget,
+            beat=self.beat,
+            has_start_deadline_before=self.leases.has_start_deadline_before,
         )
         self.ahead = EarlyOccurrenceJobCreator(
             replicas, clock, self.timers.upcoming, self.timetable, is_automatic=not isinstance(clock, VirtualClock)
@@ -505,11 +511,14 @@ class Dispatcher:
 
     def _on_swept(self, swept: Sequence[DueTimers]) -> None:
         """Let waiting workers claim due jobs in the same log entry that fires them (see `claim_on_fire.py`)."""
-        if self.claims.waiter_count and self.claims.is_open:
+        if self.claims.is_open and (self.claims.waiter_count or self.callbacks.any_seen.is_set()):
             if self.budget.fire_delay_ms != 0:
                 swept = [due for due in swept if due.lane == TimingLane.PRECISE]
-            for queue in claim_on_fire.enqueue_copies(swept, self._replicas.job_cache, self.queues):
+            for queue in claim_on_fire.enqueue_copies(swept, self._replicas.job_cache, self.queues, self.callbacks.wants):
                 self.claims.serve(queue)
+
+    def _has_fired(self, state: JobState) -> bool:
+        return status_of(state, self._replicas.watermark_ms(group_of(state.job_id, self._group_count))) is _QUEUED
 
     def _on_fired(self, group: int, lane: int, records: bytes) -> None:
         self._ready(group, lane, records, is_fired=True)

@@ -156,6 +156,9 @@ RUNS = [
         soak=True,
         need=need_program("valgrind"),
     ),
+    Run("stream counts --rates 60 --tenants 10 --groups 4", measured("60 a second: log entries per job", "60 a second: fsyncs per job")),
+    Run("stream cores --nodes 1 --rates 50 --tenants 10 --seconds 1", measured("CPU at 50 a second"), soak=True),
+    Run("stream highest --rates 20 --steps 2 --tenants 10 --seconds 1", measured("lateness p99 at 20 a second"), soak=True),
     Run("top_of_hour --flexible 1000 --precise 100", measured("precise started late by, p99", "rate of work") | {"jobs": 1_100}, soak=True),
     Run(
         "top_of_hour --schedules 200 --schedules-per-s 50 --interval --lead-s 5",

@@ -55,6 +55,7 @@ class ClaimedCallback(OutgoingWebhookRequest, frozen=True, kw_only=True):
     schedule: str | None = None
     scheduled_for: str | None = None
     traceparent: str | None = None
+    beat_ms: int = 0
 
 
 class ClaimedCallbackInfo(ClaimedJobInfo, kw_only=True):
@@ -63,6 +64,7 @@ class ClaimedCallbackInfo(ClaimedJobInfo, kw_only=True):
     tenant: str
     target: StoredCallbackTarget
     signing_secrets: list[str]
+    beat_ms: int = 0  # the period of the beat for which a report of success may wait, or 0
 
 
 class CallbackClaimRequest(msgspec.Struct, forbid_unknown_fields=True):

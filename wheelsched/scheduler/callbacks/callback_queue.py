@@ -44,9 +44,11 @@ from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState, Circuit
 from wheelsched.scheduler.callbacks.host_reachability import HostReachability
 from wheelsched.scheduler.claims.reserved_job_rows import ReservedJob
 from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget
+from wheelsched.scheduler.limits.queue_limits import UNLIMITED
 from wheelsched.scheduler.parking.parked_jobs import ReadyQueueRef
 from wheelsched.scheduler.ready.queues import PRIORITY_COUNT, CallbackReservation, QueueState, ReadyJobReservation
 from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityRoundRobin
+from wheelsched.scheduler.timers.beat import NodeBeat
 
 # The most tenants that one claim takes from, and the most queues of one tenant. The others get their turn in later claims.
 QUEUES_LOOKED_AT: Final = 256
@@ -90,17 +92,26 @@ class CallbackJobDispatcher:
     tenant: Final = ""  # its name in the line of the `FlexibleBudget`
 
     def __init__(
-        self, claims: Callable[[], ClaimBrokerInterface], budget: FlexibleBudget, slot_count: int, weight_of: Callable[[str], int]
+        self,
+        claims: Callable[[], ClaimBrokerInterface],
+        budget: FlexibleBudget,
+        beat: NodeBeat,
+        has_fired: Callable[[JobState], bool],
+        slot_count: int,
+        weight_of: Callable[[str], int],
     ) -> None:
         """Create an empty callback queue.
 
         Args:
             claims: Returns the claim broker, which is built later because it needs this object.
+            has_fired: Returns whether a job is QUEUED.
             slot_count: How many calls may be in flight at once.
             weight_of: Returns a tenant's weight, which sets its share while tenants compete for slots.
         """
         self._get_claims = claims
         self._budget = budget
+        self.beat = beat
+        self._has_fired = has_fired
         self._has_turn = False
         self._headroom = int(slot_count * _PRECISE_HEADROOM)
         self._weight_of = weight_of
@@ -117,6 +128,8 @@ class CallbackJobDispatcher:
         self._calls: dict[
             tuple[bytes, int], CallbackConcurrencySlot
         ] = {}  # by (job id, fencing token): slots of jobs handed to the executor
+        self._duplicates: dict[bytes, list[tuple[QueueState, ReservedJob]]] = {}  # further records of the jobs in `_chosen`
+        self._ending_on_beat: set[CallbackConcurrencySlot] = set()
         self._in_turn: set[str] = set()  # tenants whose next claim takes from their queues round robin
         self._parked_surplus: Counter[str] = Counter()  # by tenant: jobs parked minus jobs admitted in the last claim
         self._delayed: set[str] = set()
@@ -370,12 +383,20 @@ class CallbackJobDispatcher:
 
         If the job's endpoint can take no more calls now, the job waits outside its ready queue until the endpoint has capacity.
         """
+        if 0 < job.version < state.version:  # the state machine would reject its claim
+            self._parked_surplus[queue.tenant] -= 1
+            self.on_stale()
+            return False
         if job.job_id in self._chosen:
-            return True  # a duplicate record; the state machine rejects one of the two claims
+            self._duplicates.setdefault(job.job_id, []).append((queue, job))  # needed only if the claim in flight fails
+            self._parked_surplus[queue.tenant] -= 1
+            return False
         url = _url_of(job)
         origin = origin_of(url)
         call = self.targets.begin(queue.tenant, origin, url, queue.settings.max_concurrency)
         if call is None:
+            if not self._has_fired(state):
+                return False  # this is a copy from `claim_on_fire.py`, and the original is still to come
             ref = ReadyQueueRef(queue, job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]), is_untried=not state.fencing)
             self.targets.park(queue.tenant, origin, ref, job.record, url)
             return False
@@ -399,11 +420,39 @@ class CallbackJobDispatcher:
         """Free the call slot that `try_acquire_slot` took for a job, because the job's claim failed."""
         if (call := self._chosen.pop(job_id, None)) is not None:
             self._end(call, CircuitBreakerCallOutcome.UNKNOWN)
+        self._requeue_duplicates(job_id, 0)
 
-    def on_claimed(self, state: JobState) -> None:
+    def _requeue_duplicates(self, job_id: bytes, version_min: int) -> None:
+        for queue, job in self._duplicates.pop(job_id, ()):
+            if not 0 < job.version < version_min:
+                queue.requeue(job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]), job.record)
+                self.on_capacity(queue)
+
+    def on_claimed(self, queue: QueueState, state: JobState) -> None:
         """Move the call slot that `try_acquire_slot` took for a job to its new attempt, which keeps the slot until `end`."""
         if (call := self._chosen.pop(state.job_id, None)) is not None:
             self._calls[state.job_id, state.fencing] = call
+            if self.beat.is_active and not self._is_awaited(queue, state, call):
+                self._ending_on_beat.add(call)
+        if self._duplicates:
+            self._requeue_duplicates(state.job_id, state.version)
+
+    def _is_awaited(self, queue: QueueState, state: JobState, call: CallbackConcurrencySlot) -> bool:
+        """Return whether another job or a caller is likely to be waiting for the end of a call that is about to begin."""
+        targets = self.targets
+        return bool(
+            state.run is not None  # its schedule, flow, parent or job key acts on its end
+            or state.fire_at_ms <= state.created_at_ms
+            or queue.may_take() != UNLIMITED
+            or any(queue.callbacks_in(state.lane))
+            or call.target.parked
+            or targets.has_parked(queue)
+            or 3 * targets.in_flight > targets.free
+        )
+
+    def may_end_on_beat(self, job_id: bytes, fencing: int) -> bool:
+        """Return whether the success of a call in flight may wait for the node's beat."""
+        return self._calls.get((job_id, fencing)) in self._ending_on_beat
 
     def on_running(self, job_id: bytes, fencing: int) -> None:
         """Note that a call has a connection and is still waiting for its response, which lets its target take another call."""
@@ -440,6 +489,7 @@ class CallbackJobDispatcher:
         call = self._calls.pop((job_id, fencing), None)
         if call is None:
             return True, 0
+        self._ending_on_beat.discard(call)
         return self._end(call, endpoint, retry_after_ms, error), self.now_ms() - call.began_at_ms
 
     def _end(self, call: CallbackConcurrencySlot, endpoint: CircuitBreakerCallOutcome, retry_after_ms: int = -1, error: str = "") -> bool:

@@ -118,7 +118,7 @@ class CallbackAdmissionHook(Protocol):
 
     def on_unclaimed(self, job_id: bytes) -> None: ...
 
-    def on_claimed(self, state: JobState) -> None: ...
+    def on_claimed(self, queue: QueueState, state: JobState) -> None: ...
 
     def on_given_back(self, jobs: Sequence[ClaimedJob]) -> None:
         """Note that leased jobs are being released because they were never delivered."""
@@ -637,17 +637,17 @@ class ClaimBroker:
             # afterwards.
             queue.reserved -= len(of_group) - dropped
             if queue.has_callbacks:
-                self._note_callback_claims(of_group, states)
+                self._note_callback_claims(queue, of_group, states)
         for queue, of_queue in started.items():
             self._on_started(queue, of_queue)
         return handed if len(handed) < 2 else [handed[index] for index in sorted(range(len(handed)), key=order.__getitem__)]
 
-    def _note_callback_claims(self, jobs: Sequence[ReservedJob], states: Sequence[JobState | None]) -> None:
+    def _note_callback_claims(self, queue: QueueState, jobs: Sequence[ReservedJob], states: Sequence[JobState | None]) -> None:
         for job, state in zip(jobs, states, strict=True):
             if state is None:
                 self._callbacks.on_unclaimed(job.job_id)
             else:
-                self._callbacks.on_claimed(state)
+                self._callbacks.on_claimed(queue, state)
 
     def _find(self, queue: QueueState, reservation: ReadyJobReservation) -> dict[int, list[ReservedJob]]:
         """Look up the reserved jobs, and return those that may be claimed now, by Raft group. End the reservations of all other jobs."""

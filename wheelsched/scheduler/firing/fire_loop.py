@@ -22,10 +22,13 @@ from wheelsched.runtime.precise_timer import alarm
 from wheelsched.runtime.wakeup import InterruptibleSleep
 from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget
 from wheelsched.scheduler.schedules.occurrences import OUTAGE_MS, OccurrenceLoop
+from wheelsched.scheduler.timers.beat import NodeBeat
 from wheelsched.scheduler.timers.wheels import DueTimers, OverflowTimerRecord, Timers
 
 HELD_MAX = 100  # the most held jobs that one `Fire` names
 IDLE_MS = 1_000
+# No timer waits for a beat that would leave a job less than this to meet its start deadline.
+START_MARGIN_MS = 200
 # The pause between two batches of flows, so that claims for the first batch's tasks reach the log ahead of the second batch.
 FLOWS_PAUSE_S = 0.005
 # How long a due job takes to reach its worker or receiver.
@@ -53,6 +56,8 @@ class FireLoop:
             happens if the `Fire` has a timestamp before the job's due time.
         occurrences: Receives the due occurrences of schedules.
         budget: Says how long flexible jobs may wait to be fired.
+        beat: Says when a busy node sweeps its wheels.
+        has_start_deadline_before: Returns whether a waiting job must start before a wall time.
     """
 
     def __init__(
@@ -67,6 +72,8 @@ class FireLoop:
         on_named: Callable[[int, Sequence[OverflowTimerRecord]], None],
         occurrences: OccurrenceLoop,
         budget: FlexibleBudget,
+        beat: NodeBeat,
+        has_start_deadline_before: Callable[[int], bool],
     ) -> None:
         self._clock = clock
         self._timers = timers
@@ -77,6 +84,8 @@ class FireLoop:
         self._on_named = on_named
         self._occurrences = occurrences
         self._budget = budget
+        self._beat = beat
+        self._has_start_deadline_before = has_start_deadline_before
         # When a virtual clock moves, everything that is due must fire before the call returns.
         self._takes_flexible: Callable[[int], bool] = (lambda _count: True) if isinstance(clock, VirtualClock) else budget.lets_fire
         self._swept_ms = clock.wall_ms()
@@ -94,7 +103,7 @@ class FireLoop:
 
     def wake(self, due_ms: int) -> None:
         """Wake the loop if it would otherwise sleep past `due_ms`, the due time of a new timer."""
-        if due_ms < self._next_ms:
+        if due_ms < self._next_ms or (not self._next_ms and due_ms <= self._clock.wall_ms()):  # the latter must not wait for a beat
             self.wakeup.wake()
 
     def on_watermark(self, group: int, watermark_ms: int) -> None:
@@ -177,6 +186,8 @@ class FireLoop:
                 self._occurrences.begin_again()
             self._swept_ms = now_ms
             swept, more = self._timers.sweep(now_ms, self._takes_flexible)
+            if swept:
+                self._beat.on_swept(now_ms, sum([len(due.records) for due in swept if not due.lane]) // TIMER_BYTES)
             for due in swept:
                 if due.records:
                     self._await_watermark(due.group, due.lane, due.records, now_ms)
@@ -251,15 +262,25 @@ class FireLoop:
             for start in range(0, len(held), HELD_MAX)
         ]
 
+    def _next_sweep_ms(self) -> int | None:
+        """Return the wall time of the next sweep, or None if no timer needs one."""
+        due_ms = None if self.on_hold else self._timers.next_deadline_ms(self._budget.fire_delay_ms)
+        if due_ms is None:
+            return None
+        sweep_ms = self._beat.sweep_time_ms(due_ms)
+        return due_ms if self._has_start_deadline_before(sweep_ms + START_MARGIN_MS) else sweep_ms
+
     async def run(self) -> None:
         with alarm(self.wakeup.wake) as set_alarm:
             while True:
                 if await self.run_once(patience_s=PATIENCE_S):
                     await asyncio.sleep(FLOWS_PAUSE_S if self._flows else 0)
                     continue
-                deadline_ms = None if self.on_hold else self._timers.next_deadline_ms(self._budget.fire_delay_ms)
+                deadline_ms = self._next_sweep_ms()
                 now_ms = self._clock.wall_ms()
                 self._next_ms = now_ms + IDLE_MS if deadline_ms is None else min(deadline_ms, now_ms + IDLE_MS)
                 set_alarm(self._next_ms - now_ms)
-                await self.wakeup.wait_until(self._clock.mono_ms() + self._next_ms - now_ms)
+                # The loop's own timer may ring a millisecond early, which would split a beat in two.
+                slack_ms = self._next_ms > now_ms and self._beat.is_active
+                await self.wakeup.wait_until(self._clock.mono_ms() + self._next_ms - now_ms + slack_ms)
                 self._next_ms = 0

@@ -86,14 +86,23 @@ class FlexibleBudget:
     Args:
         weight_of: Returns a tenant's weight.
         on_resumed: Called when flexible jobs may be fired again.
+        usual_precise_count: Returns how many precise jobs fall due together only because they wait for the node's beat.
         on_burst: Called on every tick of a burst on this node, to tell the other nodes.
     """
 
-    def __init__(self, clock: Clock, weight_of: Callable[[str], int], on_resumed: Callable[[], None], on_burst: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        weight_of: Callable[[str], int],
+        on_resumed: Callable[[], None],
+        on_burst: Callable[[], None],
+        usual_precise_count: Callable[[], int] = lambda: 0,
+    ) -> None:
         self._loop = asyncio.get_running_loop()
         self._clock = clock
         self._weight_of = weight_of
         self._on_resumed = on_resumed
+        self._usual_precise_count = usual_precise_count
         self._on_burst = on_burst
         self.size = SIZE_START
         self.charges: dict[ChargedQueue, _Charge] = {}
@@ -149,10 +158,14 @@ class FlexibleBudget:
         """Return whether flexible jobs may be fired together with `precise_count` precise ones."""
         now_s = self._loop.time()
         # Holds are a pause apart, so that a steady flood of precise timers cannot keep flexible jobs in the wheel.
-        if precise_count >= BURST_MIN and now_s >= self._held_fire_s + PAUSE_MAX_S:
+        if self._is_unusual(precise_count, 1) and now_s >= self._held_fire_s + PAUSE_MAX_S:
             self._is_fire_held, self._held_fire_s = True, now_s
             self._loop.call_later(FIRE_HOLD_S, self._end_fire_hold)
         return not (self.is_paused or self._is_fire_held) or bool(self.urgent_queues())
+
+    def _is_unusual(self, amount: int, job_cost: int) -> bool:
+        """Return whether an amount of precise jobs is a burst. Up to twice as many as the beat usually gathers are steady traffic."""
+        return amount >= BURST_MIN and amount >= BURST_MIN + 2 * job_cost * self._usual_precise_count()
 
     def _end_fire_hold(self) -> None:
         self._is_fire_held = False
@@ -186,7 +199,7 @@ class FlexibleBudget:
             self._precise += 0 if others else QUEUE_COST
         self._precise += count
         charge.precise += count
-        if self._precise >= BURST_MIN or (are_last and self._is_burst and fire_at_ms <= self._burst_began_ms):
+        if self._is_unusual(self._precise, 1 + QUEUE_COST) or (are_last and self._is_burst and fire_at_ms <= self._burst_began_ms):
             self._had_own_burst = True
             self.pause()
 

@@ -247,6 +247,10 @@ class LeaseTracker:
             self._starts = list(self._unstarted.values())
             heapq.heapify(self._starts)
 
+    def has_start_deadline_before(self, at_ms: int) -> bool:
+        """Return whether a waiting job will be skipped unless it starts before the wall time `at_ms`."""
+        return (next_ms := self._next_start_ms()) is not None and next_ms < at_ms
+
     def _next_start_ms(self) -> int | None:
         """Return the earliest live start deadline, dropping the stale heap entries before it."""
         while self._starts and self._unstarted.get(self._starts[0][1]) is not self._starts[0]:

@@ -83,6 +83,10 @@ class CallbackExecutorSession:
             self._held[job.state.job_id, job.state.fencing] = (job.state.attempt, now_s)
         return jobs
 
+    def beat_ms_of(self, job: ClaimedJob) -> int:
+        """Return the period of the beat for which a claimed callback's success may wait, or 0 if it must be reported at once."""
+        return self._callbacks.beat.period_ms if self._callbacks.may_end_on_beat(job.state.job_id, job.state.fencing) else 0
+
     async def heartbeat_many(self, tokens: Sequence[tuple[bytes, int, int]]) -> list[HeartbeatReply]:
         """Renew the leases of callbacks, each given as (job id, attempt, fencing token).
 
@@ -123,6 +127,7 @@ class CallbackExecutorSession:
         A probe is a callback sent to test whether a target has recovered. One that finds the target unavailable does not count as an
         attempt, so its job is released instead of completed, and keeps its start deadline.
         """
+        may_wait = all(end.outcome == Outcome.SUCCEEDED and self._callbacks.may_end_on_beat(end.job_id, end.fencing) for end in ends)
         commands: list[AnyCommand] = []
         for end in ends:
             counts = self._end(end)
@@ -141,6 +146,8 @@ class CallbackExecutorSession:
                 )
             else:
                 commands.append(ReleaseLease(end.job_id, end.attempt, end.fencing, undelivered=True, error=_probe_error(end)))
+        if may_wait:
+            await self._callbacks.beat.wait()
         replies = await self._proposer.propose_many(commands)
         for end, reply in zip(ends, replies, strict=True):
             if reply.refusal in ("", StaleLease.code, NotFound.code):  # otherwise the executor reports the result again
