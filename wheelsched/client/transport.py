@@ -3,7 +3,9 @@
 Subclasses do the I/O: `pooled.py` uses aiohttp on an event loop, and `blocking.py` uses blocking sockets.
 
 A client with several addresses starts at a random one. It moves to the next when a node is unreachable, returns 503 or 504, or stops
-responding. A long poll is slow on purpose, so a request is not abandoned just because it has waited `QUIET_S`. Instead, the client sends a
+responding, and when a caller interrupts a request, because the caller's deadline may be shorter than any of the client's.
+
+A long poll is slow on purpose, so a request is not abandoned just because it has waited `QUIET_S`. Instead, the client sends a
 `PROBE` on another connection, and treats the node as unresponsive only if that times out too. Nodes apply the same rule to each other in
 `cluster/routing/reachability.py`.
 """
@@ -244,6 +246,8 @@ class Transport(ABC):
         echo: type[WheelschedError] | None = None,
         failed: WheelschedError | None = None,
         until_s: float = math.inf,
+        first_try_s: float = math.inf,
+        retries: int | None = None,
     ) -> Answer:
         """Send a request and return its 2xx response. Retry up to `retries` times, as far as `repeat` allows.
 
@@ -256,6 +260,8 @@ class Transport(ABC):
                 outcome, this error counts as a success with an empty body.
             failed: The error of a first try that was already made as part of a batch. Retrying continues from there.
             until_s: A deadline on the monotonic clock that covers all tries and the pauses between them.
+            first_try_s: A shorter timeout for the first try, which doubles with each further one.
+            retries: Overrides the transport's number of retries.
         """
         target = path + ("?" + urlencode(query, quote_via=quote, errors="backslashreplace") if query else "")
         # Bodies are small and the node is near: compressing them costs more than sending them.
@@ -265,12 +271,13 @@ class Transport(ABC):
         if parent := tracing.traceparent():
             sent.setdefault("traceparent", parent)
         is_long_poll = bool(query) and any(name == "wait_s" and value.strip("0.") for name, value in query)
-        tries, renewed = 0, False
+        tries, renewed, retries = 0, False, self.retries if retries is None else retries
         unknown: OutcomeUnknown | None = None
         while True:
             tries += 1
             token = self._access.token
-            try_s = min(timeout_s or self.timeout_s, max(until_s - time.monotonic(), TRY_S_MIN))
+            try_s = min(timeout_s or self.timeout_s, first_try_s, max(until_s - time.monotonic(), TRY_S_MIN))
+            first_try_s *= 2
             request = Request(method, target, body, self._access.headers() | sent, try_s, is_claim, is_long_poll, until_s)
             address = self._addresses[self._base_index]
             try:
@@ -286,7 +293,7 @@ class Transport(ABC):
                     return Answer(error.status, b"", after_unknown=True)
                 if isinstance(error, OutcomeUnknown):
                     unknown = error
-                if tries > self.retries or time.monotonic() >= until_s or not is_repeatable(error, repeat):
+                if tries > retries or time.monotonic() >= until_s or not is_repeatable(error, repeat):
                     if unknown is not None and method not in READ_METHODS and (still_unknown := after_unknown(unknown.detail, error)):
                         raise still_unknown from error
                     raise
@@ -304,13 +311,16 @@ class Transport(ABC):
     async def _try(self, address: NodeEndpoint, request: Request) -> tuple[int, bytes]:
         try:
             status, headers, content = await self.exchange(address, request)
-            if 200 <= status < 300:
-                self._places.note(address.url, request.method, request.target, headers.get(placed_keys.PLACE_HEADER))
-                return status, content
-            raise _error_of(request, status, headers, content)
-        except (Unavailable, OutcomeUnknown):
+        except BaseException:
             self.leave(address.url)
             raise
+        if 200 <= status < 300:
+            self._places.note(address.url, request.method, request.target, headers.get(placed_keys.PLACE_HEADER))
+            return status, content
+        error = _error_of(request, status, headers, content)
+        if isinstance(error, Unavailable | OutcomeUnknown):
+            self.leave(address.url)
+        raise error
 
 
 def first_index(count: int) -> int:

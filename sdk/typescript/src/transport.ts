@@ -2,6 +2,7 @@
  * Sends a request to the cluster, with retries and failover. This module alone decides what is safe to send twice.
  *
  * A client with several addresses starts at a random one, and moves to the next when a node is unreachable, is silent, or returns 503 or 504.
+ * It also moves on when a request is aborted, because the caller's deadline may be shorter than any of the client's.
  */
 
 import { randomUUID } from "node:crypto";
@@ -195,7 +196,7 @@ export class Transport {
       if (response.status >= 200 && response.status < 300) return response;
       throw errorOfResponse(request, response);
     } catch (error) {
-      if (error instanceof UnavailableError || error instanceof OutcomeUnknownError) this.leave(address.url);
+      if (request.signal?.aborted || error instanceof UnavailableError || error instanceof OutcomeUnknownError) this.leave(address.url);
       throw error;
     }
   }

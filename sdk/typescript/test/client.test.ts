@@ -81,6 +81,14 @@ test("a node that answers neither a request nor a probe is left", async (t) => {
   );
 });
 
+test("a node is left when the caller aborts a request to it", async (t) => {
+  const [silent, live] = [await fakeNode(t, () => "hang"), await fakeNode(t, accept)];
+  const client = clientOf(t, [silent.url, live.url], { retries: 0 });
+  await assert.rejects(client.request("GET", "/v1/queues", { signal: AbortSignal.timeout(100) }));
+  await client.jobs.create("q", 1);
+  assert.equal(live.requests.length, 1);
+});
+
 test("keys use the latest place, until a response names none", async (t) => {
   const places = [PLACE, PLACE, undefined, "malformed", undefined];
   const node = await fakeNode(t, (request) => {

@@ -86,6 +86,33 @@ def test_a_silent_node_is_left_long_before_the_timeout(server: FakeServer, reque
     assert time.monotonic() - began_s < 20, "the timeout is 30 s"
 
 
+@pytest.mark.usefixtures("in_order")
+async def test_an_async_client_leaves_a_node_when_its_caller_gives_up(server: FakeServer) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        async with AsyncClient([f"http://127.0.0.1:{frozen.getsockname()[1]}", server.url], retries=0) as client:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(client.clock(), 0.1)
+            await client.jobs.create("mail")
+    assert len(server.jobs) == 1
+
+
+@pytest.mark.usefixtures("in_order")
+def test_a_blocking_client_leaves_a_node_when_it_is_interrupted(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*_: Any) -> None:
+        raise KeyboardInterrupt
+
+    with (
+        socket.create_server(("127.0.0.1", 0)) as frozen,
+        Client([f"http://127.0.0.1:{frozen.getsockname()[1]}", server.url], retries=0) as client,
+    ):
+        with monkeypatch.context() as patch:
+            patch.setattr(blocking._WatchedSocket, "readinto", interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                client.jobs.create("mail")
+        client.jobs.create("mail")
+    assert len(server.jobs) == 1
+
+
 @pytest.mark.slow
 def test_a_long_poll_at_a_live_node_outlasts_its_probes(server: FakeServer, request_of: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (blocking, pooled):
