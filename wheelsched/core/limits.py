@@ -18,7 +18,8 @@ LABEL_KEY_LENGTH_MAX = 63
 LABEL_VALUE_LENGTH_MAX = 255
 DELAY_S_MAX = 31_622_400  # 366 days
 WINDOW_S_MAX = 86_400
-TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.1, 43_200
+TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.1, 604_800
+TIMEOUT_S_LONG = 43_200  # for work from systems that have no time limit; nodes of every release accept it
 LEASE_S_MIN, LEASE_S_MAX = 1, 43_200
 WAIT_S_MAX = 60
 # Requests that wait for a job's result or a broadcast on one node. Each may be a call to a peer, which accepts 10,000 at once.
@@ -54,6 +55,7 @@ CALL_TIMEOUT_S_DEFAULT = 30  # the default timeout of a job with an HTTP target
 PAYLOAD_BYTES_DEFAULT, PAYLOAD_BYTES_MAX = 64 * 1024, 256 * 1024
 REQUEST_BYTES_MAX = 1024 * 1024
 BLOB_BYTES_MAX = 64 * 1024 * 1024
+REPLICATED_BLOB_BYTES_MAX = 4 * 1024 * 1024  # in a cluster without object storage, where a blob passes through the log
 BATCH_BYTES_MAX, BATCH_ITEMS_MAX = 32 * 1024 * 1024, 1_000
 BATCH_EXISTING_BYTES_MAX = 8 * 1024 * 1024  # the kept and replayed jobs that a batch's response shows with their content
 HEADER_BYTES_MAX = 16 * 1024

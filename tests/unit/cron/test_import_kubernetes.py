@@ -164,10 +164,12 @@ def test_what_cannot_be_taken_over_names_the_cronjob_and_the_member(schedule: st
 
 
 def test_limits_above_ours_are_told() -> None:
-    schedule = planned(job={"backoffLimit": 500, "activeDeadlineSeconds": 90_000, "completions": 3})
-    assert schedule.job_template["retry"]["max_attempts"] == 100 and schedule.job_template["timeout_s"] == 43_200
+    schedule = planned(job={"backoffLimit": 500, "activeDeadlineSeconds": 900_000, "completions": 3})
+    assert schedule.job_template["retry"]["max_attempts"] == 100 and schedule.job_template["timeout_s"] == 604_800
     description = " ".join(schedule.warnings)
-    assert "500 retries become 100 attempts" in description and "90000 s becomes 43200 s" in description and "completions 3" in description
+    assert (
+        "500 retries become 100 attempts" in description and "900000 s becomes 604800 s" in description and "completions 3" in description
+    )
 
 
 def test_a_name_twice_is_a_problem_of_the_second() -> None:

@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import Any, Final
 
 from wheelsched.core.instants import format_instant
-from wheelsched.core.limits import TIMEOUT_S_MAX
+from wheelsched.core.limits import TIMEOUT_S_LONG
 from wheelsched.core.text_files import normalise
 from wheelsched.cron import dialect_translation
 from wheelsched.cron.importers.airflow_python import EXPORT, SCHEDULE_ARGUMENTS, DagCall, read_dag_file
@@ -333,7 +333,7 @@ def _add(collector: ImportPlanBuilder, dag: _Dag) -> None:
         cron = translate(dag.timetable, warnings)
     else:
         warnings.append("Airflow counts an interval from its last run; compare the next runs, and set anchor_at if they differ")
-    template = {"payload": {"dag_id": dag.name}, "retry": {"max_attempts": 1}, "timeout_s": TIMEOUT_S_MAX}
+    template = {"payload": {"dag_id": dag.name}, "retry": {"max_attempts": 1}, "timeout_s": TIMEOUT_S_LONG}
     schedule = ScheduleToImport(
         name=collector.full_name(dag.name),
         place=dag.place,

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.json_documents import load_one_json
-from wheelsched.core.limits import TIMEOUT_S_MAX
+from wheelsched.core.limits import TIMEOUT_S_LONG
 from wheelsched.core.names import NAME, valid_name
 from wheelsched.core.text_files import TextFileReadError
 from wheelsched.cron import ZoneData
@@ -414,7 +414,7 @@ def _template(collector: ImportPlanBuilder, entry: _BeatEntry, settings: CeleryS
             )
     payload = {"task": entry.task, "args": _plain(entry.args), "kwargs": _plain(entry.kwargs)}
     # Celery has no time limit of its own.
-    limits = {"retry": {"max_attempts": 1}, "timeout_s": TIMEOUT_S_MAX}
+    limits = {"retry": {"max_attempts": 1}, "timeout_s": TIMEOUT_S_LONG}
     template: dict[str, Any] = {"queue": named, "payload": payload, **limits}
     limit_s = options.number("time_limit") or settings.limit_s(collector, "task_time_limit")
     limit_s = limit_s or options.number("soft_time_limit") or settings.limit_s(collector, "task_soft_time_limit")

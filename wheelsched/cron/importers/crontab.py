@@ -14,7 +14,7 @@ from pathlib import PurePath
 from typing import Any, Final
 
 from wheelsched import cron
-from wheelsched.core.limits import TIMEOUT_S_MAX
+from wheelsched.core.limits import TIMEOUT_S_LONG
 from wheelsched.core.names import name_with_digest
 from wheelsched.core.text_files import check_encoding, normalise
 from wheelsched.cron.dialect_translation import extended_readings, looks_like_field, split_zone
@@ -251,7 +251,7 @@ def _add_entry(collector: ImportPlanBuilder, reading: _ParserState, place: str, 
                 "queue": collector.queue_or(DEFAULT_QUEUE),
                 "payload": payload,
                 "retry": {"max_attempts": 1},
-                "timeout_s": TIMEOUT_S_MAX,
+                "timeout_s": TIMEOUT_S_LONG,
             },
             missed_runs=dict(_MISSED_RUNS),
             jitter_s=reading.delay_s,

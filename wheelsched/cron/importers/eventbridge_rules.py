@@ -13,7 +13,7 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.instants import format_instant
 from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
-from wheelsched.core.limits import TIMEOUT_S_MAX, WINDOW_S_MAX
+from wheelsched.core.limits import TIMEOUT_S_LONG, WINDOW_S_MAX
 from wheelsched.core.names import valid_name
 from wheelsched.core.text_files import TextFileReadError
 from wheelsched.cron import TimeZoneOffsets
@@ -251,7 +251,7 @@ def _job_template(
     payload: dict[str, Any] = {"schedule": name}
     queue = DEFAULT_QUEUE
     # EventBridge starts a target and does not watch how long it runs.
-    template: dict[str, Any] = {"timeout_s": TIMEOUT_S_MAX}
+    template: dict[str, Any] = {"timeout_s": TIMEOUT_S_LONG}
     if target is not None:
         _check_target(target, origin, warnings)
         address, queue = _address_and_queue(target, origin, warnings)

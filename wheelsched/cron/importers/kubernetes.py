@@ -13,7 +13,7 @@ from typing import Any, Final
 from wheelsched import cron
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import LineTrackingDict
-from wheelsched.core.limits import TIMEOUT_S_MAX
+from wheelsched.core.limits import TIMEOUT_S_LONG
 from wheelsched.cron.dialect_translation import extended_readings, split_zone
 from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.cron_fields import DAY, FIELDS, WEEKDAY, CronFieldItem, CronFieldKind, check_plain, items_of, translated
@@ -246,7 +246,7 @@ def _limits(job: JsonFieldReader, warnings: list[str]) -> dict[str, Any]:
     deadline_s = job.number("activeDeadlineSeconds")
     if deadline_s is not None and deadline_s <= 0:
         raise ImportEntryRejected(f"jobTemplate.spec.activeDeadlineSeconds is {deadline_s:g}", "write a number above 0")
-    timeout_s, description = capped_timeout(TIMEOUT_S_MAX if deadline_s is None else deadline_s)
+    timeout_s, description = capped_timeout(TIMEOUT_S_LONG if deadline_s is None else deadline_s)
     warnings += description
     if deadline_s is not None and attempts > 1:
         warnings.append("activeDeadlineSeconds limits all attempts together, but timeout_s limits each attempt")
