@@ -2,6 +2,9 @@
 
 A lease token is the pair (attempt, fencing). A command takes effect only while the job is leased under exactly that pair
 (`one_live_lease`). Job ids are not secret, so a caller from another tenant changes nothing and is treated as if the job did not exist.
+
+The exception is an acknowledged attempt that has expired. Nobody else can have run its job, so its worker may still report a success, or
+ask for another run with a snooze.
 """
 
 from __future__ import annotations
@@ -43,8 +46,9 @@ from wheelsched.model.commands import (
     Reply,
     SaveCheckpoint,
 )
+from wheelsched.model.fan_out import link_of
 from wheelsched.model.rate_limit_rows import encode_last_start, last_start_key
-from wheelsched.model.rows import JobState, decode_attempt, decode_spec, split_job
+from wheelsched.model.rows import FinishedJobRow, JobState, decode_attempt, decode_spec, done_key_of, encode_row, split_job
 from wheelsched.model.states import ACKNOWLEDGED, Outcome, Status
 
 _O_RUNNING: Final = int(Outcome.RUNNING)
@@ -176,6 +180,8 @@ def complete(context: ApplyContext, command: Complete) -> Reply:
     outcome = command.outcome
     before = _leased(context, command, command.tenant)
     if before is None:
+        if outcome == _O_SUCCEEDED and (lost := _lost(context, command)) is not None:
+            return Reply(state=_succeed_late(context, lost, command.result))
         return _complete_again(context, command)
     if outcome not in _REPORTED:
         return Reply("invalid-request", f"a worker cannot report the outcome {outcome}")
@@ -183,6 +189,39 @@ def complete(context: ApplyContext, command: Complete) -> Reply:
         context, before, outcome, command.jitter, error=command.error, result=command.result, retry_after_ms=command.retry_after_ms
     )
     return Reply(state=after)
+
+
+def _lost(context: ApplyContext, command: Complete | ReleaseLease) -> JobState | None:
+    """Return the job's state if it is DEAD because this acknowledged attempt expired, and nothing else has acted on its death."""
+    job = context.txn.state(command.job_id)
+    if (
+        job is None
+        or context.group_state.format < 4
+        or (job.status, job.attempt, job.fencing) != (DEAD, command.attempt, command.fencing)
+        or job.outcome not in (_O_EXPIRED, _O_TIMED_OUT)
+        or command.tenant not in ("", job.tenant)
+        or (job.run is not None and (job.run.schedule or job.run.flow_run or link_of(job).parent or link_of(job).stage))
+    ):
+        return None
+    row = context.txn.get(keys.ATTEMPTS, keys.attempt_key(context.group, job.job_id, job.version))
+    return job if row is not None and decode_attempt(row).cause == "worker_lost" else None
+
+
+def _succeed_late(context: ApplyContext, before: JobState, result: bytes) -> JobState:
+    done = context.take_done(before)
+    after = replace(
+        before,
+        status=SUCCEEDED,
+        version=before.version + 1,
+        outcome=_O_SUCCEEDED,
+        updated_at_ms=context.time_ms,
+        finished_at_ms=context.time_ms,
+        stored_bytes=before.stored_bytes - len(done.error) + len(result),
+    )
+    context.txn.put(keys.DONE, done_key_of(context.group, after), encode_row(FinishedJobRow(after, done.job, b"", result)))
+    context.record_event("succeeded_late", before, after, actor=before.worker)
+    context.change("succeeded_late", before, after)
+    return after
 
 
 def _complete_again(context: ApplyContext, command: Complete) -> Reply:
@@ -250,6 +289,8 @@ def release(context: ApplyContext, command: ReleaseLease) -> Reply:
     """
     before = _leased(context, command, command.tenant)
     if before is None:
+        if command.delay_ms > 0 and (lost := _lost(context, command)) is not None:
+            return Reply(state=context.revive(lost, context.waiting_again(lost, context.stamp_ms + command.delay_ms), actor=lost.worker))
         return _stale(command)
     is_acknowledged = before.outcome == ACKNOWLEDGED
     if is_acknowledged and command.undelivered:

@@ -88,6 +88,7 @@ MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     (Status.RETRYING, "cancel", Status.CANCELLED),
     (Status.CANCEL_REQUESTED, "succeeded", Status.SUCCEEDED),
     (Status.CANCEL_REQUESTED, "ended", Status.CANCELLED),
+    (Status.DEAD, "succeeded_late", Status.SUCCEEDED),
     (Status.DEAD, "redrive", Status.SCHEDULED),
     (Status.DEAD, "redrive", Status.QUEUED),
     *((before, "discard", Status.DISCARDED) for before in sorted(FINAL)),

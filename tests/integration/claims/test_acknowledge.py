@@ -124,3 +124,54 @@ async def test_format_2_rejects_an_acknowledgement():
         claimed = await start(node)
         with pytest.raises(Unavailable, match="format 3"):
             await node.client.request("POST", f"/v1/attempts/{claimed.lease_token}:acknowledge")
+
+
+async def lose(node, **options):
+    claimed = await start(node, **options)
+    await node.client.acknowledge(claimed.lease_token)
+    await node.advance(s=60)
+    assert (await node.client.jobs.get(claimed.job_id)).status == "DEAD"
+    return claimed
+
+
+@pytest.mark.parametrize("options", [{}, {"job_key": "k"}, {"timeout_s": 5}], ids=["plain", "keyed", "timed out"])
+async def test_a_lost_worker_can_still_report_its_success(options):
+    async with open_test_node() as node:
+        client, claimed = node.client, await lose(node, **options)
+        for _ in range(2):
+            assert (await client.complete(claimed.lease_token, result=7)).status == "SUCCEEDED"
+            job = await client.jobs.get(claimed.job_id)
+            assert (job.status, job.result) == ("SUCCEEDED", 7)
+            assert [attempt.outcome for attempt in await client.jobs.attempts(job.job_id)] == ["succeeded"]
+            assert [event.to_status for event in await client.jobs.events(job.job_id)][-3:] == ["RUNNING", "DEAD", "SUCCEEDED"]
+            assert [event.data["from"] for event in (await client.events.list(types=["succeeded"])).items] == ["DEAD"]
+            assert not any((await client.queues.get("q")).depth["DEAD"].values())
+            assert not (await client.jobs.list(status="DEAD")).items
+            await node.crash_and_restart()
+        await node.advance(s=32 * 86_400)
+        assert not (await client.jobs.list(status="SUCCEEDED")).items
+
+
+async def test_a_lost_worker_can_still_ask_for_another_run():
+    async with open_test_node() as node:
+        claimed = await lose(node, job_key="k")
+        await node.client.release(claimed.lease_token, delay_s=5)
+        assert not await node.client.claim("q")
+        await node.advance(s=5)
+        assert [job.idempotency_key for job in await node.client.claim("q")] == [claimed.idempotency_key]
+
+
+async def test_a_late_success_is_rejected_after_a_redrive_and_without_an_acknowledgement():
+    async with open_test_node() as node:
+        unacknowledged, redriven = await start(node, retry={"max_attempts": 1}), await lose(node)
+        await node.client.jobs.redrive(redriven.job_id)
+        for claimed in (unacknowledged, redriven):
+            with pytest.raises(StaleLease):
+                await node.client.complete(claimed.lease_token)
+
+
+async def test_a_late_success_is_rejected_before_format_4():
+    async with open_test_node(settings={"cluster": {"format_max": 3}}) as node:
+        claimed = await lose(node)
+        with pytest.raises(StaleLease):
+            await node.client.complete(claimed.lease_token)

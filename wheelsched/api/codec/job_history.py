@@ -39,6 +39,8 @@ def attempts(record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> Attem
     if state.status in LEASED:
         rendered.append(_attempt(state.attempt, state.worker, state.started_at_ms, 0, state.lease_expires_at_ms, Outcome.RUNNING))
     elif state.status == Status.SUCCEEDED and state.attempt and not any(row.outcome == Outcome.SUCCEEDED for row in ends):
+        if ends and ends[-1].fencing == state.fencing:  # the attempt expired, and its success was reported afterwards
+            rendered.pop()
         ended_ms = state.finished_at_ms
         rendered.append(_attempt(state.attempt, state.worker, state.started_at_ms, ended_ms, state.lease_expires_at_ms, Outcome.SUCCEEDED))
         if state.callback:

@@ -386,6 +386,8 @@ def released(reply: Reply, *, is_snooze: bool = False) -> Response:
     if is_snooze and state.status == _RETRYING:
         due_at = format_instant(state.next_attempt_at_ms)
         return ok(ReleaseInfo(job_id=ids.format_job_id(state.job_id), status="RETRYING", next_attempt_at=due_at))
+    if is_snooze and state.status == Status.SCHEDULED:  # its acknowledged attempt had expired, so it was redriven
+        return ok(ReleaseInfo(job_id=ids.format_job_id(state.job_id), status="SCHEDULED", next_attempt_at=format_instant(state.fire_at_ms)))
     # A released job was due when it was claimed, so it is due.
     status = responses.STATUS_NAMES[state.status if is_final(state) else Status.QUEUED]
     return ok(ReleaseInfo(job_id=ids.format_job_id(state.job_id), status=status))
