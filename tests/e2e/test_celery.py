@@ -4,6 +4,7 @@ E2E_CELERY_DELAYED=100000 E2E_CELERY_PINGS=1000 E2E_CELERY_EVENTS_S=3600 pytest 
 """
 
 import math
+import os
 import re
 import signal
 import subprocess
@@ -12,6 +13,7 @@ import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -19,7 +21,7 @@ import pytest
 from celery import chain, chord, group
 from celery.exceptions import TaskRevokedError
 
-from tests.harness.celery_workers import WAIT_S, Shop, broker_url, jobs_of, wait_for, wait_for_job
+from tests.harness.celery_workers import WAIT_S, Link, Shop, broker_url, get, jobs_of, wait_for, wait_for_job
 from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.links import free_ports
@@ -30,10 +32,6 @@ from wheelsched.core.tokens import new_token
 
 POOLS = ["prefork", "threads", "solo", "gevent", "eventlet"]
 SHORT_LEASE = {"broker_transport_options": {"lease_s": 2}}
-
-
-def get(result):
-    return result.get(timeout=WAIT_S, interval=0.02)
 
 
 @pytest.fixture
@@ -118,6 +116,51 @@ class TestOneWorker:
         expired = shop.send("add", 1, 2, countdown=0.3, expires=0.1)
         wait_for_job(client, expired, "CANCELLED")
         assert expired.state == "REVOKED"
+
+    def test_an_exception_in_throws_is_not_a_dead_letter(self, shop, client):
+        result = shop.send("sell_out")
+        assert wait_for_job(client, result, "SUCCEEDED").result == {"state": "FAILURE", "reason": "KeyError: 'sold out'"}
+        assert result.state == "FAILURE"
+
+    def test_a_redriven_task_runs_although_it_has_expired(self, shop, client):
+        result = shop.send("fail_until_open", "expired", expires=0.001, queue="idle")
+        (job,) = client.claim("idle", wait_s=30)
+        client.complete(job.lease_token, "fatal_failure")
+        shop.let_go("expired")
+        client.jobs.redrive(job.job_id)
+        shop.app.control.add_consumer("idle")
+        assert get(result) == "alone"
+
+    def test_a_redrive_resumes_a_chain_but_does_not_report_to_a_chord_again(self, shop, client):
+        step, mark = shop.app.tasks["fail_until_open"], shop.app.tasks["mark"]
+        member, first, last = step.si("member"), step.si("first"), step.si("last")
+        results = [signature.freeze() for signature in (member, first, last)]
+        chord([member, first | last], mark.si("body"), app=shop.app).delay()
+        dead = [wait_for_job(client, result, "DEAD") for result in results[:2]]
+        shop.let_go("member", "first", "last")
+        client.jobs.change_many("redrive", [job.job_id for job in dead])
+        for result in results:
+            wait_for_job(client, result, "SUCCEEDED")
+        assert [get(result) for result in results] == ["alone"] * 3
+
+    def test_a_redriven_task_whose_worker_was_lost_completes_its_chord(self, shop, client):
+        member = shop.app.tasks["fail_until_open"].si("lost").set(queue="lost")
+        result = chord([member], shop.app.tasks["show"].s(), app=shop.app).delay()
+        (job,) = client.claim("lost", wait_s=30)
+        client.acknowledge(job.lease_token)
+        client.release(job.lease_token)
+        shop.let_go("lost")
+        client.jobs.redrive(job.job_id)
+        shop.app.control.add_consumer("lost")
+        assert get(result) == "['in a chord']"
+
+    def test_a_task_that_outlasts_its_attempt_runs_once_and_succeeds(self, shop, client):
+        result = shop.send("hold_late", "overlong", countdown=3_600)
+        client.jobs.run(client.jobs.set(jobs_of(client, result)[0].job_id, timeout_s=6).job_id)
+        wait_for_job(client, result, "DEAD")
+        shop.let_go("overlong")
+        wait_for_job(client, result, "SUCCEEDED")
+        assert shop.runs()["overlong"] == 1
 
     def test_a_task_whose_process_dies_runs_again_only_if_it_asks_to(self, shop, client):
         assert wait_for_job(client, shop.send("die", "once"), "DEAD").last_error["type"].endswith("WorkerLostError")
@@ -341,6 +384,65 @@ def test_a_task_that_is_revoked_while_no_worker_is_running_never_runs(shop, clie
     shop.wait_for_runs(f"revoked {revoked.id}")
     assert get(shop.send("add", 1, 2, countdown=1, queue="build:default")) == 3
     assert (revoked.state, shop.runs()["revoked"], shop.runs()[f"revoked {revoked.id}"]) == ("REVOKED", 0, 1)
+
+
+def test_without_remote_control_a_revocation_terminates_only_if_it_says_so(node, client, tmp_path):
+    with Shop(broker_url(node.url), tmp_path, worker_enable_remote_control=False) as shop:
+        shop.start_worker()
+        spared, terminated = shop.send("hold", "spared"), shop.send("hold", "terminated")
+        shop.wait_for_runs("spared", "terminated")
+        spared.revoke()
+        terminated.revoke(terminate=True, signal="KILL")
+        wait_for_job(client, terminated, "CANCELLED")
+        # By the time that a later task has been terminated, a heartbeat has certainly shown the first cancellation.
+        later = shop.send("hold", "later")
+        shop.wait_for_runs("later")
+        later.revoke(terminate=True)
+        shop.wait_for_runs(f"revoked {later.id}")
+        shop.let_go("spared")
+        assert get(spared) == "spared"
+
+
+def test_a_worker_that_is_cut_off_stops_late_tasks_and_reports_ordinary_ones_afterwards(node, client, tmp_path):
+    settings = {"worker_cancel_long_running_tasks_on_connection_loss": True, "broker_transport_options": {"lease_s": 4}}
+    with Shop(broker_url(node.url), tmp_path, **settings) as shop, closing(Link(shop.url)) as link:
+        shop.start_worker(url=link.url)
+        ordinary, late = shop.send("hold", "ordinary"), shop.send("hold_late", "late")
+        shop.wait_for_runs("ordinary", "late")
+        with link.cut():
+            wait_for(lambda: late.state == "RETRY", "the cancellation")
+            wait_for_job(client, ordinary, "DEAD")
+            shop.let_go("ordinary")
+            assert get(ordinary) == "ordinary"
+        wait_for_job(client, ordinary, "SUCCEEDED")
+        shop.wait_for_runs("late", "late")
+        shop.let_go("late")
+        assert (get(late), shop.runs()["ordinary"]) == ("late", 1)
+
+
+@pytest.mark.parametrize("signal_number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.soak)])
+def test_leases_are_not_renewed_for_a_worker_whose_main_process_is_gone(node, client, tmp_path, signal_number):
+    with Shop(broker_url(node.url), tmp_path, **SHORT_LEASE) as shop:
+        worker = shop.start_worker(pool="solo")
+        result = shop.send("hold", "orphan")
+        shop.wait_for_runs("orphan")
+        os.kill(worker.pid, signal_number)
+        assert wait_for_job(client, result, "DEAD").last_error["code"] == "lease_expired"
+
+
+def test_a_rate_limit_spaces_the_starts_of_tasks_that_waited_for_a_busy_worker(shop, client):
+    client.queues.set("celery", rate_per_s=2, rate_burst=1)
+    shop.start_worker()
+    for name in "ab":
+        shop.send("hold", name, queue="build:default")
+    shop.wait_for_runs(*"ab")
+    for _ in range(4):
+        shop.send("mark", "limited")
+    time.sleep(2)  # long enough to claim them all
+    freed_at = time.time()
+    shop.let_go(*"ab")
+    shop.wait_for_runs(*["limited"] * 4)
+    assert [at - freed_at >= 0.45 * index for index, (_, at) in enumerate(shop.starts()[-4:])] == [True] * 4
 
 
 def resident_kib(process):

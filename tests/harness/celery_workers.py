@@ -2,14 +2,21 @@
 
 import json
 import os
+import re
+import shutil
 import signal
+import socket
 import subprocess
 import sys
+import threading
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import pytest
+
+from tests.harness.links import free_ports
 from tests.support.celery_app import make_app
 
 ROOT = Path(__file__).parents[2]
@@ -27,6 +34,97 @@ def wait_for(condition, what="the condition"):
 
 def broker_url(*urls):
     return ";".join(url.replace("http", "wheelsched", 1) for url in urls)
+
+
+def get(result):
+    return result.get(timeout=WAIT_S, interval=0.02)
+
+
+@contextmanager
+def running_redis(port=None):
+    """Run a Redis server, and yield its URL and process."""
+    if not shutil.which("redis-server"):
+        pytest.skip("redis-server is not installed")
+    port = port or free_ports(1)[0]
+
+    def is_listening():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    with subprocess.Popen(["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""], stdout=subprocess.DEVNULL) as process:
+        try:
+            wait_for(is_listening, "Redis")
+            yield f"redis://127.0.0.1:{port}", process
+        finally:
+            process.kill()
+
+
+@contextmanager
+def frozen(send_signal):
+    send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        send_signal(signal.SIGCONT)
+
+
+def guide_block(comment, url=""):
+    """Return the Celery guide's code block that begins with this comment, with `url` as its broker."""
+    found = re.search(rf"^# {re.escape(comment)}\n.*?(?=^```)", (ROOT / "docs/celery.md").read_text(), re.MULTILINE | re.DOTALL)
+    return found[0].replace("wheelsched://localhost:8080", url)
+
+
+@contextmanager
+def running_script(script, folder, **variables):
+    defaults = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": f"{folder}:{ROOT}", "C_FORCE_ROOT": "1"}
+    with subprocess.Popen(["bash", "-ec", script], cwd=folder, env=os.environ | defaults | variables, start_new_session=True) as process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+class Link:
+    """A TCP proxy in front of a broker, through which one worker can be cut off."""
+
+    def __init__(self, url):
+        self._listener, self._sockets, self._is_cut = socket.create_server(("127.0.0.1", 0)), [], False
+        address, _, port = url.rpartition(":")
+        self.url = f"{address}:{self._listener.getsockname()[1]}"
+        threading.Thread(target=self._accept, args=(int(port),), daemon=True).start()
+
+    def _accept(self, port):
+        with suppress(OSError):
+            while True:
+                near, _ = self._listener.accept()
+                self._sockets.append(near)
+                self._sockets.append(far := socket.create_connection(("127.0.0.1", port)))
+                for ends in ((near, far), (far, near)):
+                    threading.Thread(target=self._copy, args=ends, daemon=True).start()
+
+    def _copy(self, source, target):
+        with suppress(OSError):
+            while (data := source.recv(65_536)) and not self._is_cut:
+                target.sendall(data)
+        self._shut_down(source, target)
+
+    def _shut_down(self, *sockets):
+        for each in sockets:
+            with suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+
+    @contextmanager
+    def cut(self):
+        self._is_cut = True
+        self._shut_down(*self._sockets)
+        yield
+        self._is_cut = False
+
+    def close(self):
+        self._shut_down(self._listener, *self._sockets)
+        for each in (self._listener, *self._sockets):
+            each.close()
 
 
 class Shop:

@@ -1,5 +1,6 @@
 """A Celery application for tests. Its tasks append a line to a file whenever they start, so that a test can count runs."""
 
+import ctypes
 import json
 import os
 import signal
@@ -88,6 +89,42 @@ def make_app(url, folder, **settings):
         """Sleep without yielding to other greenlets, as a database driver written in C would."""
         note(name)
         blocking_sleep(seconds)
+
+    @task(acks_late=True)
+    def hold_gil(name, seconds):
+        note(name)
+        ctypes.PyDLL(None).sleep(seconds)
+
+    @task()
+    def nap(name, seconds):
+        note(name)
+        time.sleep(seconds)
+        return name
+
+    @task()
+    def text(length):
+        return "x" * length
+
+    @task()
+    def measure(value):
+        return len(value)
+
+    @task(throws=(LookupError,))
+    def sell_out():
+        raise KeyError("sold out")
+
+    @task(bind=True)
+    def fail_until_open(self, name):
+        if not (folder / f"open-{name}").exists():
+            raise ValueError(name)
+        note(name)
+        return "in a chord" if self.request.chord else "alone"
+
+    @task(bind=True)
+    def hold_and_retry(self, name):
+        wait(name)
+        if not self.request.retries:
+            raise self.retry(countdown=0, queue="build:default")
 
     @task(bind=True)
     def flaky(self):

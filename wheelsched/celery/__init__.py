@@ -5,7 +5,8 @@ broadcast queues use the node's in-memory broadcasts instead. `transport.py` and
 decides where a message goes, and `polling.py` has the threads that receive messages.
 
 kombu tells a broker that a message was acknowledged, but not how its task ended. A Celery worker therefore also gets a bootstep
-(`worker.py`), which follows each task through the pool (`execution.py`) and keeps cancellations and revocations in step (`revocation.py`).
+(`worker.py`), which starts tasks when the pool has room (`starter.py`), follows each one through the pool (`execution.py`), and keeps
+cancellations and revocations in step (`revocation.py`).
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ try:
     from celery import signals
     from kombu.transport import TRANSPORT_ALIASES
 except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(f"wheelsched.celery needs Celery 5.6 or later ({error}); run pip install celery", name=error.name) from error
+    raise ModuleNotFoundError(f"wheelsched.celery needs Celery 5.4 or later ({error}); run pip install celery", name=error.name) from error
 
 from wheelsched.celery.compatibility import UnsupportedFeature, uses_wheelsched
 

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import os
+import time
 import weakref
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final
@@ -11,12 +16,13 @@ from typing import Any, Final
 from celery.exceptions import ImproperlyConfigured
 from kombu.utils.url import parse_url
 
-from wheelsched.celery.compatibility import UnsupportedFeature
+from wheelsched.celery.compatibility import UnsupportedFeature, is_in_task
 from wheelsched.client import Backoff, Client
 from wheelsched.client.access import Access
 from wheelsched.client.blocking import BlockingTransport
+from wheelsched.client.transport import Answer, Repeat
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
-from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN
+from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, TIMEOUT_S_LONG, TIMEOUT_S_MAX
 
 DEFAULT_PORT: Final = 8080
 # These errors pass without anyone's help, for example when an election ends.
@@ -25,13 +31,46 @@ _LEASE_S_DEFAULT: Final = 30.0
 # Enough tries to outlast a failover. Celery's `task_publish_retry_policy` repeats the whole series.
 _RETRIES: Final = 8
 _BACKOFF: Final = Backoff(initial_s=0.1, cap_s=1.0)
+# How long a request may take without `socket_timeout`. A task waits longer, because it would fail after having done its work.
+_REQUEST_S: Final = 10.0
+_REQUEST_IN_TASK_S: Final = 300.0
+_BRIEF_S: Final = 5.0
+# Airflow gives a publish one second, in a new process that cannot know which node is silent. This leaves time for a second node.
+_FIRST_TRY_S: Final = 0.4
+# Redis's timeouts do not count the time that a large message spends in transfer, so ours grow with its size.
+_TRANSFER_BYTES_PER_S: Final = 1024 * 1024
 
+# The seconds and the number of retries that each request of the current thread or greenlet gets.
+_limits: ContextVar[tuple[float, int] | None] = ContextVar("wheelsched_request_limits", default=None)
 _transports: weakref.WeakSet[BlockingTransport] = weakref.WeakSet()
+
+
+@contextmanager
+def _limited(seconds: float, retries: int) -> Iterator[None]:
+    token = _limits.set((seconds, retries))
+    try:
+        yield
+    finally:
+        _limits.reset(token)
+
+
+class _LimitedTransport(BlockingTransport):
+    """Applies the limits of `Broker.within` and `Broker.briefly`, and under them soon repeats a slow request on another node."""
+
+    async def call(self, method: str, path: str, **options: Any) -> Answer:
+        if (limits := _limits.get()) is not None:
+            seconds, options["retries"] = limits
+            transfer_s = len(options.get("body") or b"") / _TRANSFER_BYTES_PER_S
+            options["until_s"] = time.monotonic() + seconds + transfer_s
+            # Each try of an upload stores another blob.
+            if self._has_fallback and path != "/v1/blobs" and options.get("repeat", Repeat.ALWAYS) is Repeat.ALWAYS:
+                options["first_try_s"] = _FIRST_TRY_S + transfer_s
+        return await super().call(method, path, **options)
 
 
 @dataclass(frozen=True, slots=True)
 class Broker:
-    """How to reach a cluster. It is sent to pool processes, so it holds only plain values."""
+    """How to reach a cluster. `request_s` and `connect_s` are the application's timeouts, and `attempt_s` is each job's `timeout_s`."""
 
     urls: tuple[str, ...]
     token: str | None = field(repr=False)
@@ -40,6 +79,9 @@ class Broker:
     ca_file: str | None
     cert_file: str | None
     lease_s: float
+    request_s: float | None
+    connect_s: float | None
+    attempt_s: float
 
     @classmethod
     def of(cls, connection: Any, *, is_secure: bool) -> Broker:
@@ -65,24 +107,41 @@ class Broker:
             token=first["password"] or None,
             tenant=(first["virtual_host"] or "").strip("/") or None,
             lease_s=lease_s,
+            request_s=_seconds(options, "socket_timeout"),
+            connect_s=_seconds(options, "socket_connect_timeout") or _seconds(options, "socket_timeout"),
+            attempt_s=min(max(_seconds(options, "visibility_timeout") or 0, TIMEOUT_S_LONG), TIMEOUT_S_MAX),
             **files,
         )
 
     @property
     def client(self) -> Client:
         """The client that all threads of this process share."""
-        return _shared_client(self, 30.0, _RETRIES)
+        return _shared_client(self)
 
-    @property
-    def quick_client(self) -> Client:
-        """A shared client that tries each node once, for requests that are not worth a wait."""
-        return _shared_client(self, 5.0, len(self.urls) - 1)
+    def within(self, timeout_s: float | None = None) -> AbstractContextManager[None]:
+        """Limit each request in the block, with its retries, to `timeout_s` or else to the application's timeout."""
+        return _limited(timeout_s or self.request_s or (_REQUEST_IN_TASK_S if is_in_task() else _REQUEST_S), _RETRIES)
+
+    def briefly(self, timeout_s: float | None = None) -> AbstractContextManager[None]:
+        """Let each request in the block go around the nodes once, because it is not worth a wait or its caller will retry."""
+        return _limited(timeout_s or _BRIEF_S, len(self.urls) if len(self.urls) > 1 else 0)
 
     def new_client(self, *, timeout_s: float = 30.0, retries: int = _RETRIES) -> Client:
         """Return a client with connections of its own. Closing it interrupts its long poll."""
-        transport = BlockingTransport(self.urls, timeout_s=timeout_s, retries=retries, backoff=_BACKOFF, access=_access(self))
+        transport = _LimitedTransport(self.urls, timeout_s=timeout_s, retries=retries, backoff=_BACKOFF, access=_access(self))
         _transports.add(transport)
         return Client(transport=transport)
+
+
+def _seconds(options: dict[str, Any], name: str) -> float | None:
+    """Return an option that is a duration, or None if it is unset or zero. Applications often pass on the text of a variable."""
+    try:
+        seconds = float(options.get(name) or 0)
+    except (TypeError, ValueError):
+        seconds = math.nan
+    if not seconds >= 0:
+        raise ImproperlyConfigured(f"the transport option {name} is {options[name]!r}; it must be a positive number of seconds")
+    return seconds or None
 
 
 def _http_url(host: str | None, port: int | None, is_secure: bool) -> str:
@@ -98,8 +157,8 @@ def _access(broker: Broker) -> Access:
 
 
 @lru_cache(maxsize=64)
-def _shared_client(broker: Broker, timeout_s: float, retries: int) -> Client:
-    return broker.new_client(timeout_s=timeout_s, retries=retries)
+def _shared_client(broker: Broker) -> Client:
+    return broker.new_client()
 
 
 def _close_inherited_connections() -> None:

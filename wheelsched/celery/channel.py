@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import logging
 import os
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -19,21 +18,21 @@ from msgspec import Raw
 
 from wheelsched.celery import messages, revocation
 from wheelsched.celery.broker import TEMPORARY, Broker
-from wheelsched.celery.compatibility import UnsupportedFeature
+from wheelsched.celery.compatibility import UnsupportedFeature, is_in_task
 from wheelsched.celery.consumer import Callback, JobConsumer
+from wheelsched.celery.events import EventSender
 from wheelsched.celery.messages import Envelope, Message
 from wheelsched.celery.polling import Subscription, control_subscriptions
 from wheelsched.celery.routing import Routing, channel_of, is_control
-from wheelsched.core.errors import NotFound, PayloadTooLarge, WheelschedError
-from wheelsched.core.limits import PAGE_MAX
+from wheelsched.client import JobOptions
+from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, JobFinished, NotFound, PayloadTooLarge, WheelschedError
+from wheelsched.core.limits import PAGE_MAX, TIMEOUT_S_LONG
 from wheelsched.core.names import valid_name
 from wheelsched.core.placed_keys import new_key
 
 log = logging.getLogger("wheelsched.celery")
 
 _WAITING: Final = ("SCHEDULED", "QUEUED", "RETRYING")
-# After an event could not be sent, further ones are dropped for this long. Each try would block the worker's event loop.
-_EVENT_PAUSE_S: Final = 2.0
 
 
 class BrokerUnavailable(ConnectionError):
@@ -67,7 +66,7 @@ class Channel(virtual.Channel):
         self._queues: dict[str, str] = {}  # by consumer tag
         self._subscriptions: dict[str, list[Subscription]] = {}  # by consumer tag
         self._cursors: dict[str, dict[str, str]] = {}  # by queue and exchange: where a subscription will begin
-        self._events_paused_until_s = 0.0
+        self._events = EventSender(self._broker)
 
     @property
     def jobs(self) -> JobConsumer:
@@ -101,7 +100,7 @@ class Channel(virtual.Channel):
             self._cursors.setdefault(queue, {})[exchange] = self._cursor_now(exchange)
 
     def _cursor_now(self, exchange: str) -> str:
-        with kombu_errors():
+        with kombu_errors(), self._broker.within():
             return self._broker.client.broadcasts.poll(channel_of(exchange), from_="now").next_cursor
 
     def _is_subscriber(self, queue: str, exchange: str) -> bool:
@@ -125,7 +124,7 @@ class Channel(virtual.Channel):
             self.connection.client.declared_entities.clear()  # kombu would not declare the queue again otherwise.
 
     def _size(self, queue: str) -> int:
-        with kombu_errors():
+        with kombu_errors(), self._broker.within():
             try:
                 return sum(self._broker.client.queues.get(valid_name(queue)).depth.get("QUEUED", {}).values())
             except NotFound:
@@ -150,13 +149,15 @@ class Channel(virtual.Channel):
     def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **options: Any) -> None:
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
         if self._routing.is_events(exchange):
-            self._publish_event(message, exchange)
+            self._events.send(channel_of(exchange), messages.to_payload(message))
             return
-        with kombu_errors():
+        with kombu_errors(), self._broker.within(options.get("timeout")):
             if self._routing.is_internal(exchange):
+                # A worker must be able to learn of a revocation by the time that it sees the cancellation.
+                revoked_keys = revocation.store(self._broker.client, message) if is_control(exchange) else ()
                 self._broker.client.broadcasts.publish(channel_of(exchange), messages.to_payload(message))
-                if is_control(exchange):
-                    revocation.cancel_revoked(self._broker.client, message)
+                for job_key in revoked_keys:
+                    self._broker.client.jobs.change_many("cancel", job_key=job_key)
                 return
             queues = self._route(message, exchange, routing_key)
             stored = [queue for queue in queues if not (exchange and self._is_subscriber(queue, exchange))]
@@ -184,18 +185,28 @@ class Channel(virtual.Channel):
         # kombu passes the same properties to each of its tries, so a try with an unknown outcome cannot lead to a second job.
         keys = message["properties"].setdefault(messages.KEY_PROPERTY, {})
         job["idempotency_key"] = keys.setdefault(queue, new_key(""))
-        self._broker.client.jobs.create(valid_name(queue), payload, **job)
+        try:
+            self._create_job(valid_name(queue), payload, job)
+        except PayloadTooLarge as error:
+            if is_in_task() and "job_key" in job:  # Celery catches the error if the message is a chord's body, so no task would fail.
+                self._leave_dead_letter(valid_name(queue), job, error.detail)
+            raise
 
-    def _publish_event(self, message: Envelope, exchange: str) -> None:
-        if time.monotonic() >= self._events_paused_until_s:
-            try:
-                self._broker.quick_client.broadcasts.publish(channel_of(exchange), messages.to_payload(message))
-            except WheelschedError as error:
-                if not self._events_paused_until_s:
-                    log.warning("Celery's events are dropped until wheelsched accepts them again: %s", error.detail)
-                self._events_paused_until_s = time.monotonic() + _EVENT_PAUSE_S
-            else:
-                self._events_paused_until_s = 0.0
+    def _leave_dead_letter(self, queue: str, job: JobOptions, reason: str) -> None:
+        """Create one job in place of a task that was too large, however often Celery tries. The idempotency key is scoped to the task."""
+        with suppress(IdempotencyKeyReused, JobFinished):
+            payload = messages.unsent_payload(reason)
+            self._broker.client.jobs.create(queue, payload, job_key=job["job_key"], labels=job["labels"], idempotency_key="unsent")
+
+    def _create_job(self, queue: str, payload: bytes, job: JobOptions) -> None:
+        job["timeout_s"] = self._broker.attempt_s
+        try:
+            self._broker.client.jobs.create(queue, payload, **job)
+        except InvalidRequest as error:
+            if "timeout_s" not in error.detail:
+                raise
+            job["timeout_s"] = TIMEOUT_S_LONG  # Nodes before 0.4.0 accept no more.
+            self._broker.client.jobs.create(queue, payload, **job)
 
     # Consuming
 
@@ -263,6 +274,7 @@ class Channel(virtual.Channel):
                 self.basic_cancel(consumer_tag)
             if self._jobs is not None:
                 self._jobs.close()
+            self._events.flush()
         super().close()
 
 

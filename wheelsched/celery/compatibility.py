@@ -10,9 +10,10 @@ import celery
 from celery.exceptions import ImproperlyConfigured
 
 DRIVER: Final = "wheelsched"
-_RELEASE_MIN: Final = (5, 6)
+_RELEASE_MIN: Final = (5, 4)
 TRANSPORT_NAMES: Final = (
     "celery._state:_get_active_apps",
+    "celery._state:get_current_worker_task",
     "kombu.transport.virtual:Channel._lookup",
     "kombu.transport.base:to_rabbitmq_queue_arguments",
 )
@@ -21,9 +22,10 @@ WORKER_NAMES: Final = (
     "celery.worker.control:Panel.data",
     "celery.worker.request:Request._already_cancelled",
     "celery.worker.request:Request._already_revoked",
+    "celery.worker.request:Request._apply_result",
     "celery.worker.request:Request._eta",
     "celery.worker.request:Request.on_reject.fset",
-    "celery.worker.state:active_requests",
+    "celery.worker.state:reserved_requests",
     "celery.worker.state:revoked",
     "celery.worker.state:task_ready",
 )
@@ -37,19 +39,25 @@ class UnsupportedFeature(ImproperlyConfigured):
 def check_names(names: tuple[str, ...]) -> None:
     """Raise `UnsupportedFeature` if the installed Celery is too old, or lacks one of `names`."""
     if tuple(celery.VERSION[:2]) < _RELEASE_MIN:
-        raise UnsupportedFeature(f"wheelsched needs Celery 5.6 or later, but {celery.__version__} is installed; upgrade Celery")
+        raise UnsupportedFeature(f"wheelsched needs Celery 5.4 or later, but {celery.__version__} is installed; upgrade Celery")
     for name in names:
         try:
             pkgutil.resolve_name(name)
         except (ImportError, AttributeError):
             raise UnsupportedFeature(
-                f"Celery {celery.__version__} does not have {name}, which wheelsched needs; use Celery 5.6 or 5.7, or upgrade wheelsched"
+                f"Celery {celery.__version__} does not have {name}, which wheelsched needs; use Celery 5.4 to 5.7, or upgrade wheelsched"
             ) from None
 
 
 def uses_wheelsched(connection: Any) -> bool:
     """Return whether a kombu connection leads to wheelsched."""
     return bool(connection.get_transport_cls().driver_type == DRIVER)
+
+
+def is_in_task() -> bool:
+    """Return whether the caller is a task that a worker is running, or Celery's own code that sends such a task's successors."""
+    task = celery._state.get_current_worker_task()
+    return task is not None and not task.request.is_eager
 
 
 def find_application(connection: Any) -> Any:
@@ -61,7 +69,7 @@ def find_application(connection: Any) -> Any:
     apps.sort(key=lambda app: app != celery.current_app)
     for app in apps:
         for other in (app.connection_for_write(), app.connection_for_read()):
-            if other.transport_cls == connection.transport_cls and _location(other) == _location(connection):
+            if other.get_transport_cls() is connection.get_transport_cls() and _location(other) == _location(connection):
                 return app
     return None
 

@@ -17,7 +17,8 @@ from wheelsched.celery.compatibility import UnsupportedFeature
 from wheelsched.celery.leases import Delivery, Leases
 from wheelsched.celery.messages import Message, describe_failure
 from wheelsched.celery.polling import Claimer, Inbox, control_subscriptions
-from wheelsched.client import ClaimedJob
+from wheelsched.client import ClaimedJob, blobs
+from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.core.names import valid_name
 from wheelsched.core.schemas.attempts import CLAIM_QUEUES_MAX
@@ -33,6 +34,8 @@ class JobConsumer:
 
     Attributes:
         worker: The name under which jobs are claimed.
+        after_claim: Set by a Celery worker, and called in the claiming thread with each batch of deliveries. It may release them.
+        free_slots: Set by a Celery worker. It returns how many more tasks could start now, or None if tasks may be prefetched.
         before_delivery: Set by a Celery worker, and called with each delivery before its consumer gets it. A worker's acknowledgement
             does not mean success, because outcomes come from its pool.
     """
@@ -44,6 +47,8 @@ class JobConsumer:
         self._order = order
         self.leases = Leases(broker)
         self.worker = f"{socket.gethostname()}-{os.getpid()}"
+        self.after_claim: Callable[[list[Delivery]], None] | None = None
+        self.free_slots: Callable[[], int | None] = lambda: None
         self.before_delivery: Callable[[Delivery], None] | None = None
         self.own_strategies: set[str] = set()  # tasks that run and acknowledge their messages themselves, as in celery-batches
         self._callbacks: dict[str, tuple[Callback, bool]] = {}  # by queue: the callback, and whether it sends no acknowledgements
@@ -72,6 +77,10 @@ class JobConsumer:
         self._callbacks.pop(queue, None)
         self._restart_claims()
 
+    def reconsider_claim(self) -> None:
+        """Replace the open claim, because it may ask for more jobs than there is now room for. Any thread may call this."""
+        self._inbox.put([self._restart_claims])
+
     def _restart_claims(self) -> None:
         if self._claimer is not None:
             self._claimer.stop()
@@ -93,13 +102,16 @@ class JobConsumer:
             self._claimer.start()
 
     def _room(self) -> int:
-        return min(self._prefetch_count - len(self._unacknowledged), CLAIM_JOBS_MAX) if self._prefetch_count else CLAIM_JOBS_MAX
+        room = min(self._prefetch_count - len(self._unacknowledged), CLAIM_JOBS_MAX) if self._prefetch_count else CLAIM_JOBS_MAX
+        if (free_slots := self.free_slots()) is None:
+            return room
+        return min(room, free_slots - sum(not each.is_delivered for each in self._unacknowledged.values()))
 
     def _wait_for_room(self) -> int:
         with self._room_changed:
             if not self._room_changed.wait_for(lambda: self._room() > 0, 1.0):
                 return 0
-            batch = min(self._prefetch_count // 2, CLAIM_JOBS_MAX)
+            batch = min(self._prefetch_count // 2, CLAIM_JOBS_MAX) if self.free_slots() is None else 1
             self._room_changed.wait_for(
                 lambda: self._room() >= batch or all(each.may_be_running for each in self._unacknowledged.values()), _LINGER_S
             )
@@ -107,6 +119,8 @@ class JobConsumer:
 
     def _on_jobs(self, names: dict[str, str], jobs: Sequence[ClaimedJob]) -> None:
         deliveries = [delivery for job in jobs if (delivery := self._receive(job, names[job.queue])) is not None]
+        if deliveries and self.after_claim is not None:
+            self.after_claim(deliveries)
         for delivery in deliveries:
             # `_deliver` would do this too, but a worker that is shutting down no longer drains its inbox.
             if delivery.queue not in self._callbacks:
@@ -121,15 +135,21 @@ class JobConsumer:
         """Take charge of a claimed job. Return its delivery, or None if it is not to be delivered now."""
         delivery = Delivery(job, queue, Message())
         self.leases.add(delivery)
+        is_worker, is_notice = self.before_delivery is not None, "revoked" in job.labels
+        if is_notice and not is_worker:  # `celery migrate` would turn it into a task that runs.
+            self.leases.complete(delivery, "cancelled")
+            return None
         try:
+            if job.payload_ref is not None and bytes(job.payload_raw) == b"null":  # The claim could not download it.
+                job = blobs.holding(job, self._broker.client.get_blob(job.payload_ref))
             delivery.message = message = messages.from_job(job, queue, self._channel)
         except Exception as error:  # kombu's JSON decoder runs the application's code for custom types.
-            if job.payload_ref is not None and bytes(job.payload_raw) == b"null":
-                self.leases.release(delivery, delay_s=5.0)  # The blob could not be downloaded.
+            if isinstance(error, WheelschedError) and not isinstance(error, NotFound):
+                self.leases.release(delivery, delay_s=5.0)
             else:
                 self.leases.complete(delivery, "fatal_failure", error=describe_failure("InvalidMessage", str(error)))
             return None
-        if message.staged_until is not None and not job.labels.get("revoked"):
+        if message.staged_until is not None and is_worker and not is_notice:
             # The node's clock decides, as it does for every other delay.
             left_s = (message.staged_until - job.lease_expires_at).total_seconds() + self._broker.lease_s
             if left_s > 0:
@@ -153,7 +173,13 @@ class JobConsumer:
             self.before_delivery(delivery)
         elif no_ack:
             self.acknowledge(delivery.message.delivery_tag)
-        callback(delivery.message)
+        try:
+            callback(delivery.message)
+        finally:
+            with self._room_changed:
+                delivery.is_delivered = True
+                if self.free_slots():
+                    self._room_changed.notify_all()
         return True
 
     def get(self, queue: str, *, no_ack: bool) -> Message | None:
@@ -201,9 +227,9 @@ class JobConsumer:
                 error = describe_failure(type(cause).__name__, str(cause), "".join(traceback.format_exception(cause)))
         self.leases.complete(delivery, "retryable_failure" if requeue else "fatal_failure", error=error)
 
-    def release(self, delivery: Delivery) -> None:
+    def release(self, delivery: Delivery, delay_s: float | None = None) -> None:
         self.make_room(delivery.message.delivery_tag)
-        self.leases.release(delivery)
+        self.leases.release(delivery, delay_s)
 
     def release_waiting(self) -> None:
         """Return every job whose task has not started. The others keep their leases until they end."""

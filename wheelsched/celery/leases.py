@@ -15,8 +15,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from wheelsched.celery.broker import TEMPORARY, Broker
-from wheelsched.celery.messages import Message
-from wheelsched.client import ClaimedJob, Completion, Heartbeat
+from wheelsched.celery.lease_keeper import LeaseKeeper
+from wheelsched.celery.messages import Message, job_key_of
+from wheelsched.client import ClaimedJob, Client, Completion, Heartbeat
 from wheelsched.core.errors import NotFound, QuotaExceeded, StaleLease, Unauthenticated, WheelschedError
 from wheelsched.core.schemas.enums import OutcomeName
 
@@ -25,6 +26,7 @@ log = logging.getLogger("wheelsched.celery")
 _FLUSH_S: Final = 10.0
 # The pause after each request of completions, in which a busy worker collects the next batch.
 _LINGER_S: Final = 0.01
+_OVERLONG_MARGIN_S: Final = 30.0
 _REPEATABLE: Final = (*TEMPORARY, QuotaExceeded, Unauthenticated)
 
 _all: weakref.WeakSet[Leases] = weakref.WeakSet()
@@ -36,9 +38,14 @@ class Delivery:
 
     Attributes:
         queue: Celery's name for the job's queue.
+        is_delivered: Its consumer has received it.
         is_dispatched: The task was given to the worker's pool, so its outcome comes from there and not from kombu's acknowledgement.
         may_be_running: The task may have started, so the job must not be given to another worker.
+        is_acknowledged: The node will not deliver the job again by itself.
         is_settled: Its outcome or release has been decided.
+        is_lost: The node has said that the lease has ended.
+        is_unconfirmed: The last heartbeat failed.
+        has_failed_chord: The job was redriven after a failure that Celery has reported to the task's chord.
         cancel_seen_s: When a heartbeat first showed that the job was cancelled.
     """
 
@@ -47,11 +54,20 @@ class Delivery:
     message: Message
     claimed_s: float = field(default_factory=time.monotonic)
     renewed_s: float = field(default_factory=time.monotonic)
+    is_delivered: bool = False
     is_dispatched: bool = False
     may_be_running: bool = False
+    is_acknowledged: bool = False
     is_settled: bool = False
     is_lost: bool = False
+    is_unconfirmed: bool = False
+    has_failed_chord: bool = False
     cancel_seen_s: float | None = None
+
+    @property
+    def job_key(self) -> str:
+        """The key under which the task is revoked. A job that was not sent by Celery has none of its own."""
+        return job_key_of(self.message.headers.get("id") or self.job.job_key)
 
 
 class Leases:
@@ -65,6 +81,7 @@ class Leases:
         self._changed = threading.Condition()
         self._unreported = 0
         self._is_closed = False
+        self.keeper: LeaseKeeper | None = None
         self.pid = os.getpid()
         _all.add(self)
         _start_native_thread(self._send_heartbeats)
@@ -72,6 +89,13 @@ class Leases:
 
     def add(self, delivery: Delivery) -> None:
         self._held[delivery.job.lease_token] = delivery
+        if self.keeper is not None:
+            self.keeper.keep(delivery.job.lease_token)
+
+    def _forget(self, token: str) -> Delivery:
+        if self.keeper is not None:
+            self.keeper.forget(token)
+        return self._held.pop(token)
 
     def deliveries(self) -> list[Delivery]:
         """Return the deliveries whose outcome is still open."""
@@ -106,7 +130,7 @@ class Leases:
         with self._changed:
             if not delivery.is_settled:
                 delivery.is_settled = True
-                self._held.pop(delivery.job.lease_token, None)
+                self._forget(delivery.job.lease_token)
 
     def _settle(self, delivery: Delivery) -> bool:
         if delivery.is_settled:
@@ -143,12 +167,22 @@ class Leases:
                 now_s = time.monotonic()
                 due = [each for each in list(self._held.values()) if not each.is_lost and now_s - each.renewed_s >= lease_s / 3]
                 for delivery, lease in zip(due, client.heartbeat_many([Heartbeat(each.job.lease_token) for each in due]), strict=True):
+                    delivery.is_unconfirmed = isinstance(lease, WheelschedError)
                     if isinstance(lease, WheelschedError):
                         delivery.is_lost = isinstance(lease, StaleLease | NotFound)
                         continue
                     delivery.renewed_s = now_s
                     if lease.cancel_requested and delivery.cancel_seen_s is None:
                         delivery.cancel_seen_s = time.monotonic()
+                self._acknowledge_overlong(client)
+
+    def _acknowledge_overlong(self, client: Client) -> None:
+        """Acknowledge running tasks whose attempts are about to time out, so that they are not delivered again and can still succeed."""
+        soon_s = time.monotonic() + min(self._broker.lease_s, _OVERLONG_MARGIN_S)
+        running = [each for each in self.deliveries() if each.may_be_running and not (each.is_acknowledged or each.is_lost)]
+        overlong = [each for each in running if each.job.timeout_s and soon_s - each.claimed_s >= each.job.timeout_s]
+        for delivery, result in zip(overlong, client.acknowledge_many(each.job.lease_token for each in overlong), strict=True):
+            delivery.is_acknowledged |= not isinstance(result, WheelschedError)
 
     def _send_reports(self) -> None:
         client = self._broker.client
@@ -159,7 +193,8 @@ class Leases:
                         return
                     self._changed.wait(5.0)
                 completions, releases, self._completions, self._releases = self._completions, self._releases, [], []
-            results = zip(completions, client.complete_many(completions), strict=True)
+            with self._broker.briefly():
+                results = zip(completions, client.complete_many(completions), strict=True)
             completions = [completion for completion, result in results if not self._is_reported(completion.token, result)]
             while releases and self._try_release(*releases[-1]):
                 releases.pop()
@@ -183,7 +218,7 @@ class Leases:
         if isinstance(result, _REPEATABLE):
             return False
         with self._changed:
-            delivery = self._held.pop(token)
+            delivery = self._forget(token)
             self._unreported -= 1
         if isinstance(result, WheelschedError):
             log.warning("The outcome of task %s (%s) was not recorded: %s", delivery.message.task_id, delivery.job.job_id, result.detail)

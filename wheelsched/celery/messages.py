@@ -27,7 +27,7 @@ from msgspec import Raw
 
 from wheelsched.client import ClaimedJob, Job, JobOptions
 from wheelsched.client.encoding import decode, encode_json
-from wheelsched.core.limits import ATTEMPTS_MAX, DELAY_S_MAX, ERROR_BYTES_MAX, JOB_KEY_LENGTH_MAX, LABEL_VALUE_LENGTH_MAX, TIMEOUT_S_MAX
+from wheelsched.core.limits import ATTEMPTS_MAX, DELAY_S_MAX, ERROR_BYTES_MAX, JOB_KEY_LENGTH_MAX, LABEL_VALUE_LENGTH_MAX
 from wheelsched.core.schemas.enums import PriorityName
 
 # A longer delay than the node accepts is served in stages of this length.
@@ -61,6 +61,7 @@ class _Payload(msgspec.Struct, omit_defaults=True):
     args: Raw = Raw()
     kwargs: Raw = Raw()
     celery: _Rest | None = None
+    unsent: str | None = None  # why the message could not be stored
 
 
 _split_body: Final = msgspec.json.Decoder(tuple[Raw, Raw, Raw]).decode
@@ -115,7 +116,7 @@ def job_key_of(task_id: object) -> str:
 def to_job(envelope: Envelope, priority: PriorityName) -> tuple[bytes, JobOptions]:
     """Return the payload and options of the job for a message."""
     task = task_of(envelope)
-    options: JobOptions = {"retry": _RETRY, "timeout_s": TIMEOUT_S_MAX}
+    options: JobOptions = {"retry": _RETRY}
     if priority != "default":
         options["priority"] = priority
     if task.name is not None:
@@ -157,6 +158,11 @@ def to_payload(envelope: Envelope, task: str | None = None, staged_until: dateti
     return msgspec.json.encode(_Payload(task, celery=rest))
 
 
+def unsent_payload(reason: str) -> bytes:
+    """Return a payload that stands in for a message that was too large. A worker makes its job a dead letter."""
+    return msgspec.json.encode(_Payload(unsent=reason))
+
+
 def _dumps(value: Any) -> Raw:
     return Raw(kombu_json.dumps(value, allow_nan=False, separators=(",", ":")))
 
@@ -179,6 +185,8 @@ def from_job(job: ClaimedJob | Job, queue: str, channel: Any) -> Message:
     parsed = _parse(job.payload_raw)
     if parsed.celery is not None:
         return _message(parsed, parsed.celery, channel)
+    if parsed.unsent is not None:
+        raise ValueError(f"a worker could not send this task, and its arguments were not kept: {parsed.unsent}")
     # The console's forms put the name in the label. Any other field of the payload would be an argument that the task never gets.
     if parsed.task is None and (job.payload or {}).keys() <= {"args", "kwargs"}:
         parsed.task = job.labels.get("task")

@@ -116,6 +116,19 @@ class Poller(ABC):
                 failures = 0
 
 
+class Periodic(Poller):
+    """Calls `read` at once, and then at an interval."""
+
+    def __init__(self, broker: Broker, name: str, read: Callable[[], None], interval_s: float) -> None:
+        super().__init__(broker, name)
+        self._read = read
+        self._interval_s = interval_s
+
+    def _poll(self) -> None:
+        self._read()
+        self._stopped.wait(self._interval_s)
+
+
 class Claimer(Poller):
     """Claims jobs from all of a channel's queues with one long poll.
 
@@ -169,10 +182,10 @@ class Subscription(Poller):
     def catch_up(self) -> None:
         """Wait a limited time until everything that was published before this call is in the inbox."""
         until_s = time.monotonic() + _CATCH_UP_S
-        with suppress(WheelschedError):
+        with suppress(WheelschedError), self._broker.briefly():
             while not self._stopped.is_set() and (left_s := until_s - time.monotonic()) > 0:
                 cursor = self._cursor
-                if not self._broker.quick_client.broadcasts.poll(self.channel, cursor=cursor, limit=1).messages:
+                if not self._broker.client.broadcasts.poll(self.channel, cursor=cursor, limit=1).messages:
                     return
                 with self._advanced:
                     if self._cursor == cursor:

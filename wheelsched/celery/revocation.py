@@ -1,6 +1,8 @@
 """Keeps Celery's revocations and wheelsched's cancellations in step.
 
-Celery keeps revocations in its workers' memory. The producer therefore also cancels the task's jobs, which is durable.
+Celery keeps revocations in its workers' memory. The producer therefore also cancels the task's jobs, and stores the revocation itself, as
+a job in `QUEUE` that waits until the revocation expires and is then skipped. From those jobs, workers learn which later messages to
+discard, such as a retry or the rest of a chain, and whether to terminate a running task.
 
 A job that is cancelled while it waits never reaches a worker, but Celery still has work to do: it stores the state REVOKED, fails the
 task's chord and sends `task_revoked`. So workers look for cancellations in the event feed, and enqueue a *notice* for each. A notice is a
@@ -11,8 +13,13 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
+import threading
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -23,13 +30,20 @@ from kombu.utils.functional import maybe_list
 from wheelsched.celery.broker import Broker
 from wheelsched.celery.messages import Envelope, is_published_task, job_key_of
 from wheelsched.celery.polling import Poller
-from wheelsched.client import Client, FeedEvent
+from wheelsched.client import Client, FeedEvent, Job
 from wheelsched.client.encoding import format_instant
-from wheelsched.core.errors import CursorExpired, Forbidden, IdempotencyKeyReused, InvalidRequest, NotFound
+from wheelsched.core.errors import CursorExpired, Forbidden, IdempotencyKeyReused, InvalidRequest, NotFound, QuotaExceeded
 from wheelsched.core.names import valid_name
 
 log = logging.getLogger("wheelsched.celery")
 
+QUEUE: Final = "celery.revocations"
+_KEPT: Final = timedelta(days=7)
+_KEYS_PER_JOB: Final = 50
+# As many as Celery itself remembers.
+_KEYS_MAX: Final = 50_000
+# Each read overlaps the previous one by this much, because the nodes' clocks differ and a write takes time.
+_OVERLAP: Final = timedelta(seconds=10)
 _CHECK_S: Final = 2.0
 # How far back a worker looks if no other worker of its queues has been running.
 _LOOK_BACK: Final = timedelta(hours=1)
@@ -37,13 +51,77 @@ _LOOK_BACK: Final = timedelta(hours=1)
 _UNHANDLED: Final = ("released", "lease_expired", "timed_out")
 
 
-def cancel_revoked(client: Client, command: Envelope) -> None:
-    """Cancel the jobs of the tasks that a remote control command revokes, unless it is meant only for certain workers."""
+class Revocation(msgspec.Struct):
+    """The payload of a stored revocation."""
+
+    job_keys: list[str]
+    terminate: bool = False
+    signal: str | int | None = None
+
+
+def store(client: Client, command: Envelope) -> list[str]:
+    """Store what a remote control command revokes, unless it is meant only for certain workers. Return the job keys of those tasks."""
     content_type = command["content-type"]
     body = loads(command["body"], content_type, command["content-encoding"], accept=[content_type])
-    if isinstance(body, dict) and body.get("method") in ("revoke", "terminate") and not (body.get("destination") or body.get("pattern")):
-        for task_id in maybe_list(body["arguments"].get("task_id")) or ():
-            client.jobs.change_many("cancel", job_key=job_key_of(task_id))
+    if not isinstance(body, dict) or body.get("method") not in ("revoke", "terminate") or body.get("destination") or body.get("pattern"):
+        return []
+    arguments = body["arguments"]
+    job_keys = [job_key_of(task_id) for task_id in maybe_list(arguments.get("task_id")) or ()]
+    terminate = body["method"] == "terminate" or bool(arguments.get("terminate"))
+    try:
+        for start in range(0, len(job_keys), _KEYS_PER_JOB):
+            revocation = Revocation(job_keys[start : start + _KEYS_PER_JOB], terminate, arguments.get("signal"))
+            client.jobs.create(QUEUE, msgspec.json.encode(revocation), delay_s=_KEPT, start_deadline_s=1)
+    except (Forbidden, QuotaExceeded) as error:  # A tenant that is over its quota must still be able to cancel jobs.
+        log.warning("The revocation was not stored, so it reaches only existing jobs and running workers: %s", error.detail)
+    return job_keys
+
+
+class StoredRevocations:
+    """A worker's copy of the stored revocations. It has all that were made before `read_s`, a time on the monotonic clock."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._by_key: dict[str, tuple[Revocation, datetime]] = {}  # with their expiry, oldest first
+        self._from_at: datetime | None = None
+        self._reading = threading.Lock()
+        self._has_warned = False
+        self.read_s = -math.inf
+
+    def get(self, job_key: str) -> Revocation | None:
+        found = self._by_key.get(job_key)
+        return found[0] if found and (self._from_at is None or found[1] > self._from_at - _KEPT) else None
+
+    def read(self, since_s: float, node_time: datetime | None = None) -> None:
+        """Fetch new revocations, unless that was done after `since_s`. `node_time` is a time that the node's clock has passed."""
+        with self._reading:
+            if self.read_s > since_s:
+                return
+            began_s = time.monotonic()
+            for job in reversed(self._newest_jobs()):
+                with suppress(msgspec.DecodeError):  # Anyone can put a job in the queue.
+                    self._add(msgspec.json.decode(job.payload_raw, type=Revocation), job.fire_at)
+            for job_key in list(islice(self._by_key, max(len(self._by_key) - _KEYS_MAX, 0))):
+                del self._by_key[job_key]
+            self.read_s = began_s
+            if node_time is not None:
+                self._from_at = node_time + _KEPT - _OVERLAP
+
+    def _newest_jobs(self) -> list[Job]:
+        jobs = self._broker.client.jobs.iterate(queue=QUEUE, status="SCHEDULED", from_at=self._from_at, order="desc")
+        try:
+            with self._broker.briefly():
+                return list(islice(jobs, _KEYS_MAX))
+        except Forbidden as error:
+            if not self._has_warned:
+                log.warning("Stored revocations cannot be read, so they apply only to jobs that existed at the time: %s", error.detail)
+            self._has_warned = True
+            return []
+
+    def _add(self, revocation: Revocation, expires_at: datetime) -> None:
+        for job_key in revocation.job_keys:
+            earlier = self.get(job_key)
+            self._by_key[job_key] = earlier if earlier and earlier.terminate and not revocation.terminate else revocation, expires_at
 
 
 class _FeedPage(msgspec.Struct):

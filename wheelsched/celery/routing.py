@@ -26,6 +26,8 @@ _UNSUPPORTED_ARGUMENTS: Final = (
     "x-dead-letter-exchange",
     "x-single-active-consumer",
 )
+_REDIS_PRIORITY_MAX: Final = 9
+_MOST_URGENT_FIRST: Final[tuple[PriorityName, ...]] = ("critical", "default", "bulk")
 _is_uuid: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}").fullmatch
 
 
@@ -48,8 +50,8 @@ class Routing:
         self._order = options.get("priority_order")
         if self._order not in (None, "redis", "rabbitmq"):
             raise ImproperlyConfigured(f'the transport option priority_order is {self._order!r}; it must be "redis" or "rabbitmq"')
-        self._default_priority = options.get("default_priority", (app and app.conf.task_default_priority) or 0)
-        if not isinstance(self._default_priority, int):
+        self._default_priority = options.get("default_priority", (app and app.conf.task_default_priority) or None)
+        if not isinstance(self._default_priority, int | None):
             raise ImproperlyConfigured(f"the default priority is {self._default_priority!r}; it must be an integer")
         self.temporary_queues: set[str] = set()
 
@@ -79,15 +81,18 @@ class Routing:
                 raise UnsupportedFeature(f"the queue {queue!r} has the argument {name}, which wheelsched does not support; remove it")
 
     def priority_of(self, queue: str, priority: Any) -> PriorityName:
-        """Return whether a priority is more urgent than the application's default, less urgent, or the same.
+        """Return the class of a priority: its side of the application's default or, if there is none, its third of the range.
 
         Low numbers are urgent with Redis, and high numbers with RabbitMQ, where only a queue with `x-max-priority` has priorities.
         """
         try:
-            excess = int(priority) - self._default_priority
+            number = int(priority)
         except (TypeError, ValueError):
             return "default"
-        if excess == 0:
-            return "default"
-        order = self._order or ("rabbitmq" if "x-max-priority" in self._arguments.get(queue, ()) else "redis")
-        return "critical" if (excess > 0) == (order == "rabbitmq") else "bulk"
+        highest = self._arguments.get(queue, {}).get("x-max-priority")
+        if self._default_priority is None:
+            band = min(max(3 * number // (int(highest or _REDIS_PRIORITY_MAX) + 1), 0), 2)
+        else:
+            band = (number >= self._default_priority) + (number > self._default_priority)
+        order = self._order or ("redis" if highest is None else "rabbitmq")
+        return _MOST_URGENT_FIRST[band if order == "redis" else 2 - band]

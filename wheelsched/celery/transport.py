@@ -13,7 +13,7 @@ from kombu.transport import virtual
 from wheelsched import __version__
 from wheelsched.celery.broker import DEFAULT_PORT, Broker
 from wheelsched.celery.channel import BrokerUnavailable, Channel, kombu_errors
-from wheelsched.celery.compatibility import DRIVER, TRANSPORT_NAMES, check_names, find_application
+from wheelsched.celery.compatibility import DRIVER, TRANSPORT_NAMES, check_names, find_application, is_in_task
 from wheelsched.celery.polling import Inbox
 from wheelsched.celery.routing import Routing
 
@@ -56,8 +56,10 @@ class Transport(virtual.Transport):
 
     def establish_connection(self) -> Any:
         """Check that a node responds and accepts the token, which is what health checks expect of a connection."""
-        with kombu_errors():
-            self.broker.quick_client.request("GET", "/v1/session")
+        broker = self.broker
+        limits = broker.within(broker.connect_s) if is_in_task() else broker.briefly(broker.connect_s or self.client.connect_timeout)
+        with kombu_errors(), limits:
+            broker.client.request("GET", "/v1/session")
         return super().establish_connection()
 
     def declare_application_queues(self, channel: Any) -> None:

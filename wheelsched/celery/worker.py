@@ -7,6 +7,7 @@ import time
 import weakref
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -16,26 +17,33 @@ from celery.worker import state
 from celery.worker.consumer.mingle import Mingle
 from celery.worker.control import Panel
 
-from wheelsched.celery import messages
+from wheelsched.celery import messages, redrives
 from wheelsched.celery.broker import Broker
 from wheelsched.celery.compatibility import DRIVER, WORKER_NAMES, UnsupportedFeature, check_names
 from wheelsched.celery.consumer import JobConsumer
-from wheelsched.celery.execution import Execution
+from wheelsched.celery.execution import Execution, runs_in_worker_process
+from wheelsched.celery.lease_keeper import LeaseKeeper
 from wheelsched.celery.leases import Delivery
-from wheelsched.celery.revocation import CancellationWatcher
+from wheelsched.celery.polling import Periodic, Poller
+from wheelsched.celery.revocation import CancellationWatcher, StoredRevocations
 from wheelsched.celery.routing import RPC_BACKEND
+from wheelsched.celery.starter import Starter
+from wheelsched.core.errors import Forbidden, NotFound, WheelschedError
 from wheelsched.core.names import valid_name
 
 log = logging.getLogger("wheelsched.celery")
 
 _SCHEDULED_MAX: Final = 1_000
 _SCHEDULED_BYTES_MAX: Final = 400_000
-# `revoke` cancels a running job too, but must not terminate its task. Its broadcast has this long to arrive and say so.
-_REVOKE_GRACE_S: Final = 2.0
+# A busy worker reads the stored revocations this often. In between, it relies on their broadcasts.
+_REVOCATIONS_S: Final = 1.0
+_LIMITS_S: Final = 10.0
 
 check_names(WORKER_NAMES)
-# A new worker asks the others for their revocations, which cover the tasks of a chain that have not been sent yet.
+# A new worker asks the others for their revocations, which include those that were not stored.
 Mingle.compatible_transports.add(DRIVER)
+# Celery warns that it ignores this setting, which `WheelschedStep` honours instead.
+logging.getLogger("celery.worker.consumer.tasks").addFilter(lambda record: "Ignoring disable_prefetch" not in str(record.msg))
 
 
 class WheelschedStep(bootsteps.StartStopStep):
@@ -51,29 +59,48 @@ class WheelschedStep(bootsteps.StartStopStep):
         self._broker: Broker = consumer.conninfo.transport.broker
         self._consumers: list[JobConsumer] = []  # The last is current. The tasks of earlier ones may still be running.
         self._executions: weakref.WeakValueDictionary[Delivery, Execution] = weakref.WeakValueDictionary()
-        self._watcher: CancellationWatcher | None = None
+        self._conf = consumer.app.conf
+        self._controller = consumer.controller
+        self._revocations = StoredRevocations(self._broker)
+        self._may_prefetch = False  # until the queues are known to have no limits
+        self._keeper = LeaseKeeper(self._broker) if runs_in_worker_process(self._pool) else None
+        self._pollers: list[Poller] = []
         self._timer: Any = None
         self._pool_apply_async, self._pool.apply_async = self._pool.apply_async, self._apply_async
+        self._starter = Starter(self._broker, self._pool, self._pool_apply_async, self._controller.semaphore)
         consumer.wheelsched = self
 
     def start(self, consumer: Any) -> None:
         jobs: JobConsumer = consumer.task_consumer.channel.jobs
-        jobs.worker, jobs.before_delivery = consumer.hostname, _note_revocation
+        jobs.worker, jobs.before_delivery, jobs.free_slots = consumer.hostname, self._note_revocation, self._free_slots
+        jobs.after_claim, jobs.leases.keeper = partial(self._prepare, jobs), self._keeper
         jobs.own_strategies = {name for name, task in consumer.app.tasks.items() if task.Strategy != Task.Strategy}
         self._consumers = [*(earlier for earlier in self._consumers if earlier is not jobs and earlier.leases.deliveries()), jobs]
-        self._watcher = CancellationWatcher(self._broker, lambda: jobs.queues)
-        self._watcher.start()
-        self._timer = consumer.timer.call_repeatedly(1.0, self._revoke_cancelled)
+        if self._keeper is not None:
+            self._keeper.start()
+        self._starter.start(consumer.connection.transport.inbox)
+        self._pollers = [
+            CancellationWatcher(self._broker, lambda: jobs.queues),
+            Periodic(self._broker, "revocations", self._explain_cancellations, 0.5),
+        ]
+        if not self._conf.get("worker_disable_prefetch"):
+            self._pollers.append(
+                Periodic(self._broker, "queue limits", partial(self._read_limits, consumer.task_consumer, jobs), _LIMITS_S)
+            )
+        for poller in self._pollers:
+            poller.start()
+        self._timer = consumer.timer.call_repeatedly(1.0, self._check_tasks)
 
     def stop(self, consumer: Any) -> None:
         """Give prefetched tasks to other workers, without waiting for the running ones to end."""
-        if self._watcher is not None:
-            self._watcher.stop()
+        if self._pollers:
+            while self._pollers:
+                self._pollers.pop().stop()
             self._timer.cancel()
-            self._watcher = None
             jobs = self._consumers[-1]
             for queue in jobs.queues:
                 jobs.cancel(queue)
+            self._starter.stop()
             jobs.release_waiting()
 
     def shutdown(self, consumer: Any) -> None:
@@ -86,6 +113,8 @@ class WheelschedStep(bootsteps.StartStopStep):
                 else:
                     jobs.leases.abandon(delivery)
             jobs.leases.flush()
+        if self._keeper is not None:
+            self._keeper.stop()
 
     def _apply_async(self, target: Any, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         options |= {"args": args, "kwargs": kwargs}
@@ -93,30 +122,97 @@ class WheelschedStep(bootsteps.StartStopStep):
         message = getattr(request, "message", None)
         if not isinstance(message, messages.Message) or message.delivery is None:  # A broadcast task has no job.
             return self._pool_apply_async(target, **options)
-        delivery: Delivery = message.delivery
-        execution = self._executions[delivery] = Execution(request, delivery, message.channel.jobs, self._broker, options)
-        return execution.submit(self._pool, self._pool_apply_async, target)
+        execution = self._executions[message.delivery] = Execution(request, target, options, self._starter.on_end)
+        self._starter.add(execution)
+        return None
 
-    def _revoke_cancelled(self) -> None:
-        """Revoke the tasks whose jobs were cancelled in the console or through the API, and terminate those that are running."""
-        for delivery in [delivery for jobs in self._consumers for delivery in jobs.leases.deliveries()]:
-            if delivery.cancel_seen_s is None or time.monotonic() - delivery.cancel_seen_s < _REVOKE_GRACE_S:
-                continue
+    def _free_slots(self) -> int | None:
+        if self._may_prefetch:
+            return None
+        # An autoscaling pool grows only when it has more tasks than processes.
+        return int(self._controller.max_concurrency or self._starter.slot_count) - len(state.reserved_requests)
+
+    def _read_limits(self, task_consumer: Any, jobs: JobConsumer) -> None:
+        """Turn prefetching off while any queue has a limit, because the node applies limits to claims."""
+        may_prefetch = not any(self._has_limit(queue.name) for queue in list(task_consumer.queues))
+        was_prefetching, self._may_prefetch = self._may_prefetch, may_prefetch
+        if was_prefetching and not may_prefetch:
+            jobs.reconsider_claim()
+
+    def _has_limit(self, queue: str) -> bool:
+        try:
+            settings = self._broker.client.queues.get(valid_name(queue)).settings
+        except (NotFound, Forbidden):
+            return False
+        return settings.rate_per_s is not None or settings.max_concurrency is not None
+
+    def _prepare(self, jobs: JobConsumer, deliveries: list[Delivery]) -> None:
+        """Find out whether claimed tasks were revoked or redriven, and return their jobs if that is not possible."""
+        claimed_at = deliveries[0].job.lease_expires_at - timedelta(seconds=self._broker.lease_s)
+        try:
+            self._revocations.read(time.monotonic() - _REVOCATIONS_S, claimed_at)
+            with self._broker.briefly():
+                for delivery in deliveries:
+                    redrives.prepare(self._broker.client, delivery)
+        except WheelschedError as error:
+            log.warning("%d tasks will be delivered again, because they could not be checked: %s", len(deliveries), error.detail)
+            for delivery in deliveries:
+                jobs.release(delivery, delay_s=1.0)
+
+    def _note_revocation(self, delivery: Delivery) -> None:
+        job_key = delivery.job.labels.get("revoked")
+        if job_key or self._revocations.get(job_key := delivery.job_key):
+            state.revoked.add(delivery.message.headers.get("id", job_key))
+
+    def _deliveries(self) -> list[Delivery]:
+        return [delivery for jobs in self._consumers for delivery in jobs.leases.deliveries()]
+
+    def _explain_cancellations(self) -> None:
+        if seen_s := [delivery.cancel_seen_s for delivery in self._deliveries() if delivery.cancel_seen_s is not None]:
+            self._revocations.read(max(seen_s))
+
+    def _check_tasks(self) -> None:
+        """Act on what the heartbeats have shown."""
+        self._starter.fill_slots()  # The pool may have grown.
+        for delivery in self._deliveries():
             execution = self._executions.get(delivery)
-            task_id = delivery.message.task_id if execution is None else execution.request.id
-            if task_id is not None and task_id not in state.revoked:
-                state.revoked.add(task_id)
-                if execution is not None and delivery.may_be_running:
-                    log.info("Terminating task %s, because its job was cancelled", execution.request.humaninfo())
-                    with suppress(NotImplementedError):  # A thread cannot be terminated.
-                        execution.request.terminate(self._pool)
+            if delivery.cancel_seen_s is not None and delivery.cancel_seen_s < self._revocations.read_s:
+                self._revoke(delivery, execution)
+            if execution is not None and self._conf.worker_cancel_long_running_tasks_on_connection_loss:
+                self._cancel_if_lost(execution)
+
+    def _revoke(self, delivery: Delivery, execution: Execution | None) -> None:
+        """Revoke a task whose job was cancelled. Terminate it if it is running, unless the cause is a revocation without `terminate`."""
+        if (task_id := delivery.message.task_id if execution is None else execution.request.id) is None:
+            return
+        revocation = self._revocations.get(delivery.job_key)
+        should_terminate = revocation.terminate if revocation else task_id not in state.revoked
+        state.revoked.add(task_id)
+        if should_terminate and execution and execution.is_submitted and not (execution.is_stopping or execution.request._already_revoked):
+            execution.is_stopping = True
+            log.info("Terminating task %s, because its job was cancelled", execution.request.humaninfo())
+            with suppress(NotImplementedError):  # A thread cannot be terminated.
+                execution.request.terminate(self._pool, revocation and revocation.signal)
+
+    def _cancel_if_lost(self, execution: Execution) -> None:
+        """Stop a running task that the node may have given to another worker."""
+        delivery = execution.delivery
+        has_lapsed = delivery.is_lost or (delivery.is_unconfirmed and time.monotonic() - delivery.renewed_s >= self._broker.lease_s)
+        if has_lapsed and execution.is_accepted and not (delivery.is_acknowledged or execution.is_stopping):
+            execution.is_stopping = True
+            log.warning("Cancelling task %s, because its lease could not be renewed", execution.request.humaninfo())
+            if self._pool.is_green:
+                execution.interrupt()  # A greenlet can end before its request has noted why.
+            with suppress(NotImplementedError):
+                execution.request.cancel(self._pool)
 
     def scheduled(self, accept: Any) -> list[dict[str, Any]]:
         """Return the first delayed tasks in this worker's queues, in the form of `inspect scheduled`."""
         found: list[tuple[Any, str]] = []
         for queue in self._consumers[-1].queues:
-            jobs = self._broker.quick_client.jobs.iterate(queue=valid_name(queue), status=("SCHEDULED", "RETRYING"))
-            found += [(job, queue) for job in islice(jobs, _SCHEDULED_MAX)]
+            jobs = self._broker.client.jobs.iterate(queue=valid_name(queue), status=("SCHEDULED", "RETRYING"))
+            with self._broker.briefly():
+                found += [(job, queue) for job in islice(jobs, _SCHEDULED_MAX)]
         entries, size = [], 0
         for job, queue in sorted(found, key=lambda item: item[0].next_attempt_at or item[0].fire_at)[:_SCHEDULED_MAX]:
             if (entry := self._describe_scheduled(job, queue, accept)) is not None:
@@ -145,11 +241,6 @@ class WheelschedStep(bootsteps.StartStopStep):
         request = {"id": task_id, "name": name, "args": args, "kwargs": kwargs, "type": name, "hostname": self._consumers[-1].worker}
         request |= {"time_start": None, "acknowledged": False, "delivery_info": delivery_info, "worker_pid": None}
         return {"eta": eta.isoformat(), "priority": 6, "request": request}
-
-
-def _note_revocation(delivery: Delivery) -> None:
-    if job_key := delivery.job.labels.get("revoked"):
-        state.revoked.add(delivery.message.headers.get("id", job_key))
 
 
 def _clear_eta(request: Any, **_: Any) -> None:

@@ -1,5 +1,6 @@
 """The Celery transport without a worker: what it stores, how it routes, and what it rejects."""
 
+import socket
 import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
@@ -9,6 +10,7 @@ import kombu
 import kombu.pools
 import pytest
 from celery import Celery
+from celery.exceptions import ImproperlyConfigured
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
@@ -17,7 +19,7 @@ from tests.harness.links import free_ports
 from tests.harness.process import NodeProcess
 from wheelsched.celery import UnsupportedFeature, compatibility
 from wheelsched.celery.broker import Broker
-from wheelsched.client import Client
+from wheelsched.client import Client, transport
 from wheelsched.client.blocking import BlockingTransport
 from wheelsched.core.errors import OutcomeUnknown
 
@@ -75,7 +77,9 @@ def test_a_task_whose_id_is_not_a_valid_key_can_still_be_revoked(app, client):
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ({}, {None: "default", 0: "default", 9: "bulk"}),
+        ({}, {None: "critical", 0: "critical", 3: "critical", 4: "default", 6: "default", 7: "bulk", 9: "bulk", 99: "bulk"}),
+        ({"task_queue_max_priority": 10}, {None: "bulk", 3: "bulk", 5: "default", 10: "critical"}),
+        ({"broker_transport_options": {"default_priority": 0}}, {None: "default", 0: "default", 3: "bulk"}),
         ({"task_default_priority": 5}, {0: "critical", 5: "default", 9: "bulk"}),
         ({"task_default_priority": 5, "task_queue_max_priority": 10}, {0: "bulk", 5: "default", 9: "critical"}),
         ({"broker_transport_options": {"priority_order": "rabbitmq", "default_priority": 3}}, {2: "bulk", 3: "default", 4: "critical"}),
@@ -156,6 +160,34 @@ def test_lost_responses_create_one_job_even_when_kombu_retries(app, client, monk
     monkeypatch.setattr(BlockingTransport, "wait_s", lambda *_, **__: 0)
     assert only_job(client, app.send_task("t")).status == "QUEUED"
     assert len(lost) == 12
+
+
+@pytest.mark.parametrize(("visibility_timeout", "timeout_s"), [(None, 43_200), (60, 43_200), ("86400", 86_400), (10**9, 604_800)])
+def test_a_long_visibility_timeout_extends_an_attempt(app, client, visibility_timeout, timeout_s):
+    app.conf.broker_transport_options = {"visibility_timeout": visibility_timeout}
+    assert only_job(client, app.send_task("t")).timeout_s == timeout_s
+
+
+@pytest.mark.parametrize("value", [-1, "soon", [1]])
+def test_an_invalid_timeout_is_named_in_an_error(app, value):
+    app.conf.broker_transport_options = {"socket_timeout": value}
+    with pytest.raises(ImproperlyConfigured, match="socket_timeout"):
+        app.send_task("t")
+
+
+def test_a_new_producer_gives_a_silent_node_less_than_half_a_second(app, node, client, monkeypatch):
+    exchange, timeouts_s = BlockingTransport.exchange, []
+
+    async def record(self, address, request):
+        timeouts_s.append(request.timeout_s)
+        return await exchange(self, address, request)
+
+    monkeypatch.setattr(BlockingTransport, "exchange", record)
+    monkeypatch.setattr(transport, "first_index", lambda _count: 0)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        app.conf.broker_url = broker_url(f"http://127.0.0.1:{silent.getsockname()[1]}", node.url)
+        assert only_job(client, app.send_task("t")).status == "QUEUED"
+    assert timeouts_s[0] < 0.5
 
 
 def test_purge_deletes_waiting_and_delayed_tasks(app, client):
