@@ -191,11 +191,11 @@ def test_what_cannot_be_taken_over_names_the_entry(given: dict[str, Any], what: 
 
 
 def test_options_without_a_counterpart_are_told() -> None:
-    schedule = planned(options={"queue": {"name": "low prio"}, "priority": 9, "routing_key": "x", "time_limit": 90_000, "expires": "x"})
-    assert schedule.job_template["queue"].startswith("low-prio-") and schedule.job_template["timeout_s"] == 43_200
+    schedule = planned(options={"queue": {"name": "low prio"}, "priority": 9, "routing_key": "x", "time_limit": 900000, "expires": "x"})
+    assert schedule.job_template["queue"].startswith("low-prio-") and schedule.job_template["timeout_s"] == 604_800
     description = " ".join(schedule.warnings)
     assert all(
-        text in description for text in ("'low prio' is not a valid queue name", "priority, routing_key", "90000 s becomes", "expires 'x'")
+        text in description for text in ("'low prio' is not a valid queue name", "priority, routing_key", "900000 s becomes", "expires 'x'")
     )
     assert planned(options={"queue": "low prio"}).name == "a"
 

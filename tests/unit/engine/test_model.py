@@ -55,5 +55,6 @@ def test_random_stories_reach_every_move() -> None:
         seen |= story.moves
     # A discard leaves no job to be seen afterwards.
     reached = {(before, after) for before, _, after in seen} | {(before, Status.DISCARDED) for before in FINAL}
-    assert reached >= LEGAL, [(before.name, after.name) for before, after in sorted(LEGAL - reached)]
+    expected = LEGAL - {(Status.DEAD, Status.SUCCEEDED)}  # That needs an acknowledgement, which these stories never send.
+    assert reached >= expected, [(before.name, after.name) for before, after in sorted(expected - reached)]
     assert seen <= MOVES_SEEN
