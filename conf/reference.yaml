@@ -15,6 +15,8 @@ cluster:
   processes: 1
   # Limit on this node's total outgoing snapshot traffic, in MiB per second. (1 to 10,000)
   snapshot_mib_per_s: 50
+  # Move a node's replicas to other nodes once it has been down for this long. 0: never. (0 to 2,592,000)
+  replace_after_s: 1800
   # Stop a group while most of its standby copies are further behind than this. At least 5, or 0 for no limit. (0 to 3,600)
   standby_lag_max_s: 0
   # Newest data format that this node agrees to; it keeps a rollback possible. 0: no limit. (0 to 127)

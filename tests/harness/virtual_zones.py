@@ -74,6 +74,7 @@ class VirtualZones(VirtualRegions):
         self.founders = self.names
         self.groups = (*range(group_count), META_GROUP)
         self.held_back: set[str] = set()
+        self.replace_after_s = 0
         self._traffic = Traffic()
         patch.setattr(build, "RaftReplicaSettings", RaftReplicaSettings)
         self._count_messages(patch)
@@ -83,7 +84,7 @@ class VirtualZones(VirtualRegions):
 
     def settings(self, name: str) -> Settings:
         settings = super().settings(name)
-        cluster = replace(settings.cluster, format_max=1 if name in self.held_back else 0)
+        cluster = replace(settings.cluster, format_max=1 if name in self.held_back else 0, replace_after_s=self.replace_after_s)
         return replace(settings, cluster=cluster, node=replace(settings.node, zone=self.zone_of(name)))
 
     def _delay_s(self, sender: int, receiver: int) -> float:
@@ -152,10 +153,13 @@ class VirtualZones(VirtualRegions):
 
 
 @asynccontextmanager
-async def open_zones(node_count: int, group_count: int, *, seed: int = 0, held_back: bool = False) -> AsyncIterator[VirtualZones]:
+async def open_zones(
+    node_count: int, group_count: int, *, seed: int = 0, held_back: bool = False, replace_after_s: int = 0
+) -> AsyncIterator[VirtualZones]:
     """Run a settled cluster of the nodes n01, n02… in the zones a, b, c, a… With `held_back`, it stays at data format 1."""
     with pytest.MonkeyPatch.context() as patch:
         cluster = VirtualZones(patch, node_count, group_count, seed)
+        cluster.replace_after_s = replace_after_s
         cluster.held_back.update(cluster.names if held_back else ())
         try:
             await cluster.start(*cluster.names)

@@ -9,7 +9,9 @@ import pytest
 from tests.harness.calling import OK, REFUSED, Calling
 from tests.harness.socket_cluster import metrics_of
 from tests.harness.virtual_zones import open_zones
+from wheelsched.cli.callbacks import _cells
 from wheelsched.cluster.membership import node_health, planner, reconciler
+from wheelsched.core.ids import format_job_id
 from wheelsched.model.keys import META_GROUP
 
 pytestmark = pytest.mark.virtual_time
@@ -210,3 +212,78 @@ async def test_the_callbacks_of_a_node_without_egress_are_sent_by_the_others():
         assert "cannot connect to callback hosts" in (await degraded(cluster))["n01"]
         failed = {call.job_id for call in executors["n01"].calls}
         await cluster.until(lambda: failed <= {call.job_id for name in ("n02", "n03") for call in executors[name].calls}, "all_are_sent")
+
+
+async def test_one_tenants_unreachable_hosts_move_nothing_but_the_node_is_named():
+    hosts = [("default", "a.example"), ("default", "b.example"), ("other", "well.example"), ("third", "down.example")]
+
+    def is_blocked(name, host):
+        return host == "down.example" or (name == "n01" and host != "well.example")
+
+    async with open_zones(3, 3) as cluster, calling(cluster, hosts, is_blocked) as executors:
+        await assert_no_election(cluster, 12)
+        targets = (await cluster.call("n02", "GET", "/v1/targets"))["targets"]
+        assert [target["unreachable_from"] for target in targets] == [["n01"], ["n01"]]
+        assert _cells(targets[0])[1].endswith(" (unreachable from n01)")
+        job_id = next(call.job_id for call in executors["n01"].calls if call.host == "a.example")
+        reasons = (await cluster.call("n02", "GET", f"/v1/jobs/{format_job_id(job_id)}/waiting"))["reasons"]
+        assert "node n01 cannot connect to http://a.example:80" in reasons[-1]["detail"]
+
+
+async def test_a_host_that_goes_down_and_comes_back_is_blamed_on_no_node():
+    down = set()
+    async with open_zones(3, 3) as cluster, calling(cluster, [("default", "a.example")], lambda _, host: host in down):
+        for seconds in (3, 10, 10):
+            for _ in range(seconds):
+                await assert_no_election(cluster, 1)
+                assert not any("unreachable_from" in target for target in (await cluster.call("n02", "GET", "/v1/targets"))["targets"])
+            down ^= {"a.example"}
+
+
+# Dead nodes.
+
+
+def voters(info):
+    return {group["group"]: {replica["node"] for replica in group["replicas"] if replica["role"] == "voter"} for group in info["groups"]}
+
+
+def groups_on(info, name):
+    return {group for group, names in voters(info).items() if name in names}
+
+
+async def test_a_dead_nodes_replicas_are_replaced_so_that_a_second_death_stops_no_job():
+    async with open_zones(5, 4, replace_after_s=10) as cluster:
+        before = await cluster.settle("n05")
+        assert groups_on(before, "n01") & groups_on(before, "n03") - {"meta"}
+        await cluster.call("n05", "POST", "/v1/jobs:batch", {"jobs": [{"queue": "early"}] * 50})
+        await cluster.kill("n01")
+        await asyncio.sleep(8)
+        assert voters(await cluster.settle("n05")) == voters(before)
+        after = await cluster.settle("n05", lambda info: groups_on(info, "n01") <= {"meta"})
+        assert all(sorted(map(cluster.zone_of, names)) == ["a", "b", "c"] for group, names in voters(after).items() if group != "meta")
+        await cluster.kill("n03")
+        await asyncio.sleep(3)
+        await run_jobs(cluster, "n05", 100)
+        assert (await cluster.call("n05", "GET", "/v1/demand?queue=early"))["due"] == 50
+
+
+async def test_a_replaced_voter_of_the_meta_group_returns_without_a_command():
+    async with open_zones(6, 4, replace_after_s=3) as cluster:
+        meta = voters(await cluster.settle("n01"))["meta"]
+        spare = min(set(cluster.names) - meta)
+        dead = next(name for name in meta if cluster.zone_of(name) == cluster.zone_of(spare))
+        await cluster.kill(dead)
+        await cluster.settle(spare, lambda info: not groups_on(info, dead))
+        await cluster.start(dead)
+        await cluster.settle(spare, lambda info: len(groups_on(info, dead)) == 2)
+        await cluster.until(lambda: cluster.nodes[dead].readiness().ready, "it_is_ready")
+        await run_jobs(cluster, dead, 100)
+
+
+@pytest.mark.parametrize(("dead", "replace_after_s"), [("n03", 2), ("n01", 0)], ids=["alone in its zone", "turned off"])
+async def test_a_dead_node_keeps_its_replicas(dead, replace_after_s):
+    async with open_zones(4, 2, replace_after_s=replace_after_s) as cluster:
+        before = voters(await cluster.settle("n02"))
+        await cluster.kill(dead)
+        await asyncio.sleep(10)
+        assert voters(await cluster.settle("n02")) == before

@@ -41,7 +41,9 @@ def list_(session: CommandContext, state: TargetStateName | None, limit: int) ->
 
 def _cells(target: dict[str, Any]) -> tuple[object, ...]:
     numbers = (target["in_flight"], target["waiting"], target["failures"])
-    return (target["target"], target["state"], *numbers, target["next_probe_at"], short(target["last_error"]))
+    nodes = ", ".join(target.get("unreachable_from", ()))
+    state = target["state"] + (nodes and f" (unreachable from {nodes})")
+    return (target["target"], state, *numbers, target["next_probe_at"], short(target["last_error"]))
 
 
 @targets.command()

@@ -278,6 +278,7 @@ class Target(_Record, frozen=True, kw_only=True):
         target: The destination, as `scheme://host:port`.
         waiting: How many due jobs are waiting for this target.
         failures: The number of consecutive failures.
+        unreachable_from: The nodes that cannot connect to this target although others can.
     """
 
     target: str
@@ -287,6 +288,7 @@ class Target(_Record, frozen=True, kw_only=True):
     failures: int = 0
     last_error: str | None = None
     next_probe_at: datetime | None = None
+    unreachable_from: tuple[str, ...] = ()
 
 
 class SigningSecret(_Record, frozen=True, kw_only=True):

@@ -107,6 +107,9 @@ class ClusterSettings(_Section, frozen=True):
     snapshot_mib_per_s: Annotated[
         int, Meta(ge=1, le=10_000, description="Limit on this node's total outgoing snapshot traffic, in MiB per second.")
     ] = 50
+    replace_after_s: Annotated[
+        int, Meta(ge=0, le=2_592_000, description="Move a node's replicas to other nodes once it has been down for this long. 0: never.")
+    ] = 1_800
     standby_lag_max_s: Annotated[
         int,
         Meta(

@@ -211,6 +211,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
             roster=roster,
             standby_lag_max_s=settings.cluster.standby_lag_max_s,
             replication_factor=settings.cluster.replication_factor,
+            replace_after_s=settings.cluster.replace_after_s,
         )
         participant = PromotionParticipant(
             store,

@@ -180,7 +180,7 @@ class NodeComponents:
         self.complete_many = attempts.complete_many
 
         # Callbacks, blobs and backups.
-        self.targets = TargetHealthService(dispatcher.callbacks, leaders, clock)
+        self.targets = TargetHealthService(dispatcher.callbacks, leaders, clock, settings.node.id)
         self.signing = SigningKeyService(store, clock, leaders.propose_meta, leaders.catch_up)
         self.blobs = BlobService(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold)
         self.archive = dispatcher.purger if isinstance(dispatcher.purger, ArchivingPurger) else None
@@ -197,7 +197,7 @@ class NodeComponents:
         self.selections = BulkJobSelector(store, replicas, jobs, dispatcher.timetable, leaders)
         self.recent_jobs = RecentJobLister(store, jobs, leaders)
         self.job_search = JobSearchService(store, dispatcher.queues, jobs, leaders)
-        self.waits = WaitExplainer(dispatcher, jobs, queues, leaders, clock)
+        self.waits = WaitExplainer(dispatcher, jobs, queues, leaders, clock, settings.node.id)
         self.dead_letters = DeadLetterGrouper(dispatcher, jobs, queues, leaders)
         self.overviews = OverviewService(
             store,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import UNSET
+
 from wheelsched.api.codec import cursors
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import limits
@@ -60,6 +62,7 @@ def _target(view: CallbackTargetHealth) -> TargetInfo:
         failures=view.failures,
         last_error=view.last_error or None,
         next_probe_at=format_instant(view.next_probe_at_ms) if view.next_probe_at_ms >= 0 else None,
+        unreachable_from=list(view.unreachable_from) or UNSET,
     )
 
 

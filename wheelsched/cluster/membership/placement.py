@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from wheelsched.cluster.membership.failure_domains import UNCROWDED, FailureDomain, FailureDomainSpread
 from wheelsched.cluster.membership.initial_placement import META_VOTERS, meta_voter_count
 from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
+from wheelsched.cluster.membership.standby import STANDBY
 from wheelsched.model.cluster import GroupPlacementRow, MemberState, PendingReplicaChange
 from wheelsched.model.keys import META_GROUP
 
@@ -24,9 +25,9 @@ STANDBY_CHANGES_MAX: Final = CHANGES_MAX - 1
 def plan_changes(state: MembershipPlanInput, *, slots: int) -> list[GroupPlacementRow]:
     """Choose up to `slots` groups that should add, remove or move a replica now. Return their rows, each with its `change` set.
 
-    The meta group comes first. Next are the data groups that lack voters or must move a voter off a node, and then those whose voters could
-    be spread over more zones or machines. Replicas on standby nodes follow in the same order. Moves that only even out the nodes' load come
-    last.
+    The meta group comes first. Next are the data groups that lack voters or must move a voter off a node, those with a voter on a dead
+    node, and those whose voters could be spread over more zones or machines. Replicas on standby nodes follow in the same order. Moves that
+    only even out the nodes' load come last.
     """
     rows = dict(state.groups)
     planned: list[GroupPlacementRow] = []
@@ -51,8 +52,10 @@ def _wanted_changes(
     voters, copies = _ReplicaPlacer(state, rows, standby=False), _ReplicaPlacer(state, rows, standby=True)
     for side, choose in (
         (voters, voters.needed_voter_change),
+        (voters, voters.replacing_change),
         (voters, voters.spreading_change),
         (copies, copies.needed_copy_change),
+        (copies, copies.replacing_change),
         (copies, copies.spreading_change),
     ):
         for group in sorted(rows):
@@ -180,6 +183,13 @@ class _ReplicaPlacer:
             return PendingReplicaChange(free, as_learner=True)
         return None
 
+    def replacing_change(self, row: GroupPlacementRow) -> PendingReplicaChange | None:
+        """Return the change that replaces a data group's replica on a dead node, or None if it has none or no node can take it."""
+        if not self._state.long_absent or not (moves := _replacements(self._state, row.group, self._holders(row), self._free(row))):
+            return None
+        loads = self._loads()
+        return PendingReplicaChange(*min(moves, key=lambda move: (loads[move[0]], move)), as_learner=self._standby)
+
     def spreading_change(self, row: GroupPlacementRow) -> PendingReplicaChange | None:
         """Return the replica move that best spreads a data group over more zones or machines, or None if no move helps."""
         state, nodes = self._state, self._holders(row)
@@ -218,6 +228,18 @@ class _ReplicaPlacer:
                 if zone and len(gains) == len(held) and all(gain[FailureDomain.ZONE] < 0 for _, gain in gains):
                     unable.add(zone)
         return None
+
+
+def _replacements(state: MembershipPlanInput, group: int, nodes: Collection[int], free: Collection[int]) -> list[tuple[int, int]]:
+    """Return the pairs of (one of `free`, a dead one of `nodes`) whose swap leaves a group as well spread over zones and machines.
+
+    No operator has checked that there is room, so a node that is not ready, for example because its disk is nearly full, is left out.
+    """
+    if state.is_switching:
+        return []
+    dead = [node for node in nodes if state.is_dead(node, group)]
+    ready = [node for node in free if (health := state.reports[node].health) is None or set(health.reasons) <= {STANDBY}]
+    return [(enter, leave) for leave in dead for enter in ready if min(state.spread.gain(nodes, enter=enter, leave=leave)) >= 0]
 
 
 def _best_swaps(state: MembershipPlanInput, nodes: Collection[int], free: Collection[int]) -> list[tuple[int, int]]:
@@ -291,7 +313,7 @@ def _meta_change(state: MembershipPlanInput, row: GroupPlacementRow) -> PendingR
         return PendingReplicaChange(
             0, max(row.voters, key=lambda node: (spread.sharing(node, row.voters), node != leader, node)), force=True
         )
-    moves = _best_swaps(state, row.voters, spare)
+    moves = _replacements(state, META_GROUP, row.voters, spare) or _best_swaps(state, row.voters, spare)
     return PendingReplicaChange(*min(moves, key=lambda move: (move[1] == state.leader(row.group), move))) if moves else None
 
 

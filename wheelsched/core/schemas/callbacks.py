@@ -237,7 +237,7 @@ class SigningRotation(RequestModel, kw_only=True):
 
 class TargetInfo(ResponseModel, kw_only=True):
     """The health of a callback target, combined across all nodes. `failures` counts consecutive failures, and `waiting` counts the due jobs
-    that are waiting for this target.
+    that are waiting for this target. `unreachable_from` names the nodes that cannot connect to it although others can, if there are any.
     """
 
     target: str
@@ -247,6 +247,7 @@ class TargetInfo(ResponseModel, kw_only=True):
     failures: int
     last_error: str | None
     next_probe_at: Instant | None
+    unreachable_from: list[str] | UnsetType = UNSET
 
 
 class TargetPage(ResponseModel, kw_only=True):

@@ -27,6 +27,7 @@ class CallbackTargetHealth(msgspec.Struct, array_like=True, frozen=True, gc=Fals
 
     `target` is `scheme://host:port`, and `failures` counts consecutive failures.
     `next_probe_at_ms` is when the next trial request is due while the target's circuit breaker is open or slowed, and otherwise -1.
+    `unreachable_from` names the nodes that cannot connect to the target although another node can.
     """
 
     target: str
@@ -36,6 +37,7 @@ class CallbackTargetHealth(msgspec.Struct, array_like=True, frozen=True, gc=Fals
     failures: int
     last_error: str
     next_probe_at_ms: int
+    unreachable_from: tuple[str, ...] = ()
 
 
 TARGET_VIEWS: Final[Rpc[list[CallbackTargetHealth]]] = Rpc("target_views", tuple[str], list[CallbackTargetHealth], is_safe=True)
@@ -46,7 +48,8 @@ RESET_TARGET: Final[Rpc[CallbackTargetHealth | None]] = Rpc("reset_target", tupl
 class TargetHealthService:
     """Lists callback targets and resets their circuit breakers on all nodes."""
 
-    def __init__(self, callbacks: CallbackJobDispatcher, leaders: LeaderRouter, clock: Clock) -> None:
+    def __init__(self, callbacks: CallbackJobDispatcher, leaders: LeaderRouter, clock: Clock, node_name: str) -> None:
+        self._node_name = node_name
         self._callbacks = callbacks
         self._leaders = leaders
         self._clock = clock
@@ -87,7 +90,10 @@ class TargetHealthService:
         if breaker.state is BreakerState.OPEN or breaker.is_slowed:
             next_at_ms = self._clock.wall_ms() + max(breaker.opens_at_ms - self._callbacks.now_ms(), 0)
         waiting = sum(route.parked.count for route in host.routes.values())
-        return CallbackTargetHealth(host.name, int(breaker.state), host.in_flight, waiting, breaker.failures, host.last_error, next_at_ms)
+        unreachable_from = (self._node_name,) if self._callbacks.reachability.is_unreachable_here((tenant, host.name)) else ()
+        return CallbackTargetHealth(
+            host.name, int(breaker.state), host.in_flight, waiting, breaker.failures, host.last_error, next_at_ms, unreachable_from
+        )
 
     async def _reset_here(self, tenant: str, target: str) -> CallbackTargetHealth | None:
         found = self._callbacks.reset(tenant, target)
@@ -102,4 +108,5 @@ def _merge_views(views: Sequence[CallbackTargetHealth]) -> CallbackTargetHealth:
         in_flight=sum(view.in_flight for view in views),
         waiting=sum(view.waiting for view in views),
         next_probe_at_ms=min((view.next_probe_at_ms for view in views if view.next_probe_at_ms >= 0), default=-1),
+        unreachable_from=tuple(sorted(name for view in views for name in view.unreachable_from)),
     )

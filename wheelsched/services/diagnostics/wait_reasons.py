@@ -57,7 +57,10 @@ AHEAD: Final[Rpc[tuple[int, int]]] = Rpc("ahead", tuple[JobState], tuple[int, in
 class WaitExplainer:
     """Checks a job against everything that can delay it: its timing, pauses, limits, circuit breakers and the backlog."""
 
-    def __init__(self, dispatcher: Dispatcher, jobs: JobService, queues: QueueService, leaders: LeaderRouter, clock: Clock) -> None:
+    def __init__(
+        self, dispatcher: Dispatcher, jobs: JobService, queues: QueueService, leaders: LeaderRouter, clock: Clock, node_name: str
+    ) -> None:
+        self._node_name = node_name
         self._dispatcher = dispatcher
         self._jobs = jobs
         self._queues = queues
@@ -84,6 +87,16 @@ class WaitExplainer:
     async def _read_here(self, tenant: str, job_id: bytes) -> JobWaitExplanation | None:
         if (record := await self._jobs.read(tenant, job_id)) is None:
             return None
+        wait = await self._explain(tenant, record)
+        if wait is not None and wait.reasons and record.state.callback:
+            host = origin_of(decode_target(record.spec.target).url).name
+            if self._dispatcher.callbacks.reachability.is_unreachable_here((tenant, host)):
+                # This has no code of its own, because the node that asked may run a release that could not decode one.
+                code, detail = wait.reasons[-1]
+                wait.reasons[-1] = code, f"{detail}; node {self._node_name} cannot connect to {host}, although other nodes can"
+        return wait
+
+    async def _explain(self, tenant: str, record: JobRecord) -> JobWaitExplanation | None:
         state, status = record.state, record.status
         if status in FINAL or status in LEASED:
             return _wait(state, status, [] if status in FINAL else [("running", self._format_lease(record))])

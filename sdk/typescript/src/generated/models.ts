@@ -1728,7 +1728,8 @@ export interface SkippedInfo {
 
 /**
  * The health of a callback target, combined across all nodes. `failures` counts consecutive failures, and `waiting` counts the due
- * jobs that are waiting for this target.
+ * jobs that are waiting for this target. `unreachableFrom` names the nodes that cannot connect to it although others can, if there
+ * are any.
  */
 export interface TargetInfo {
   target: string;
@@ -1739,6 +1740,7 @@ export interface TargetInfo {
   lastError: string | null;
   /** An RFC 3339 timestamp with an offset or Z. */
   nextProbeAt: string | null;
+  unreachableFrom?: Array<string>;
 }
 
 export interface TargetPage {
