@@ -124,6 +124,8 @@ class Writer:
             self._change_input()
             self._change_input_of_running_tasks()
             self._start_late()
+            self._report_late()
+            self._store_blobs()
             self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(retry_on=(404, 409)))))
         for command in self._of_upkeep():
             self.enter(DATA, command)
@@ -161,6 +163,19 @@ class Writer:
             lease = self._start()
             self.enter(DATA, c.Acknowledge(*lease))
             self.enter(DATA, c.Acknowledge(*lease), end(lease), c.Acknowledge(*lease))
+
+    def _report_late(self) -> None:
+        """Report a success and a snooze, twice each, after an acknowledged attempt has expired."""
+        for end in (lambda lease: c.Complete(*lease, Outcome.SUCCEEDED, 0, b"", b"7"), lambda lease: c.ReleaseLease(*lease, delay_ms=1)):
+            lease = self._start()
+            self.enter(DATA, c.Acknowledge(*lease), c.ExpireAttempt(*lease, Outcome.LEASE_EXPIRED, 0))
+            self.enter(DATA, end(lease), end(lease))
+
+    def _store_blobs(self) -> None:
+        """Store a whole blob and part of another, and delete both, sending each command twice."""
+        puts = c.PutBlobPiece("a", "blob_1", 3, 0, b"abc"), c.PutBlobPiece("a", "blob_2", 200_000, 1, b"d")
+        for command in (*puts, c.DropBlob("a", "blob_2"), c.DropBlob("a", "blob_1")):
+            self.enter(DATA, command, command)
 
     def _checkpoint_and_log(self) -> None:
         """Store checkpoints and long logs in more runs than are kept. Add to the log after a timeout, then change and delete the job."""

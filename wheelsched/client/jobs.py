@@ -484,8 +484,8 @@ class Jobs:
 
         Args:
             queue: The queue to add the job to. A queue is created on first use.
-            payload: Any JSON value, or JSON that is already encoded as bytes. Above 64 KiB it is uploaded as a blob if the cluster has the
-                `blobs.url` setting. Otherwise the server's payload limit applies.
+            payload: Any JSON value, or JSON that is already encoded as bytes. Above 64 KiB it is uploaded as a blob. Above 4 MiB, a
+                cluster needs the `blobs.url` setting for that.
         """
         new = NewJob(queue, payload, **options)
         if len(body := new._encode()) > PAYLOAD_BYTES_DEFAULT:

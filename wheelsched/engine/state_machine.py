@@ -23,6 +23,7 @@ from wheelsched.engine import (  # noqa: F401 (importing a module registers its 
     promotion,
     purge,
     queues,
+    replicated_blobs,
     schedules,
     signing,
     tenants,

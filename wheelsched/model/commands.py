@@ -807,6 +807,25 @@ class NoteTokensUsed(Command, frozen=True, tag="used"):
     hour_ms: int
 
 
+@traits(RepeatSafety.SAFE, new_work=True, constant_work=True, since=4)
+class PutBlobPiece(Command, frozen=True, tag="blob"):
+    """Store one piece of a blob whose whole length is `size`."""
+
+    tenant: str
+    ref: str
+    size: int
+    index: int
+    data: bytes
+
+
+@traits(RepeatSafety.SAFE, constant_work=True, since=4)
+class DropBlob(Command, frozen=True, tag="dropblob"):
+    """Delete a blob from the replicated store. A blob has at most 32 pieces, and a sweep deletes one blob at a time."""
+
+    tenant: str
+    ref: str
+
+
 def _require_traits(base: type[Command]) -> None:
     """Raise `TypeError` if a subclass lacks `@traits`. A leader could write such a command, but no replica could decode it."""
     for kind in base.__subclasses__():

@@ -182,7 +182,7 @@ class NodeComponents:
         # Callbacks, blobs and backups.
         self.targets = TargetHealthService(dispatcher.callbacks, leaders, clock, settings.node.id)
         self.signing = SigningKeyService(store, clock, leaders.propose_meta, leaders.catch_up)
-        self.blobs = BlobService(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold)
+        self.blobs = BlobService(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold, lambda: self.upgrade.format)
         self.archive = dispatcher.purger if isinstance(dispatcher.purger, ArchivingPurger) else None
         self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
 
@@ -191,7 +191,7 @@ class NodeComponents:
         self.access = AccessControl(store, clock, settings, self.files, catch_up=leaders.catch_up, propose_later=propose_meta_later)
         self.tenants = TenantService(store, self.access, leaders, self.blobs.sweep, clock)
         self.audit = AuditLog(store, leaders)
-        self.quotas = QuotaEnforcer(leaders, self.access, dispatcher)
+        self.quotas = QuotaEnforcer(leaders, self.access, dispatcher, partial(self.blobs.replicated.stored_bytes, dispatcher.led))
 
         # Bulk selection and diagnostics.
         self.selections = BulkJobSelector(store, replicas, jobs, dispatcher.timetable, leaders)

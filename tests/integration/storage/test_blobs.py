@@ -170,13 +170,12 @@ async def test_a_large_payload_goes_as_a_blob_by_itself_and_its_key_still_holds(
         assert [ended.result for ended in await node.work_off(app)] == [True] * 3
 
 
-async def test_without_a_store_calls_name_the_setting(node: DirectNode) -> None:
+async def test_without_a_store_only_a_blob_above_4_mib_needs_the_setting(node: DirectNode) -> None:
     node.node.blobs.objects = None
-    for call in (node.client.put_blob(b"1"), node.client.get_blob("x")):
-        with pytest.raises(NotFound, match=r"blobs\.url"):
-            await call
-    with pytest.raises(PayloadTooLarge):
-        await node.client.jobs.create("q", LARGE)
+    job = await node.client.jobs.create("q", LARGE)
+    assert (await node.client.jobs.get(job.job_id)).payload == LARGE
+    with pytest.raises(PayloadTooLarge, match=r"blobs\.url"):
+        await node.client.jobs.create("q", "x" * 5_000_000)
 
 
 async def test_a_blob_is_its_tenants_alone_and_goes_with_it(tmp_path: Path) -> None:

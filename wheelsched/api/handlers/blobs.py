@@ -19,6 +19,8 @@ async def upload(node: Node, request: Request) -> Response:
     (by_content,) = request.query.get("by_content", ("false",))
     if by_content not in ("true", "false"):
         raise invalid("?by_content", f"by_content {shown(by_content)} must be true or false")
+    if node.blobs.objects is None:
+        await node.quotas.check_stored(request.tenant)
     ref, size = await node.blobs.put(request.tenant, request.pieces, by_content=by_content == "true")
     return Response(201, encode(BlobInfo(payload_ref=ref, size=size)), headers=(b"Location: /v1/blobs/%b\r\n" % ref.encode(),))
 

@@ -19,6 +19,7 @@ from wheelsched.model.commands import (
     Complete,
     Create,
     Fire,
+    PutBlobPiece,
     PutSchedule,
     Reply,
     SaveCheckpoint,
@@ -261,6 +262,8 @@ def command_bytes(command: AnyCommand) -> int:
         return 128 + len(command.payload or b"")
     if type(command) is SaveCheckpoint:
         return 96 + len(command.state)
+    if type(command) is PutBlobPiece:
+        return 96 + len(command.data)
     if type(command) is AppendLog:
         return 96 + sum(line.size_bytes for line in command.lines)
     return 96

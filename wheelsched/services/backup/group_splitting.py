@@ -7,7 +7,7 @@ keys changes. The few rows that describe a whole group are copied, divided or co
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final
 
@@ -19,6 +19,7 @@ from wheelsched.model import events, keys
 from wheelsched.model.job_logs import LOG_LETTER
 from wheelsched.model.promotion import PROMOTION_LETTER
 from wheelsched.model.rate_limit_rows import LAST_START
+from wheelsched.model.replicated_blobs import BLOB_PIECE, BLOB_SIZE, BLOB_TOTAL
 from wheelsched.model.rows import QueueCounts, decode_state, encode_row
 from wheelsched.model.states import Status
 from wheelsched.services.backup.format import BackupUnusable
@@ -48,6 +49,7 @@ _PARTITION_OF: Final[Mapping[tuple[str, bytes], Callable[[bytes], int]]] = {
     (keys.META, b"b"): _id_at_end,
     (keys.META, LOG_LETTER): _id_at(3),
     (keys.META, events.TROUBLE): _first_two_names,
+    (keys.META, BLOB_PIECE): _first_two_names,
 }
 # These rows hold a position in the feed or a time, which is equally true of each part of the group.
 _COPIED: Final = frozenset((keys.META, letter) for letter in (events.TRIMMED, events.PROGRESS, LAST_START))
@@ -72,6 +74,7 @@ class BackupGroupSplitter:
         self._new_count = new_count
         self.wanted = frozenset(wanted)
         self._counts: defaultdict[bytes, QueueCounts] = defaultdict(QueueCounts)
+        self._blob_totals: defaultdict[str, Counter[int]] = defaultdict(Counter)  # by tenant and new group
 
     def split(self, chunk: SnapshotRowsChunk) -> Iterator[tuple[bytes, bytes]]:
         """Yield the new keys and values for a chunk. Raise `BackupUnusable` for a kind of row that this release does not know."""
@@ -95,6 +98,12 @@ class BackupGroupSplitter:
             return [(self._group_of(find_partition(key)), value)]
         if kind == (keys.META, events.EVENTS):
             return self._split_events(events.name_in(key, 0), value)
+        if kind == (keys.META, BLOB_SIZE):
+            group = self._group_of(_first_two_names(key))
+            self._blob_totals[events.name_in(key, 0)][group] += int.from_bytes(value)
+            return [(group, value)]
+        if kind == (keys.META, BLOB_TOTAL):
+            return [(group, total.to_bytes(8)) for group, total in self._blob_totals[events.name_in(key, 0)].items()]
         if kind in _COPIED:
             return [(group, value) for group in self._groups]
         if kind == _AUDIT:  # the audit log is read from all groups, so any of them will do

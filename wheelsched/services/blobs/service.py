@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import io
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from typing import IO, Final, NamedTuple
 
@@ -16,8 +16,9 @@ from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock, Rng
-from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable, WheelschedError
+from wheelsched.core.errors import InvalidRequest, NotFound, PayloadTooLarge, Unavailable, WheelschedError
 from wheelsched.core.instants import INSTANT_MS_MAX, format_instant
+from wheelsched.core.limits import REPLICATED_BLOB_BYTES_MAX
 from wheelsched.core.settings import Settings
 from wheelsched.model import keys
 from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
@@ -25,6 +26,7 @@ from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.runtime.pacer import pace
 from wheelsched.runtime.per_process_settings import has_local_blobs
+from wheelsched.services.blobs.replicated import ReplicatedBlobs
 from wheelsched.store import Store
 from wheelsched.store.object_store import MEMORY_URL, PIECE_BYTES, ObjectStore
 
@@ -52,9 +54,10 @@ class BlobDownload(NamedTuple):
 
 
 class BlobService:
-    """Stores blobs in the object store and garbage-collects them.
+    """Stores blobs in the object store or, if there is none, in the replicated store, and garbage-collects them.
 
-    Uploads and downloads raise `NotFound` if no object store is configured, and `Unavailable` if it is unreachable.
+    Replicated blobs stay readable after an object store has been added. Uploads and downloads raise `Unavailable` if the store is
+    unreachable, and `NotFound` if there is no object store and the cluster's format has no replicated blobs yet.
     """
 
     def __init__(
@@ -66,6 +69,7 @@ class BlobService:
         clock: Clock,
         rng: Rng,
         is_held: Callable[[], bool],
+        cluster_format: Callable[[], int],
     ) -> None:
         self._store = store
         self._replicas = replicas
@@ -73,6 +77,8 @@ class BlobService:
         self._clock = clock
         self._rng = rng
         self._is_held = is_held
+        self._cluster_format = cluster_format
+        self.replicated = ReplicatedBlobs(store, replicas, leaders)
         self._folder = data_dir(settings).absolute() if settings.store.kind == "rocksdb" else None
         url = settings.blobs.url
         self.is_local = has_local_blobs(settings)
@@ -88,16 +94,20 @@ class BlobService:
         self._sweep_lock = asyncio.Lock()
         leaders.serve(REFERENCED, self._referenced_here)
 
-    def _required(self) -> ObjectStore:
-        if self.objects is None:
-            raise NotFound("blob storage is not configured; set blobs.url to a bucket or directory that all nodes can reach")
-        return self.objects
+    @property
+    def _can_replicate(self) -> bool:
+        return self._cluster_format() >= 4
+
+    def _require_storage(self) -> None:
+        # This is not the usual 503 for a later format, because clients then send the payload inline, which a raised limit may allow.
+        if self.objects is None and not self._can_replicate:
+            raise NotFound("blobs need data format 4, or blobs.url set to a bucket or directory that all nodes can reach")
 
     # Upload and download.
 
     async def put(self, tenant: str, body: AsyncIterator[bytes], *, by_content: bool = False) -> tuple[str, int]:
         """Store a blob and return (reference, size). With `by_content`, the reference ends in a content digest instead of random bytes."""
-        objects = self._required()
+        self._require_storage()
         if self._may_be_shared and self._is_held():
             raise Unavailable("a cluster on hold writes nothing to blobs.url; retry after `wheelsched cluster release`", retry_after_s=1)
         if len(self._uploading) >= (UPLOADS_MAX if tenant in self._uploading else 2 * UPLOADS_MAX):
@@ -105,20 +115,38 @@ class BlobService:
                 f"{UPLOADS_MAX} blob uploads are already in progress; nothing was accepted, so retry shortly", retry_after_s=1
             )
         self._uploading.append(tenant)
+        try:
+            if self.objects is None:
+                return await self._put_replicated(tenant, body, by_content)
+            return await self._put_object(self.objects, tenant, body, by_content)
+        except OSError as error:
+            raise Unavailable(f"the blob cannot be received: {error.strerror}; nothing was accepted", retry_after_s=1) from error
+        finally:
+            self._uploading.remove(tenant)
+
+    async def _put_replicated(self, tenant: str, body: AsyncIterator[bytes], by_content: bool) -> tuple[str, int]:
+        file = io.BytesIO()
+        size = await _receive(_within_replicated_limit(body), file, self._writing)
+        tail = await self._tail_of(file, by_content)
+        ref = make_ref(self._clock.wall_ms(), tail)
+        await self.replicated.put(tenant, ref, file.getvalue())
+        return ref, size
+
+    async def _tail_of(self, file: IO[bytes], by_content: bool) -> bytes:
+        return await asyncio.to_thread(_digest, file) if by_content else self._rng.getrandbits(80).to_bytes(10, "big")
+
+    async def _put_object(self, objects: ObjectStore, tenant: str, body: AsyncIterator[bytes], by_content: bool) -> tuple[str, int]:
         file: IO[bytes] = io.BytesIO()
         try:
             # Name the temporary file like a new blob, so that the sweep removes it if the node crashes.
             began_ms = self._clock.wall_ms()
             file = await objects.new_file(f"{_day(began_ms)}/{tenant}/{make_ref(began_ms, bytes(10))}", self._folder)
             size = await _receive(body, file, self._writing)
-            tail = await asyncio.to_thread(_digest, file) if by_content else self._rng.getrandbits(80).to_bytes(10, "big")
+            tail = await self._tail_of(file, by_content)
             now_ms = self._clock.wall_ms()
             ref = make_ref(now_ms, tail)
             await objects.put(f"{_day(now_ms)}/{tenant}/{ref}", file)
-        except OSError as error:
-            raise Unavailable(f"the blob cannot be received: {error.strerror}; nothing was accepted", retry_after_s=1) from error
         finally:
-            self._uploading.remove(tenant)
             with suppress(OSError):
                 await asyncio.to_thread(file.close)  # freeing 64 MiB takes the file system a while
         return ref, size
@@ -128,11 +156,16 @@ class BlobService:
 
         The content is not fetched until the caller iterates over `BlobDownload.pieces`, so an unused result needs no closing.
         """
-        objects = self._required()
+        self._require_storage()
         at_ms = uploaded_at_ms(ref)
         if at_ms is None or at_ms > INSTANT_MS_MAX:
             return None
-        name = f"{_day(at_ms)}/{tenant}/{ref}"
+        if self.objects is not None and (found := await self._open_object(self.objects, f"{_day(at_ms)}/{tenant}/{ref}")):
+            return found
+        size = await self.replicated.size(tenant, ref) if self._can_replicate else 0
+        return BlobDownload(size, self.replicated.pieces(tenant, ref, size)) if size else None
+
+    async def _open_object(self, objects: ObjectStore, name: str) -> BlobDownload | None:
         try:
             async with asyncio.timeout(LOOK_UP_S):
                 size = await objects.size(name)
@@ -160,7 +193,26 @@ class BlobService:
 
         Return False if the sweep did not finish, for example because the object store or a group did not respond.
         """
-        return self.objects is None or await self.sweep_store(self.objects, tenant, before_ms, self._keep_ms)
+        is_done = self.objects is None or await self.sweep_store(self.objects, tenant, before_ms, self._keep_ms)
+        with LogAndSuppressErrors("blob sweep"):
+            return (not self._can_replicate or await self._sweep_replicated(tenant, before_ms)) and is_done
+        return False
+
+    async def _sweep_replicated(self, tenant: str, before_ms: int) -> bool:
+        count = 0
+        try:
+            async for page in self.replicated.pages(tenant):
+                unreferenced = await self._unreferenced_refs([ref for _, ref in page], before_ms)
+                for owner, ref in page:
+                    if ref in unreferenced:
+                        await self.replicated.delete(owner, ref)
+                        count += 1
+        except WheelschedError as error:
+            log.warning("blob_sweep_postponed", deleted=count, error=error.detail)
+            return False
+        if count:
+            log.info("blobs_swept", deleted=count)
+        return True
 
     async def sweep_store(self, objects: ObjectStore, tenant: str, before_ms: int, keep_ms: int) -> bool:
         """Like `sweep`, for any store of this cluster's blobs. A blob is deleted `keep_ms` after a sweep first finds it unreferenced."""
@@ -207,9 +259,12 @@ class BlobService:
     async def _unreferenced(self, names: list[str], before_ms: int) -> list[str]:
         # Include partial files left by a crash, and ignore objects that are not blobs.
         refs = {name: name.rpartition("/")[2].partition(".")[0] for name in names if name.count("/") == 2}
-        old = {ref for ref in refs.values() if (at_ms := uploaded_at_ms(ref)) is not None and at_ms < before_ms}
-        free = old and old.difference(*await self._leaders.ask_all(REFERENCED, lambda groups: (groups, sorted(old))))
+        free = await self._unreferenced_refs(refs.values(), before_ms)
         return [name for name, ref in refs.items() if ref in free]
+
+    async def _unreferenced_refs(self, refs: Iterable[str], before_ms: int) -> set[str]:
+        old = {ref for ref in refs if (at_ms := uploaded_at_ms(ref)) is not None and at_ms < before_ms}
+        return old and old.difference(*await self._leaders.ask_all(REFERENCED, lambda groups: (groups, sorted(old))))
 
     async def _referenced_here(self, groups: list[int], refs: list[str]) -> set[str]:
         """Return those of the sorted `refs` that are referenced in any of `groups`."""
@@ -231,6 +286,17 @@ class BlobService:
 
 def _day(at_ms: int) -> str:
     return format_instant(at_ms)[:10]
+
+
+async def _within_replicated_limit(body: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    size = 0
+    async for piece in body:
+        if (size := size + len(piece)) > REPLICATED_BLOB_BYTES_MAX:
+            raise PayloadTooLarge(
+                f"the blob has more than {REPLICATED_BLOB_BYTES_MAX} bytes, which is the limit for a cluster without blobs.url; "
+                "set blobs.url to a bucket or directory that all nodes can reach"
+            )
+        yield piece
 
 
 async def _receive(body: AsyncIterator[bytes], file: IO[bytes], writing: asyncio.Lock) -> int:

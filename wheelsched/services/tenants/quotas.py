@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -91,8 +91,8 @@ class _CachedTotals:
 class QuotaEnforcer:
     """Checks new jobs, schedules and stored data against their tenant's limits."""
 
-    def __init__(self, leaders: LeaderRouter, access: AccessControl, dispatcher: Dispatcher) -> None:
-        self.usage = TenantUsageTracker(dispatcher.queues, leaders)
+    def __init__(self, leaders: LeaderRouter, access: AccessControl, dispatcher: Dispatcher, blob_bytes: Callable[[str], int]) -> None:
+        self.usage = TenantUsageTracker(dispatcher.queues, leaders, blob_bytes)
         self._leaders = leaders
         self._access = access
         self._limits_of = access.settings_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from wheelsched.cluster.routing.router import LeaderRouter
@@ -19,7 +19,7 @@ _UNFINISHED_CELLS: Final = Status.SUCCEEDED * PRIORITY_COUNT
 
 
 class TenantJobUsage(NamedTuple):
-    """A tenant's running jobs, unfinished jobs, and stored bytes of all jobs that have not been purged."""
+    """A tenant's running jobs, unfinished jobs, and stored bytes of its replicated blobs and of all jobs that have not been purged."""
 
     running: int = 0
     pending: int = 0
@@ -33,7 +33,8 @@ CREATE_RATES: Final[Rpc[list[float]]] = Rpc("create_rates", tuple[list[str]], li
 class TenantUsageTracker:
     """Counts this node's share of each tenant's usage, and sums the shares of all nodes on request."""
 
-    def __init__(self, queues: QueueRegistry, leaders: LeaderRouter) -> None:
+    def __init__(self, queues: QueueRegistry, leaders: LeaderRouter, blob_bytes: Callable[[str], int]) -> None:
+        self._blob_bytes = blob_bytes
         self._queues = queues
         self._leaders = leaders
         self._loop = asyncio.get_running_loop()
@@ -51,7 +52,7 @@ class TenantUsageTracker:
     async def _stocks_here(self, tenants: Sequence[str]) -> list[TenantJobUsage]:
         stocks = []
         async for tenant in paced(tenants):
-            running = pending = stored_bytes = 0
+            running, pending, stored_bytes = 0, 0, self._blob_bytes(tenant)
             async for queue in paced(list(self._queues.of_tenant(tenant)), tenant):
                 running += queue.running
                 pending += sum(queue.cells[:_UNFINISHED_CELLS])
