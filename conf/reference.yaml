@@ -103,6 +103,8 @@ scheduler:
   zone_check_interval_s: 60.0
   # Seconds between canary jobs, which show that each group is working. 0 disables them.
   canary_interval_s: 60.0
+  # A busy node starts due jobs together at this interval, which saves CPU time. 0 disables it. (0 to 100)
+  beat_ms: 40
   # Event loop lag above which new jobs get 503. (at least 10)
   loop_lag_max_ms: 500
 

@@ -25,6 +25,7 @@ from benchmarks.scenarios.many_tenants import CREATES_IN_FLIGHT_MAX, cpu_s
 from tests.harness.calling import on_virtual_loop
 from tests.harness.cluster_process import ClusterProcesses
 from tests.sim.stream_sim import GOALS, RATE, count_stream
+from wheelsched.core.settings import SchedulerSettings
 from wheelsched.runtime.logs import setup_logs
 
 DELAY_MS: Final = 2_000
@@ -113,7 +114,7 @@ def counts(arguments: argparse.Namespace) -> list[Figure]:
     for rate in arguments.rates or [RATE]:
         plain, on_beat = (
             on_virtual_loop(count_stream(arguments.nodes, arguments.groups, arguments.tenants, rate, beat_ms=beat_ms))
-            for beat_ms in (0, 40)
+            for beat_ms in (0, SchedulerSettings().beat_ms)
         )
         for name, value in on_beat.items():
             goal = GOALS.get(name) if rate == RATE else None

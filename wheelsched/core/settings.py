@@ -209,6 +209,9 @@ class SchedulerSettings(_Section, frozen=True):
     canary_interval_s: Annotated[
         float, Meta(ge=0, le=86_400, description="Seconds between canary jobs, which show that each group is working. 0 disables them.")
     ] = 60.0
+    beat_ms: Annotated[
+        int, Meta(ge=0, le=100, description="A busy node starts due jobs together at this interval, which saves CPU time. 0 disables it.")
+    ] = 40
     loop_lag_max_ms: Annotated[int, Meta(ge=10, description="Event loop lag above which new jobs get 503.")] = 500
 
 

@@ -154,7 +154,7 @@ class Dispatcher:
         self.timers = Timers(group_count, clock.wall_ms(), settings.occurrence_lead_s)
         self.entry_budget = LogEntryWorkBudget(store, replicas.job_cache, self.timers.flows)
         self._suspended: LeaseDeadlineStash[Lease] = LeaseDeadlineStash(clock, replicas.term_of, group_count)
-        self.beat = NodeBeat(clock, 0 if isinstance(clock, VirtualClock) else 40)
+        self.beat = NodeBeat(clock, 0 if isinstance(clock, VirtualClock) else settings.beat_ms)
         self.budget = FlexibleBudget(
             clock, weight_of, lambda: self.firing.wakeup.wake(), lambda: self.claims.announce_burst(), self.beat.usual_precise_count
         )
