@@ -281,7 +281,7 @@ cdef class CompiledRules:
         cdef set absent = txn.absent
         cdef int group = context.group, lane, priority, flags = 0
         cdef int64_t now_ms = context.time_ms, stamp_ms = context.stamp_ms, watermark_ms = group_state.watermark_ms
-        cdef int64_t free_bytes = job_cache.free_bytes, base_ms, fire_at_ms, window_ms, spread_ms
+        cdef int64_t free_bytes = job_cache.free_bytes, base_ms, fire_at_ms, requested_ms, window_ms, spread_ms
         cdef uint64_t spread = 0, serial, order = group_state.order, now_order = <uint64_t>min(now_ms, ORDER_MS_MAX) << 10
         cdef bint held
         cdef const char* raw_id
@@ -316,7 +316,7 @@ cdef class CompiledRules:
             if window_ms > 0:
                 # Use the upper half of the hash and nine tenths of the window, as `placed` in `engine/context.py` does.
                 lane, fire_at_ms = 1, base_ms + <int64_t>((spread >> 32) % <uint64_t>max(1, window_ms * 9 // 10))
-            fire_at_ms = max(fire_at_ms, stamp_ms)
+            requested_ms, fire_at_ms = fire_at_ms, max(fire_at_ms, stamp_ms)
             held = stamp_ms < fire_at_ms <= watermark_ms
             order = max(order + 1, <uint64_t>field(command, "order") or now_order)
             serial = order << 10 | partition_of(raw_id)
@@ -332,6 +332,8 @@ cdef class CompiledRules:
             if fingerprint:
                 field_set(state, "fingerprint", fingerprint)
                 field_set(state, "keep_until_ms", keep_until)
+                if requested_ms < fire_at_ms and field(command, "run_at_ms") > 0 and group_state.format >= 4:
+                    field_set(state, "key_at_ms", requested_ms)
             states.append(state)
             row = job_row(tenant, queue, 1, priority, flags | (HELD if held else 0), spec, payload)
             key = job_key(group, lane, fire_at_ms, serial, raw_id)

@@ -30,7 +30,8 @@ async def start_month() -> None:
     month = interval.from_at.date().replace(day=1)
     prices = await asyncio.to_thread(monthly_prices)
     # With these keys, a retry continues the same fan-out instead of starting a second one.
-    async with send_summary.options(idempotency_key=f"summary-{month}").fan_out(month) as summary:
+    # With a fixed run_at too, the invoices get the same idempotency keys if a restore loses them and this handler runs again.
+    async with send_summary.options(idempotency_key=f"summary-{month}", run_at=interval.from_at).fan_out(month) as summary:
         await summary.add_many(
             invoice.options(idempotency_key=f"customer-{customer_id}").new(customer_id, month, cents)
             for customer_id, cents in prices.items()

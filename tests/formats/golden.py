@@ -619,6 +619,9 @@ class Writer:
         yield c.PutSigningKey("b", b"k" * 32)
         yield c.PutSigningKey("b", b"l" * 32, 1_000, author)
         yield c.SetFeedId(b"feed-one")
+        if self._format >= 4:
+            yield c.SwitchBackupTimeline(b"feed-one", b"line-two")
+            yield c.SwitchBackupTimeline(b"feed-one", b"too-late")
         yield c.PutSink("b", "s", SinkRow(b'{"url":"http://h/"}', EventFilter(("dead",)), 100, [(1, 2)]), author)
         yield c.DropSink("b", "s", author)
         yield c.RecordAudit(author, "b", "thing")

@@ -161,6 +161,15 @@ def flow_task_id(flow_id: bytes, serial: int, number: int) -> bytes:
     return _in_partition(int.from_bytes(digest, "big"), partition_of(flow_id))
 
 
+def next_task_id(previous_id: bytes, flow_at_ms: int, task: str) -> bytes:
+    """Return the id of a task's job from format 4 on, given that of the task's previous job, or the flow's id for its first.
+
+    `flow_at_ms` is the time in the flow's idempotency key. A restored cluster has the same inputs, and so derives the same id.
+    """
+    digest = hashlib.blake2b(previous_id + struct.pack(">q", flow_at_ms) + task.encode(), digest_size=ID_BYTES, person=b"ws-next-task")
+    return _in_partition(int.from_bytes(digest.digest(), "big"), partition_of(previous_id))
+
+
 def _in_partition(number: int, partition: int) -> bytes:
     return (number & ~_PARTITION_MASK | partition).to_bytes(ID_BYTES, "big")
 

@@ -17,6 +17,7 @@ from wheelsched.engine.context import CANCEL_REQUESTED, DEAD, SUCCEEDED, ApplyCo
 from wheelsched.engine.fan_out_index import counts_of, note_nested_parent, parent_row
 from wheelsched.engine.fan_out_moves import at_stage, move
 from wheelsched.engine.rules import rule
+from wheelsched.engine.stable_keys import is_repeatable, with_key_at, with_key_of
 from wheelsched.model import fan_out, keys
 from wheelsched.model.commands import CancelChildren, CloseParent, CreateInFanOut, Reply
 from wheelsched.model.fan_out import CLOSED, OPEN, RELEASED, is_closed_parent, is_open_parent, is_waiting_parent, link_of, with_link
@@ -27,6 +28,10 @@ from wheelsched.model.schedules import FanOutLink
 def linked(context: ApplyContext, command: CreateInFanOut, state: JobState) -> JobState:
     """Return the first state of a parent or a child, given the state that it would have as an ordinary job."""
     state = with_link(state, FanOutLink(command.parent, 0, command.close_within_ms))
+    if command.parent and not is_repeatable(command) and (parent := context.txn.state(command.parent)) is not None:
+        state = with_key_at(context, state, parent.key_at_ms or parent.created_at_ms)  # a parent from before format 4 has no fixed key
+    else:
+        state = with_key_of(context, state, state)
     if not command.close_within_ms:
         return state
     if command.parent and context.group_state.format >= 4:

@@ -14,6 +14,7 @@ from wheelsched.engine.fan_out_moves import child_revived
 from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.engine.flows import FlowUpdater, flow_of, next_status
 from wheelsched.engine.rules import rule
+from wheelsched.engine.stable_keys import with_key_of
 from wheelsched.model.commands import ClearTasks, Reply
 from wheelsched.model.flows import (
     BLOCKED,
@@ -205,6 +206,7 @@ def _resume(context: ApplyContext, flow: FlowUpdater, actor: str, dedup_id: int,
     if is_final(before):
         # Keep `fire_at`, unless the flow was cancelled before that time: nothing may run before its `fire_at` (`never_early`).
         after = replace(after, status=SCHEDULED, held=True, finished_at_ms=0, fire_at_ms=min(before.fire_at_ms, context.stamp_ms))
+        after = with_key_of(context, after, before)
         flow.state = context.revive(before, schedules.redriven(context, after), actor=actor)
         child_revived(context, flow.state)
     else:

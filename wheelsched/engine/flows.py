@@ -15,10 +15,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from wheelsched.core.ids import flow_task_id
+from wheelsched.core.ids import flow_task_id, next_task_id
 from wheelsched.engine.attempt_data import drop_checkpoint
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, SUCCEEDED, ApplyContext, placed
 from wheelsched.engine.flow_concurrency import slots_of
+from wheelsched.engine.stable_keys import with_key_of
 from wheelsched.model import keys
 from wheelsched.model.commands import Create
 from wheelsched.model.flows import (
@@ -36,7 +37,7 @@ from wheelsched.model.flows import (
     flow_row,
     is_flow,
 )
-from wheelsched.model.rows import JobSpec, JobState, decode_attempt, decode_spec, encode_spec, is_final, split_job
+from wheelsched.model.rows import JobSpec, JobState, decode_attempt, decode_spec, encode_spec, idempotency_instant_ms, is_final, split_job
 from wheelsched.model.schedules import FLOW_CANCELLING, FLOW_IDLE, FLOW_PARKED, FLOW_RUNS, NO_RUN, ScheduleRunPhase
 from wheelsched.model.states import Status
 
@@ -270,22 +271,32 @@ class FlowUpdater:
         context.wants_fire = True
         last = context.txn.state(last_id) if last_id else None
         if last is None or last.status == SUCCEEDED:
-            return self._create(task)
+            return self._create(task, self._new_job_id(task, last_id))
         _, due_ms = placed(last_id, context.stamp_ms, decode_spec(task.spec).window_ms)
         return context.revive(last, context.waiting_again(last, due_ms), actor="scheduler")
 
-    def _create(self, task: FlowTaskDefinition) -> JobState:
+    def _new_job_id(self, task: FlowTaskDefinition, last_id: bytes) -> bytes:
+        """Return the id of a task's next job. From format 4 on, it does not depend on the order in which the flow's branches finish."""
+        context, flow = self._context, self.state
+        self._row.job_count += 1
+        if context.group_state.format < 4:
+            return flow_task_id(flow.job_id, flow.serial, self._row.job_count)
+        job_id = last_id or flow.job_id
+        while True:
+            job_id = next_task_id(job_id, idempotency_instant_ms(flow), task.name)
+            if context.txn.state(job_id) is None:  # a purged flow with the same id and time may have left its tasks behind
+                return job_id
+
+    def _create(self, task: FlowTaskDefinition, job_id: bytes) -> JobState:
         context, flow = self._context, self.state
         spec = replace(decode_spec(task.spec), traceparent=self._spec.traceparent)
         payload, run_link = task.payload, replace(self._run_link, flow_task=task.name)
         if not payload and not spec.payload_ref:
             payload, spec = self._payload, replace(spec, payload_ref=self._spec.payload_ref)
             run_link = replace(run_link, payload_queue=flow.queue)
-        self._row.job_count += 1
-        job_id = flow_task_id(flow.job_id, flow.serial, self._row.job_count)
         priority = flow.priority if task.priority == -1 else task.priority
         wanted = Create(job_id, flow.tenant, task.queue, priority, -1, 0, spec.window_ms, 0, encode_spec(spec), payload)
-        state = replace(context.new_job(wanted, context.stamp_ms), run=run_link)
+        state = with_key_of(context, replace(context.new_job(wanted, context.stamp_ms), run=run_link), flow)
         context.put_job(state, wanted.spec, payload)
         context.change("create", None, state)
         return state

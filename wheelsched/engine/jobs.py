@@ -27,6 +27,7 @@ from wheelsched.engine.fan_out_moves import child_revived
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.engine.quotas import count_due, minute_of
 from wheelsched.engine.rules import rule
+from wheelsched.engine.stable_keys import is_repeatable, with_key_at, with_key_of
 from wheelsched.model import keys
 from wheelsched.model.commands import (
     Cancel,
@@ -93,6 +94,8 @@ def first_state(context: ApplyContext, command: Create) -> JobState:
     state = context.new_job(command, base_ms)
     if type(command) is CreateBackdated:
         return replace(state, fire_at_ms=placed(command.job_id, base_ms, command.window_ms)[1])
+    if is_repeatable(command) and (requested_ms := placed(command.job_id, base_ms, command.window_ms)[1]) < state.fire_at_ms:
+        return with_key_at(context, state, requested_ms)
     return state
 
 
@@ -343,7 +346,7 @@ def run_now(context: ApplyContext, command: RunNow) -> Reply:
         after = replace(before, next_attempt_at_ms=context.stamp_ms, **changes)
         context.mark_held(before, after)
     else:
-        after = replace(before, fire_at_ms=context.stamp_ms, **changes)
+        after = with_key_of(context, replace(before, fire_at_ms=context.stamp_ms, **changes), before)
         spec, payload = split_job(context.job_row(before))
         context.drop_job(before)
         context.put_job(after, spec, payload)

@@ -8,6 +8,7 @@ from typing import Any
 from wheelsched.core.invariants import invariant
 from wheelsched.engine import (  # noqa: F401 (importing a module registers its rules)
     attempts,
+    backups,
     claim_on_create,
     cluster,
     events,

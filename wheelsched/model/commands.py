@@ -677,6 +677,14 @@ class SetFeedId(Command, frozen=True, tag="feed"):
     identity: bytes
 
 
+@traits(RepeatSafety.SAFE, constant_work=True, since=4)
+class SwitchBackupTimeline(Command, frozen=True, tag="timeline"):
+    """Move the continuous backup from the timeline `old` to `new`. This command goes to the meta group."""
+
+    old: bytes
+    new: bytes
+
+
 @traits(RepeatSafety.SAFE, constant_work=True)
 class ReportTrouble(Command, frozen=True, tag="trouble"):
     """Record that a problem was detected in a queue or, if `trouble.until_ms` is set, that the problem has ended.

@@ -55,7 +55,7 @@ class FlowProgressRow(msgspec.Struct, array_like=True, gc=False):
     """The progress of all tasks of a flow. The row exists from the flow's start until its job is purged."""
 
     tasks: list[FlowTaskProgressRecord]
-    job_count: int = 0  # the number of jobs created so far, from which the next job's id is derived
+    job_count: int = 0  # the number of jobs created so far, from which formats before 4 derive the next job's id
 
 
 class FlowTaskGraph:

@@ -88,7 +88,7 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     first_started_at_ms: int = 0
     started_at_ms: int = 0  # when the current or last attempt started
     finished_at_ms: int = 0
-    key_at_ms: int = 0  # after a redrive, the original time in the idempotency key; 0 to use `fire_at_ms`
+    key_at_ms: int = 0  # the time in the idempotency key (engine/stable_keys.py); 0 to use `fire_at_ms`
     outcome: int = Outcome.NONE  # of the current or last attempt; `ACKNOWLEDGED` is a variant of RUNNING
     worker: str = ""
     fingerprint: bytes = b""  # a hash of the request body, if the request had an Idempotency-Key
@@ -471,7 +471,7 @@ def decode_index(row: bytes) -> tuple[int, int, int]:
 def idempotency_instant_ms(state: JobState) -> int:
     """Return the timestamp to put in the idempotency key that workers receive.
 
-    It is the job's original `fire_at`, so the key stays the same across retries and redrives.
+    It stays the same across retries, redrives and restores.
     """
     return state.key_at_ms or state.fire_at_ms
 

@@ -14,7 +14,9 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.attempts import Attempt, Attempts
 from wheelsched.core.schemas.jobs import Event, Events
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.rows import SCHEDULER, AttemptRow, JobState, idempotency_instant_ms
+from wheelsched.engine.context import placed
+from wheelsched.model.fan_out import link_of
+from wheelsched.model.rows import SCHEDULER, AttemptRow, JobState
 from wheelsched.model.states import LEASED, Outcome, Status
 from wheelsched.services.jobs import JobService
 from wheelsched.services.result_types import JobRecord
@@ -99,9 +101,17 @@ class _StatusHistoryBuilder:
         self._version = 0
         self._attempt = 0
         self._seen = Status.SCHEDULED
-        # The time at which the job is next due. It starts as the time of the first run, which is part of the job's idempotency key.
-        self._due_ms = idempotency_instant_ms(record.state)
+        self._due_ms = self._first_due_ms()  # when the job is next due
         self._events: list[Event] = []
+
+    def _first_due_ms(self) -> int:
+        """Return when the job was first due. A redrive replaces `fire_at`, and the key's time may be that of a flow or a parent."""
+        state = self._record.state
+        if not state.key_at_ms or not any(row.cause in ("redrive", "child_redriven") for row in self._rows):
+            return state.fire_at_ms
+        if state.run is not None and (state.run.flow_run or link_of(state).parent):
+            return max(placed(state.job_id, state.run_at_ms, self._record.spec.window_ms)[1], state.created_at_ms)
+        return max(state.key_at_ms, state.created_at_ms)
 
     def build(self) -> list[Event]:
         state = self._record.state
@@ -118,7 +128,7 @@ class _StatusHistoryBuilder:
             self._due_ms = self._record.state.fire_at_ms
         elif row.cause in ("redrive", "run"):
             self._due_ms = row.at_ms
-        elif row.cause == "children_finished":
+        elif row.cause in ("close", "children_finished"):
             self._due_ms = max(self._due_ms, row.at_ms)
         self._attempt = row.attempt
         self._version = self._versions[index] - 1

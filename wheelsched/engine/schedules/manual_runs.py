@@ -24,6 +24,7 @@ from wheelsched.engine.schedules.row_lookups import (
     schedule_of_run,
 )
 from wheelsched.engine.schedules.runs import assign_interval, create_run, note_started, rewrite_rows
+from wheelsched.engine.stable_keys import with_key_of
 from wheelsched.model.commands import Reply, RunNow, StartManualRun
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobState, decode_spec, encode_spec
@@ -56,7 +57,10 @@ def start_run(context: ApplyContext, command: StartManualRun) -> Reply:
     run = Run(definition.schedule_id, definition.name, -1, phase, MANUAL, from_ms=command.interval[0], to_ms=command.interval[1])
     if command.traceparent:
         definition = replace(definition, spec=encode_spec(replace(decode_spec(definition.spec), traceparent=command.traceparent)))
-    state = create_run(context, definition, run, command.job_id, at_ms, command.payload, fingerprint=command.fingerprint)
+    key_at_ms = command.run_at_ms if command.fingerprint else 0
+    state = create_run(
+        context, definition, run, command.job_id, at_ms, command.payload, fingerprint=command.fingerprint, key_at_ms=key_at_ms
+    )
     if phase != SET:
         note_started(course, state)
         context.txn.put_course(definition.tenant, definition.name, course)
@@ -99,7 +103,7 @@ def run_held(context: ApplyContext, command: RunNow, before: JobState) -> Reply:
 
 def _run_at_once(context: ApplyContext, command: RunNow, before: JobState, run: Run) -> JobState:
     after = replace(
-        before,
+        with_key_of(context, before, before),
         fire_at_ms=context.stamp_ms,
         held=run.phase == BUFFERED or is_flow(before),
         version=before.version + 1,

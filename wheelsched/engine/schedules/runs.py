@@ -6,15 +6,16 @@ from msgspec.structs import replace
 
 from wheelsched.core.invariants import invariant
 from wheelsched.engine import flows
-from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.context import ApplyContext, placed
 from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.engine.schedules.row_lookups import BACKFILL, BUFFERED, CATCH_UP, COUNTED
+from wheelsched.engine.stable_keys import with_key_at, with_key_of
 from wheelsched.model.commands import Create
 from wheelsched.model.effects import JobsChanged
 from wheelsched.model.flows import awaits_slot, is_flow, is_running_flow
 from wheelsched.model.rows import JobState, decode_spec, run_instant_ms, split_job
-from wheelsched.model.schedules import Course, Definition, Run
+from wheelsched.model.schedules import Course, Definition, Run, ScheduleRunCause
 
 
 def uncovered_from_ms(course: Course, at_ms: int) -> int:
@@ -62,10 +63,12 @@ def create_run(
     payload: bytes | None,
     *,
     fingerprint: bytes = b"",
+    key_at_ms: int = 0,
 ) -> JobState:
     """Create and store a run's job from the schedule's template. If `payload` is None, the template's payload is used.
 
-    Unless the run starts now, the job is marked `held`, so that the watermark does not fire it.
+    Unless the run starts now, the job is marked `held`, so that the watermark does not fire it. `key_at_ms` is the time for a manual
+    run's idempotency key. An occurrence gets the key that it would have had on time, unless it is backfilled on purpose.
     """
     invariant(context.txn.state(job_id) is None, "one_job_per_occurrence", schedule=definition.name, at_ms=run.scheduled_for_ms)
     spec = decode_spec(definition.spec)
@@ -84,6 +87,10 @@ def create_run(
         fingerprint,
     )
     state = replace(context.new_job(wanted, fire_at_ms), fire_at_ms=fire_at_ms, held=run.phase <= BUFFERED, run=run)
+    if run.cause in (ScheduleRunCause.ON_TIME, CATCH_UP):
+        key_at_ms = placed(job_id, run.scheduled_for_ms + definition.offset_ms, definition.window_ms)[1]
+    if key_at_ms != fire_at_ms:
+        state = with_key_at(context, state, key_at_ms)
     if spec.graph:
         state = flows.held(state, spec)
     context.put_job(state, definition.spec, payload)
@@ -102,7 +109,8 @@ def start_held(context: ApplyContext, before: JobState, run: Run, phase: int) ->
         context.change("buffer", before, after)
         return after
     if run.cause == CATCH_UP or (before.run is not None and before.run.phase == BUFFERED):
-        after = rewrite_rows(context, before, replace(before, held=is_flow(before), run=run, fire_at_ms=context.stamp_ms))
+        after = replace(before, held=is_flow(before), run=run, fire_at_ms=context.stamp_ms)
+        after = rewrite_rows(context, before, with_key_of(context, after, before))
     else:
         after = replace(before, held=is_flow(before), run=run)
     context.txn.put_state(after.job_id, after)
