@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import base64
 import os
+import shutil
 import subprocess
+import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,12 +27,15 @@ DROPPED_JOBS: Final = size("E2E_DROPPED_JOBS", 400)
 
 
 @pytest.fixture
-def disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of its own, of `DISK_BYTES`."""
+def disk(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
+    """A file system of its own, of `DISK_BYTES` unless the test gives a size."""
     path = tmp_path / "disk"
     path.mkdir()
     mounted = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(path)], capture_output=True, text=True, check=False
+        ["mount", "-t", "tmpfs", "-o", f"size={getattr(request, 'param', DISK_BYTES)}", "tmpfs", str(path)],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     if mounted.returncode != 0:
         pytest.skip(f"a tmpfs cannot be mounted here (root in its own mount namespace can): {mounted.stderr.strip()}")
@@ -166,3 +172,41 @@ def test_a_disk_full_of_jobs_that_the_archive_does_not_take_gets_room_again(disk
         assert f"wheelsched_archive_dropped_total {DROPPED_JOBS}" in http.get("/metrics")
         wait_until(lambda: not refused(http))
     assert all("archive_dropped" in fault for fault in node.log_faults())
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("disk", "job_count"), [(2 << 30, 14_000), (1 << 30, 100_000)], indirect=["disk"], ids=["2GiB", "1GiB"])
+def test_a_node_on_a_small_and_nearly_full_disk_drains_its_backlog_without_stopping(disk: Path, job_count: int) -> None:
+    """The settings are the defaults. Another file fills the larger disk, and the jobs alone fill the smaller one."""
+    node = NodeProcess(disk / "data", settings={"scheduler.loop_lag_max_ms": 60_000, "cluster.group_count": 32})
+    node.log_path, node.out_path = disk.with_name("log"), disk.with_name("out")
+    try:
+        with Http(node.start()) as http:
+            assert http.call("PUT", "/v1/queues/mail", {"retention_s": 0}).status == 200
+            waiting = set()
+            while len(waiting) < job_count:
+                jobs = [{"queue": "mail", "payload": base64.b64encode(os.urandom(37_500)).decode()} for _ in range(10)]
+                response = http.call("POST", "/v1/jobs:batch", {"jobs": jobs})
+                if response.status != 503:
+                    waiting.update(item["job"]["job_id"] for item in response.body["results"])
+                elif "nearly full" in response.body["detail"]:
+                    break
+            while len(waiting) == job_count and "nearly full" not in (refused(http) or {}).get("detail", ""):
+                with suppress(OSError):  # less is free already
+                    fill(disk, shutil.disk_usage(disk).total * 95 // 1_000)
+                time.sleep(0.3)
+            count, least_bytes = len(waiting), 1 << 40
+            while waiting:
+                least_bytes = min(least_bytes, shutil.disk_usage(disk).free)
+                response = http.call("POST", "/v1/queues/mail:claim", {"max": 20, "wait_s": 1, "lease_s": 600})
+                if response.status == 503:
+                    time.sleep(0.1)
+                for job in response.body.get("jobs", ()):
+                    assert http.complete(job)["status"] == "SUCCEEDED"
+                    waiting.remove(job["job_id"])
+            wait_until(lambda: not refused(http), timeout_s=180)
+        print(f"\n{count:,} jobs drained, with at least {least_bytes >> 20} MiB free")
+        assert node.terminate()[0] == 0
+    finally:
+        node.kill()

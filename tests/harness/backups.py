@@ -13,7 +13,7 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.model import keys
 from wheelsched.model.rows import GroupState, decode_state
 from wheelsched.services.backup.continuous.rebuild import TimelineReader
-from wheelsched.services.backup.continuous.timelines import Timeline, choose_timeline, read_timelines
+from wheelsched.services.backup.continuous.timelines import read_timelines
 from wheelsched.services.backup.format import BackupGroupReader, RebuiltManifest
 
 
@@ -86,8 +86,10 @@ class SimulatedBucket:
         if names:
             await self._send("delete", names[0], lambda: [self.files.pop(name, None) for name in names])
 
-    async def names(self, folder: str) -> AsyncIterator[list[str]]:
-        yield await self._send("list", folder, lambda: [name for name in self.files if name.startswith(f"{folder}/")])
+    async def names(self, folder: str, *, after: str | None = None) -> AsyncIterator[list[str]]:
+        yield await self._send(
+            "list", folder, lambda: [name for name in self.files if name.startswith(f"{folder}/") and name > (after or "")]
+        )
 
     async def folders(self) -> list[str]:
         return sorted({name.partition("/")[0] for name in self.files})
@@ -107,7 +109,8 @@ class Rebuilt(NamedTuple):
 
 
 async def rebuild_all(reader: TimelineReader, folder: Path, at_ms: int | None = None) -> Rebuilt:
-    timeline: Timeline = choose_timeline([reader.timeline], at_ms)
+    timeline = reader.timeline
+    timeline.require(at_ms)
     rebuilt = Rebuilt(await reader.rebuild(list(timeline.heads), at_ms, folder), {}, {}, set())
     for entry in rebuilt.manifest.groups:
         file = BackupGroupReader(folder, entry)

@@ -16,6 +16,7 @@ from wheelsched.model.flows import flow_key, is_flow, is_parked_flow, is_running
 from wheelsched.model.job_logs import LOG_LETTER, attempt_log_key, chunk_key, decode_attempt_log
 from wheelsched.model.rows import (
     JobState,
+    decode_attempt,
     decode_counts,
     decode_course,
     decode_definition,
@@ -80,7 +81,8 @@ def check_rows(store: Store, group_count: int) -> dict[bytes, JobState]:
     assert {key: decode_counts(row).cells for key, row in rows[keys.COUNTS].items()} == counted
     check_stored_bytes(rows)
     check_key_index(states.values(), rows[keys.SCHEDULES], group_count)
-    check_fan_out_index(states.values(), rows[keys.SCHEDULES], group_count)
+    redriven = {key[2:18] for key, row in rows[keys.ATTEMPTS].items() if decode_attempt(row).cause in ("redrive", "child_redriven")}
+    check_fan_out_index(states.values(), rows[keys.SCHEDULES], group_count, redriven | {s.job_id for s in alive if s.attempt_base})
     return states
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 from msgspec.structs import asdict
 
@@ -16,7 +16,9 @@ from wheelsched.model.states import Status
 FAN_OUT_LETTERS = (b"m", b"p", b"y")
 
 
-def check_fan_out_index(states: Iterable[JobState], schedule_rows: Mapping[bytes, bytes], group_count: int) -> None:
+def check_fan_out_index(
+    states: Iterable[JobState], schedule_rows: Mapping[bytes, bytes], group_count: int, redriven: Container[bytes]
+) -> None:
     """Assert that no row is missing or orphaned, that the counts are right, and that no parent waits for nothing."""
     jobs = [state for state in states if state.status != Status.DISCARDED]
     children: defaultdict[bytes, list[JobState]] = defaultdict(list)
@@ -35,7 +37,7 @@ def check_fan_out_index(states: Iterable[JobState], schedule_rows: Mapping[bytes
         found = Counter(Status(child.status).name.lower() if is_final(child) else "unfinished" for child in own)
         assert counts.pop("total") == sum(counts.values()) and counts["unfinished"] == found["unfinished"], (parent, counts, found)
         # Children may be deleted once their parent has finished, which a redriven parent did before.
-        may_lack_children = is_final(parent) or parent.key_at_ms
+        may_lack_children = is_final(parent) or parent.job_id in redriven
         assert found <= Counter(counts) if may_lack_children else found == Counter(counts), (parent, counts, found)
         assert not fan_out.is_closed_parent(parent) or counts["unfinished"], f"a closed parent waits for no child: {parent}"
         assert not fan_out.is_waiting_parent(parent) or parent.held, parent

@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import random
+from collections import defaultdict
 from contextlib import asynccontextmanager, suppress
 
 import pytest
@@ -14,11 +15,14 @@ from tests.harness.http import call
 from tests.harness.process import size
 from tests.harness.seeds import fresh_seeds
 from tests.harness.virtual_cluster import Down, Gone, Watcher
-from wheelsched.core.errors import WheelschedError
+from tests.harness.virtual_loop import OWNER
+from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.ids import parse_job_id
+from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import BackupSettings
 from wheelsched.model.keys import META_GROUP
-from wheelsched.services.backup.continuous import group_writer, layout, service
+from wheelsched.services.backup.continuous import group_writer, layout, pruning, service
+from wheelsched.services.backup.continuous.verification import verify
 from wheelsched.services.backup.format import BackupUnusable
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.blocking_allowed]
@@ -81,7 +85,7 @@ class Scene(Watcher):
     async def check(self, *, restores=1):
         """Check that the bucket is intact as it is, and that restores have the rows that the cluster had."""
         reader = await self.bucket.frozen()
-        assert await reader.verify() == []
+        assert await verify(reader) == []
         assert self.bucket.overwritten == []
         for at_ms in [None, *(self.rng.randint(*self.rng.choice(reader.timeline.ranges)) for _ in range(restores))]:
             rebuilt = await rebuild_all(reader, self.folder, at_ms)
@@ -106,6 +110,9 @@ def open_scene(monkeypatch, tmp_path):
     monkeypatch.setattr(layout, "FILE_BYTES", 2_000)
     monkeypatch.setattr(group_writer, "READ_BYTES", 600)
     monkeypatch.setattr(group_writer, "BASE_AFTER_BYTES_MIN", 60_000)
+    monkeypatch.setattr(group_writer, "TAIL_BYTES_MAX", 500)
+    monkeypatch.setattr(group_writer, "HEADS_PER_PRUNING", 3)
+    monkeypatch.setattr(pruning, "HEADS_RECENT", 2)
 
     @asynccontextmanager
     async def open_scene(seed=0, *, keep_s=3_600, bucket=None, format_max=0, **replica_settings):
@@ -181,7 +188,7 @@ async def test_restores_are_exact_through_crashes_partitions_pauses_and_failing_
             cluster.loop.resume(node)
             scene.bucket.is_down = False
             await asyncio.sleep(rng.uniform(0, 2))
-            assert await (await scene.bucket.frozen()).verify() == []
+            assert await verify(await scene.bucket.frozen()) == []
         scene.bucket.failure_rate = 0
         await scene.wait_current()
         await scene.check(restores=5)
@@ -208,7 +215,7 @@ async def test_a_leader_that_wakes_up_deposed_in_the_middle_of_an_upload_damages
         for _ in range(5):
             await asyncio.sleep(0.05)
             reader = await scene.bucket.frozen()
-            assert reader.timeline.ends_ms[0] >= before and await reader.verify() == []
+            assert reader.timeline.ends_ms[0] >= before and await verify(reader) == []
         await scene.wait_current()
         await scene.check()
         assert (await scene.status())["error"] is None
@@ -305,7 +312,10 @@ async def test_keeping_the_backup_current_after_1_percent_of_the_jobs_change_wri
 
         leaders = {group_folder(group): cluster.acting(group)[0].node_id for group in cluster.groups}
         assert {(request.name.split("/")[2], request.node) for request, _ in scene.bucket.written} == set(leaders.items())
-        assert len(set(leaders.values())) > 1 and {method for method in methods if "backup" in method} == {"backup_reports"}
+        assert len(set(leaders.values())) > 1 and {method for method in methods if "backup" in method} <= {
+            "backup_reports",
+            "backup_upload",
+        }
         rebuilt = await rebuild_all(await scene.bucket.frozen(), scene.folder)
         assert all(rebuilt.rows[group] == cluster.acting(group)[0].state_rows(group) for group in cluster.groups)
 
@@ -322,9 +332,11 @@ async def test_pruning_keeps_the_whole_retention_and_deletes_everything_else(ope
         needed = set()
         for group, head in reader.timeline.heads.items():
             (chain,) = head.chains
-            needed.update(reader._names_in(group, chain))
+            needed.update(layout.names_in(reader.timeline.id, group, chain))
             assert group == META_GROUP or chain.first_segment > 0
-        assert {name for name in reader.objects.files if "/heads/" not in name} == needed
+        await asyncio.sleep(LAG_S)  # files are deleted in the round after the head that gives them up
+        assert {name for name in reader.objects.files.keys() & scene.bucket.files.keys() if "/heads/" not in name} <= needed
+        assert sum("/heads/" in name for name in scene.bucket.files) <= 12 * (GROUP_COUNT + 1)
 
 
 async def test_verify_does_not_report_what_the_cluster_prunes_meanwhile(open_scene):
@@ -334,7 +346,7 @@ async def test_verify_does_not_report_what_the_cluster_prunes_meanwhile(open_sce
         await asyncio.sleep(15)
         assert any("/bases/" in name and name not in scene.bucket.files for name in reader.objects.files)
         reader.objects.files = dict(scene.bucket.files)
-        assert await reader.verify() == []
+        assert await verify(reader) == []
 
 
 async def test_a_log_is_replayed_in_the_formats_in_which_it_was_written(open_scene, monkeypatch):
@@ -379,3 +391,99 @@ async def test_a_backup_that_was_deleted_is_written_again(open_scene):
         scene.bucket.is_down = False
         await scene.wait_current()
         await scene.check()
+
+
+@pytest.mark.parametrize("kind", ["bases", "log"])
+@pytest.mark.parametrize("trigger", ["time", "restart"])
+async def test_the_status_notices_a_missing_file_and_a_new_base_copy_makes_up_for_it(open_scene, monkeypatch, kind, trigger):
+    assert service._CHECK_EVERY_MS + service._UPKEEP_S_MAX * 1_000 < 3_600_000
+    monkeypatch.setattr(group_writer, "BASE_AFTER_BYTES_MIN", 1 << 40)
+    if trigger == "time":
+        monkeypatch.setattr(service, "_CHECK_EVERY_MS", 5_000)
+    async with open_scene() as scene:
+        await asyncio.sleep(10)
+        del scene.bucket.files[name := max(name for name in scene.bucket.files if f"/{kind}/000/" in name)]
+        lost_ms = scene.cluster.true_ms()
+        assert not (await scene.bucket.frozen()).timeline.covers(lost_ms)
+        if trigger == "restart":
+            await scene.restart(scene.cluster.leader_of(0))
+        await scene.wait_current()
+        await asyncio.sleep(LAG_S)
+        status = await scene.status()
+        assert status["state"] == "current" and f"{name} is missing" in status["warning"]
+        from_ms = parse_instant(status["restorable_from"])
+        assert from_ms > lost_ms
+        rebuilt = await rebuild_all(await scene.bucket.frozen(), scene.folder, from_ms)
+        assert {job for job, (_, acknowledged_ms) in scene.jobs.items() if acknowledged_ms < from_ms} <= rebuilt.job_ids
+
+
+async def test_a_directory_that_the_nodes_do_not_share_is_never_current(open_scene):
+    class OwnDisks:
+        disks = defaultdict(SimulatedBucket)  # noqa: RUF012
+
+        def __getattr__(self, name):
+            return getattr(self.disks[OWNER.get()], name)
+
+    async with open_scene(bucket=OwnDisks()) as scene:
+        await asyncio.sleep(8)
+        for node in scene.cluster.up():
+            status = await scene.status(node.node_id)
+            assert (status["state"], status["restorable_until"]) == ("behind", None) and "cannot see the files" in status["error"]
+            assert next(node.face.continuous_backups.samples())[2] > 2 * LAG_S
+
+
+async def test_a_bucket_that_forbids_deletion_gets_no_more_requests_and_is_reported(open_scene):
+    async with open_scene() as scene:
+        scene.is_loaded = False
+        await scene.wait_current()
+        requests = []
+        scene.bucket.on_request = lambda request, is_applied: is_applied and requests.append(request)
+
+        async def forbid(names):
+            if names:
+                requests.append(names)
+                raise Unavailable("403 Forbidden")
+
+        await asyncio.sleep(15)
+        usual_count, scene.bucket.delete = len(requests), forbid
+        requests.clear()
+        await asyncio.sleep(15)
+        status = await scene.status()
+        assert len(requests) <= 1.2 * usual_count
+        assert (status["state"], status["error"]) == ("current", None) and "403 Forbidden" in status["warning"]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_full_volume_is_pruned_and_the_backup_continues(open_scene, monkeypatch, restarts):
+    monkeypatch.setattr(service, "_STALLED_S", 3)
+    async with open_scene(keep_s=10) as scene:
+        await asyncio.sleep(18)
+        scene.is_loaded = False
+        put, old_bases = scene.bucket.put, {name for name in scene.bucket.files if "/bases/" in name}
+
+        async def put_if_there_is_room(name, file):
+            if old_bases <= scene.bucket.files.keys():
+                raise Unavailable("No space left on device")
+            await put(name, file)
+
+        await scene.wait_current()
+        await asyncio.sleep(LAG_S)
+        old_bases &= scene.bucket.files.keys()
+        scene.bucket.put = put_if_there_is_room
+        for node in scene.cluster.nodes if restarts else ():
+            await scene.restart(node)
+        await scene.wait_current()
+        await scene.wait_current()
+        await scene.check()
+        assert (await scene.status())["warning"] is None
+
+
+async def test_a_copy_that_reads_the_files_long_after_listing_them_can_be_restored(open_scene):
+    async with open_scene() as scene:
+        await asyncio.sleep(10)
+        listed, began_ms = set(scene.bucket.files), scene.cluster.true_ms()
+        await asyncio.sleep(15)
+        assert not listed <= scene.bucket.files.keys()
+        scene.bucket = SimulatedBucket({name: data for name, data in scene.bucket.files.items() if name in listed})
+        assert (await scene.bucket.frozen()).timeline.latest_ms() <= began_ms
+        await scene.check(restores=3)

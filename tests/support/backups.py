@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.harness.cluster import TestCluster
-from tests.harness.node import START_MS, DirectNode, make_settings
+from tests.harness.node import START_MS, DirectNode, make_settings, open_test_node
 from wheelsched.services.backup import BackupManifest, fill_group
 from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node
 from wheelsched.store.memory import MemoryStore
@@ -70,3 +70,23 @@ def state_rows(store: MemoryStore, family: str) -> dict[bytes, bytes]:
 
 def settings_of(**sections: Any) -> Any:
     return make_settings(sections)
+
+
+@asynccontextmanager
+async def backed_up(url, **settings):
+    async with open_test_node(settings={"backups": {"url": url}, "cluster": {"group_count": 2}, **settings}) as node:
+        await wait_current(node)
+        yield node
+
+
+async def wait_for(node, holds):
+    async with asyncio.timeout(30):
+        while not holds(reports := await node.node.continuous_backups.reports()):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    return reports
+
+
+async def wait_current(node):
+    """Let a second pass, and wait until the backup has reached the present."""
+    await node.advance(s=1)
+    await wait_for(node, lambda reports: all(report.until_ms == node.now_ms for report in reports))

@@ -204,13 +204,24 @@ def verify(output: Output, path: str, timeline: str | None) -> int:
 )
 @click.option("--node", "node_id", metavar="ID", help="Restore only this node. By default, all of cluster.nodes are restored.")
 @click.option("--hold", is_flag=True, help="Run no jobs until `wheelsched cluster release`. Use it on all nodes or none.")
-@click.option("--at", type=Timestamp(), help="Restore a continuous backup to this time. By default, as late as possible.")
+@click.option("--at", type=Timestamp(), help="Restore a continuous backup to this time. By default, the latest that all groups cover.")
+@click.option("--latest-per-group", is_flag=True, help="Restore each group as far as its backup goes, which mixes different moments.")
 @_timeline_option
 @click.option("--without-blobs", is_flag=True, help="Leave out the blobs in a single node's continuous backup.")
+@click.option("--without-later-jobs", is_flag=True, help="Save time by not listing the jobs that ran or were created afterwards.")
 @with_release_flag
 @json_option
 def restore(
-    output: Output, path: str, file: Path, node_id: str | None, hold: bool, at: str | None, timeline: str | None, without_blobs: bool
+    output: Output,
+    path: str,
+    file: Path,
+    node_id: str | None,
+    hold: bool,
+    at: str | None,
+    timeline: str | None,
+    without_blobs: bool,
+    latest_per_group: bool,
+    without_later_jobs: bool,
 ) -> int:
     """Restore the backup at PATH into a new cluster of any size.
 
@@ -221,6 +232,8 @@ def restore(
       wheelsched restore /var/backups/wheelsched/2026-11-05 -c conf/cluster.yaml --node n1 --hold
       wheelsched restore s3://my-bucket/wheelsched/backups --at 2026-11-05T09:00:00Z -c conf/cluster.yaml --node n1
     """
+    if at is not None and latest_per_group:
+        raise click.UsageError("give either --at or --latest-per-group")
     settings = load_settings(file, overrides=_overrides(node_id))
     nodes = _nodes(settings, node_id)
     if settings.store.kind != "rocksdb":
@@ -228,7 +241,16 @@ def restore(
     if at is None and timeline is None and not is_continuous(path):
         return _restore(output, _folder_of(output, path), settings, nodes, hold=hold)
     folder, at_ms = _temporary_folder(), None if at is None else parse_instant(at)
-    prepare = partial(rebuild, path, folder, only=timeline, at_ms=at_ms, without_blobs=without_blobs)
+    prepare = partial(
+        rebuild,
+        path,
+        folder,
+        only=timeline,
+        at_ms=at_ms,
+        latest_per_group=latest_per_group,
+        without_blobs=without_blobs,
+        without_later_jobs=without_later_jobs,
+    )
     return _restore(output, folder, settings, nodes, hold=hold, prepare=prepare)
 
 
@@ -270,13 +292,13 @@ def _restore(
         with output.progress() as bar:
             if prepare is None:
                 advance = advancer(bar, "groups checked", settings.cluster.group_count + 1)
-                manifest, blobs, replay = RestoreSource(check_backup(path, settings, on_group=lambda _: advance(1)))
+                manifest, extras, replay, report = RestoreSource(check_backup(path, settings, on_group=lambda _: advance(1)))
             else:
-                manifest, blobs, replay = prepare(check_targets(settings, nodes), bar)
+                manifest, extras, replay, report = prepare(check_targets(settings, nodes), bar)
                 check_target_groups(manifest, settings.cluster.group_count)
             # The total is an upper bound, because a node may not hold all groups.
             on_rows = advancer(None if replay else bar, "rows written", manifest.row_count * len(nodes))
-            made = restore_backup(path, manifest, settings, nodes, hold=hold, on_rows=on_rows, blobs=blobs, replay=replay)
+            made = restore_backup(path, manifest, settings, nodes, hold=hold, on_rows=on_rows, extras=extras, replay=replay)
     except (BackupUnusable, StoreError) as error:
         raise CommandFailed(str(error)) from error
     except OSError as error:
@@ -286,10 +308,11 @@ def _restore(
         rows = [
             {"node": one.node, "data_dir": str(one.data_dir), "groups": one.groups, "rows": None if prepare else one.rows} for one in made
         ]
-        output.document({"nodes": rows, "held": hold} | _summary(manifest) | ({"rows": None, "bytes": None} if prepare else {}))
-    if prepare is not None:
+        replayed = {} if report is None else {"rows": None, "bytes": None} | report.fields()
+        output.document({"nodes": rows, "held": hold} | _summary(manifest) | replayed)
+    if report is not None:
         first, last = manifest.began_at, manifest.ended_at
-        output.say(f"restored to {first}" + ("" if first == last else f", and some groups further, up to {last}"))
+        output.say(f"restored to {first}" + ("" if first == last else f", and some groups further, up to {last}"), *report.lines())
     for each in made:
         output.say(f"{each.node}: {'' if prepare else f'{each.rows:,} rows of '}{each.groups} groups in {each.data_dir}")
     if settings.cluster.nodes:

@@ -19,12 +19,14 @@ from wheelsched.core.progress import describe_remaining, percent_done
 from wheelsched.core.settings import Settings
 from wheelsched.core.urls import check_store_url
 from wheelsched.model.keys import META_GROUP
+from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.per_process_settings import has_local_blobs
 
 if TYPE_CHECKING:
     from rich.progress import Progress
 
     from wheelsched.model.rows import GroupState
+    from wheelsched.services.backup.continuous.later_jobs import LaterJobs
     from wheelsched.services.backup.continuous.rebuild import TimelineReader
     from wheelsched.services.backup.continuous.timelines import Timeline
     from wheelsched.services.backup.format import BackupManifest
@@ -49,7 +51,7 @@ def backups() -> None:
 def status(session: CommandContext) -> int:
     """Show how current a running cluster's backup is.
 
-    Exits with 1 if it is off or behind.
+    Exits with 1 if it is off or behind, or reports a problem.
 
     \b
     Example:
@@ -72,9 +74,10 @@ def status(session: CommandContext) -> int:
     ]
     if rows:
         output.table((">GROUP", "NODE", ">LAG", "BASE COPY", "~ERROR"), rows)
-    if info["error"]:
-        output.say(info["error"], mark=click.style("problem: ", fg="red"))
-    return FAILURE if info["state"] in ("off", "behind") else OK
+    problems = [text for text in (info["error"], info.get("warning")) if text]
+    for problem in problems:
+        output.say(problem, mark=click.style("problem: ", fg="red"))
+    return FAILURE if problems or info["state"] in ("off", "behind") else OK
 
 
 def _base_copy(group: dict[str, Any]) -> str:
@@ -107,8 +110,10 @@ def list_timelines(output: Output, url: str) -> int:
     ]
     output.listing("timelines", [_summary(timeline) for timeline in timelines], ("TIMELINE", "CLUSTER", "FROM", "UNTIL"), rows)
     for timeline in timelines:
-        if timeline.faults:
-            output.say(f"timeline {timeline.id} cannot be restored: {summarize(timeline.faults)}", mark=click.style("problem: ", fg="red"))
+        if timeline.lost and not timeline.faults:
+            output.say(summarize(list(timeline.lost.values())), mark=click.style("problem: ", fg="red"))
+        if timeline.faults and not timeline.is_unfinished:
+            output.say(timeline.describe(), mark=click.style("problem: ", fg="red"))
         elif not timeline.ranges:
             output.say(timeline.describe())
     return OK
@@ -123,6 +128,7 @@ def _summary(timeline: Timeline) -> dict[str, Any]:
         "release": about and about.release,
         "ranges": [{"from": format_instant(first), "until": format_instant(last)} for first, last in timeline.ranges],
         "faults": timeline.faults,
+        "lost_files": list(timeline.lost),
     }
 
 
@@ -175,25 +181,29 @@ def is_continuous(path: str) -> bool:
 def verify_timelines(output: Output, path: str, only: str | None) -> int:
     from wheelsched.services.backup.continuous.rebuild import TimelineReader
     from wheelsched.services.backup.continuous.timelines import read_timelines
+    from wheelsched.services.backup.continuous.verification import bytes_to_verify, verify
     from wheelsched.store.errors import StoreError
 
     objects = open_store(path)
     faults: list[str] = []
     with reporting_errors(path), output.progress() as bar:
         timelines = asyncio.run(read_timelines(objects, only))
-        for timeline in timelines:
+        has_backup = not all(timeline.is_unfinished for timeline in timelines)
+        for number, timeline in enumerate(timelines):
+            if timeline.is_unfinished and has_backup:
+                continue
             reader = TimelineReader(objects, timeline)
-            reader.on_bytes = advancer(bar, f"bytes of timeline {timeline.id}", reader.bytes_to_verify())
+            reader.on_bytes = advancer(bar, f"bytes of timeline {timeline.id}", bytes_to_verify(timeline))
             try:
-                faults += asyncio.run(reader.verify())
+                faults += asyncio.run(verify(reader))
+                timelines[number] = reader.timeline
             except (OSError, StoreError) as error:
                 raise CommandFailed(f"cannot replay the backup in TMPDIR: {error}") from error
     output.result({"ok": not faults, "faults": faults, "timelines": [_summary(timeline) for timeline in timelines]})
     for fault in faults:
         output.say(fault, mark=click.style("problem: ", fg="red"))
-    if not faults:
-        output.say(*(timeline.describe() for timeline in timelines))
-    output.say("the backup is damaged; a restore that needs these files will fail" if faults else "the backup is intact")
+    output.say(*(timeline.describe() for timeline in timelines))
+    output.say("the backup is damaged; only the times above can be restored" if faults else "the backup is intact")
     return FAILURE if faults else OK
 
 
@@ -201,21 +211,62 @@ class RestoreSource(NamedTuple):
     """The arguments with which `restore_data_dirs.restore` restores a backup."""
 
     manifest: BackupManifest
-    blobs: Path | None = None
+    extras: Sequence[Path] = ()
     replay: ReplayGroups | None = None
+    report: RestoreReport | None = None
+
+
+class RestoreReport(NamedTuple):
+    """What the restore of a continuous backup chose and left out. Read it afterwards, because the replay may find damaged files."""
+
+    reader: TimelineReader
+    at_ms: int | None
+    later: LaterJobs | None
+    folder: Path
+
+    def fields(self) -> dict[str, Any]:
+        timeline, later = self.reader.timeline, self.later
+        lists = later and {"folder": str(self.folder), "complete_until": format_instant(later.until_ms), "counts": dict(later.counts)}
+        return {"timeline": timeline.id, "lost_files": list(timeline.lost), "later_jobs": lists}
+
+    def lines(self) -> Iterator[str]:
+        from wheelsched.services.backup.continuous.timelines import summarize
+
+        timeline, later = self.reader.timeline, self.later
+        yield f"from {timeline.title}"
+        if timeline.lost:
+            yield f"warning: {summarize(list(timeline.lost.values()))}; the restore used other files"
+        if self.at_ms is None:
+            yield "warning: the groups end at different times, so a job may have finished without the jobs that it created"
+        elif (end_ms := timeline.ends_ms[1]) > self.at_ms:
+            yield f"left out: all later changes, which the backup has for some or all groups up to {format_instant(end_ms)}"
+        if later is not None and later.counts:
+            counts = ", ".join(f"{count:,} {kind}" for kind, count in sorted(later.counts.items()))
+            yield f"jobs after the restored time: {counts}; the created ones are lost, and the others will run again"
+            yield f"their ids are in {self.folder}; the lists are complete up to {format_instant(later.until_ms)}"
 
 
 def rebuild(
-    path: str, folder: Path, targets: Sequence[Settings], bar: Progress | None, *, only: str | None, at_ms: int | None, without_blobs: bool
+    path: str,
+    folder: Path,
+    targets: Sequence[Settings],
+    bar: Progress | None,
+    *,
+    only: str | None,
+    at_ms: int | None,
+    latest_per_group: bool,
+    without_blobs: bool,
+    without_later_jobs: bool,
 ) -> RestoreSource:
     """Prepare the restore of a continuous backup for the processes `targets`, using `folder` for temporary files.
 
     The data groups are normally replayed straight into the data directories. They go through files in `folder` only if they must be
     split, or if they determine which blobs to restore.
     """
+    from wheelsched.services.backup.continuous.later_jobs import write_later_jobs
     from wheelsched.services.backup.continuous.rebuild import TimelineReader
     from wheelsched.services.backup.continuous.timelines import choose_timeline, read_timelines
-    from wheelsched.services.backup.restore_data_dirs import groups_needed
+    from wheelsched.services.backup.restore_data_dirs import BLOBS_NAME, LATER_JOBS_NAME, groups_needed
 
     def replay(store: Store, groups: Sequence[int]) -> Iterator[tuple[int, GroupState]]:
         reader.on_bytes = advancer(bar, "bytes replayed", reader.bytes_to_replay(groups, at_ms))
@@ -229,18 +280,28 @@ def rebuild(
 
     objects = open_store(path)
     with reporting_errors(path):
-        timeline = choose_timeline(asyncio.run(read_timelines(objects, only)), at_ms)
+        timeline = choose_timeline(asyncio.run(read_timelines(objects, only)), at_ms, targets[0].cluster.name)
+        if at_ms is None and not latest_per_group:
+            at_ms = timeline.latest_ms()
+        timeline.require(at_ms)
         if (count := timeline.about.group_count) > targets[0].cluster.group_count:
             raise CommandFailed(f"the backup has {count} groups, which cannot be merged; set cluster.group_count: {count} or more")
         reader, wants_blobs = TimelineReader(objects, timeline), timeline.about.has_blobs and not without_blobs
+        later = None
+        if at_ms is not None and not without_later_jobs:
+            starts = (timeline.start_of(group, at_ms) for group in range(count))
+            reader.on_bytes = advancer(bar, "bytes searched for later jobs", sum(chain.bytes_from(base) for chain, base in starts))
+            later = asyncio.run(write_later_jobs(reader, at_ms, folder / LATER_JOBS_NAME))
+        extras = [folder / LATER_JOBS_NAME] if later is not None and later.counts else []
+        report = RestoreReport(reader, at_ms, later, data_dir(targets[0]) / LATER_JOBS_NAME)
         if count == targets[0].cluster.group_count and not (wants_blobs and asyncio.run(reader.blob_names())):
-            return RestoreSource(asyncio.run(reader.rebuild([META_GROUP], at_ms, folder)), replay=replay)
+            return RestoreSource(asyncio.run(reader.rebuild([META_GROUP], at_ms, folder)), extras, replay, report)
         groups = groups_needed(count, targets)
         reader.on_bytes = advancer(bar, "bytes replayed", reader.bytes_to_replay(groups, at_ms))
         manifest = asyncio.run(reader.rebuild(groups, at_ms, folder))
-        if not wants_blobs or not reader.blob_refs:
-            return RestoreSource(manifest)
-        return RestoreSource(manifest, asyncio.run(_fetch_blobs(reader, folder / "blobs", targets[0], bar)))
+        if wants_blobs and reader.blob_refs and (blobs := asyncio.run(_fetch_blobs(reader, folder / BLOBS_NAME, targets[0], bar))):
+            extras.append(blobs)
+        return RestoreSource(manifest, extras, None, report)
 
 
 @contextmanager

@@ -218,7 +218,16 @@ class NodeComponents:
         feed_retention = EventFeedMaintenance(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
 
         self.continuous_backups = ContinuousBackupService(
-            settings, store, replicas, leaders, clock, rng, self.blobs, timeline_id=self.feed.identity, is_held=lambda: dispatcher.on_hold
+            settings,
+            store,
+            replicas,
+            leaders,
+            clock,
+            rng,
+            self.blobs,
+            feed_id=self.feed.identity,
+            is_held=lambda: dispatcher.on_hold,
+            is_standby=lambda: self.roster.is_standby,
         )
 
         timed = (

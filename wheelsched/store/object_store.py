@@ -216,9 +216,9 @@ class ObjectStore:
             return self._url == MEMORY_URL
         return not await asyncio.to_thread(os.path.exists, self._folder)
 
-    async def names(self, folder: str = "") -> AsyncIterator[list[str]]:
-        """Yield the names of all objects below a folder, unordered, in lists of up to 1,000."""
-        pages = await self._call(lambda backend: backend.list(folder, chunk_size=_LISTED_AT_ONCE))
+    async def names(self, folder: str = "", *, after: str | None = None) -> AsyncIterator[list[str]]:
+        """Yield the names of all objects below a folder, unordered, in lists of up to 1,000. `after` skips those up to it."""
+        pages = await self._call(lambda backend: backend.list(folder, offset=after, chunk_size=_LISTED_AT_ONCE))
         while names := await self._call(lambda _: [found["path"] for found in next(pages, ())]):
             # Consoles create a "folder" as an empty object named `prefix/`, which is listed with an empty name.
             if names := [name for name in names if name]:

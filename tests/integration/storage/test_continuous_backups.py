@@ -4,7 +4,7 @@ import asyncio
 import json
 import shutil
 import tarfile
-from contextlib import asynccontextmanager, closing
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,6 +13,7 @@ import yaml
 from tests.harness.backups import rebuild_all
 from tests.harness.node import START_MS, DirectNode, open_test_node
 from tests.harness.objects import mock_bucket, names_in, s3_error
+from tests.support.backups import backed_up, wait_current, wait_for
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import SettingsError, StoreSettings
@@ -36,26 +37,6 @@ RECORDED = Path(__file__).parents[2] / "formats/continuous-layout-1.tar.xz"
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch):
     monkeypatch.setattr(service, "_INTERVAL_SHARE", 0.0005)
-
-
-@asynccontextmanager
-async def backed_up(url, **settings):
-    async with open_test_node(settings={"backups": {"url": url}, "cluster": {"group_count": 2}, **settings}) as node:
-        await wait_current(node)
-        yield node
-
-
-async def wait_for(node, holds):
-    async with asyncio.timeout(30):
-        while not holds(reports := await node.node.continuous_backups.reports()):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-    return reports
-
-
-async def wait_current(node):
-    """Let a second pass, and wait until the backup has reached the present."""
-    await node.advance(s=1)
-    await wait_for(node, lambda reports: all(report.until_ms == node.now_ms for report in reports))
 
 
 async def record(folder):
@@ -207,13 +188,11 @@ def test_a_lost_blob_does_not_prevent_a_restore_without_blobs(recorded, restore,
     assert restore(recorded, "--without-blobs")[0] == 0 and len(restored_rows(tmp_path)) == 30
 
 
-def test_a_newer_layout_is_refused(recorded, restore, monkeypatch):
+def test_a_newer_layout_is_refused(recorded, restore):
     path = next(recorded.glob("*/heads/meta/*"))
     name = str(path.relative_to(recorded))
-    with monkeypatch.context() as patch:
-        patch.setattr(layout, "LAYOUT_VERSION", 2)
-        path.write_bytes(layout.seal(name, b""))
-    assert f"{name} has layout version 2" in restore(recorded)[2]
+    path.write_bytes(layout.seal(name, b"", layout.LAYOUT_VERSION + 1))
+    assert f"{name} has layout version {layout.LAYOUT_VERSION + 1}" in restore(recorded)[2]
 
 
 def test_a_replay_that_differs_from_the_leader_is_refused(recorded, restore, monkeypatch):
@@ -229,8 +208,8 @@ def test_this_release_writes_what_it_restores(tmp_path, restore):
 
 
 @pytest.mark.slow
-async def test_a_node_that_was_rolled_back_to_a_copy_of_its_data_writes_nothing(tmp_path):
-    async with backed_up(tmp_path.as_uri()) as node:
+async def test_a_node_that_was_rolled_back_to_a_copy_of_its_data_writes_nothing_before_format_4(tmp_path):
+    async with backed_up(tmp_path.as_uri(), cluster={"group_count": 2, "format_max": 3}) as node:
         await node.close()
         copy = DirectNode(settings=node.settings, seed=5, start_ms=node.now_ms)
         node.store = node.store.crash(1.0)

@@ -49,10 +49,11 @@ async def get_continuous(node: Node, request: Request) -> Response:
             lag_s=max((group.lag_s for group in groups), default=None),
             lag_max_s=settings.lag_max_s,
             keep_s=settings.keep_s,
-            restorable_from=_instant(from_ms) if from_ms <= until_ms else None,
-            restorable_until=_instant(until_ms) if from_ms <= until_ms else None,
+            restorable_from=_instant(from_ms) if 0 < from_ms <= until_ms else None,
+            restorable_until=_instant(until_ms) if 0 < from_ms <= until_ms else None,
             error=service.error_of(reports) or None,
             groups=groups,
+            warning=service.warning_of(reports) or None,
         )
     )
 

@@ -227,7 +227,8 @@ class GroupBackupInfo(msgspec.Struct, kw_only=True):
 class ContinuousBackupInfo(msgspec.Struct, kw_only=True):
     """The cluster's continuous backup. `lag_s` is how many seconds of changes a restore would lose in the group that is furthest behind.
 
-    `state` is `starting` until the first base copies are complete, and `held` while a restored cluster is on hold.
+    `state` is `starting` until the first base copies are complete, and `held` while a restored cluster is on hold. `warning` names a
+    missing file, or says that old files cannot be deleted.
     """
 
     state: Literal["off", "held", "starting", "current", "behind"]
@@ -240,6 +241,7 @@ class ContinuousBackupInfo(msgspec.Struct, kw_only=True):
     restorable_until: Instant | None
     error: str | None
     groups: list[GroupBackupInfo]
+    warning: str | None = None
 
 
 class HoldReleased(msgspec.Struct, kw_only=True):

@@ -48,7 +48,9 @@ ASIDE_NAME: Final = "restoring"
 _MARK_NAME: Final = "restored-from"
 # This one says what the staging directory is being filled with. It is hidden, because a new database needs an empty directory.
 _PLAN_NAME: Final = ".plan"
-_BLOBS_NAME: Final = "blobs"
+BLOBS_NAME: Final = "blobs"
+LATER_JOBS_NAME: Final = "later-jobs"
+_EXTRA_NAMES: Final = (BLOBS_NAME, LATER_JOBS_NAME)
 _MAY_BE_THERE: Final = frozenset((PID_NAME, ASIDE_NAME, PROCESSES_NAME, "lost+found"))
 
 # Writes the rows of some data groups into a store, and yields each group with its state as soon as it is complete.
@@ -104,13 +106,14 @@ def restore(
     *,
     hold: bool = False,
     on_rows: Callable[[int], None] = lambda _: None,
-    blobs: Path | None = None,
+    extras: Sequence[Path] = (),
     replay: ReplayGroups | None = None,
 ) -> list[RestoredNode]:
     """Create the data directories of `nodes`, and of all their processes, from a backup. All are checked before any is written.
 
     With `hold`, the restored cluster starts no jobs until an operator releases it. `on_rows` is called with the row count of each chunk.
-    `blobs` is a directory of blobs for a single machine. `replay` supplies the data groups, if `folder` has only the meta group.
+    `extras` are folders to copy into the first data directory: a single machine's blobs, and the lists of later jobs.
+    `replay` supplies the data groups, if `folder` has only the meta group.
     Raise `BackupUnusable` if the backup is damaged, and `StoreError` if a directory is not empty, is in use or cannot be written.
     """
     targets = _targets(settings, nodes)
@@ -122,8 +125,7 @@ def restore(
             directories.append(DataDirectory(data_dir(target)))
             _check_empty(directories[-1].path, mark)
         made = [
-            _stage_node(folder, manifest, target, hold, on_rows, mark, blobs if target is targets[0] else None, replay)
-            for target in targets
+            _stage_node(folder, manifest, target, hold, on_rows, mark, extras if target is targets[0] else (), replay) for target in targets
         ]
         for directory in directories:
             _install(directory.path)
@@ -172,7 +174,7 @@ def _check_empty(path: Path, mark: str) -> None:
     """Raise `StoreError` unless the directory is empty, apart from what an interrupted restore has left."""
     allowed = set(_MAY_BE_THERE)
     if (marker := path / ASIDE_NAME / _MARK_NAME).exists():
-        allowed |= {_BLOBS_NAME, DB_NAME, BALLAST_NAME} if marker.read_text() == mark else {_BLOBS_NAME}
+        allowed |= {*_EXTRA_NAMES, DB_NAME, BALLAST_NAME} if marker.read_text() == mark else {*_EXTRA_NAMES}
     found = sorted(name for name in os.listdir(path) if name not in allowed)
     if found:
         raise StoreError(
@@ -183,7 +185,7 @@ def _check_empty(path: Path, mark: str) -> None:
 
 def _install(path: Path) -> None:
     """Move what was staged into place, unless an interrupted restore has done so. The database goes last, because a node starts on it."""
-    for name in (_BLOBS_NAME, DB_NAME):
+    for name in (*_EXTRA_NAMES, DB_NAME):
         if (path / ASIDE_NAME / name).exists():
             (path / ASIDE_NAME / name).rename(path / name)
             sync_directory(path)
@@ -206,14 +208,14 @@ def _stage_node(
     hold: bool,
     on_rows: Callable[[int], None],
     mark: str,
-    blobs: Path | None,
+    extras: Sequence[Path],
     replay: ReplayGroups | None,
 ) -> RestoredNode:
     node, path = settings.node.id, data_dir(settings)
     staging = path / ASIDE_NAME
     if (path / DB_NAME).exists():  # the same restore was interrupted after it had installed this one
         return RestoredNode(node, path, len(_held_groups(settings)) - 1, 0)
-    for left_over in (path / _BLOBS_NAME, staging / _BLOBS_NAME):
+    for left_over in (parent / name for parent in (path, staging) for name in _EXTRA_NAMES):
         shutil.rmtree(left_over, ignore_errors=True)
     store = _open_staging(staging, settings, plan=f"{mark}{node} {settings.cluster!r} {manifest.groups!r}\n")
     row_count = 0
@@ -227,8 +229,8 @@ def _stage_node(
         restored = fill_node(store, folder, manifest, settings, hold=hold, on_rows=count_rows, replay=replay)
     finally:
         store.close()
-    if blobs is not None:
-        _copy_durably(blobs, staging / _BLOBS_NAME)
+    for extra in extras:
+        _copy_durably(extra, staging / extra.name)
     with (staging / _MARK_NAME).open("w") as file:
         file.write(mark)
         file.flush()

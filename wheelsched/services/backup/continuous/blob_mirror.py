@@ -41,13 +41,14 @@ class BlobMirror:
         self._copying = asyncio.Lock()
         self._sweep_at_ms = 0
         self._call_count = self._served_count = 0  # calls that wait together share one listing
-        self.reset()
-
-    def reset(self) -> None:
-        """Forget which blobs have copies, so that the next `copy_new` compares them all."""
-        self._copies = self._open_copies()
+        self._copies = open_copies()
         self._copied: dict[str, set[str]] = {}  # the names in the recent days' folders
         self._first_day = ""  # earlier folders are complete
+        self._is_reset_due = False
+
+    def reset(self) -> None:
+        """Have the next `copy_new` compare all blobs with their copies, and so replace any copy that has been deleted."""
+        self._is_reset_due = True
 
     async def copy_new(self) -> None:
         """Return once every blob that was uploaded before this call, to any process of the machine, has a copy."""
@@ -55,6 +56,8 @@ class BlobMirror:
         async with self._copying:
             if self._served_count >= wanted:
                 return
+            if self._is_reset_due:
+                self._is_reset_due, self._copies, self._copied, self._first_day = False, self._open_copies(), {}, ""
             count, yesterday = self._call_count, format_instant(self._clock.wall_ms() - _DAY_MS)[:10]
             for day in await self._originals.folders():
                 if day >= min(self._first_day, yesterday):

@@ -1,10 +1,10 @@
 """Keeps one group's backup current, for as long as this node leads the group in one Raft term.
 
-An upload confirms the leadership with a majority, writes the entries applied since the last upload, and then writes a new head. An idle
-group gets only the head, whose time shows that nothing is missing. A crash before the head leaves files that nothing refers to.
+An upload confirms the leadership with a majority, writes the entries applied since the last upload, and then writes a new head. A quiet
+group gets only the head, which holds its last few entries. A crash before the head leaves files that nothing refers to.
 
-A successor continues from the highest head. So this writer deletes a file only after it has written a head that no longer needs the file,
-and has then confirmed that it still leads: every successor starts from that head or a later one.
+Checking and pruning are separate from uploads, so that neither can hold up the other. A successor continues from the highest head. So this
+writer prunes only by a head that was in the backup when it last confirmed its leadership: every successor starts from that or a later one.
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ from wheelsched.core.settings import Settings
 from wheelsched.model.commands import decode_entry
 from wheelsched.raft import Entry, EntryKind
 from wheelsched.runtime.pacer import pace
-from wheelsched.services.backup.continuous import layout
+from wheelsched.services.backup.continuous import layout, pruning
 from wheelsched.services.backup.continuous.blob_mirror import BlobMirror
 from wheelsched.services.backup.continuous.layout import BaseCopy, GroupHead, LogChain, LogSegment
+from wheelsched.services.backup.continuous.timelines import missing_files, newest_head
 from wheelsched.services.backup.format import BackupUnusable, group_name
 from wheelsched.store.object_store import ObjectStore
 
@@ -42,6 +43,10 @@ _SEGMENT_COST_BYTES: Final = 16 * 1024
 _BASES_KEPT_MAX: Final = 168
 # Reading this much of the log blocks the event loop for about a millisecond.
 READ_BYTES: Final = 256 * 1024
+# A head holds up to this much of the log, from format 4 on. Before that, a node of release 0.3 may have to read the head.
+TAIL_BYTES_MAX = 32 * 1024
+# Old heads are deleted after this many new ones.
+HEADS_PER_PRUNING = 64
 # Leaders' clocks are never this far apart, so a larger step back means that a clock was corrected.
 _CLOCK_STEP_MS: Final = 5_000
 
@@ -104,28 +109,38 @@ class GroupBackupWriter:
         self.wake = asyncio.Event()  # set when an upload should not wait for its interval
         self._id = context.new_tag()
         self._tag = context.new_tag()
-        self._head_name = ""
-        self._head_count = 0
+        self.head_name = ""  # the name of `published`
+        self.missing: list[str] = []  # the files that the last check did not find
+        self._lost_bases: set[str] = set()
+        self._last_lost_segment = -1
+        self._checked_head = ""  # the next check lists the heads from this one on
+        self._head_number = 0
+        self._heads_until_pruning = 0
+        self._pruned_for: tuple[int, set[str]] | None = None  # the first segment and the base copies that the last pruning kept
         self._chains: list[LogChain] = []  # may be ahead of `published`
         self._new_base: tuple[LogChain, BaseCopy] | None = None
-        self._has_garbage = True
         self._uploading = asyncio.Lock()
 
     async def load(self) -> None:
         """Read where the group's backup ends, and check that this node's log continues it."""
         # A directory that changes during a listing may show neither the old head nor the new one.
         names = await self._list_heads() or await self._list_heads()
-        if not names:
-            return
-        name = names[-1]
-        head = layout.decode_file(name, await self._context.objects.get(name), GroupHead)
+        errors: list[layout.DamagedFile] = []
+        found = await newest_head(self._context.objects, names, errors)
         await self.confirm_leadership()
+        self._check_writers(names)
+        for error in errors:
+            log.warning("backup_files_lost", group=group_name(self.group), count=1, example=str(error))
+        if found is None:
+            return
+        name, head = found
         chain = head.chains[-1]
         own = self._replicas.read_applied(self.group, chain.index, 1)
-        is_ahead = self._rank(name)[0] >= self.term or chain.index > self._replicas.applied_index(self.group)
+        is_ahead = chain.index > self._replicas.applied_index(self.group)
         if is_ahead or (own and chain.crc and own[0].crc != chain.crc):
             raise ForeignHistory(name)
-        self._head_name, self.published, self._chains = name, head, _copy(head).chains
+        self.head_name, self._checked_head, self.published, self._chains = name, name, head, _copy(head).chains
+        await self.check_files()
 
     async def confirm_leadership(self) -> None:
         """Return once a majority has confirmed this term, and every acknowledged write has been applied here."""
@@ -134,14 +149,12 @@ class GroupBackupWriter:
             raise NotLeader(f"group {self.group} has had an election")
 
     async def upload(self) -> None:
-        """Bring the backup up to the present, and delete what has expired."""
+        """Bring the backup up to the present."""
         async with self._uploading:
-            heads = await self._list_heads()
             until_ms = self._context.clock.wall_ms()
             await self.confirm_leadership()
             state = self._replicas.group_state(self.group)
             index, counters, now_ms = state.applied_index, layout.counters_of(state), self._context.clock.wall_ms()
-            self._check_heads(heads)
             if self._context.blobs is not None:
                 await self._context.blobs.copy_new()
             chain = await self._upload_log(index, counters, now_ms)
@@ -150,19 +163,67 @@ class GroupBackupWriter:
                 chain = self._start_chain(index)
             chain.until_ms = max(until_ms, chain.until_ms)
             self._add_new_base(chain)
-            self._drop_expired(until_ms - self._context.settings.backups.keep_s * 1_000)
+            pruning.drop_expired(self._chains, self._expired_before_ms(), self._lost_bases)
             await self._write_head()
             self._context.on_change()
-            await self.confirm_leadership()
-            await self._context.objects.delete(heads)
-            if self._has_garbage:
-                await self._delete_garbage()
+
+    @property
+    def usable(self) -> tuple[LogChain, list[BaseCopy]] | None:
+        """The newest published chain and those of its base copies from which it can be replayed to its end, or None if there are none."""
+        chains = [] if self.published is None else self.published.restorable
+        return (chains[-1], bases) if chains and (bases := self._usable_bases(chains[-1])) else None
+
+    def _usable_bases(self, chain: LogChain) -> list[BaseCopy]:
+        return [base for base in chain.bases if base.id not in self._lost_bases and base.segment > self._last_lost_segment]
+
+    # Checking.
+
+    async def check_heads(self) -> bool:
+        """Return whether the group's recent heads are still there. Raise `ForeignHistory` if another cluster has added any."""
+        first, last = self._checked_head, self.head_name
+        names = await self._list_heads(after=first[:-1] or None)
+        await self.confirm_leadership()
+        self._check_writers(names)
+        is_complete = not first or (first in names and last in names)
+        if not is_complete:
+            await self.check_files()
+            async with self._uploading:
+                if all(base.id in self._lost_bases for chain in self._chains for base in chain.bases):
+                    self._start_again()
+            self.wake.set()
+        if first:
+            self._checked_head = last if is_complete else ""
+        return is_complete
+
+    def _start_again(self) -> None:
+        log.warning("backup_vanished", group=group_name(self.group), advice="check who deletes files in backups.url")
+        self.head_name, self.published, self._chains, self._tag = "", None, [], self._context.new_tag()
+        self.missing, self._lost_bases, self._last_lost_segment = [], set(), -1
+
+    async def check_files(self) -> None:
+        """Compare a listing with the head. The head keeps naming a missing file, so that an operator can still put it back."""
+        if (head := self.published) is None:
+            return
+        timeline = self._context.timeline
+        missing = await missing_files(self._context.objects, timeline, self.group, head)
+        if missing:
+            await self.confirm_leadership()  # a successor may have pruned them
+        self._lost_bases, segments = layout.locate(timeline, self.group, missing)
+        self._last_lost_segment = max(segments, default=-1)
+        if missing:  # expired files were deleted on purpose if the bucket was full
+            kept = self._without_expired(head)
+            missing = await missing_files(self._context.objects, timeline, self.group, kept) if kept != head else missing
+        if missing and missing != self.missing:
+            log.warning("backup_files_lost", group=group_name(self.group), count=len(missing), example=f"{missing[0]} is missing")
+        self.missing = missing
+        self._context.on_change()
 
     # Heads.
 
-    async def _list_heads(self) -> list[str]:
+    async def _list_heads(self, after: str | None = None) -> list[str]:
         folder = layout.folder_of(self._context.timeline, "heads", self.group)
-        return sorted([name async for names in self._context.objects.names(folder) for name in names if layout.parse_head_name(name)])
+        pages = self._context.objects.names(folder, after=after)
+        return sorted([name async for names in pages for name in names if layout.parse_head_name(name)])
 
     @staticmethod
     def _rank(name: str) -> tuple[int, str]:
@@ -170,17 +231,12 @@ class GroupBackupWriter:
         assert parsed is not None
         return parsed[1:]
 
-    def _check_heads(self, names: list[str]) -> None:
+    def _check_writers(self, names: list[str]) -> None:
         """Check a listing that was made while this node was the leader, so that no successor can appear in it."""
         for name in names:
             term, writer = self._rank(name)
             if term >= self.term and writer != self._id:
                 raise ForeignHistory(name)
-        if self._head_name and not names:
-            log.warning("backup_vanished", group=group_name(self.group), advice="check who deletes files in backups.url")
-            self._head_name, self.published, self._chains, self._tag = "", None, [], self._context.new_tag()
-            if self._context.blobs is not None:
-                self._context.blobs.reset()
 
     async def _write_head(self) -> None:
         context, cluster = self._context, self._context.settings.cluster
@@ -192,11 +248,14 @@ class GroupBackupWriter:
             format=self._replicas.group_state(self.group).format,
             has_blobs=context.blobs is not None,
             chains=self._chains,
+            keep_s=context.settings.backups.keep_s,
         )
-        self._head_count += 1
-        name = layout.head_name(context.timeline, self.group, self.term, self._head_count, self._id)
+        self._head_number = max(self._head_number + 1, context.clock.wall_ms() // layout.HEAD_NUMBER_MS if head.restorable else 0)
+        name = layout.head_name(context.timeline, self.group, self.term, self._head_number, self._id)
         await context.put(name, layout.encode_file(name, head))
-        self._head_name, self.published = name, _copy(head)
+        self.head_name, self.published = name, _copy(head)
+        self._checked_head = self._checked_head or name
+        self._heads_until_pruning -= 1
 
     # The log.
 
@@ -210,7 +269,12 @@ class GroupBackupWriter:
             is_last = entries[-1].index == index
             time_ms = now_ms if is_last else min(last_stamp_ms(entries) or chain.until_ms, now_ms)
             segment = LogSegment(after_ms=chain.until_ms, time_ms=time_ms, entries=entries, counters=counters if is_last else [])
-            await self._write_segment(chain, segment)
+            if chain.tail is not None:
+                segment = msgspec.structs.replace(segment, after_ms=chain.tail.after_ms, entries=chain.tail.entries + entries)
+            if is_last and self._replicas.group_state(self.group).format >= 4 and entry_bytes(segment.entries) <= TAIL_BYTES_MAX:
+                chain.tail = segment
+            else:
+                await self._write_segment(chain, segment)
             chain.index, chain.crc = entries[-1].index, entries[-1].crc
             chain.log_bytes += size
         return self._chains[-1] if self._chains and self._chains[-1].index == index else self._start_chain(index)
@@ -244,19 +308,24 @@ class GroupBackupWriter:
         self._tag = tag
         if not chain.tags or chain.tags[-1][1] != tag:
             chain.tags.append((chain.next_segment, tag))
-        chain.next_segment += 1
+        chain.next_segment, chain.tail = chain.next_segment + 1, None
 
     # Base copies.
 
     @property
+    def lacks_base(self) -> bool:
+        """Whether the present cannot be restored until there is a new base copy."""
+        return not self._chains or not self._usable_bases(self._chains[-1])
+
+    @property
     def needs_base(self) -> bool:
-        """Whether a new base copy is due: there is none, replaying the log takes too long, or the last one holds back pruning."""
+        """Whether a new base copy is due: none is usable, replaying the log takes too long, or the last one holds back pruning."""
         if self.published is None or not self._chains or self.base_in_progress:
             return False
         chain = self._chains[-1]
-        if not chain.bases:
+        if not (bases := self._usable_bases(chain)):
             return True
-        base, keep_ms = chain.bases[-1], self._context.settings.backups.keep_s * 1_000
+        base, keep_ms = bases[-1], self._context.settings.backups.keep_s * 1_000
         age_ms = chain.until_ms - base.time_ms
         work = chain.log_bytes - base.log_bytes + (chain.next_segment - base.segment) * _SEGMENT_COST_BYTES
         is_long = work >= max(base.bytes // 2, BASE_AFTER_BYTES_MIN) and age_ms >= keep_ms // _BASES_KEPT_MAX
@@ -281,9 +350,9 @@ class GroupBackupWriter:
         )
 
     def end_base(self, done: tuple[LogChain, BaseCopy] | None) -> None:
-        """Have the next head list a complete base copy, or with None have the next upload delete what was written."""
+        """Have the next head list a complete base copy, or with None have the next pruning delete what was written."""
         if done is None:
-            self.base_in_progress, self._has_garbage = "", True
+            self.base_in_progress, self._pruned_for = "", None
         else:
             self._new_base = done
             self.wake.set()
@@ -296,43 +365,67 @@ class GroupBackupWriter:
             if chain.index < base.index:  # this upload began before the copy did
                 return
             chain.bases.append(base)
-        self._new_base, self.base_in_progress, self._has_garbage = None, "", True
+        self._new_base, self.base_in_progress, self._pruned_for = None, "", None
 
     # Pruning.
 
-    def _drop_expired(self, before_ms: int) -> None:
-        """Forget what only a restore to a time before `before_ms` would need. The newest restorable state is always kept."""
-        while sum(bool(chain.bases) for chain in self._chains) > 1 and self._chains[0].until_ms < before_ms:
-            del self._chains[0]
-            self._has_garbage = True
-        for chain in self._chains:
-            while len(chain.bases) > 1 and chain.bases[1].time_ms <= before_ms:
-                del chain.bases[0]
-                self._has_garbage = True
-            if chain.bases:
-                chain.first_segment = chain.bases[0].segment
-            while len(chain.tags) > 1 and chain.tags[1][0] <= chain.first_segment:
-                del chain.tags[0]
+    def _expired_before_ms(self) -> int:
+        return self._context.clock.wall_ms() - self._context.settings.backups.keep_s * 1_000
 
-    async def _delete_garbage(self) -> None:
-        """Delete the segments that have expired, and the base copies that have expired or were never finished."""
+    def _without_expired(self, head: GroupHead) -> GroupHead:
+        head = _copy(head)
+        pruning.drop_expired(head.chains, self._expired_before_ms(), self._lost_bases)
+        return head
+
+    async def prune(self, *, is_stalled: bool) -> None:
+        """Delete old heads, expired files and unfinished base copies. This makes no request unless there may be some.
+
+        A file is normally deleted once the newest head no longer names it. If uploads have stalled, as on a full volume, it goes as
+        soon as it has expired.
+        """
+        if (published := self.published) is None or not (is_stalled or self._rank(self.head_name)[1] == self._id):
+            return
+        head = self._without_expired(published) if is_stalled else published
+        if (kept := (head.chains[0].first_segment, _base_ids(head.chains))) != self._pruned_for:
+            await self.check_heads()  # this confirms the leadership, and that no copy of the cluster relies on the files
+            if self.published is None:
+                return
+            if self.published is published:
+                self.published = head
+            self._pruned_for = kept
+            try:
+                await self._delete_garbage(*kept)
+            except BaseException:
+                self._pruned_for = None
+                raise
+        if self._heads_until_pruning <= 0 or (is_stalled and self._heads_until_pruning < HEADS_PER_PRUNING):
+            await self._delete_old_heads()
+            self._heads_until_pruning = HEADS_PER_PRUNING
+
+    async def _delete_garbage(self, first_segment: int, base_ids: set[str]) -> None:
         objects, timeline = self._context.objects, self._context.timeline
-        self._has_garbage = False
-        try:
-            first_kept = layout.segment_name(timeline, self.group, self._chains[0].first_segment, "")
+        if first_segment:
+            first_kept = layout.segment_name(timeline, self.group, first_segment, "")
             async for names in objects.names(layout.folder_of(timeline, "log", self.group)):
                 await objects.delete([name for name in names if name < first_kept])
-            folder = layout.folder_of(timeline, "heads", self.group)
-            async for names in objects.names(folder):  # a crash leaves partial files in a directory
-                await objects.delete([name for name in names if name < f"{folder}/{self.term:012}"])
-            folder = layout.folder_of(timeline, "bases", self.group)
-            successors = f"{folder}/{self.term + 1:012}"
-            async for names in objects.names(folder):
-                kept = {self.base_in_progress, *(base.id for chain in self._chains for base in chain.bases)}
-                await objects.delete([name for name in names if name < successors and name.split("/")[3] not in kept])
-        except BaseException:
-            self._has_garbage = True
-            raise
+        folder = layout.folder_of(timeline, "bases", self.group)
+        successors = f"{folder}/{self.term + 1:012}"
+        async for names in objects.names(folder):
+            known = [base.id for chain in self._chains for base in chain.bases]
+            newer = known[next((number for number, base_id in enumerate(known) if base_id in base_ids), 0) :]
+            kept = {self.base_in_progress, *base_ids, *newer}
+            await objects.delete([name for name in names if name < successors and name.split("/")[3] not in kept])
+
+    async def _delete_old_heads(self) -> None:
+        objects, folder = self._context.objects, layout.folder_of(self._context.timeline, "heads", self.group)
+        names = sorted([name async for page in objects.names(folder) for name in page if name <= self.head_name])
+        heads = [name for name in names if layout.parse_head_name(name)]
+        partial = {name for name in names if name < f"{folder}/{self.term:012}"}.difference(heads)  # a crash leaves them in a directory
+        await objects.delete(sorted((pruning.expired_heads(heads, self._expired_before_ms()) | partial) - {self._checked_head}))
+
+
+def _base_ids(chains: list[LogChain]) -> set[str]:
+    return {base.id for chain in chains for base in chain.bases}
 
 
 def entry_bytes(entries: list[Entry]) -> int:

@@ -1,4 +1,4 @@
-"""Replays a continuous backup into a store or into the group files of a one-off backup, and verifies one. This blocks the event loop.
+"""Replays a continuous backup into a store or into the group files of a one-off backup. This blocks the event loop.
 
 A replay starts in the data format of its base copy, and changes format where the log does, exactly as the replicas did. The golden logs
 guarantee that this release writes the same rows as the one that ran the log, and the leader's counters in each segment check that.
@@ -11,22 +11,23 @@ import hashlib
 import io
 import tempfile
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn, TypeVar
 
 import msgspec
 
 from wheelsched.cluster.replication.apply import AppliedGroupState, LogEntryApplier, UnappliedEntry
-from wheelsched.cluster.replication.snapshots import SnapshotView
+from wheelsched.cluster.replication.snapshots import SnapshotView, state_ranges
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys, tenants
 from wheelsched.model.blobs import REF, naming_key
-from wheelsched.model.commands import EntryPayload, decode_entry
+from wheelsched.model.commands import AnyCommand, EntryPayload, decode_entry
+from wheelsched.model.effects import Effect
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.rows import GroupState, decode_group
 from wheelsched.raft import Configuration, Entry, EntryKind, InstallSnapshot
@@ -35,7 +36,7 @@ from wheelsched.services.backup.continuous import layout
 from wheelsched.services.backup.continuous.blob_mirror import is_blob
 from wheelsched.services.backup.continuous.group_writer import entry_bytes
 from wheelsched.services.backup.continuous.layout import BaseCopy, BasePart, DamagedFile, LogChain, LogSegment
-from wheelsched.services.backup.continuous.timelines import Timeline, read_timelines, summarize
+from wheelsched.services.backup.continuous.timelines import Timeline, summarize, without_files
 from wheelsched.services.backup.format import BackupGroupWriter, BackupUnusable, ManifestGroupEntry, RebuiltManifest
 from wheelsched.store import Store, StoreError
 from wheelsched.store.memory import MemoryStore
@@ -44,6 +45,8 @@ from wheelsched.store.raftlog import Puts, RaftLog
 from wheelsched.store.rocks import RocksStore
 from wheelsched.store.scanning import scan_rows
 from wheelsched.store.sorted_loader import SortedLoader
+
+T = TypeVar("T")
 
 # A group with fewer bytes than this is replayed in memory, which saves creating a database.
 IN_MEMORY_BYTES_MAX = 8 * 1024 * 1024
@@ -68,6 +71,15 @@ class _ReplayedGroup:
     earlier_tenants: dict[str, int] | None = None
 
 
+class ReplayedEntry(NamedTuple):
+    """A log entry that a replay has just applied. `is_later` says that it comes after the time to restore."""
+
+    payload: bytes
+    commands: Sequence[AnyCommand]
+    effects: Sequence[Effect]
+    is_later: bool
+
+
 @dataclass(slots=True)
 class TimelineReader:
     """Reads one timeline's files. `on_bytes` is called with the uncompressed size of each, which `bytes_to_replay` predicts."""
@@ -76,7 +88,7 @@ class TimelineReader:
     timeline: Timeline
     on_bytes: Callable[[int], None] = lambda _: None
     blob_refs: set[str] = field(default_factory=set)  # those that the replayed groups refer to
-    _intact: set[str] = field(default_factory=set)
+    on_file: Callable[[str, bytes], None] | None = None  # gets the name and content of each intact file that a replay reads
 
     # Restoring.
 
@@ -92,14 +104,14 @@ class TimelineReader:
     async def rebuild(self, groups: Collection[int], at_ms: int | None, folder: Path) -> RebuiltManifest:
         """Write the files of `groups`, which include the meta group, as they were at `at_ms`, or each as late as possible.
 
-        Raise `BackupUnusable` if a file is missing or damaged.
+        Raise `BackupUnusable` if a file is missing or damaged, and an older base copy cannot make up for it.
         """
         timeline, about = self.timeline, self.timeline.about
         first_ms, last_ms = timeline.ends_ms if at_ms is None else (at_ms, at_ms)
         entries, formats = [], []
         deleted: list[str] = []
         for group in sorted(groups):
-            with self._scratch_store(group, at_ms, folder) as store:
+            with self.scratch_store(self.bytes_to_replay([group], at_ms), folder) as store:
                 replayed = await self._replay(store, group, at_ms, first_ms - _CLOCKS_APART_MS)
                 if group == keys.META_GROUP:
                     deleted = _deleted_tenants(replayed)
@@ -127,8 +139,8 @@ class TimelineReader:
         return (await self._replay(store, group, at_ms, 0)).replica.state
 
     @contextmanager
-    def _scratch_store(self, group: int, at_ms: int | None, parent: Path | None) -> Iterator[Store]:
-        if self.bytes_to_replay([group], at_ms) < IN_MEMORY_BYTES_MAX:
+    def scratch_store(self, byte_count: int, parent: Path | None) -> Iterator[Store]:
+        if byte_count < IN_MEMORY_BYTES_MAX:
             yield MemoryStore()
             return
         with tempfile.TemporaryDirectory(prefix="wheelsched-replay-", dir=parent) as folder:
@@ -138,48 +150,79 @@ class TimelineReader:
             finally:
                 store.close()
 
+    async def do_without(self, error: DamagedFile, at_ms: int | None) -> None:
+        """Avoid a damaged file from now on. Raise `BackupUnusable` if a restore to `at_ms` cannot."""
+        self.timeline = await without_files(self.objects, self.timeline, [error])
+        self.timeline.require(at_ms)
+
     async def _replay(self, store: Store, group: int, at_ms: int | None, common_ms: int) -> _ReplayedGroup:
+        while True:
+            try:
+                return await self._replay_once(store, group, at_ms, common_ms)
+            except DamagedFile as error:
+                await self.do_without(error, at_ms)
+                store.write({}, state_ranges(group))
+
+    async def _replay_once(self, store: Store, group: int, at_ms: int | None, common_ms: int) -> _ReplayedGroup:
         chain, base = self.timeline.start_of(group, at_ms)
         if group == keys.META_GROUP:  # it is small, and an earlier start shows which tenants were deleted since `common_ms`
             base = next((one for one in reversed(chain.bases) if one.time_ms <= min(common_ms, base.time_ms)), chain.bases[0])
-        replayed = _ReplayedGroup(store, AppliedGroupState(group, await self._load_base(store, group, base)))
-        state = replayed.replica.state
-        applier = LogEntryApplier(store, _NoLog(store, ()), on_effects=lambda _group, _effects: None)
-        async with aclosing(self._files(self._segment_names(group, chain, base.segment))) as files:
-            async for name, data in files:
-                segment = layout.decode_file(name, data, LogSegment)
-                if at_ms is not None and segment.after_ms >= at_ms:
-                    break
-                entries = [(entry, _decode(name, entry)) for entry in segment.entries if entry.index > state.applied_index]
-                count = len(entries) if at_ms is None or segment.time_ms <= at_ms else _count_until(entries, at_ms)
-                for entry, payload in entries[:count]:
-                    if entry.index != state.applied_index + 1:
-                        raise DamagedFile(f"{name} does not continue the log after entry {state.applied_index}")
-                    if group == keys.META_GROUP and replayed.earlier_tenants is None and payload and payload.stamp_ms > common_ms:
-                        replayed.earlier_tenants = _tenants(store)
-                    applier.apply(UnappliedEntry(replayed.replica, entry.index, entry.term, payload))
-                if state.applied_index == segment.entries[-1].index and segment.counters not in ([], layout.counters_of(state)):
-                    raise DamagedFile(f"{name} gives another result than it did on its leader; use the release that wrote it")
-                self._note_intact(name, entry_bytes(segment.entries))
-                if count < len(entries):
-                    break
+        replayed = await self.load_base(store, group, base)
+        async for _ in self.apply_log(replayed, chain, base, at_ms, common_ms=common_ms):
+            pass
         store.flush(group)
         rows = scan_rows(store, keys.META, naming_key(group, "blob_"), size=1_000)
         self.blob_refs.update(found[0] for key, _ in rows if (found := REF.match(key[3:].decode("latin-1"))))
         return replayed
 
-    async def _load_base(self, store: Store, group: int, base: BaseCopy) -> GroupState:
-        loader = SortedLoader(store)
-        async with aclosing(self._files(self._part_names(group, base))) as files:
+    async def apply_log(
+        self, replayed: _ReplayedGroup, chain: LogChain, base: BaseCopy, at_ms: int | None, *, common_ms: int = 0, to_end: bool = False
+    ) -> AsyncGenerator[ReplayedEntry]:
+        """Apply and yield the entries that follow a base copy, up to `at_ms` or, with `to_end`, to the end of the chain."""
+        store, group, state = replayed.store, replayed.replica.group, replayed.replica.state
+        effects: dict[int, Sequence[Effect]] = {}
+        applier = LogEntryApplier(store, _NoLog(store, ()), on_effects=effects.__setitem__)
+        is_past = False
+        async with aclosing(self._segments(group, chain, base.segment)) as segments:
+            async for name, segment in segments:
+                is_past |= at_ms is not None and segment.after_ms >= at_ms
+                if is_past and not to_end:
+                    return
+                entries = [(entry, _decode(name, entry)) for entry in segment.entries if entry.index > state.applied_index]
+                count = 0 if is_past else len(entries) if at_ms is None or segment.time_ms <= at_ms else _count_until(entries, at_ms)
+                self.on_bytes(entry_bytes(segment.entries))
+                for position, (entry, payload) in enumerate(entries):
+                    is_past |= position >= count
+                    if is_past and not to_end:
+                        return
+                    if entry.index != state.applied_index + 1:
+                        raise DamagedFile(f"{name} does not continue the log after entry {state.applied_index}")
+                    if group == keys.META_GROUP and replayed.earlier_tenants is None and payload and payload.stamp_ms > common_ms:
+                        replayed.earlier_tenants = _tenants(store)
+                    applier.apply(UnappliedEntry(replayed.replica, entry.index, entry.term, payload))
+                    yield ReplayedEntry(entry.payload, payload.commands if payload else (), effects.pop(group, ()), is_past)
+                if state.applied_index == segment.entries[-1].index and segment.counters not in ([], layout.counters_of(state)):
+                    raise DamagedFile(f"{name} gives another result than it did on its leader; use the release that wrote it")
+
+    async def _segments(self, group: int, chain: LogChain, first: int) -> AsyncGenerator[tuple[str, LogSegment]]:
+        async with aclosing(self.files(layout.segment_names(self.timeline.id, group, chain, first))) as files:
             async for name, data in files:
-                part = layout.decode_file(name, data, BasePart)
+                yield name, self._decode_file(name, data, LogSegment)
+        if chain.tail is not None:
+            yield self.timeline.head_names[group], chain.tail
+
+    async def load_base(self, store: Store, group: int, base: BaseCopy) -> _ReplayedGroup:
+        loader = SortedLoader(store)
+        async with aclosing(self.files(layout.part_names(self.timeline.id, group, base))) as files:
+            async for name, data in files:
+                part = self._decode_file(name, data, BasePart)
                 state = decode_group(part.state)
                 _check_format(name, state.format)
                 for family, rows in part.rows.items():
                     loader.add(family, rows)
-                self._note_intact(name, base.bytes // base.parts)
+                self.on_bytes(base.bytes // base.parts)
         loader.finish()
-        return state
+        return _ReplayedGroup(store, AppliedGroupState(group, state))
 
     async def check_blobs(self) -> list[str]:
         """Return the names of the copies of `blob_refs`. Raise `BackupUnusable` if one is missing."""
@@ -189,84 +232,28 @@ class TimelineReader:
         return names
 
     async def copy_blob(self, name: str, target: ObjectStore) -> None:
-        await target.put(name, io.BytesIO(await self._read_blob(name)))
+        await target.put(name, io.BytesIO(await self.read_blob(name)))
 
     async def blob_names(self) -> list[str]:
         folder = layout.blobs_folder(self.timeline.id)
         return [name.removeprefix(f"{folder}/") async for names in self.objects.names(folder) for name in names if is_blob(name)]
 
-    async def _read_blob(self, name: str) -> bytes:
+    async def read_blob(self, name: str) -> bytes:
         folder = layout.blobs_folder(self.timeline.id)
         try:
             return layout.unseal(name, await self.objects.get(f"{folder}/{name}"))
         except DamagedFile as error:
             raise DamagedFile(f"{folder}/{error}") from error
 
-    # Verifying.
-
-    def bytes_to_verify(self) -> int:
-        chains = [chain for head in self.timeline.heads.values() for chain in head.restorable]
-        return sum(sum(base.bytes for base in chain.bases) + chain.log_bytes - chain.bases[0].log_bytes for chain in chains)
-
-    async def verify(self) -> list[str]:
-        """Replay each group to its end, and check every other file's checksum. Return a line for each problem."""
-        faults = dict.fromkeys(self.timeline.faults)
-
-        @contextmanager
-        def noting_faults() -> Iterator[None]:
-            try:
-                yield
-            except BackupUnusable as error:
-                faults[str(error)] = None
-
-        for group, head in sorted(self.timeline.heads.items()):
-            if head.restorable:
-                with noting_faults(), self._scratch_store(group, None, None) as store:
-                    await self._replay(store, group, None, head.restorable[-1].until_ms)
-            for chain in head.restorable:
-                async for name, data in self._files(name for name in self._names_in(group, chain) if name not in self._intact):
-                    with noting_faults():
-                        self.on_bytes(len(layout.unseal(name, data)))
-            self._intact.clear()
-        if self.timeline.heads and self.timeline.about.has_blobs:
-            with noting_faults():
-                await self.check_blobs()
-            for name in await self.blob_names():
-                with noting_faults():
-                    await self._read_blob(name)
-        pruned = await self._pruned_since() if faults else set()
-        return [fault for fault in faults if fault.removesuffix(" is missing") not in pruned]
-
-    async def _pruned_since(self) -> set[str]:
-        """Return the files that a running cluster has given up since the heads were read."""
-        (now,) = await read_timelines(self.objects, self.timeline.id)
-        pruned: set[str] = set()
-        for group in self.timeline.heads.keys() & now.heads.keys():
-            before, after = (
-                {name for chain in one.heads[group].restorable for name in self._names_in(group, chain)} for one in (self.timeline, now)
-            )
-            if after:  # otherwise the backup was deleted, and has begun again
-                pruned |= before - after
-        return pruned
-
     # Files.
 
-    def _note_intact(self, name: str, size: int) -> None:
-        self._intact.add(name)
-        self.on_bytes(size)
+    def _decode_file(self, name: str, data: bytes | None, kind: type[T]) -> T:
+        content = layout.unseal(name, data)
+        if self.on_file is not None:
+            self.on_file(name, content)
+        return layout.decode_content(name, content, kind)
 
-    def _names_in(self, group: int, chain: LogChain) -> Iterator[str]:
-        for base in chain.bases:
-            yield from self._part_names(group, base)
-        yield from self._segment_names(group, chain, chain.first_segment)
-
-    def _part_names(self, group: int, base: BaseCopy) -> Iterator[str]:
-        return (layout.part_name(self.timeline.id, group, base.id, number) for number in range(base.parts))
-
-    def _segment_names(self, group: int, chain: LogChain, first: int) -> Iterator[str]:
-        return (layout.segment_name(self.timeline.id, group, number, chain.tag_of(number)) for number in range(first, chain.next_segment))
-
-    async def _files(self, names: Iterator[str]) -> AsyncGenerator[tuple[str, bytes | None]]:
+    async def files(self, names: Iterator[str]) -> AsyncGenerator[tuple[str, bytes | None]]:
         """Yield each name with its file's bytes, or None if it is missing. The next few are downloaded meanwhile."""
         ahead: deque[tuple[str, asyncio.Task[bytes | None]]] = deque()
         try:

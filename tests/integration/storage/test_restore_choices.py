@@ -1,0 +1,251 @@
+"""Which timeline, time and files a restore chooses from a continuous backup, and what it says about the rest."""
+
+import asyncio
+import json
+import random
+import shutil
+from contextlib import closing
+
+import pytest
+import yaml
+
+from tests.harness.node import START_MS, DirectNode, open_test_node
+from tests.harness.process import size
+from tests.support.backups import backed_up, wait_current, wait_for
+from wheelsched.core.ids import format_job_id
+from wheelsched.core.instants import format_instant, parse_instant
+from wheelsched.core.settings import StoreSettings
+from wheelsched.model import keys
+from wheelsched.model.rows import decode_state
+from wheelsched.services.backup.continuous import group_writer, layout, service
+from wheelsched.store.rocks import RocksStore
+
+pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
+
+
+@pytest.fixture(autouse=True)
+def short_intervals(monkeypatch):
+    monkeypatch.setattr(service, "_INTERVAL_SHARE", 0.0005)
+
+
+@pytest.fixture
+def backup(tmp_path):
+    return tmp_path / "backup"
+
+
+@pytest.fixture
+def restore(tmp_path, backup, call):
+    """Restore a cluster named prod, and return the ids of its jobs, or None if the command fails, and its output."""
+    file, data = tmp_path / "node.yaml", tmp_path / "data"
+    file.write_text(yaml.safe_dump({"cluster": {"name": "prod", "group_count": 2}, "node": {"data_dir": str(data)}}))
+
+    def restore(*options, at_ms=None):
+        shutil.rmtree(data, ignore_errors=True)
+        code, out, error = call("restore", backup, "-c", file, *options, *(() if at_ms is None else ("--at", format_instant(at_ms))))
+        if code:
+            return None, error
+        with closing(RocksStore(data, StoreSettings(), identity=None)) as store:
+            return {format_job_id(decode_state(row).job_id) for _, row in store.scan(keys.STATE, b"", b"", 1_000)}, out
+
+    return restore
+
+
+async def create(node, name, count=6):
+    return {(await node.client.jobs.create("q", idempotency_key=f"{name}-{number}")).job_id for number in range(count)}
+
+
+async def run_cluster(backup, name, first_s, last_s):
+    settings = {"backups": {"url": backup.as_uri()}, "cluster": {"name": name, "group_count": 2}}
+    async with open_test_node(settings=settings, start_ms=START_MS + first_s * 1_000) as node:
+        await wait_for(node, lambda reports: all(report.base_ms for report in reports))
+        job_ids = await create(node, f"{name}-{first_s}")
+        await node.advance(s=last_s - first_s)
+        return node.node.continuous_backups.timeline, job_ids
+
+
+@pytest.mark.parametrize("name", ["staging", "prod"])
+def test_a_copy_that_outlives_production_is_not_restored_in_its_place(backup, restore, name):
+    timeline, job_ids = asyncio.run(run_cluster(backup, "prod", 0, 100))
+    asyncio.run(run_cluster(backup, name, 50, 200))
+    for at_ms in (None, START_MS + 101_000):
+        restored, error = restore(at_ms=at_ms)
+        assert restored is None and "choose one with --timeline" in error
+    for restored, out in (restore("--timeline", timeline), restore(at_ms=START_MS + 49_000)):
+        assert restored == job_ids and f"from timeline {timeline} of cluster prod" in out
+
+
+def test_an_earlier_life_of_the_cluster_does_not_make_a_time_ambiguous(backup, restore):
+    asyncio.run(run_cluster(backup, "prod", 0, 100))
+    _, job_ids = asyncio.run(run_cluster(backup, "prod", 150, 200))
+    assert restore(at_ms=START_MS + 160_000)[0] == job_ids
+
+
+def test_a_trial_that_ended_before_its_first_base_copy_is_not_damage(backup, restore, call):
+    _, job_ids = asyncio.run(run_cluster(backup, "prod", 0, 100))
+    trial, _ = asyncio.run(run_cluster(backup, "prod", 50, 60))
+    shutil.rmtree(backup / f"timeline-{trial}/bases")
+    for folder in backup.glob(f"timeline-{trial}/heads/*"):
+        for head in sorted(folder.iterdir())[1:]:
+            head.unlink()
+    code, out, _ = call("verify", backup)
+    assert code == 0 and f"timeline {trial} of cluster prod cannot be restored, because its first base copies" in out
+    assert call("verify", backup, "--timeline", trial)[0] == 1
+    assert restore()[0] == job_ids
+
+
+def test_the_default_is_the_latest_time_that_all_groups_cover(backup, restore):
+    async def record():
+        async with backed_up(backup.as_uri()) as node:
+            early = await create(node, "early")
+            await wait_current(node)
+            heads, common_ms = set(backup.glob("*/heads/000/*")), node.now_ms
+            await node.advance(s=10)
+            return early, await create(node, "late"), heads, common_ms
+
+    early, late, heads, common_ms = asyncio.run(record())
+    for head in set(backup.glob("*/heads/000/*")) - heads:  # this group's last uploads did not happen
+        head.unlink()
+    restored, out = restore()
+    assert restored == early and f"restored to {format_instant(common_ms)}\n" in out and "left out" in out
+    restored, out = restore("--latest-per-group")
+    assert early < restored < early | late and "warning: the groups end at different times" in out
+    assert "either --at or" in restore("--latest-per-group", at_ms=common_ms)[1]
+
+
+def test_a_restore_lists_the_jobs_that_ran_or_were_created_later(backup, restore, tmp_path):
+    async def record():
+        async with backed_up(backup.as_uri()) as node:
+
+            async def post(path, **body):
+                return json.loads(await node.client.request("POST", path, json.dumps(body).encode()))
+
+            async def claim(queue):
+                return "/v1/attempts/" + (await post(f"/v1/queues/{queue}:claim"))["jobs"][0]["lease_token"]
+
+            async def run(queue, outcome="succeeded"):
+                await post(f"{await claim(queue)}:complete", outcome=outcome)
+
+            jobs = {queue: await post("/v1/jobs", queue=queue) for queue in ("before", "idle", "paid", "failed", "unwanted", "paying")}
+            jobs["flow"] = await post("/v1/jobs", queue="flow", tasks={"one": {}, "two": {}})
+            jobs["one"] = {"job_id": (await node.client.jobs.list(queue="one")).items[0].job_id}
+            await run("before")
+            paying = await claim("paying")
+            await wait_current(node)
+            at_ms = node.now_ms
+            await node.advance(s=1)
+            jobs |= {queue: await post("/v1/jobs", queue=queue) for queue in ("new", "brief")}
+            for queue in ("paid", "brief", "one"):
+                await run(queue)
+            await run("failed", "fatal_failure")
+            await post(f"{paying}:acknowledge")
+            await node.client.jobs.cancel(jobs["unwanted"]["job_id"])
+            return at_ms, jobs
+
+    at_ms, jobs = asyncio.run(record())
+    folder = tmp_path / "data/later-jobs"
+    assert f"their ids are in {folder}" in restore(at_ms=at_ms)[1]
+    kinds = {"paid": "succeeded", "one": "succeeded", "failed": "dead", "unwanted": "cancelled", "paying": "started", "flow": "started"}
+    kinds |= {"new": "created-unfinished", "brief": "created-finished"}
+    assert {str(path.relative_to(folder)): path.read_text() for path in folder.glob("*/*")} == {
+        f"{kind}/default+{queue}.txt": jobs[queue]["job_id"] + "\n" for queue, kind in kinds.items()
+    }
+    assert restore("--without-later-jobs", at_ms=at_ms)[0] and not folder.exists()
+
+
+@pytest.mark.parametrize("is_running", [False, True], ids=["stopped", "running"])
+def test_the_original_moves_to_a_new_timeline_when_a_copy_of_its_data_takes_over_the_backup(backup, restore, is_running):
+    async def record():
+        async with backed_up(backup.as_uri()) as node:
+            job_ids, old = await create(node, "both"), node.node.continuous_backups.timeline
+            await wait_current(node)
+            if not is_running:
+                await node.close()
+                node.store = node.store.crash(1.0)
+            copy = DirectNode(settings=node.settings, seed=5, start_ms=node.now_ms)
+            copy.store.write({family: dict(node.store.scan(family, b"", b"", 10_000)) for family in keys.FAMILIES})
+            await copy.open()
+            await create(copy, "copy")
+            await wait_current(copy)
+            await copy.close()
+            if not is_running:
+                await node.open()
+            job_ids |= await create(node, "original")
+            await wait_for(node, lambda reports: all(report.base_ms and report.timeline != old for report in reports))
+            await wait_current(node)
+            return node.node.continuous_backups.timeline, job_ids
+
+    timeline, job_ids = asyncio.run(record())
+    assert "choose one with --timeline" in restore()[1]
+    assert restore("--timeline", timeline)[0] == job_ids
+
+
+async def record_history(backup, rng):
+    """Back up two base copies of each group, log around them and two blobs. Return when each job was created."""
+    created = {}
+    async with backed_up(backup.as_uri()) as node:
+        for step in range(6):
+            await node.advance(s=1_000)
+            created |= dict.fromkeys(await create(node, step, rng.randint(4, 9)), node.now_ms)
+            if step in (1, 4):
+                job = await node.client.jobs.create("q", payload_ref=await node.client.put_blob(b"1"), delay_s=86_400)
+                created[job.job_id] = node.now_ms
+            if step == 2:  # the first blob is needed only for a while
+                await node.client.request("PATCH", f"/v1/jobs/{job.job_id}", b'{"payload": 1}')
+            await wait_current(node)
+            if step == 3:
+                await wait_for(node, lambda reports: all(report.base_ms > report.from_ms for report in reports[:2]))
+    return created
+
+
+@pytest.fixture
+def small_files(monkeypatch):
+    monkeypatch.setattr(group_writer, "BASE_AFTER_BYTES_MIN", 1)
+    monkeypatch.setattr(group_writer, "TAIL_BYTES_MAX", 400)
+
+
+@pytest.mark.usefixtures("small_files")
+@pytest.mark.parametrize(
+    ("seed", "has_all_files"), [(0, False), *(pytest.param(seed, True, marks=pytest.mark.soak) for seed in range(size("DAMAGE_SEEDS", 2)))]
+)
+def test_whichever_file_is_lost_every_time_that_verify_offers_can_be_restored(backup, restore, call, seed, has_all_files):
+    rng = random.Random(seed)
+    created = asyncio.run(record_history(backup, rng))
+    for folder in backup.glob("*/heads/*"):  # nothing reads any but the newest two if one file is lost
+        for head in sorted(folder.iterdir())[:-2]:
+            head.unlink()
+    assert call("verify", backup)[0] == 0
+    files = sorted(path for path in backup.rglob("*") if path.is_file())
+    one_of_each_kind = {path.relative_to(backup).parts[1]: path for path in rng.sample(files, len(files))}
+    assert one_of_each_kind.keys() == {"bases", "blobs", "heads", "log"}
+    for path in files if has_all_files else one_of_each_kind.values():
+        intact, name = path.read_bytes(), str(path.relative_to(backup))
+        position = rng.randrange(len(intact))
+        path.write_bytes(intact[:position] + rng.choice([b"", bytes([intact[position] ^ 1]) + intact[position + 1 :]]))
+        if rng.random() < 0.5:
+            path.unlink()
+        code, out, _ = call("verify", backup, "--json")
+        ranges = json.loads(out)["timelines"][0]["ranges"]
+        assert code == 1 or "/heads/" in name, name
+        assert ranges or "/meta/" in name, name  # the meta group has only one base copy
+        for first_ms, last_ms in ((parse_instant(each["from"]), parse_instant(each["until"])) for each in ranges):
+            for at_ms in (first_ms, rng.randint(first_ms, last_ms), last_ms):
+                restored, out = restore(at_ms=at_ms)
+                assert restored is not None, (name, out)
+                assert {job for job in created if created[job] < at_ms} <= restored <= {job for job in created if created[job] <= at_ms}
+        path.write_bytes(intact)
+
+
+@pytest.mark.usefixtures("small_files")
+def test_a_restore_falls_back_to_an_older_base_copy_or_head_and_otherwise_names_the_times_that_are_left(backup, restore):
+    created = asyncio.run(record_history(backup, random.Random(0)))
+    head = max(backup.glob("*/heads/000/*"))
+    chain = layout.decode_file(str(head.relative_to(backup)), head.read_bytes(), layout.GroupHead).chains[-1]
+    for path in (next(backup.glob(f"*/bases/000/{chain.bases[-1].id}/*")), head):
+        path.write_bytes(b"damaged")
+        for options in ([], ["--without-blobs", "--without-later-jobs"]):
+            restored, out = restore(*options)
+            assert restored == set(created) and str(path.relative_to(backup)) in out
+    (segment := max(backup.glob("*/log/000/*"))).write_bytes(b"damaged")
+    restored, error = restore()
+    assert restored is None and segment.name in error and "choose another time with --at" in error
+    assert restore(at_ms=parse_instant(error.split()[-1]))[0]
