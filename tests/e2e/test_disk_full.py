@@ -196,15 +196,14 @@ def test_a_node_on_a_small_and_nearly_full_disk_drains_its_backlog_without_stopp
                 with suppress(OSError):  # less is free already
                     fill(disk, shutil.disk_usage(disk).total * 95 // 1_000)
                 time.sleep(0.3)
-            count, least_bytes = len(waiting), 1 << 40
+            count, least_bytes, claimed = len(waiting), 1 << 40, []
             while waiting:
                 least_bytes = min(least_bytes, shutil.disk_usage(disk).free)
-                response = http.call("POST", "/v1/queues/mail:claim", {"max": 20, "wait_s": 1, "lease_s": 600})
-                if response.status == 503:
-                    time.sleep(0.1)
-                for job in response.body.get("jobs", ()):
-                    assert http.complete(job)["status"] == "SUCCEEDED"
-                    waiting.remove(job["job_id"])
+                completions = [{"lease_token": job["lease_token"], "outcome": "succeeded"} for job in claimed]
+                response = http.post("/v1/queues/mail:claim", {"max": 50, "wait_s": 1, "lease_s": 600} | ({"completions": completions} if claimed else {}))
+                assert [result["status"] for result in response.get("results", ())] == [200] * len(claimed)
+                waiting.difference_update(job["job_id"] for job in claimed)
+                claimed = response["jobs"]
             wait_until(lambda: not refused(http), timeout_s=180)
         print(f"\n{count:,} jobs drained, with at least {least_bytes >> 20} MiB free")
         assert node.terminate()[0] == 0

@@ -65,7 +65,10 @@ class DataDirectory:
     def __init__(self, path: Path) -> None:
         self.path = path
         try:
+            created = [each for each in (path, *path.parents) if not each.exists()]
             path.mkdir(parents=True, exist_ok=True)
+            for each in created:
+                sync_directory(each.parent)
             self._lock = os.open(path / PID_NAME, os.O_RDWR | os.O_CREAT, 0o644)
         except OSError as error:
             raise StoreError(

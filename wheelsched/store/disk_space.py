@@ -46,11 +46,13 @@ class DiskSpaceMonitor:
         self._size_thread: threading.Thread | None = None
         self._uses_reserve = False  # the node started on a nearly full disk without its ballast, and has not freed enough space yet
         self.writable = True
+        self.is_short = False  # a quarter of the space between the two thresholds is used
+        self.is_very_short = False  # half of it is
         self.must_stop = False
         self.free_bytes = self.used_bytes = 0
 
-    def check(self) -> None:
-        """Measure the free space, and update `writable` and `must_stop`."""
+    def check(self, is_compacting: Callable[[], bool] = bool) -> None:
+        """Measure the free space, and update the flags. A flush or compaction may borrow most of the last reserve, since it returns it."""
         self.free_bytes, total_bytes = self._measure(self._path)
         free_bytes_min, free_bytes_stop = _thresholds(self._settings, total_bytes)
         was_writable = self.writable
@@ -62,7 +64,9 @@ class DiskSpaceMonitor:
             self._uses_reserve = False
         elif self._uses_reserve:
             free_bytes_stop = min(free_bytes_stop, _ballast_bytes(total_bytes) // 8)
-        self.must_stop = self.free_bytes < free_bytes_stop
+        used_share = (free_bytes_min - self.free_bytes) / max(free_bytes_min - free_bytes_stop, 1)
+        self.is_short, self.is_very_short = used_share > 0.25, used_share > 0.5
+        self.must_stop = self.free_bytes < free_bytes_stop // 4 or (self.free_bytes < free_bytes_stop and not is_compacting())
         if self.writable != was_writable:
             event = "disk_has_room" if self.writable else "disk_low"
             log.warning(event, free_bytes=self.free_bytes, free_bytes_min=free_bytes_min, directory=str(self._path))

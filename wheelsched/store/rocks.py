@@ -33,19 +33,28 @@ import rocksdict
 import structlog
 
 from wheelsched.core.settings import StoreSettings
-from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, RAFT_LOG, RAFT_META
+from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, JOBS, RAFT_LOG, RAFT_META
 from wheelsched.store import Rows, StoreStatistics, wal_check
 from wheelsched.store.blob_files import BLOB_BYTES_MIN, BlobGarbageMonitor, is_mostly_blobs
 from wheelsched.store.checkpoints import wal_bytes
 from wheelsched.store.damage import REMEDY, check_not_damaged, is_corruption, record_damage
 from wheelsched.store.data_directory import DB_NAME, IDENTITY_KEY, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk, spare_bytes
+from wheelsched.store.drained_ranges import DrainedRangeCompactor
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.group_commit import GroupCommitSyncer
 from wheelsched.store.read_ahead import ReadAheadPool
 from wheelsched.store.rocks_files import RocksFileArea
-from wheelsched.store.rocks_options import MIB, below, database_options, family_options, is_level_0_busy, is_near_throttling
+from wheelsched.store.rocks_options import (
+    MIB,
+    below,
+    database_options,
+    family_options,
+    is_level_0_busy,
+    is_near_throttling,
+    write_buffer_mib_for,
+)
 from wheelsched.store.rocks_views import RocksView, RocksViews
 from wheelsched.store.scratch import ScratchSpace
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, DeletedKeyRanges, attempt_keys_in
@@ -61,6 +70,8 @@ BEYOND_ALL_KEYS = b"\xff" * 64
 _NEAR_BYTES = 10
 # While the disk is low, the deletions of a purge are flushed to a file every three seconds (12 disk checks).
 _FLUSH_AFTER_CHECKS = 12
+# While space is very short and a compaction is freeing some, a sync waits for up to half a second. That slows down all that finishes jobs.
+_HOLD_BACK_STEPS, _HOLD_BACK_STEP_S = 10, 0.05
 DEFAULT_IDENTITY = DirectoryIdentity()
 _CHECK_ROWS_PER_CLOCK_READ = 16
 _VIEW_WAL_BYTES = 16 * MIB  # about 0.1 s of replay
@@ -90,8 +101,6 @@ class RocksStore(WriteBufferedStore):
         self._faults = faults or NoFaultHooks()
         self._cache_bytes = settings.block_cache_mib * MIB
         self._cache = rocksdict.Cache(self._cache_bytes)
-        # The buffer manager must not stall writes, because a stalled write holds the GIL and blocks the whole process.
-        self._buffers = rocksdict.WriteBufferManager(settings.write_buffer_mib * MIB, False)
         self._cursors: weakref.WeakSet[RocksCursor] = weakref.WeakSet()
         self._columns: dict[str, Any] = _ClosedColumnFamilies()
         self._handles: dict[str, Any] = _ClosedColumnFamilies()
@@ -105,7 +114,12 @@ class RocksStore(WriteBufferedStore):
         self._range_counts = dict.fromkeys(FAMILIES, 0)  # range deletions since each family was last flushed for them
         self._directory = DataDirectory(Path(data_dir))
         try:
-            self._spare_bytes = spare_bytes(settings, disk(self._directory.path)[1])
+            disk_bytes = disk(self._directory.path)[1]
+            self._spare_bytes, buffer_mib = spare_bytes(settings, disk_bytes), write_buffer_mib_for(settings, disk_bytes)
+            self._is_disk_small = buffer_mib < settings.write_buffer_mib
+            settings = msgspec.structs.replace(settings, write_buffer_mib=buffer_mib)
+            # The buffer manager must not stall writes, because a stalled write holds the GIL and blocks the whole process.
+            self._buffers = rocksdict.WriteBufferManager(settings.write_buffer_mib * MIB, False)
             self._directory.create_database(lambda path: self._create(path, settings, identity or DEFAULT_IDENTITY))
             check_not_damaged(self._directory.db_path)
             self._mark = WalSyncMarker(self._directory.db_path)
@@ -128,6 +142,7 @@ class RocksStore(WriteBufferedStore):
             has_rows=lambda family, first, last: bool(self.scan(family, first, last + b"\0", 1)),
             on_ingested=self._on_ingested,
         )
+        self._drained = DrainedRangeCompactor(self.files.compact)
         self._disk = DiskSpaceMonitor(self._directory.path, self._directory.db_path, settings, disk)
         self._disk.ensure_ballast()
         self._disk.check()
@@ -304,6 +319,10 @@ class RocksStore(WriteBufferedStore):
                     del batch[key]
                 else:
                     batch[key] = value
+        if not self._disk.writable:
+            for family in (JOBS, DONE):
+                self._drained.note(family, [key for key, value in puts.get(family, {}).items() if value is None])
+                self._drained.note(family, [key for named, *span in ranges if named == family for key in span if key])
         if batch.is_empty():
             return
         try:
@@ -342,6 +361,10 @@ class RocksStore(WriteBufferedStore):
         A failed sync ends the process, or raises `StoreFailed` if a test has replaced `fatal`. It is never reported as a success.
         """
         self._failure.check()
+        for _ in range(_HOLD_BACK_STEPS):
+            if not (self._disk.is_very_short and self._drained.is_running):
+                break
+            await asyncio.sleep(_HOLD_BACK_STEP_S)
         await self._syncer.sync()
 
     def sync_pending_ms(self) -> float:
@@ -398,7 +421,9 @@ class RocksStore(WriteBufferedStore):
 
         The node calls this four times a second, so it also stops the idle processes of views.
         """
-        self._disk.check()
+        self._disk.check(self._is_compacting)
+        if self._disk.is_short:
+            self._drained.start()
         self._views.stop_idle_workers()
         self._check_congestion()
         for family, monitor in self._blob_garbage.items():
@@ -418,6 +443,11 @@ class RocksStore(WriteBufferedStore):
                 self._columns[DONE].flush(wait=False)
             except Exception as error:
                 raise self._failure.fail("flush of the store failed", error) from error
+
+    def _is_compacting(self) -> bool:
+        return self._drained.is_running or any(
+            self._db.property_int_value(f"rocksdb.num-running-{work}") for work in ("flushes", "compactions")
+        )
 
     def _compact(self, families: Sequence[str]) -> None:
         with suppress(StoreFailed):  # the store was closed meanwhile
@@ -505,7 +535,10 @@ class RocksStore(WriteBufferedStore):
 
     def _open(self, path: Path, settings: StoreSettings, *, create: bool) -> Any:
         options = database_options(settings, self._buffers, create=create)
-        families = {family: family_options(family, settings, self._cache, spare_bytes=self._spare_bytes) for family in FAMILIES}
+        families = {
+            family: family_options(family, settings, self._cache, spare_bytes=self._spare_bytes, is_disk_small=self._is_disk_small)
+            for family in FAMILIES
+        }
         try:
             return rocksdict.Rdict(str(path), options, families)
         except Exception as error:
@@ -526,6 +559,9 @@ class RocksStore(WriteBufferedStore):
                     self._db.close()
             elif hasattr(self, "_db"):
                 self._db.close()
+        except Exception as error:
+            if "No space left" not in str(error):  # closing flushes the memtables, whose rows the WAL has too
+                raise
         finally:
             self._directory.release()
 

@@ -43,10 +43,16 @@ _LEVEL_SHAPES: Final = {
 }
 # The largest of those merges needs this many write buffers of free disk space.
 _MERGE_BUFFERS: Final = 10
+_BUFFERS_PER_DISK_MIN: Final = 128
 # A file with a run of this many deletions is compacted without waiting for its level to fill, because a seek takes 0.2 µs for each. The
 # compactions continue down to the lowest level, for every group. With a number that ordinary traffic reaches in each flush, they would
 # rewrite most of a backlog every time.
 DELETIONS_TO_COMPACT: Final = 100_000
+
+
+def write_buffer_mib_for(settings: StoreSettings, disk_bytes: int) -> int:
+    """Return the size of the memtables. Flushes, WAL files and compactions all grow with it, so a small disk limits it."""
+    return min(settings.write_buffer_mib, max(disk_bytes // (_BUFFERS_PER_DISK_MIN * MIB), 4))
 
 
 def below(end: bytes) -> Any:
@@ -120,10 +126,11 @@ def table_options(family: str, cache: Any) -> Any:
     return options
 
 
-def family_options(family: str, settings: StoreSettings, cache: Any, *, spare_bytes: int) -> Any:
+def family_options(family: str, settings: StoreSettings, cache: Any, *, spare_bytes: int, is_disk_small: bool) -> Any:
     """Return all options for one family: those of its tables, and when they are flushed and compacted.
 
-    `spare_bytes` is the disk space that compactions can count on even when the disk is nearly full.
+    `spare_bytes` is the disk space that compactions can count on even when the disk is nearly full. `is_disk_small` says that
+    `write_buffer_mib_for` has lowered the setting.
     """
     options = table_options(family, cache)
     if family in (JOBS, INDEX, RAFT_LOG):
@@ -134,6 +141,10 @@ def family_options(family: str, settings: StoreSettings, cache: Any, *, spare_by
     buffer_bytes = settings.write_buffer_mib * MIB
     options.set_write_buffer_size(max(buffer_bytes // {JOBS: 2, RAFT_LOG: 8}.get(family, 4), MIB))
     options.set_max_bytes_for_level_base(min(2 * buffer_bytes, 256 * MIB))  # RocksDB's default, or less on a small node
+    if is_disk_small:
+        spare_bytes //= 4  # the rest is for the jobs that finish meanwhile
+        options.set_target_file_size_base(buffer_bytes // 4)
+        options.set_max_compaction_bytes(2 * buffer_bytes)
     if (shape := _LEVEL_SHAPES.get(family)) is not None:
         # On a small disk, the large families are merged in smaller batches, down to a quarter of the size.
         share = min(max(spare_bytes / (_MERGE_BUFFERS * buffer_bytes), 0.25), 1) if family in (JOBS, STATE) else 1
