@@ -199,8 +199,10 @@ def test_a_node_on_a_small_and_nearly_full_disk_drains_its_backlog_without_stopp
             count, least_bytes, claimed = len(waiting), 1 << 40, []
             while waiting:
                 least_bytes = min(least_bytes, shutil.disk_usage(disk).free)
-                completions = [{"lease_token": job["lease_token"], "outcome": "succeeded"} for job in claimed]
-                response = http.post("/v1/queues/mail:claim", {"max": 50, "wait_s": 1, "lease_s": 600} | ({"completions": completions} if claimed else {}))
+                completions = [{"token": job["lease_token"], "outcome": "succeeded"} for job in claimed]
+                response = http.post(
+                    "/v1/queues/mail:claim", {"max": 50, "wait_s": 1, "lease_s": 600} | ({"completions": completions} if claimed else {})
+                )
                 assert [result["status"] for result in response.get("results", ())] == [200] * len(claimed)
                 waiting.difference_update(job["job_id"] for job in claimed)
                 claimed = response["jobs"]

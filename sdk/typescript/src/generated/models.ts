@@ -499,7 +499,8 @@ export interface CompletionResults {
 
 /**
  * The cluster's continuous backup. `lagS` is how many seconds of changes a restore would lose in the group that is furthest behind.
- * `state` is `starting` until the first base copies are complete, and `held` while a restored cluster is on hold.
+ * `state` is `starting` until the first base copies are complete, and `held` while a restored cluster is on hold. `warning` names a
+ * missing file, or says that old files cannot be deleted.
  */
 export interface ContinuousBackupInfo {
   state: "behind" | "current" | "held" | "off" | "starting";
@@ -514,6 +515,7 @@ export interface ContinuousBackupInfo {
   restorableUntil: string | null;
   error: string | null;
   groups: Array<GroupBackupInfo>;
+  warning?: string | null;
 }
 
 /**
