@@ -28,23 +28,25 @@ def main() -> int:
     parser.add_argument(
         "--folder", type=Path, help="a new folder to keep the record, logs and data in (default: kept only after a failure)"
     )
-    parser.add_argument("--only", nargs="+", metavar="ACTION", help="play only these functions of actions.py")
+    parser.add_argument("--only", nargs="+", metavar="ACTION", help="play only these functions of actions.py and disasters.py")
     options = parser.parse_args()
     isolate_network(fresh=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("the drill was terminated"))  # so that its processes are stopped
     # These are imported only now, because a process that has threads cannot isolate itself.
     from tests.drill.actions import ACTION_NAMES
+    from tests.drill.disasters import DISASTERS
     from tests.drill.run import run_drill
 
-    if unknown := set(options.only or ()) - set(ACTION_NAMES):
-        parser.error(f"there is no action {min(unknown)}; choose from {', '.join(ACTION_NAMES)}")
+    names = (*ACTION_NAMES, *DISASTERS)
+    if unknown := set(options.only or ()) - set(names):
+        parser.error(f"there is no action {min(unknown)}; choose from {', '.join(names)}")
     try:
         need_node()
         release = options.release and (Path(options.release).resolve() if Path(options.release).is_dir() else release_tree(options.release))
         folder = (options.folder or Path(tempfile.mkdtemp(prefix="drill-"))).resolve()
         folder.mkdir(parents=True, exist_ok=options.folder is None)
         print(f"seed {options.seed}; the record and the logs are in {folder}", flush=True)
-        evidence = run_drill(folder, options.seed, options.minutes, options.only or ACTION_NAMES, release)
+        evidence = run_drill(folder, options.seed, options.minutes, options.only or names, release)
     except (pytest.skip.Exception, pytest.fail.Exception, FileExistsError) as error:
         parser.exit(2, f"error: {error}\n")
     findings = audit(evidence)

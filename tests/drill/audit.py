@@ -20,6 +20,7 @@ _OWN_FATAL_ERRORS: Final = re.compile("TransferFailed|InvoicesMissing")
 _ACKNOWLEDGING_QUEUES: Final = ("transfer", "celery")
 # A deployment or a failed node makes a job time out two or three times at most. This many timeouts mean that the machine is overloaded.
 OVERLOAD_TIMEOUTS: Final = 6
+REWIND: Final = "restore or forced promotion"
 
 
 class Finding(NamedTuple):
@@ -73,6 +74,10 @@ class Evidence:
         """Return how often a job was redriven between two positions in the record."""
         return sum(event.kind == "redriven" and after < event.index < before for event in self.of_job[job])
 
+    def rewinds(self, *, after: int, before: int) -> int:
+        """Return how many restores and forced promotions lie between two positions in the record."""
+        return sum(after < event.index < before for event in self.of_kind["rewound"])
+
 
 def books_balance(evidence: Evidence) -> Iterator[Finding]:
     """1. No customer is charged twice, and every summary equals the sum of its invoices. The next rule finds a missing charge."""
@@ -115,6 +120,8 @@ def nothing_ran_early_or_cancelled(evidence: Evidence) -> Iterator[Finding]:
 
 def cause_of_repeat(evidence: Evidence, earlier: Run, later: Run) -> str | None:
     """Return which of the causes in docs/guarantees.md made a job run again, or None if none did."""
+    if evidence.rewinds(after=earlier.started.index, before=later.started.index):
+        return REWIND
     if evidence.redrives(later.started.job, after=earlier.started.index, before=later.started.index):
         return "redrive"
     if earlier.outcome("reported") in ("succeeded", "fatal_failure", "cancelled"):
@@ -137,6 +144,9 @@ def repeats_have_causes(evidence: Evidence) -> Iterator[Finding]:
                 yield Finding("idempotency key changed", job, f"{first.key}, then {second.key}")
             if first.is_fenced and first.token == second.token:
                 yield Finding("fencing token repeated", job, str(first.token))
+            elif cause == REWIND:  # the job's attempts and steps were undone too
+                saved = set()
+                continue
             elif first.is_fenced and first.attempt > second.attempt and not evidence.redrives(job, before=max(first.index, second.index)):
                 yield Finding("fencing token fell", job, f"{second.token} in attempt {second.attempt}, {first.token} in {first.attempt}")
             saved |= earlier.steps("saved")
@@ -151,7 +161,11 @@ def retry_policies_held(evidence: Evidence) -> Iterator[Finding]:
     """5. No handler or receiver ran more often than its retry policy allows, and acknowledged work ran at most once."""
     for job, runs in evidence.runs.items():
         counted = sorted((run.started for run in runs if run.started.max_attempts and not run.has("released")), key=lambda run: run.index)
-        if any(count > run.max_attempts * (1 + evidence.redrives(job, before=run.index)) for count, run in enumerate(counted, 1)):
+        if any(
+            count
+            > run.max_attempts * (1 + evidence.redrives(job, before=run.index) + evidence.rewinds(after=counted[0].index, before=run.index))
+            for count, run in enumerate(counted, 1)
+        ):
             fault = next((f", after a fault ({event.fault})" for event in evidence.of_job[job] if event.kind == "fault"), "")
             yield Finding(f"more runs than attempts{fault}", job, f"{len(counted)} runs, max_attempts {counted[0].max_attempts}")
         # A handler that raises an error after acknowledging asks for its own retry.

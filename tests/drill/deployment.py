@@ -87,7 +87,19 @@ class Deployment:
             node.release = None if tree == ROOT else tree
             node.spawn()
         self.wait_for_nodes()
-        urls = [node.url for node in self.cluster.nodes.values()]
+        self._stack = stack
+        self._connect()
+
+    def move_to(self, names: tuple[str, ...]) -> None:
+        """Send the application and the operator to other nodes."""
+        nodes = self.cluster.nodes
+        self.load_balancer.moved = {nodes[old].url: nodes[new].url for old, new in zip(self.cluster.names, names, strict=True)}
+        self.cluster.names = names
+        self._connect()
+
+    def _connect(self) -> None:
+        stack, admin_token = self._stack, (self.folder / "admin-token").read_text()
+        urls = [self.cluster.nodes[name].url for name in self.cluster.names]
         self.admin = stack.enter_context(Client(urls, token=admin_token, timeout_s=10))
         self.clients = {tenant: stack.enter_context(Client(urls, token=admin_token, tenant=tenant, timeout_s=10)) for tenant in TENANTS}
         self.acme, self.globex = self.clients.values()

@@ -34,6 +34,7 @@ class LoadBalancer(FaultyProxy):
     def __init__(self, node_urls: Sequence[str], record: Record) -> None:
         super().__init__(node_urls)
         self.writes: deque[Request] = deque(maxlen=5_000)
+        self.moved: dict[str, str] = {}  # the URL of the node that has replaced each original one
         self._record = record
         self._loop = asyncio.get_running_loop()
         self._runs: dict[str | None, tuple[str, int]] = {}  # by lease token
@@ -66,6 +67,7 @@ class LoadBalancer(FaultyProxy):
 
     async def _respond(self, node_url: str, request: web.BaseRequest, body: bytes, calls: Sequence[Call]) -> _Response | None:
         self.calls.clear()  # a long drill would otherwise keep every request
+        node_url = self.moved.get(node_url, node_url)
         url = node_url + request.rel_url.raw_path_qs
         copy = Request(calls[0].kind, self._runs.get(calls[0].token), request.method, url, _forwarded(request), body)
         if request.method != "GET":

@@ -17,6 +17,7 @@ It is identified by `job` and `token`, its fencing token. A Celery task has its 
 | `reported`, `released` | run, `outcome` | The load balancer saw a node confirm the run's outcome, or saw its worker give the job back. |
 | `dead` | `job`, `queue`, `error`, `max_attempts`, `timeouts` | The operator found it dead, after that many attempts ran out of time. |
 | `redriven`, `unfinished` | `job`, `queue`, `error` | The operator redrove it, or gave up. |
+| `rewound` | | A restore or a forced promotion took the cluster back in time. |
 | `log` | `job`, `text` | The operator read this in a job's log. |
 | `action`, `ready`, `exited` | `name` | An action began, a process started, or one exited by itself. |
 """

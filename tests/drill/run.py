@@ -14,6 +14,7 @@ from typing import Final
 from tests.drill.actions import LANES, Action, Scene, name_of, upgrade
 from tests.drill.audit import Evidence
 from tests.drill.deployment import TENANTS, Deployment
+from tests.drill.disasters import DISASTERS
 from tests.drill.operators import Operator
 from tests.harness.releases import RELEASES, ROOT, release_tree
 from wheelsched.core.errors import NotFound
@@ -73,6 +74,10 @@ def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], r
         deployment.record.add("settling")
         operator.settle()
         operator.read_logs()
+        for name, disaster in DISASTERS.items():
+            if name in names:
+                play(disaster, random.Random(f"{seed} {name}"))
+                operator.settle()
         return operator.evidence()
 
 

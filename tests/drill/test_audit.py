@@ -64,6 +64,7 @@ VIOLATIONS = [
     (3, "started after its cancellation", [event("cancelled", job=None, reference=INVOICE, attempt=0), started(30, 3)], []),
     (4, "ran again after a confirmed outcome", [*SUCCEEDED, started(30, 3)], []),
     (4, "idempotency key changed", [started(30, 3, key="key_2")], []),
+    (4, "idempotency key changed", [*SUCCEEDED, event("rewound", job=None), started(30, 1, key="key_2")], []),
     (4, "fencing token repeated", [started(20, 2)], []),
     (4, "fencing token fell", [started(15, 3)], []),
     (4, "a saved step ran again", [step(20, "charge", "started")], []),

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from tests.drill.actions import ACTION_NAMES
+from tests.drill.disasters import DISASTERS
 from tests.harness.releases import ROOT
 from tests.harness.typescript import need_node
 
@@ -56,3 +57,9 @@ def test_the_drill_finds_the_faults_of_release_0_3(tmp_path):
     code, output = drill(tmp_path, "--seed", "1", "--minutes", "1", "--release", "7bbb9fb4", "--only", *FAULTS_OF_0_3)
     assert code == 1
     assert [violation for violation in FAULTS_OF_0_3.values() if violation not in output] == []
+
+
+@pytest.mark.soak
+def test_nobody_is_charged_twice_after_restores_and_a_forced_promotion(tmp_path):
+    code, output = drill(tmp_path, "--seed", "1", "--minutes", "0", "--only", *DISASTERS)
+    assert code == 0 and "restore or forced promotion" in output
