@@ -111,7 +111,8 @@ def nothing_ran_early_or_cancelled(evidence: Evidence) -> Iterator[Finding]:
     due_at = {event.reference: event.due_at for event in evidence.of_kind["due"]}
     cancelled = {event.job or event.reference: event for event in evidence.of_kind["cancelled"]}
     for run in evidence.of_kind["started"]:
-        if (early_s := max(run.due_at or 0, due_at.get(run.reference, 0)) - run.at) > ROUNDING_S:
+        is_wanted_now = any(event.job == run.job and event.index < run.index for event in evidence.of_kind["run_now"])
+        if not is_wanted_now and (early_s := max(run.due_at or 0, due_at.get(run.reference, 0)) - run.at) > ROUNDING_S:
             yield Finding("ran early", run.job, f"by {early_s:.3f} s")
         cancellation = cancelled.get(run.job) or cancelled.get(run.reference)
         if cancellation and run.index > cancellation.index and run.attempt > cancellation.attempt:

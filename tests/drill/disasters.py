@@ -136,6 +136,7 @@ def _prepare_work(scene: Scene, year: int, month_count: int = 2) -> Callable[[],
 
     def start_work() -> None:
         if deployment.insist(lambda: deployment.acme.jobs.get(distant.job_id)).status == "SCHEDULED":
+            deployment.record.add("run_now", job=distant.job_id)
             deployment.insist(lambda: deployment.acme.jobs.run(distant.job_id))
         for queue in _FIRST_QUEUES:
             deployment.insist(lambda queue=queue: deployment.acme.queues.resume(queue))

@@ -7,6 +7,7 @@ It is identified by `job` and `token`, its fencing token. A Celery task has its 
 | --- | --- | --- |
 | `expected` | `reference`, `any_of`, `job` | Work was accepted, so the books must get every service of one of these lists. |
 | `due` | `reference`, `due_at` | The application asked for this work to start no sooner. |
+| `run_now` | `job` | The operator asked for this job to run before its time. |
 | `waived` | `reference` | Someone cancelled this work, so it need not happen. |
 | `cancelled` | `job` or `reference`, `attempt` | A cancellation returned 200 when the job had made this many attempts. |
 | `started` | run, `reference`, `queue`, `key`, `attempt`, `max_attempts`, `due_at`, `is_fenced` | A run began. |

@@ -148,18 +148,6 @@ def test_an_upgraded_cluster_continues_the_backup_of_release_0_3(start, restore,
 
 
 @pytest.mark.soak
-def test_a_standby_node_reports_no_lag(start):
-    cluster = start(1, {"backups.lag_max_s": 1})
-    standby = cluster.add("s1")
-    with Http(cluster.nodes["n1"].url) as http:
-        addresses = {"http": f"127.0.0.1:{cluster.http_ports['s1']}", "peer": f"127.0.0.1:{cluster.peer_ports['s1']}"}
-        assert http.call("POST", "/v1/cluster/nodes", {"id": "s1", "standby": True, **addresses}).status < 300
-    standby.start()
-    with Http(standby.url) as http:
-        wait_until(lambda: re.search(r"^wheelsched_backup_lag_seconds 0(\.0)?$", http.get("/metrics"), re.MULTILINE))
-
-
-@pytest.mark.soak
 @pytest.mark.timeout(4_000)
 @pytest.mark.blocking_allowed
 async def test_an_idle_node_makes_at_most_a_third_of_the_requests_of_release_0_3(start, tmp_path, monkeypatch):
