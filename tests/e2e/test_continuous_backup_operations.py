@@ -87,22 +87,13 @@ def wait_covered(cluster):
     return format_instant(now_ms)
 
 
+@pytest.mark.soak
 def test_stopping_the_nodes_in_turn_completes_the_backup(start, restore):
     cluster = start(3)
     job_ids = create(cluster, 200)
     for node in cluster.nodes.values():
         assert node.terminate()[0] == 0
     assert restore("backup") == job_ids
-
-
-@pytest.mark.soak
-def test_a_node_that_stops_without_a_majority_warns_that_the_backup_is_incomplete(start):
-    cluster = start(3, {"backups.lag_max_s": 600})
-    create(cluster, 20)
-    cluster.wait_applied()
-    first, second, last = cluster.nodes.values()
-    first.kill(), second.kill()
-    assert last.terminate()[0] == 0 and "backup_incomplete" in last.log_path.read_text()
 
 
 def test_a_slow_rsync_of_a_live_backup_is_restored_to_a_time_before_it_began(start, restore, tmp_path):

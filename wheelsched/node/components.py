@@ -208,6 +208,7 @@ class NodeComponents:
             name_of=self._name_of,
             is_clock_off=self._is_clock_off,
             membership=lambda: self.membership,
+            backup_trouble=lambda: self.continuous_backups.trouble(),
         )
 
         # Events.

@@ -142,9 +142,8 @@ class Node(NodeComponents):
                 others = [tasks.create_task(run_task(), name=name) for name, run_task in self.background_tasks.items()]
                 watching = tasks.create_task(_watch_transport(transport), name="transport")
                 await self._stop.wait()
-                await self._hand_over()
-                if not self.removed:
-                    await self.continuous_backups.flush()
+                async with self.continuous_backups.flushing():
+                    await self._hand_over()
                 # Stop dispatching before replication: a timer that fired or a lease that expired afterwards could not be proposed.
                 for task in others:
                     task.cancel()

@@ -18,7 +18,9 @@ AT_CAP_MS: Final = 10_000
 # A limit still counts as reached for this long, because a slot is always briefly free between a completion and the next claim.
 LIMIT_GRACE_MS: Final = 2_000
 # These codes are only warnings: the condition is intentional, or jobs still start on time.
-_WARNINGS: Final = frozenset({"paused", "at-cap", "dying", "clock-off", "node-degraded", "zone-risk", "machine-risk", "standby-behind"})
+_WARNINGS: Final = frozenset(
+    {"paused", "at-cap", "dying", "clock-off", "node-degraded", "zone-risk", "machine-risk", "standby-behind", "backup-behind"}
+)
 
 
 class DetectedProblem(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -49,6 +49,7 @@ TroubleCode = Literal[
     "zone-risk",
     "machine-risk",
     "standby-behind",
+    "backup-behind",
 ]
 
 # The last part of an event's `type`.

@@ -102,6 +102,7 @@ class OverviewService:
         name_of: Callable[[int], str],
         is_clock_off: Callable[[], bool],
         membership: Callable[[], MembershipService | None],
+        backup_trouble: Callable[[], tuple[int, str] | None],
     ) -> None:
         self._store = store
         self._dispatcher = dispatcher
@@ -112,6 +113,7 @@ class OverviewService:
         self._name_of = name_of
         self._is_clock_off = is_clock_off
         self._membership = membership
+        self._backup_trouble = backup_trouble
         self._first_step = clock.wall_ms() // STEP_MS
         self._since_ms: dict[tuple[str, int], int] = {}  # by code and node
         leaders.serve(OVERVIEW, self._overview_here)
@@ -261,6 +263,8 @@ class OverviewService:
         if behind := [lag_ms for condition in conditions.values() for lag_ms in condition.standby_lags_ms if lag_ms >= BEHIND_MS]:
             detail = f"the standby copies of {len(behind)} groups are up to {max(behind) // 1_000} s behind; a forced promotion loses that"
             yield "standby-behind", 0, len(behind), detail
+        if backup := self._backup_trouble():
+            yield "backup-behind", 0, *backup
 
 
 def _is_idle(queue: QueueState) -> bool:

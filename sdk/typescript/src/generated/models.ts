@@ -1291,7 +1291,7 @@ export interface Queue {
   startsPerS: number;
   /** The time to drain the QUEUED jobs at the current start rate. */
   emptyInS: number | null;
-  trouble: Array<"at-cap" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk">;
+  trouble: Array<"at-cap" | "backup-behind" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk">;
   settings: QueueSettingsInfo;
   /** The settings that have no effect, and why. Omitted if there are none. */
   warnings?: Array<string>;
@@ -1936,7 +1936,7 @@ export interface TroubleEventData {
 
 /** A current problem. `queue` is null if it concerns the cluster. */
 export interface TroubleInfo {
-  code: "at-cap" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk";
+  code: "at-cap" | "backup-behind" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk";
   severity: "error" | "warning";
   queue: string | null;
   /** The number of jobs affected or, for a cluster problem, of nodes or groups. */

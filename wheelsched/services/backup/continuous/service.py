@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import secrets
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Final, Literal
 
@@ -50,9 +50,10 @@ _RETRY_S: Final = 5.0
 _REVIEW_S: Final = 1.0
 _BASE_RETRY_S: Final = 60.0
 _POLL_S_MAX: Final = 30.0
-# How long a stopping node waits for the last uploads, and then for the heads if it has to find out what they lack. Together with the
-# transfer of its leaderships, that must fit in the 15 seconds that it has to stop.
+# How long a stopping node waits for the last uploads, and then for the heads if it has to find out what they lack. Both must fit
+# well within the 15 seconds that it has to stop.
 _FLUSH_S, _READ_HEADS_S = 7.0, 1.5
+_FLUSH_FIRST_S: Final = 2.0  # uploads go best while the leaders stay where they are
 _FLUSH_TRIES, _FLUSH_RETRY_S = 4, 0.2
 # How often the files are compared with the heads. A failed pruning is retried at least as often.
 _CHECK_EVERY_MS: Final = 50 * 60_000
@@ -165,10 +166,18 @@ class ContinuousBackupService:
 
     # Stopping.
 
-    async def flush(self) -> None:
-        """Have all leaders upload before this node stops, which may end the majority. Log a warning if the backup stays incomplete."""
-        if self._tasks is None or self.is_held() or self._is_standby():
+    @asynccontextmanager
+    async def flushing(self) -> AsyncIterator[None]:
+        """Complete the backup around a block that transfers this node's leaderships. A slow bucket delays the block only briefly."""
+        if self._tasks is None or self.is_held() or self._is_standby() or self._leaders.is_removed:
+            yield
             return
+        async with asyncio.TaskGroup() as tasks:
+            await asyncio.wait([tasks.create_task(self._flush(), name="backup flush")], timeout=_FLUSH_FIRST_S)
+            yield
+
+    async def _flush(self) -> None:
+        """Have all leaders upload before this node stops, which may end the majority. Log a warning if the backup stays incomplete."""
         left = set(self._groups)
         with suppress(TimeoutError):
             async with asyncio.timeout(_FLUSH_S):
@@ -466,6 +475,11 @@ class ContinuousBackupService:
         # A standby node has no peers, but needs the reports too, or it would keep its whole log.
         nodes = {self._leaders.own_id, *self._leaders.peers(), *filter(None, map(self._leaders.leader_of, self._groups))}
         by_node = await self._leaders.ask_everyone(REPORTS, nodes=sorted(nodes))
+        # A node that has not yet noticed a switch of timelines says nothing about the new one.
+        by_node = {
+            node: [each for each in reports if not self.timeline or each.timeline in ("", self.timeline)]
+            for node, reports in by_node.items()
+        }
         answers = [report for reports in await asyncio.gather(*map(self._check_shared, by_node.values())) for report in reports]
         found = {report.group: report for report in sorted(answers, key=lambda report: (report.index, report.until_ms))}
         for group, known in self._reports.items():
@@ -505,14 +519,14 @@ class ContinuousBackupService:
         """Return a problem that affects only earlier times or the backup's size, or an empty string if there is none."""
         return next((f"{report.node}: {report.warning}" for report in reports if report.node and report.warning), "")
 
-    def trouble(self) -> str:
-        """Return why the backup is clearly behind according to the last poll, or an empty string. The text names no bucket or path."""
+    def trouble(self) -> tuple[int, str] | None:
+        """Return how many groups were clearly behind at the last poll, and a message that names no bucket or path. None means none were."""
         if not self.is_on or self.is_held() or self._is_standby():
-            return ""
+            return None
         reports = [self._report_on(group) if self._is_leader(group) else known for group, known in self._reports.items()]
         limit_s = 2 * self._settings.backups.lag_max_s
         late = [report for report in reports if self.lag_s(report) > limit_s and (report.until_ms or report.error or not report.node)]
-        return f"the backup of {len(late)} groups is behind; `wheelsched backups status` shows why" if late else ""
+        return (len(late), f"the backup of {len(late)} groups is behind; `wheelsched backups status` shows why") if late else None
 
     def state_of(self, reports: Sequence[GroupBackupReport]) -> Literal["off", "held", "starting", "current", "behind"]:
         if not self.is_on:
