@@ -71,7 +71,7 @@ def test_a_long_run_of_deleted_rows_is_removed_without_further_writes(open_store
     assert store.scan(family, b"", b"", 10) == [(key_at(0), b"row")]
 
 
-@pytest.mark.parametrize(("disk_bytes", "files_max"), [(100 * GIB, 15), (8 * GIB, 7), (GIB, 3)])
+@pytest.mark.parametrize(("disk_bytes", "files_max"), [(100 * GIB, 15), (16 * GIB, 14), (8 * GIB, 3), (GIB, 3)])
 def test_a_small_disk_gets_smaller_compactions(open_store, disk_bytes, files_max):
     store, counts = open_store(disk_bytes), []
     for number in range(20):
