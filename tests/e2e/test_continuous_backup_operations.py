@@ -96,6 +96,7 @@ def test_stopping_the_nodes_in_turn_completes_the_backup(start, restore):
     assert restore("backup") == job_ids
 
 
+@pytest.mark.soak
 def test_a_slow_rsync_of_a_live_backup_is_restored_to_a_time_before_it_began(start, restore, tmp_path):
     if shutil.which("rsync") is None:
         pytest.skip("no rsync")
