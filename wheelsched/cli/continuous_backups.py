@@ -326,7 +326,7 @@ async def _fetch_blobs(reader: TimelineReader, folder: Path, settings: Settings,
             await reader.copy_blob(name, local)
             advance(1)
     if has_local_blobs(settings):
-        return folder
+        return folder if names else None
     shared = ObjectStore(settings.blobs.url, "blobs.url")
     for name in names:
         with (folder / name).open("rb") as file:

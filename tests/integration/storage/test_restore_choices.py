@@ -11,11 +11,12 @@ import yaml
 
 from tests.harness.node import START_MS, DirectNode, open_test_node
 from tests.harness.process import size
-from tests.support.backups import backed_up, wait_current, wait_for
+from tests.support.backups import back_up, backed_up, restored_node, wait_current, wait_for
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
+from wheelsched.model.blobs import make_ref
 from wheelsched.model.rows import decode_state
 from wheelsched.services.backup.continuous import group_writer, layout, service
 from wheelsched.store.rocks import RocksStore
@@ -177,6 +178,22 @@ def test_the_original_moves_to_a_new_timeline_when_a_copy_of_its_data_takes_over
     timeline, job_ids = asyncio.run(record())
     assert "choose one with --timeline" in restore()[1]
     assert restore("--timeline", timeline)[0] == job_ids
+
+
+def test_a_single_node_with_a_clusters_replicated_blobs_needs_no_copies_of_them(backup, restore, call, tmp_path):
+    async def record():
+        settings, ref = {"cluster": {"group_count": 2}}, make_ref(START_MS, bytes(10))
+        async with open_test_node(settings=settings) as node:
+            await node.while_running(node.node.blobs.replicated.put("default", ref, b"1"))
+            job = await node.client.jobs.create("q", payload_ref=ref)
+            await back_up(node, tmp_path / "one-off")
+        async with restored_node(tmp_path / "one-off", settings=settings | {"backups": {"url": backup.as_uri()}}) as node:
+            await wait_current(node)
+            await wait_current(node)
+        return {job.job_id}
+
+    assert asyncio.run(record()) == restore()[0]
+    assert call("verify", backup)[0] == 0
 
 
 async def record_history(backup, rng):

@@ -12,7 +12,7 @@ import io
 import tempfile
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -29,6 +29,7 @@ from wheelsched.model.blobs import REF, naming_key
 from wheelsched.model.commands import AnyCommand, EntryPayload, decode_entry
 from wheelsched.model.effects import Effect
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+from wheelsched.model.replicated_blobs import sizes_prefix
 from wheelsched.model.rows import GroupState, decode_group
 from wheelsched.raft import Configuration, Entry, EntryKind, InstallSnapshot
 from wheelsched.services.backup.capture import SLICE_BYTES
@@ -89,6 +90,7 @@ class TimelineReader:
     on_bytes: Callable[[int], None] = lambda _: None
     blob_refs: set[str] = field(default_factory=set)  # those that the replayed groups refer to
     on_file: Callable[[str, bytes], None] | None = None  # gets the name and content of each intact file that a replay reads
+    _replicated_refs: set[str] | None = None
 
     # Restoring.
 
@@ -227,9 +229,24 @@ class TimelineReader:
     async def check_blobs(self) -> list[str]:
         """Return the names of the copies of `blob_refs`. Raise `BackupUnusable` if one is missing."""
         names = [name for name in await self.blob_names() if name.rpartition("/")[2] in self.blob_refs]
-        if missing := sorted(self.blob_refs.difference(name.rpartition("/")[2] for name in names)):
+        if missing := sorted(await self.without_replicated(self.blob_refs.difference(name.rpartition("/")[2] for name in names))):
             raise BackupUnusable(summarize([f"{ref} is missing from {layout.blobs_folder(self.timeline.id)}" for ref in missing]))
         return names
+
+    async def without_replicated(self, refs: set[str]) -> set[str]:
+        """Return `refs` without the blobs that are in the groups' rows, and so have no copies.
+
+        A single machine has such blobs only if it was restored from a cluster, so they are all in its base copies.
+        """
+        if refs and self._replicated_refs is None:
+            self._replicated_refs = set()
+            for group, head in self.timeline.heads.items():
+                bases, prefix = [base for chain in head.chains for base in chain.bases], sizes_prefix(group, "")
+                async for name, data in self.files(name for base in bases for name in layout.part_names(self.timeline.id, group, base)):
+                    with suppress(DamagedFile):
+                        rows = layout.decode_file(name, data, BasePart).rows.get(keys.META, ())
+                        self._replicated_refs.update(key.split(b"\0")[-2].decode() for key, _ in rows if key.startswith(prefix))
+        return refs.difference(self._replicated_refs or ())
 
     async def copy_blob(self, name: str, target: ObjectStore) -> None:
         await target.put(name, io.BytesIO(await self.read_blob(name)))

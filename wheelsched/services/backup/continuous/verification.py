@@ -82,7 +82,7 @@ async def _verify_blobs(reader: TimelineReader, mentioned: dict[int, set[str]]) 
             faults[ref] = str(error)
     excluded = []
     for group, head in timeline.heads.items():
-        for chain in head.restorable if (suspects := mentioned[group] - intact) else ():
+        for chain in head.restorable if (suspects := await reader.without_replicated(mentioned[group] - intact)) else ():
             for ref, last_ms in (await _last_uses(reader, group, chain, suspects)).items():
                 excluded.append((uploaded_at_ms(ref) or 0, last_ms))
                 # The log may go further back than `backups.keep_s`, but the copy of a blob is deleted on time.
