@@ -145,7 +145,7 @@ store:
   rebuild_damaged: false
 
 blobs:
-  # Blob storage: file:///folder, s3://bucket/prefix, gs://… or az://…. If empty, a single node uses node.data_dir and a cluster disables blobs.
+  # Blob storage: file:///folder, s3://bucket/prefix, gs://… or az://…. If empty, a single node uses node.data_dir and a cluster keeps blobs of up to 4 MiB in its replicated store.
   url: ""
 
 archive:

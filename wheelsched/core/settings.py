@@ -284,7 +284,7 @@ class BlobSettings(_Section, frozen=True):
         str,
         _doc(
             "Blob storage: file:///folder, s3://bucket/prefix, gs://… or az://…. If empty, a single node uses node.data_dir and a "
-            "cluster disables blobs."
+            "cluster keeps blobs of up to 4 MiB in its replicated store."
         ),
     ] = ""
 
