@@ -26,6 +26,7 @@ cdef enum:
     ITEMS_MAX = 1000
     NAME_LENGTH_MAX = 128
     KEY_LENGTH_MAX = 255
+    JOB_KEY_LENGTH_MAX = 255
     PLACE_AT = 17  # where the place starts and ends in a placed key
     PLACE_END = 33
     PLACED_TAIL_MAX = 128
@@ -658,6 +659,7 @@ cdef enum:
     DEADLINE = 512
     LABELS = 1024
     KEY = 2048
+    JOB_KEY = 4096
 
 cdef int member_of(Text at, Text end) noexcept nogil:
     cdef Py_ssize_t size = end - at
@@ -668,6 +670,8 @@ cdef int member_of(Text at, Text end) noexcept nogil:
     if size == 7:
         if memcmp(at, "payload", 7) == 0:
             return PAYLOAD
+        if memcmp(at, "job_key", 7) == 0:
+            return JOB_KEY
         return DELAY if memcmp(at, "delay_s", 7) == 0 else 0
     if size == 6:
         if memcmp(at, "run_at", 6) == 0:
@@ -718,6 +722,7 @@ cdef class _Jobs:
     cdef str queue  # the previous job's queue; most batches use only one
     cdef Text queue_at
     cdef Py_ssize_t queue_size
+    cdef bint reads_job_key
     cdef object item
     cdef Out out
 
@@ -725,8 +730,8 @@ cdef class _Jobs:
 cdef Text read_job(_Jobs jobs, Text start) except? NULL:
     """Scan one job into `jobs.item`. Return the position after it, or NULL if the decoder should read the whole body."""
     cdef Text at, key, key_end, value, after
-    cdef Text queue = NULL, payload = NULL, idempotency_key = NULL
-    cdef Py_ssize_t queue_size = 0, payload_size = 0, key_size = 0
+    cdef Text queue = NULL, payload = NULL, idempotency_key = NULL, job_key = NULL
+    cdef Py_ssize_t queue_size = 0, payload_size = 0, key_size = 0, job_key_size = 0
     cdef Text[SPEC_SPANS_MAX] span_at
     cdef Text[SPEC_SPANS_MAX] span_end
     cdef int spans = 0, seen = 0, priority = 1, member
@@ -787,6 +792,13 @@ cdef Text read_job(_Jobs jobs, Text start) except? NULL:
                     after = skip_placed_key(idempotency_key)
                 key_size = after - idempotency_key
                 after = after + 1 if after[0] == b'"' and 1 <= key_size <= KEY_LENGTH_MAX else NULL
+        elif member == JOB_KEY:
+            if value[0] == b'"' and jobs.reads_job_key:
+                job_key = after = value + 1
+                while b" " <= after[0] <= b"~" and IN_STRING[after[0]]:
+                    after += 1
+                job_key_size = after - job_key
+                after = after + 1 if after[0] == b'"' and 1 <= job_key_size <= JOB_KEY_LENGTH_MAX else NULL
         elif member == PRIORITY:
             after = skip_value(value, 0)
             if after != NULL:
@@ -825,6 +837,8 @@ cdef Text read_job(_Jobs jobs, Text start) except? NULL:
     content = PyBytes_FromStringAndSize(<const char*>payload, payload_size) if payload != NULL else b"null"
     if idempotency_key == NULL:
         jobs.item = (jobs.queue, priority, run_at_ms, delay_ms, content, spec)
+        if job_key != NULL:
+            jobs.item += (PyUnicode_DecodeASCII(<const char*>job_key, job_key_size, NULL),)
     else:
         jobs.out.size = 0
         if put_object(jobs.out, start, DEPTH_MAX, True) == NULL:
@@ -843,10 +857,14 @@ cdef bytes spec_key_of(Text* span_at, Text* span_end, int spans):
 
 
 def scan_job(bytes body not None, int64_t payload_max, int64_t run_at_max_ms, dict specs not None):
-    """Scan a body with a single job. Return an item as `scan_jobs` does, or None if the decoder must read the body."""
+    """Scan a body with a single job. Return an item as `scan_jobs` does, or None if the decoder must read the body.
+
+    If the job has a job key, that is the item's seventh element.
+    """
     cdef _Jobs jobs = _Jobs.__new__(_Jobs)
     cdef Text start = <Text>PyBytes_AS_STRING(body)
     jobs.specs, jobs.payload_max, jobs.run_at_max_ms, jobs.out = specs, payload_max, run_at_max_ms, Out(64)
+    jobs.reads_job_key = True
     cdef Text at = read_job(jobs, skip_space(start))
     return jobs.item if at != NULL and skip_space(at) == start + PyBytes_GET_SIZE(body) else None
 

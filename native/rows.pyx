@@ -256,23 +256,24 @@ cdef class CompiledRules:
     and effects exactly as that handler would. `context` is an `ApplyContext`. `engine/fast_path.py` supplies the constructor's arguments.
     """
 
-    cdef object cached_kind, create_kind, complete_kind, reply_kind, effect_kind, blank, copy
-    cdef object encode_body, decode_spec, queue_prefix, spread_hash
+    cdef object cached_kind, create_kind, keyed_kind, complete_kind, reply_kind, effect_kind, blank, copy
+    cdef object encode_body, decode_spec, queue_prefix, spread_hash, run_of_key
     cdef str jobs, states, index, done
     cdef int64_t keep_keyed_ms, near_ms, overhead_bytes
 
     def __cinit__(self, *, kinds, calls, families, bounds):
-        state_kind, self.cached_kind, self.create_kind, self.complete_kind, self.reply_kind, self.effect_kind = kinds
-        self.encode_body, self.decode_spec, self.queue_prefix, self.spread_hash = calls
+        state_kind, self.cached_kind, self.create_kind, self.keyed_kind, self.complete_kind, self.reply_kind, self.effect_kind = kinds
+        self.encode_body, self.decode_spec, self.queue_prefix, self.spread_hash, self.run_of_key = calls
         self.jobs, self.states, self.index, self.done = families
         self.keep_keyed_ms, self.near_ms, self.overhead_bytes = bounds
         self.blank = state_kind(b"", SCHEDULED, 1, "", "", 0, 0, 0, 0, 0)
         self.copy = state_kind.__copy__
 
     def create(self, context, list commands not None, Py_ssize_t start):
-        """Apply creates as `jobs.create` does, and return their replies.
+        """Apply creates as `jobs.create` or `job_keys.create_with_key` does, and return their replies.
 
-        Stop at a possibly used idempotency key, a blob or a per-minute quota.
+        Either all of them have a job key, or none has. Stop at a possibly used idempotency key, a blob, a per-minute quota, a flow, or a
+        job key whose other jobs matter.
         """
         txn, group_state = context.txn, context.group_state
         job_cache, writes = txn.job_cache, txn.writes
@@ -289,10 +290,14 @@ cdef class CompiledRules:
         cdef str tenant = None, queue = None
         cdef list states = [], job_keys = [], index_keys = []
         cdef dict encoded = context.encoded
+        cdef bint is_keyed = type(commands[start]) is self.keyed_kind
+        kind = self.keyed_kind if is_keyed else self.create_kind
         keep_until = now_ms + self.keep_keyed_ms
         for start in range(start, len(commands)):
             command = commands[start]
-            if type(command) is not self.create_kind or field(command, "minute_max"):
+            if type(command) is not kind or field(command, "minute_max"):
+                break
+            if is_keyed and (field(command, "on_conflict") or field(command, "max_delay_ms") >= 0 or self.decode_spec(command.spec).graph):
                 break
             job_id, payload = <bytes?>field(command, "job_id"), <bytes?>field(command, "payload")
             fingerprint, priority = field(command, "fingerprint"), field(command, "priority")
@@ -334,6 +339,9 @@ cdef class CompiledRules:
                 field_set(state, "keep_until_ms", keep_until)
                 if requested_ms < fire_at_ms and field(command, "run_at_ms") > 0 and group_state.format >= 4:
                     field_set(state, "key_at_ms", requested_ms)
+            if is_keyed:
+                field_set(state, "run", self.run_of_key(field(command, "job_key")))
+                context.key_index().on_change(None, state)
             states.append(state)
             row = job_row(tenant, queue, 1, priority, flags | (HELD if held else 0), spec, payload)
             key = job_key(group, lane, fire_at_ms, serial, raw_id)

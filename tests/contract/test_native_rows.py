@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from tests.harness.checks import check_audit
 from tests.harness.node import open_test_node
@@ -24,7 +24,19 @@ from wheelsched.engine import fast_path
 from wheelsched.engine.job_cache import CachedJob
 from wheelsched.model import keys
 from wheelsched.model.command_traits import may_be_due
-from wheelsched.model.commands import AnyCommand, Cancel, Claim, Complete, Create, EntryPayload, Fire, ReleaseLease, Reply, encode_entry
+from wheelsched.model.commands import (
+    AnyCommand,
+    Cancel,
+    Claim,
+    Complete,
+    Create,
+    CreateWithKey,
+    EntryPayload,
+    Fire,
+    ReleaseLease,
+    Reply,
+    encode_entry,
+)
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import (
@@ -88,6 +100,16 @@ def creates(draw: st.DrawFn, *, fingerprints: tuple[bytes, ...] = (b"", b"", b""
         draw(PAYLOADS),
         fingerprint,
         draw(st.sampled_from([0, 0, order_at(NOW_MS) + 99])),
+    )
+
+
+@st.composite
+def keyed_creates(draw: st.DrawFn) -> Create:
+    return CreateWithKey(
+        *astuple(draw(creates())),
+        job_key=draw(st.sampled_from(["k", "é"])),
+        on_conflict=draw(st.sampled_from([0, 0, 0, 0, 1, 2])),
+        max_delay_ms=draw(st.sampled_from([-1, -1, -1, 2])),
     )
 
 
@@ -204,7 +226,7 @@ def test_any_entries_come_to_the_same_as_command_by_command(data: st.DataObject,
         for _ in range(data.draw(st.integers(1, 3))):
             kind = data.draw(st.sampled_from([0, 1, 2, 3, 3, 3] if leased else [0, 0, 1, 2]))
             if kind == 0:
-                commands += with_ids(data.draw(st.lists(creates(), min_size=1, max_size=6)), numbers)
+                commands += with_ids(data.draw(st.lists(creates() | keyed_creates(), min_size=1, max_size=6)), numbers)
             elif kind == 1:
                 commands += [Fire(stamp_ms), _claim(data.draw, states)]
             elif kind == 3:
@@ -228,7 +250,9 @@ def test_what_is_usual_is_done_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.engine.attempts._claim_one", None)
     made = [a_create(number) for number in range(5)]
     keyed = [a_create(number, b"f") for number in range(9, 12)]
-    group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [*made, *keyed, Fire(NOW_MS)]))
+    group.apply(
+        EntryPayload(NEWEST_FORMAT, NOW_MS, [*made, *keyed, CreateWithKey(*astuple(a_create(20, b"f")), job_key="k"), Fire(NOW_MS)])
+    )
     (reply,), *_ = group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [Claim([(create.job_id, 1) for create in made + keyed], 1_000, "w")]))
     ends = [Complete(state.job_id, 1, state.fencing, int(Outcome.SUCCEEDED), 0, b"", b"") for state in reply.states]
     replies, *_ = group.apply(EntryPayload(NEWEST_FORMAT, NOW_MS, [*ends]))

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
+from functools import lru_cache
 
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
@@ -93,6 +94,7 @@ def keyed_call_id(tenant: str, path: str, key: str) -> bytes:
     return hashlib.blake2b(text, digest_size=ID_BYTES, person=b"ws-call-key").digest()
 
 
+@lru_cache(maxsize=1_024)  # the API and the state machine need the same hash in quick succession
 def key_digest(tenant: str, queue: str, job_key: str) -> bytes:
     """Return a 16-byte hash of a tenant, a queue and a job key (the client's name for what a job is about).
 

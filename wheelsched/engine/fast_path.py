@@ -16,15 +16,16 @@ from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.job_cache import NEAR_MS, OVERHEAD_BYTES, CachedJob
 from wheelsched.model import keys
-from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Reply
+from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, CreateWithKey, Reply
 from wheelsched.model.effects import JobsChanged
+from wheelsched.model.job_keys import run_of_key
 from wheelsched.model.rows import JobState, decode_spec, encode_body
 
 _ROWS: Final = compiled("rows")
 # None if the extension is not available. Every command then goes to its Python handler.
 COMPILED_RULES = _ROWS and _ROWS.CompiledRules(
-    kinds=(JobState, CachedJob, Create, Complete, Reply, JobsChanged),
-    calls=(encode_body, decode_spec, keys.queue_prefix, spread_hash),
+    kinds=(JobState, CachedJob, Create, CreateWithKey, Complete, Reply, JobsChanged),
+    calls=(encode_body, decode_spec, keys.queue_prefix, spread_hash, run_of_key),
     families=(keys.JOBS, keys.STATE, keys.INDEX, keys.DONE),
     bounds=(KEEP_KEYED_MS, NEAR_MS, OVERHEAD_BYTES),
 )
@@ -36,9 +37,9 @@ def apply_batch(context: ApplyContext, commands: Sequence[AnyCommand], start: in
     An empty list means that the command at `start` needs its Python handler.
     """
     kind = type(commands[start])
-    if COMPILED_RULES is None or (kind is not Create and kind is not Complete):
+    if COMPILED_RULES is None or (kind is not Create and kind is not Complete and kind is not CreateWithKey):
         return []
-    replies: list[Reply] = (COMPILED_RULES.create if kind is Create else COMPILED_RULES.succeed)(context, commands, start)
+    replies: list[Reply] = (COMPILED_RULES.succeed if kind is Complete else COMPILED_RULES.create)(context, commands, start)
     return replies
 
 

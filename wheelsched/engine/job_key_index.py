@@ -125,6 +125,9 @@ class JobKeyIndexUpdater:
 
     def _link(self, digest: bytes, state: JobState) -> None:
         row = self._rows[digest]
+        if not row.newest:
+            row.newest = state.job_id  # a job that is alone has no links
+            return
         own = JobKeyLinkedListNode(older=row.newest)
         if state.version > 1:
             for _, other in zip(range(_PASSED_MAX), self.newest_first(digest), strict=False):

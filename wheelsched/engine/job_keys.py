@@ -22,9 +22,8 @@ from wheelsched.model.commands import CreateWithKey, PutIdempotentBulkResponse, 
 from wheelsched.model.fan_out import OPEN, is_open_parent, is_waiting_parent, link_of
 from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import is_same_request, kept_at_least_until, kept_until_ms
-from wheelsched.model.job_keys import JobKeySummary, OnConflict
+from wheelsched.model.job_keys import JobKeySummary, OnConflict, run_of_key
 from wheelsched.model.rows import JobState
-from wheelsched.model.schedules import NO_RUN
 from wheelsched.model.states import Status
 
 _WAITING: Final = (Status.SCHEDULED, Status.QUEUED, Status.RETRYING)
@@ -53,7 +52,7 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
         waiting = [job for job in context.key_index().newest_first(digest) if _is_replaceable(context, job)][::-1]
     if refusal := refuse_old_blobs(context.stamp_ms, command.spec):
         return refusal
-    state = replace(jobs.first_state(context, command), run=replace(NO_RUN, flow_task=command.job_key))
+    state = replace(jobs.first_state(context, command), run=run_of_key(command.job_key))
     if waiting and command.on_conflict == OnConflict.REPLACE_PAYLOAD:
         state = _at_time_of(context, state, waiting)
     first_request_ms = _first_request_ms(context, row, waiting) if command.max_delay_ms >= 0 else 0

@@ -21,6 +21,7 @@ import msgspec
 from wheelsched.model import keys
 from wheelsched.model.appended_fields import used_fields
 from wheelsched.model.rows import FORMAT, JobState, place_of, row_body
+from wheelsched.model.schedules import NO_RUN, Run
 from wheelsched.model.states import Status
 
 
@@ -37,6 +38,8 @@ class OnConflict(IntEnum):
 # the same order, or in RETRIES + priority, by the time of its next attempt. Either way the due jobs of a section come first.
 UNFINISHED, FRESH, RETRIES = 0, 1, 4
 SECTION_COUNT: Final = 7
+# Looked up once, because access to an enum member is slow.
+_SCHEDULED, _RETRYING, _UNFINISHED_MAX = int(Status.SCHEDULED), int(Status.RETRYING), int(Status.CANCEL_REQUESTED)
 
 
 class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
@@ -52,8 +55,8 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
 
     newest: bytes = b""  # job id
     leased: int = 0
-    counts: list[int] = msgspec.field(default_factory=lambda: [0] * SECTION_COUNT)
-    firsts: list[bytes] = msgspec.field(default_factory=lambda: [b""] * SECTION_COUNT)  # the position of each section's first entry
+    counts: list[int] = msgspec.field(default_factory=([0] * SECTION_COUNT).copy)
+    firsts: list[bytes] = msgspec.field(default_factory=([b""] * SECTION_COUNT).copy)  # the position of each section's first entry
     debounce: tuple[bytes, int] | None = None
     last_start: tuple[bytes, int] | None = None
 
@@ -69,6 +72,11 @@ class JobKeyLinkedListNode(msgspec.Struct, array_like=True, gc=False):
     newer: bytes = b""
 
 
+def run_of_key(job_key: str) -> Run:
+    """Return the `JobState.run` of a new job with this job key."""
+    return msgspec.structs.replace(NO_RUN, flow_task=job_key)
+
+
 def entries_of(state: JobState | None) -> dict[int, bytes]:
     """Return the entries that a job should have in its job key's index, as {section: sort key}.
 
@@ -78,12 +86,12 @@ def entries_of(state: JobState | None) -> dict[int, bytes]:
 
     The result is empty if the job has finished or `state` is None.
     """
-    if state is None or state.status > Status.CANCEL_REQUESTED:
+    if state is None or state.status > _UNFINISHED_MAX:
         return {}
     place = place_of(state)
-    if state.held or state.status not in (Status.SCHEDULED, Status.RETRYING):
+    if state.held or state.status not in (_SCHEDULED, _RETRYING):
         return {UNFINISHED: place}
-    if state.status == Status.SCHEDULED:
+    if state.status == _SCHEDULED:
         return {UNFINISHED: place, FRESH + state.priority: place}
     return {UNFINISHED: place, RETRIES + state.priority: keys.time_prefix(state.next_attempt_at_ms) + place}
 

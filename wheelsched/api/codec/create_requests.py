@@ -55,6 +55,11 @@ async def parse_job(node: Node, request: Request) -> ValidatedJobCreate:
         item = fast_path.scan_job(body, node.settings.limits.payload_bytes, node.clock.wall_ms() + DELAY_MS_MAX, _specs)
         if item is not None and len(item) == 6:
             return _from_fields(node, request, item, body, key, 0, order)
+        if item is not None and len(item) == 7:
+            draft = _from_fields(node, request, item[:6], body, key, 0, order)
+            node.upgrade.require(2, "job_key")
+            draft.command = job_keys.keyed(request, draft.command, item[6], key)
+            return draft
     model = strict_json.decode(JobCreate, body)
     draft = _from_model(node, request, model, body, key, spread_ms=0, order=order)
     await blob_ref_checks.check(node, request.tenant, draft.spec.row)

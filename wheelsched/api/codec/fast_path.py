@@ -18,7 +18,7 @@ from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate
 from wheelsched.core import ids
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas import strict_json
-from wheelsched.model.commands import Create, Reply
+from wheelsched.model.commands import Create, CreateWithKey, Reply
 from wheelsched.model.rows import ClaimedJob, JobSpec
 from wheelsched.model.states import Status
 
@@ -46,7 +46,7 @@ def scan_job(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dic
     """Parse the body of a request that creates one job, in compiled code. Return None if the caller must decode it in Python instead.
 
     Otherwise return a tuple of the job's fields, such as its queue, priority and payload. `scan_jobs` documents the tuple's layout. `specs`
-    is a cache of job options that were parsed earlier.
+    is a cache of job options that were parsed earlier. A job key, if there is one, is the seventh element.
     """
     if BATCHES is None:
         return None
@@ -107,8 +107,13 @@ def created_job_json(create: ValidatedJobCreate, replies: Sequence[Reply]) -> by
 
     The compiled code handles only an ordinary new job, and not, for example, a rejection or a repeated idempotency key.
     """
+    command = create.command
+    if type(command) is not Create and (type(command) is not CreateWithKey or command.on_conflict or create.spec.spec.graph):
+        return None
     body: bytes | None = None if BATCHES is None else BATCHES.created_json([create], replies, None)
-    return None if body is None else body[_ONLY_JOB]
+    if body is None or type(command) is not CreateWithKey:
+        return body and body[_ONLY_JOB]
+    return b'%b,"job_key":%b}' % (body[_ONLY_JOB][:-1], strict_json.encode(command.job_key))
 
 
 def created_batch_json(creates: _Creates, replies: Sequence[Reply]) -> bytes | None:

@@ -45,19 +45,20 @@ def checked_filter(node: Node, job_key: str | UnsetType, queue: str, pointer: st
 
 
 def with_key(node: Node, request: Request, model: JobCreate, command: Create, idempotency_key: str) -> Create:
-    """Return `command` extended with the request's `job_key` and `on_conflict`, or unchanged if the request has no job key.
-
-    The job also gets a new id, chosen so that all jobs with that key are in the same partition.
-    """
+    """Return `command` extended with the request's `job_key` and `on_conflict`, or unchanged if the request has no job key."""
     check_max_delay(model)
     if isinstance(model.job_key, UnsetType):
         if model.on_conflict is not UNSET:
             raise invalid("/on_conflict", "on_conflict needs job_key, which says which jobs conflict")
         return command
     job_key = checked(node, model.job_key, "/job_key")
-    job_id = ids.job_id_for_key(ids.key_digest(command.tenant, command.queue, job_key), idempotency_key, command.job_id)
     on_conflict = int(OnConflict[given(model.on_conflict, "allow").upper()])
     if (max_delay_ms := ms_of(model.max_delay_s, -1)) >= 0:
         node.upgrade.require(3, "max_delay_s")
-    keyed = CreateWithKey(*astuple(command))
-    return replace(keyed, job_id=job_id, job_key=job_key, on_conflict=on_conflict, actor=request.actor, max_delay_ms=max_delay_ms)
+    return replace(keyed(request, command, job_key, idempotency_key), on_conflict=on_conflict, max_delay_ms=max_delay_ms)
+
+
+def keyed(request: Request, command: Create, job_key: str, idempotency_key: str) -> CreateWithKey:
+    """Return `command` with a valid job key, and with a new id that puts all jobs with that key in the same partition."""
+    job_id = ids.job_id_for_key(ids.key_digest(command.tenant, command.queue, job_key), idempotency_key, command.job_id)
+    return replace(CreateWithKey(*astuple(command)), job_id=job_id, job_key=job_key, actor=request.actor)

@@ -55,13 +55,14 @@ async def create(node: Node, request: Request) -> Response:
     if node.queues.settings(request.tenant, draft.command.queue).retry is not None:
         _apply_default_retries(node, request.tenant, drafts, [draft.command])
     command = draft.command
-    await _admit_creates(node, request, [command])
+    task_count = _task_count([command]) if draft.spec.spec.graph else 0
+    await admit(node, request, [command.job_id if command.fingerprint else None], task_count)
     replies = await _propose(node, request, [command])
-    if type(command) is Create and (body := fast_path.created_job_json(draft, replies)) is not None:
+    if (body := fast_path.created_job_json(draft, replies)) is not None:
         place = node.place_headers(request.tenant, 1)
         return Response(201, body, headers=(*place, _location(ids.format_job_id(command.job_id)), responses.etag(1)))
     response = await _created(node, request, draft, replies[0])
-    response.headers = (*node.place_headers(request.tenant, 1 + _task_count([command])), *response.headers)
+    response.headers = (*node.place_headers(request.tenant, 1 + task_count), *response.headers)
     return response
 
 

@@ -164,7 +164,7 @@ class ConcurrencyLimitRegistry:
 
     def get(self, state: JobState) -> JobConcurrencyLimit | None:
         """Return the concurrency limit of a job's schedule or key, or None if no such limit is in memory."""
-        return self._caps.get(cap_name(state))
+        return self._caps.get(cap_name(state)) if self._caps else None
 
     def ensure(self, queue: QueueState, state: JobState) -> JobConcurrencyLimit | None:
         """Return the concurrency limit of a job's schedule or key, creating it if necessary. Return None if the job has neither.
