@@ -56,16 +56,20 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddispatchlate
 
+      # The second condition covers the first 1,000 queues while the diagnosis is incomplete, as during an upgrade.
       - alert: WheelschedNoWorker
         expr: |
-          max by (tenant, queue) (wheelsched_queue_oldest_age_seconds) > 120
-          and min by (tenant, queue) (wheelsched_queue_claim_age_seconds) > 60
-          unless max by (tenant, queue) (wheelsched_queue_paused) == 1
+          max by (tenant, queue) (wheelsched_queue_problem_seconds{problem="no-worker"}) > 120
+          or (
+            max by (tenant, queue) (wheelsched_queue_oldest_age_seconds) > 120
+            and min by (tenant, queue) (wheelsched_queue_claim_age_seconds) > 60
+            unless max by (tenant, queue) (wheelsched_queue_paused) == 1
+          )
         for: 2m
         labels: {severity: page}
         annotations:
           summary: 'Jobs in {{ $labels.tenant }}/{{ $labels.queue }} have waited for {{ $value | humanizeDuration }}, and no worker is polling'
-          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues?tenant={{ $labels.tenant }}'
           runbook_url: docs/runbooks.md#wheelschednoworker
 
       # The threshold is 2.5 times scheduler.canary_interval_s.
@@ -97,19 +101,20 @@ groups:
         expr: |
           max by (tenant, queue) (wheelsched_queue_oldest_age_seconds) > 600
           unless max by (tenant, queue) (wheelsched_queue_paused) == 1
+          or max by (tenant, queue) (wheelsched_queue_problem_seconds{problem=~"no-worker|late|at-cap"}) > 600
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: 'The oldest job in {{ $labels.tenant }}/{{ $labels.queue }} has waited for {{ $value | humanizeDuration }}'
-          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues?tenant={{ $labels.tenant }}'
           runbook_url: docs/runbooks.md#wheelschedqueuegrows
 
       - alert: WheelschedJobsDie
-        expr: sum by (tenant, queue) (increase(wheelsched_jobs_finished_total{status="DEAD"}[15m])) > 10
+        expr: max by (tenant, queue) (wheelsched_queue_problem_jobs{problem="dying"}) > 10
         labels: {severity: ticket}
         annotations:
           summary: '{{ $value | printf "%.0f" }} jobs in {{ $labels.tenant }}/{{ $labels.queue }} died within 15 minutes'
-          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/dead-letters'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/dead-letters?tenant={{ $labels.tenant }}'
           runbook_url: docs/runbooks.md#wheelschedjobsdie
 
       - alert: WheelschedLeasesExpire

@@ -127,7 +127,7 @@ tests:
   - name: WheelschedJobsDie
     interval: 1m
     input_series:
-      - {series: 'wheelsched_jobs_finished_total{tenant="acme", queue="mail", status="DEAD"}', values: '0+0x65 40x4'}
+      - {series: 'wheelsched_queue_problem_jobs{tenant="acme", queue="mail", problem="dying"}', values: '11x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedJobsDie"}', value: 1}]}
 
@@ -245,5 +245,5 @@ tests:
           - exp_labels: {severity: ticket, tenant: acme, queue: mail}
             exp_annotations:
               summary: The oldest job in acme/mail has waited for 11m 40s
-              console_url: http://n1:8080/ui/#/queues
+              console_url: http://n1:8080/ui/#/queues?tenant=acme
               runbook_url: docs/runbooks.md#wheelschedqueuegrows

@@ -422,9 +422,13 @@ async def test_a_login_leaves_the_token_nowhere_and_ends_with_it(page: Page, tmp
         await ask_now(page)
         await user.write("Token", ADMIN, enter=True)
         await user.press("admin-file · default")
-        await user.sees("Theme", "Tenant")
+        await user.sees("Theme", "Tenants")
         assert await axe_faults(page) == []
-        await page.get_by_label("Tenant").select_option("acme")
+        await page.keyboard.press("Escape")
+        for link in ("All tenants", "acme"):
+            await user.follow(link)
+        await user.sees("No jobs yet")
+        await user.follow("Queues")
         await user.sees("No queues found")
         await user.press("admin-file · acme")
         await user.press("Log out")

@@ -327,6 +327,15 @@ _AUDIT: Final = (
     RouteParameter("actor", _STRING, "Only changes made with this token (by name or id), or by this person."),
     RouteParameter("action", _STRING, "Only changes made through the endpoint with this `operationId`."),
 )
+_ALL_TENANTS: Final = RouteParameter("all_tenants", {"type": "boolean", "default": False}, "Cover all tenants. Needs a cluster token.")
+_TENANTS: Final = (
+    RouteParameter("search", {"type": "string", "maxLength": limits.NAME_LENGTH_MAX}, "Only tenants whose names contain this."),
+    RouteParameter(
+        "order",
+        {"enum": ["name", "trouble", "load"], "default": "name"},
+        "`trouble` lists the worst tenants first, and `load` the busiest. Both add `activity`, and use cached data.",
+    ),
+)
 _FORECAST: Final = (
     RouteParameter("from", _INSTANT, "The first minute. The default is now."),
     RouteParameter("to", _INSTANT, "The exclusive end, at most seven days after `from`. The default is one day after."),
@@ -439,7 +448,7 @@ ROUTES: Final = (
                       " so continue until `next_cursor` is null."),
     Route(method="GET", path="/v1/jobs:search", scope=_READ, check_queue_scope=token_queue_scope.by_handler,
           handler=diagnostics.search, tag="jobs", operation_id="jobs_search", summary="Find jobs by the end of their id or by job key.",
-          responses={200: JobMatches}, query=_SEARCH, is_long=True,
+          responses={200: JobMatches}, query=(*_SEARCH, _ALL_TENANTS), is_long=True,
           description="Matches ids that end with `text`, if it has at least 8 digits, and job keys that equal it. Each request scans a "
                       "limited number of jobs, and `is_exact` says whether the result is complete."),
     Route(method="POST", path="/v1/jobs:batch", scope=_PRODUCE, check_queue_scope=token_queue_scope.by_handler,
@@ -546,7 +555,7 @@ ROUTES: Final = (
     Route(method="GET", path="/v1/overview", scope=_READ,
           handler=diagnostics.overview, tag="queues", operation_id="queues_overview",
           summary="Get current problems, job totals and the last hour's history; cached for up to 2 s.",
-          responses={200: Overview}, is_long=True,
+          responses={200: Overview}, query=(_ALL_TENANTS,), is_long=True,
           description="Covers the whole tenant, with the most serious problems first. It uses whichever nodes are reachable, so it works "
                       "without a quorum. A tenant with more than 250 queues has it cached for longer, up to 10 s."),
     Route(method="GET", path="/v1/workers", scope=_READ, check_queue_scope=token_queue_scope.by_handler,
@@ -751,7 +760,7 @@ ROUTES: Final = (
           description="`jobs` has the runs. `skipped` has the occurrences in the same time range that have no job, with the reasons."),
     Route(method="GET", path="/v1/forecast", scope=_READ,
           handler=diagnostics.forecast, tag="schedules", operation_id="schedules_forecast",
-          summary="Forecast due jobs by minute and queue.", responses={200: Forecast}, query=_FORECAST, is_long=True,
+          summary="Forecast due jobs by minute and queue.", responses={200: Forecast}, query=(*_FORECAST, _ALL_TENANTS), is_long=True,
           description="The range is one day by default, and seven at most. `top` lists only each minute's busiest queues, and sums the "
                       "rest. Responses are cached for up to 60 s."),
     Route(method="POST", path="/v1/time-zones:reload", scope=_ADMIN, level=_CLUSTER,
@@ -966,7 +975,7 @@ ROUTES: Final = (
                       "stays valid for `overlap_s`, unless it expires sooner."),
     Route(method="GET", path="/v1/tenants", scope=_READ, level=_CLUSTER,
           handler=tenants.list_tenants, tag="tenants", operation_id="tenants_list_tenants",
-          summary="List tenants by name.", responses={200: TenantPage}, query=_PAGING,
+          summary="List tenants by name, or worst first.", responses={200: TenantPage}, query=(*_TENANTS, *_PAGING), is_long=True,
           description="Each tenant has its settings and its current `usage`. While a group has no leader, `usage` is omitted."),
     Route(method="GET", path="/v1/tenants/{tenant}", scope=_READ, level=RouteAccessLevel.EITHER,
           handler=tenants.get, tag="tenants", operation_id="tenants_get",

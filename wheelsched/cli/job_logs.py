@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 
 from wheelsched.cli.options import CommandContext, remote_options
-from wheelsched.cli.short_ids import full_id
+from wheelsched.cli.short_ids import full_id, in_any_tenant
 from wheelsched.core.schemas.enums import FINAL
 
 FOLLOW_INTERVAL_S: Final = 1.0
@@ -19,6 +19,7 @@ FOLLOW_INTERVAL_S: Final = 1.0
 @click.argument("job_id")
 @click.option("--follow", "-f", is_flag=True, help="Print new lines until the job has finished. With --json, print one object for each.")
 @remote_options
+@in_any_tenant
 def logs(session: CommandContext, job_id: str, follow: bool) -> None:
     """Show what a job's handler has logged.
 

@@ -17,7 +17,7 @@ from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
 from wheelsched.cli.options import DURATION, KEY, TIME, CommandContext, given_options, remote_options, work_options
 from wheelsched.cli.output import short, short_error
-from wheelsched.cli.short_ids import full_id
+from wheelsched.cli.short_ids import full_id, in_any_tenant
 from wheelsched.client import JobFailed
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName
 
@@ -148,6 +148,7 @@ def close(session: CommandContext, job_id: str) -> None:
 @jobs.command()
 @click.argument("job_id")
 @remote_options
+@in_any_tenant
 def get(session: CommandContext, job_id: str) -> None:
     """Show a job's details, and the tasks of a flow.
 
@@ -166,6 +167,7 @@ def get(session: CommandContext, job_id: str) -> None:
 @click.argument("job_id")
 @click.option("--timeout", "timeout_s", type=DURATION, help="Give up after this long, with exit code 124. The default is no limit.")
 @remote_options
+@in_any_tenant
 def wait(session: CommandContext, job_id: str, timeout_s: float | None) -> None:
     """Wait for a job to finish, and show it.
 
@@ -186,6 +188,7 @@ def wait(session: CommandContext, job_id: str, timeout_s: float | None) -> None:
 @jobs.command()
 @click.argument("job_id")
 @remote_options
+@in_any_tenant
 def why(session: CommandContext, job_id: str) -> None:
     """Explain why a job is not running.
 
@@ -349,6 +352,7 @@ def set_(session: CommandContext, job_id: str, if_version: int | None, **options
 @jobs.command()
 @click.argument("job_id")
 @remote_options
+@in_any_tenant
 def events(session: CommandContext, job_id: str) -> None:
     """Show a job's status history.
 
@@ -368,6 +372,7 @@ def events(session: CommandContext, job_id: str) -> None:
 @jobs.command()
 @click.argument("job_id")
 @remote_options
+@in_any_tenant
 def attempts(session: CommandContext, job_id: str) -> None:
     """Show every attempt of a job.
 

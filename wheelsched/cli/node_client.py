@@ -6,6 +6,7 @@ know.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, ParamSpec, TypeVar
 
@@ -116,6 +117,14 @@ class NodeConnection:
     def with_timeout(self, *, timeout_s: float, retries: int | None = None) -> NodeConnection:
         """Return a new connection to the same nodes with a different timeout, for a slow request."""
         return NodeConnection(*self._given, timeout_s=timeout_s, retries=retries)
+
+    @property
+    def names_tenant(self) -> bool:
+        return bool((self._given[1] or {}).get("tenant") or os.environ.get("WHEELSCHED_TENANT"))
+
+    def with_tenant(self, tenant: str) -> NodeConnection:
+        url, access = self._given
+        return NodeConnection(url, {**(access or AccessOptions()), "tenant": tenant})
 
     def call_json(self, call: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Call a method of `client` and return the raw JSON of its response, or None if the response has no body."""

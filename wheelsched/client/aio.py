@@ -527,12 +527,21 @@ class AsyncClient(EarlierAsyncClient):
         body = encode_json({"force": force, "without": list(without), "hold": hold})
         return await self._calls.ask("POST", "/v1/cluster:promote", Promotion, body=body)
 
-    async def overview(self) -> Overview:
-        """Return current problems, totals for all queues, and the last hour's history. The data is up to 2 seconds old."""
-        return await self._calls.ask("GET", "/v1/overview", Overview)
+    async def overview(self, *, all_tenants: bool = False) -> Overview:
+        """Return current problems, totals for all queues, and the last hour's history. The data is cached for a few seconds.
+
+        Args:
+            all_tenants: Cover the whole cluster. This needs a cluster token.
+        """
+        return await self._calls.ask("GET", "/v1/overview", Overview, query=[("all_tenants", "true")] if all_tenants else [])
 
     async def forecast(
-        self, *, from_at: datetime | str | None = None, to_at: datetime | str | None = None, top: int | None = None
+        self,
+        *,
+        from_at: datetime | str | None = None,
+        to_at: datetime | str | None = None,
+        top: int | None = None,
+        all_tenants: bool = False,
     ) -> Forecast:
         """Return how many jobs will become due in each minute, by queue. The range is the next day by default, and at most seven days.
 
@@ -540,9 +549,11 @@ class AsyncClient(EarlierAsyncClient):
             from_at: The start of the range.
             to_at: The end of the range, exclusive.
             top: List only this many of the busiest queues in each minute.
+            all_tenants: Cover the whole cluster, and list at most 20 queues in each minute. This needs a cluster token.
         """
         query = [(name, format_instant(at)) for name, at in (("from", from_at), ("to", to_at)) if at is not None]
         query += [] if top is None else [("top", str(top))]
+        query += [("all_tenants", "true")] if all_tenants else []
         return await self._calls.ask("GET", "/v1/forecast", Forecast, query=query)
 
     async def reload_zones(self) -> ZonesReloaded:

@@ -12,7 +12,10 @@ from wheelsched.client.types import Job, Lateness
 
 
 class Trouble(Struct, frozen=True, kw_only=True):
-    """A problem that the cluster has detected. `queue` is None if it affects the whole cluster."""
+    """A problem that the cluster has detected. `queue` is None if it affects the whole cluster or a whole tenant.
+
+    `tenant` is set only with `all_tenants`.
+    """
 
     code: str
     severity: str
@@ -20,6 +23,7 @@ class Trouble(Struct, frozen=True, kw_only=True):
     count: int
     since: datetime
     detail: str
+    tenant: str | None = None
 
 
 class History(Struct, frozen=True, kw_only=True):
@@ -42,6 +46,8 @@ class Overview(Struct, frozen=True, kw_only=True):
         jobs: How many jobs are `scheduled`, `ready` (QUEUED), `running`, `retrying` and `dead`.
         finished: How many `succeeded`, `cancelled` and `skipped` jobs are still kept. It is empty if the server is too old to say.
         trouble: The current problems.
+        tenant_count: With `all_tenants`, the number of tenants.
+        trouble_count: With `all_tenants`, the number of problems, of which `trouble` has up to 50.
     """
 
     now: datetime
@@ -51,6 +57,8 @@ class Overview(Struct, frozen=True, kw_only=True):
     trouble: tuple[Trouble, ...]
     history: History
     finished: Mapping[str, int] = {}
+    tenant_count: int | None = None
+    trouble_count: int | None = None
 
 
 class JobMatches(Struct, frozen=True, kw_only=True):
@@ -59,11 +67,13 @@ class JobMatches(Struct, frozen=True, kw_only=True):
     Attributes:
         is_exact: False if other jobs may have the job key too.
         next_cursor: None unless there are more job ids to search, which takes millions of jobs.
+        tenants: With `all_tenants`, the tenant of each job, by job id.
     """
 
     jobs: tuple[Job, ...]
     is_exact: bool
     next_cursor: str | None
+    tenants: Mapping[str, str] = {}
 
 
 class WaitReason(Struct, frozen=True, kw_only=True):

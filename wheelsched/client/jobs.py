@@ -767,15 +767,17 @@ class Jobs:
         """
         return await job_page(self._calls, "/v1/jobs", _query(**listed) + paging(limit, cursor), lease_token)
 
-    async def search(self, text: str, *, queue: str | None = None, cursor: str | None = None) -> JobMatches:
+    async def search(self, text: str, *, queue: str | None = None, cursor: str | None = None, all_tenants: bool = False) -> JobMatches:
         """Find jobs by the end of their id or by their job key, including finished jobs. They come as with `view="preview"`.
 
         Args:
             text: The last 8 or more digits of a job id, as the console shows them, or a whole job key.
             queue: Only jobs in this queue. The search for a job key then goes further back.
             cursor: The `next_cursor` of the previous result.
+            all_tenants: Search the job ids of all tenants, but no job keys. This needs a cluster token.
         """
-        return await self._calls.ask("GET", "/v1/jobs:search", JobMatches, query=[*given(text=text, queue=queue, cursor=cursor).items()])
+        query = given(text=text, queue=queue, cursor=cursor, all_tenants="true" if all_tenants else None)
+        return await self._calls.ask("GET", "/v1/jobs:search", JobMatches, query=[*query.items()])
 
     async def iterate(self, *, page_size: int = PAGE_MAX, **listed: Unpack[Listed]) -> AsyncIterator[Job]:
         """Iterate over all matching jobs in order of `fire_at`, fetching `page_size` jobs at a time."""

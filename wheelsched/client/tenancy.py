@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Any, TypedDict, Unpack
+from typing import Any, Literal, TypedDict, Unpack
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -218,14 +218,25 @@ class Tenants:
         """Return the settings and usage of the tenant `name`. Raises `NotFound` if there is no such tenant."""
         return await self._calls.ask("GET", _path(name), Tenant)
 
-    async def list(self, *, limit: int | None = None, cursor: str | None = None) -> Page[Tenant]:
-        """Return one page of tenants, ordered by name.
+    async def list(
+        self,
+        *,
+        search: str | None = None,
+        order: Literal["name", "trouble", "load"] | None = None,
+        limit: int | None = None,
+        cursor: str | None = None,
+    ) -> Page[Tenant]:
+        """Return one page of tenants, ordered by name unless you give an `order`.
 
         Args:
+            search: Only tenants whose names contain this, ignoring case.
+            order: `trouble` lists the worst tenants first, and `load` the busiest. Both fill in each tenant's `activity`.
             limit: The maximum number of items on the page.
             cursor: The `next_cursor` of the previous page.
         """
-        page = await self._calls.ask("GET", "/v1/tenants", _TenantPage, query=paging(limit, cursor))
+        page = await self._calls.ask(
+            "GET", "/v1/tenants", _TenantPage, query=[*given(search=search, order=order).items(), *paging(limit, cursor)]
+        )
         return Page(items=page.tenants, next_cursor=page.next_cursor)
 
     async def delete(self, name: str) -> Tenant:

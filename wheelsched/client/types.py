@@ -583,11 +583,29 @@ class TenantUsage(_Record, frozen=True, kw_only=True):
     stored_bytes: int
 
 
+class TenantActivity(_Record, frozen=True, kw_only=True):
+    """What a tenant is doing. `jobs` and `lateness` are as in `Overview`, and the rates are averages over the last minute.
+
+    Attributes:
+        load_share: Its share of all tenants' creates and starts, from 0 to 1.
+        trouble: The codes of its problems, worst first.
+    """
+
+    jobs: Mapping[str, int]
+    oldest_ready_age_s: float | None
+    lateness: Mapping[str, Lateness]
+    creates_per_s: float
+    starts_per_s: float
+    load_share: float
+    trouble: tuple[str, ...]
+
+
 class Tenant(_Record, frozen=True, kw_only=True):
     """A tenant with its settings and usage.
 
     Attributes:
         usage: None if it cannot be counted at the moment.
+        activity: Set only in a listing by `trouble` or `load`.
         deleting: True while the data of a deleted tenant is being removed.
     """
 
@@ -595,13 +613,15 @@ class Tenant(_Record, frozen=True, kw_only=True):
     settings: TenantSettings = TenantSettings()
     usage: TenantUsage | None = None
     deleting: bool = False
+    activity: TenantActivity | None = None
 
 
 class QueueForecast(_Record, frozen=True, kw_only=True):
-    """How many jobs become due in one queue during one minute."""
+    """How many jobs become due in one queue during one minute. `tenant` is set only with `all_tenants`."""
 
     queue: str
     jobs: int
+    tenant: str | None = None
 
 
 class MinuteForecast(_Record, frozen=True, kw_only=True):

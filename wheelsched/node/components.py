@@ -40,11 +40,15 @@ from wheelsched.services.bulk_selection import BulkJobSelector
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.callbacks.target_health import TargetHealthService
 from wheelsched.services.claims import ClaimService
+from wheelsched.services.diagnostics.cluster_overview import ClusterOverviewService
 from wheelsched.services.diagnostics.dead_letters import DeadLetterGrouper
+from wheelsched.services.diagnostics.demand import WorkerDemandCounter
 from wheelsched.services.diagnostics.job_search import JobSearchService
 from wheelsched.services.diagnostics.overview import OverviewService
+from wheelsched.services.diagnostics.problem_metrics import QueueProblemMetrics
 from wheelsched.services.diagnostics.recent_jobs import RecentJobLister
 from wheelsched.services.diagnostics.tasks import TaskLister
+from wheelsched.services.diagnostics.tenant_reports import TenantReporter
 from wheelsched.services.diagnostics.wait_reasons import WaitExplainer
 from wheelsched.services.events.alerts import QueueProblemMonitor
 from wheelsched.services.events.maintenance import EventFeedMaintenance
@@ -210,6 +214,11 @@ class NodeComponents:
             membership=lambda: self.membership,
             backup_trouble=lambda: self.continuous_backups.trouble(),
         )
+        reporter = TenantReporter(dispatcher, queues, self.quotas.usage, self.access, leaders, clock)
+        self.cluster_overview = ClusterOverviewService(reporter, self.overviews, queues, self.access, leaders, clock, name_of=self._name_of)
+        self.problem_metrics = QueueProblemMetrics(self.cluster_overview, leaders)
+        metrics.sources.append(self.problem_metrics.samples)
+        self.demand = WorkerDemandCounter(dispatcher, queues, self.quotas.usage, leaders)
 
         # Events.
         self.feed = EventFeedReader(store, replicas, leaders, clock)
@@ -242,6 +251,7 @@ class NodeComponents:
         self.background_tasks: dict[str, Callable[[], Coroutine[Any, Any, None]]] = {
             "dispatcher": dispatcher.run,
             "overview": self.overviews.run,
+            "cluster overview": self.cluster_overview.run,
             "lag": self.lag.run,
             "time zones": self.zones.run,
             "blobs": self.blobs.run,

@@ -26,6 +26,7 @@ class MetricFamily:
 
 
 _QUEUE: Final = ("tenant", "queue")
+_PROBLEM: Final = (*_QUEUE, "problem")
 _TASK: Final = (*_QUEUE, "task")
 
 SECTIONS: Final = {
@@ -52,6 +53,8 @@ SECTIONS: Final = {
         MetricFamily("gauge", "queue_paused", "1 while the queue is paused.", *_QUEUE),
         MetricFamily("gauge", "queue_waiting_workers", "Claim requests long-polling on this node.", *_QUEUE),
         MetricFamily("gauge", "queue_claim_age_seconds", "Time since this node's last poll (or startup); 0 during a long poll.", *_QUEUE),
+        MetricFamily("gauge", "queue_problem_seconds", "How long the queue has had this problem; one node reports for all.", *_PROBLEM),
+        MetricFamily("gauge", "queue_problem_jobs", "Jobs affected by the queue's problem; one node reports for all.", *_PROBLEM),
         MetricFamily("gauge", "dead_letters", "DEAD jobs currently stored.", *_QUEUE),
     ),
     "Tasks": (

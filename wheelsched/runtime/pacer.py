@@ -19,7 +19,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from enum import Enum
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 Item = TypeVar("Item")
 
@@ -30,6 +30,7 @@ WRITES_MAX, WRITE_PATIENCE_S = 2, 0.25
 _TIMER_RESOLUTION_S: Final = 0.001
 _WOKEN_MAX: Final = 16  # many short scans can share a slice
 _CHECK_REST_S: Final = 0.05
+_SORTED_AT_ONCE: Final = 500
 _ITEMS_PER_YIELD: Final = 25  # without a pacer
 
 
@@ -195,6 +196,12 @@ async def paced(items: Iterable[Item], tenant: str = "") -> AsyncIterator[Item]:
         if index and (index % _ITEMS_PER_YIELD == 0 if pacer is None else not pacer.has_time()):
             await pace(tenant)
         yield item
+
+
+async def paced_sorted(items: list[Item], key: Callable[[Item], Any]) -> list[Item]:
+    """Like `sorted`, for a list that may be too long to sort in one slice."""
+    runs = [sorted(items[at : at + _SORTED_AT_ONCE], key=key) async for at in paced(range(0, len(items), _SORTED_AT_ONCE))]
+    return [item async for item in paced(heapq.merge(*runs, key=key))]
 
 
 async def pace_after_slice() -> None:

@@ -23,6 +23,7 @@ from wheelsched.cron import ScheduleTiming
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_course, decode_definition
 from wheelsched.model.states import TimingLane
+from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.services.result_types import MinuteForecast
@@ -53,7 +54,8 @@ class ForecastService:
     async def minutes(self, tenant: str, *, from_ms: int, to_ms: int, top: int | None = None) -> list[MinuteForecast]:
         """Return a tenant's forecast for each minute that begins in [from_ms, to_ms), omitting empty minutes.
 
-        If `top` is given, each minute lists only that many of its busiest queues.
+        If `top` is given, each minute lists only that many of its busiest queues. An empty `tenant` means all tenants, and their queues
+        are then named `tenant/queue`.
         """
         try:
             found = await self._leaders.ask_all(FORECAST, lambda groups: (groups, tenant, from_ms, to_ms))
@@ -92,8 +94,11 @@ async def _count_rows(store: Store, group: int, tenant: str, from_ms: int, to_ms
 
     No job is decoded. The index keys are sorted by due time, so a binary search finds where each minute ends.
     """
-    for prefix, _ in scan_rows(store, keys.COUNTS, keys.counts_prefix(group, tenant), size=_SLICE):
-        _, queue = keys.parse_counts_key(prefix)
+    for prefix, _ in scan_rows(store, keys.COUNTS, keys.counts_prefix(group, tenant) if tenant else keys.group_prefix(group), size=_SLICE):
+        owner, name = keys.parse_counts_key(prefix)
+        if owner == SYSTEM and not tenant:
+            continue
+        queue = name if tenant else f"{owner}/{name}"
         slices = scan_slices(store, keys.INDEX, prefix + keys.time_prefix(from_ms), prefix + keys.time_prefix(to_ms), size=_SLICE)
         for rows in slices:
             first = 0
@@ -113,7 +118,7 @@ async def _count_occurrences(
 
     Each schedule's next occurrence is left out, because it already exists as a job, which `_count_rows` counts.
     """
-    for rows in scan_slices(store, keys.SCHEDULES, keys.courses_prefix(group, tenant), size=_SLICE):
+    for rows in scan_slices(store, keys.SCHEDULES, keys.courses_prefix(group, tenant or None), size=_SLICE):
         for key, row in rows:
             course = decode_course(row)
             if course.next_at_ms == -1 or course.next_at_ms >= to_ms:
@@ -123,10 +128,11 @@ async def _count_occurrences(
                 continue
             definition = decode_definition(definition_row)
             timing, offset_ms = timetable.timing(definition), definition.offset_ms
+            queue = definition.queue if tenant else f"{definition.tenant}/{definition.queue}"
             spread = _spread(timing, max(course.next_at_ms + 1, from_ms - offset_ms), to_ms - offset_ms)
             async for at_ms, count in paced(spread, definition.tenant):
                 if count:
-                    counts[_minute(at_ms + offset_ms)][definition.queue] += count
+                    counts[_minute(at_ms + offset_ms)][queue] += count
             await pace(tenant)
         await pace(tenant)
 

@@ -150,26 +150,26 @@ class QueueService:
         """Return the problems of a tenant's queues, such as having no worker, worst first. Raise `Unavailable` if a group has no leader."""
         return sorted(await self.find_trouble(tenant, await self._ask_all(QUEUE_LOADS, tenant)), key=DetectedProblem.rank)
 
-    async def find_trouble(self, tenant: str, parts: Sequence[list[QueueBacklogReport]]) -> list[DetectedProblem]:
+    async def find_trouble(self, tenant: str, parts: Sequence[list[QueueBacklogReport]], at_ms: int = 0) -> list[DetectedProblem]:
         """Diagnose a tenant's queues, and return their problems, such as having no worker, in no particular order.
 
         `parts` has one list per node, with each queue's backlog and worker activity on that node. The figures of all nodes are summed for
-        each queue before it is diagnosed.
+        each queue before it is diagnosed. If the figures are not current, `at_ms` says when they were read.
         """
         by_name = {load.name: load for load in parts[0]}
         async for load in paced([load for part in parts[1:] for load in part], tenant):
             if (first := by_name.setdefault(load.name, load)) is not load:
                 first.add(load)
-        found, now_ms = [], self._clock.wall_ms()
+        found, now_ms = [], at_ms or self._clock.wall_ms()
         async for load in paced([load for load in by_name.values() if load.ready or load.deaths], tenant):
             found += trouble_of(load, self.settings(tenant, load.name), now_ms)
         return found
 
     async def loads_here(self, tenant: str) -> list[QueueBacklogReport]:
         now_ms = self._clock.wall_ms()
-        return [await self._load(queue, now_ms) async for queue in paced(list(self._dispatcher.queues.of_tenant(tenant)), tenant)]
+        return [await self.load_here(queue, now_ms) async for queue in paced(list(self._dispatcher.queues.of_tenant(tenant)), tenant)]
 
-    async def _load(self, queue: QueueState, now_ms: int) -> QueueBacklogReport:
+    async def load_here(self, queue: QueueState, now_ms: int) -> QueueBacklogReport:
         activity = queue.activity
         load = QueueBacklogReport(
             queue.name, max(sum(queue.queued), 0), queue.running, len(queue.waiters), activity.last_claim_at_ms, activity.starts.last_at_ms
@@ -250,7 +250,7 @@ class QueueService:
             now_ms,
             queue.settings,
             self._dispatcher.depth(queue),
-            await self._load(queue, now_ms),
+            await self.load_here(queue, now_ms),
             queue.activity.lateness.quantiles(now_ms),
             starts * 1000 / max(now_ms - first_at_ms, _RATE_SPAN_MS_MIN),
         )

@@ -63,6 +63,7 @@ def measured(*names):
 
 
 RUNS = [
+    Run("consoles --tenants 20 --consoles 3 --seconds 2", measured("CPU without consoles", "lateness with consoles, max")),
     Run("backlog fill --jobs 20000 --groups 2", measured("disk per job", "CPU per job", "CPU per job in the last twentieth")),
     Run(
         "backlog backup --jobs 5000 --groups 2",

@@ -38,6 +38,7 @@ def promtool(*arguments: str | Path, stdin: bytes = b"") -> None:
 
 async def scrape(node: Node) -> dict[str, float]:
     """By name, without the prefix, and the values of the labels: `queue_depth default mail QUEUED`."""
+    await node.problem_metrics.refresh()
     families = text_string_to_metric_families((await node.metrics.render()).decode())
     return {" ".join((it.name.removeprefix(PREFIX), *it.labels.values())): it.value for family in families for it in family.samples}
 
@@ -183,6 +184,7 @@ async def test_a_cluster_exports_all_that_alerts_name_and_tells_who_is_gone(monk
     async with cluster_of("n1", "n2", "n3", canary_interval_s=2) as cluster:
         first = cluster.nodes["n1"]
         await call(first, "POST", "/v1/jobs:batch", {"jobs": [{"queue": "mail"}] * 20})
+        await call(first, "POST", "/v1/queues/mail:pause")
         await first.backups.take(str(tmp_path))
         await asyncio.sleep(5)
         scrapes = [await scrape(node) for node in cluster.nodes.values()]

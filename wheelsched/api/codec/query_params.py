@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from wheelsched.api.context.request import Request
 from wheelsched.core import instants
+from wheelsched.core.errors import Forbidden
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_name
 from wheelsched.core.schemas.problem import invalid
@@ -24,6 +25,15 @@ def choice_in(request: Request, parameter: str, *choices: str) -> str:
     if text not in choices:
         raise invalid(f"?{parameter}", f"unknown {parameter} {strict_json.shown(text)}; expected {' or '.join(choices)}")
     return text
+
+
+def wants_all_tenants(request: Request) -> bool:
+    """Return whether the request has `all_tenants=true`. Raise `Forbidden` if its token may not see every tenant's queues."""
+    if choice_in(request, "all_tenants", "false", "true") == "false":
+        return False
+    if request.caller.tenant or request.caller.queues is not None:
+        raise Forbidden("all_tenants needs a cluster token that is not restricted to queues; omit it to see your own tenant")
+    return True
 
 
 def bound_of(query: dict[str, list[str]], name: str, default: int) -> int:

@@ -44,6 +44,7 @@ async def metrics(node: Node, request: Request) -> Response:
             f"{node.settings.cluster.processes} processes share this port, and each has its own metrics; scrape each on its own port, "
             f"such as {own_port} for {node.settings.node.id} (`wheelsched cluster status` lists them)"
         )
+    await node.problem_metrics.refresh()
     return Response(
         200, await node.metrics.render(chain(request.shared.counters.samples(), request.shared.rejections.samples())), CONTENT_TYPE
     )

@@ -9,9 +9,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from msgspec import UNSET, Raw
+from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors, redaction, responses
-from wheelsched.api.codec.query_params import bound_of, name_in
+from wheelsched.api.codec.query_params import bound_of, name_in, wants_all_tenants
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers import jobs
 from wheelsched.core import limits
@@ -28,6 +29,7 @@ from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.ready.queue_stats import STEP_MS
 from wheelsched.services.diagnostics.dead_letters import DeadLetterErrorGroup
 from wheelsched.services.diagnostics.job_search import JobSearchQuery
+from wheelsched.services.diagnostics.overview import TenantOverview
 from wheelsched.services.diagnostics.tasks import TaskActivity
 from wheelsched.services.error_summary import error_group
 from wheelsched.services.queue_problems import DetectedProblem, age_s
@@ -38,9 +40,18 @@ _TTL_S_MIN, _TTL_S_MAX = 2.0, 10.0
 # Inspecting a queue takes about 30 us, so with this TTL per queue, polling all queues uses under 0.5 % of a core.
 _TTL_S_PER_QUEUE: Final = 0.008
 FORECAST_TOP_MAX: Final = 10_000
+_ALL_TENANTS_TOP_MAX: Final = 20
 _FORECAST_TTL_S: Final = 60
 _MINUTE_MS: Final = 60_000
 _HOURS_DEFAULT: Final = 24
+
+
+def _tenant_or_all(node: Node, request: Request) -> str:
+    """Return the request's tenant, or an empty string for all tenants. A node of an older release would find no jobs under that name."""
+    if not wants_all_tenants(request):
+        return request.tenant
+    node.upgrade.require(4, "all_tenants")
+    return ""
 
 
 async def search(node: Node, request: Request) -> Response:
@@ -49,11 +60,15 @@ async def search(node: Node, request: Request) -> Response:
         raise invalid("?text", f"text must have 1 to {limits.JOB_KEY_LENGTH_MAX} characters; send the end of a job id, or a job key")
     if queue:
         request.check_queue(queue)
-    codec = cursors.CursorCodec(node.settings.cluster.name, "search", repr((request.tenant, queue, text)))
-    query = JobSearchQuery(request.tenant, text, queue, request.caller.queues)
+    tenant = _tenant_or_all(node, request)
+    codec = cursors.CursorCodec(node.settings.cluster.name, "search", repr((tenant, queue, text)))
+    query = JobSearchQuery(tenant, text, queue, request.caller.queues)
     found = await node.job_search.find(query, cursors.position_of(request.query, codec))
-    rendered = [redaction.job(node, request, job, view="preview") for job in found.jobs]
-    return ok(diagnostics.JobMatches(jobs=rendered, is_exact=found.is_exact, next_cursor=codec.cursor(found.cursor)))
+    # The jobs of a deleted tenant remain for a moment.
+    records = [job for job in found.jobs if (row := node.access.settings_of(job.state.tenant)) is None or not row.deleted_at_ms]
+    rendered = [redaction.job(node, replace(request, tenant=job.state.tenant), job, view="preview") for job in records]
+    tenants = UNSET if tenant else {format_job_id(job.state.job_id): job.state.tenant for job in records}
+    return ok(diagnostics.JobMatches(jobs=rendered, is_exact=found.is_exact, next_cursor=codec.cursor(found.cursor), tenants=tenants))
 
 
 async def payload(node: Node, request: Request) -> Response:
@@ -130,23 +145,37 @@ def summary_ttl_s(node: Node, tenant: str) -> float:
 
 
 async def overview(node: Node, request: Request) -> Response:
+    if wants_all_tenants(request):
+        return ok(await _cluster_overview(node))
     return await redaction.cached(
         node, request, "overview", summary_ttl_s(node, request.tenant), lambda: _render_overview(node, request.tenant)
     )
 
 
 async def _render_overview(node: Node, tenant: str) -> bytes:
-    view = await node.overviews.read(tenant)
-    return encode(
-        diagnostics.Overview(
-            now=format_instant(view.now_ms),
-            oldest_ready_age_s=age_s(view.oldest_due_at_ms, view.now_ms),
-            lateness=diagnostics.LatenessByTiming(*map(responses.lateness, view.lateness)),
-            jobs=diagnostics.JobSums(*view.jobs),
-            finished=diagnostics.FinishedSums(*view.finished),
-            trouble=list(map(_trouble, view.trouble)),
-            history=history_info(view.history_from_ms, view.history),
-        )
+    return encode(_overview(await node.overviews.read(tenant)))
+
+
+async def _cluster_overview(node: Node) -> diagnostics.Overview:
+    view = await node.cluster_overview.read()
+    trouble = []
+    for tenant, found in view.trouble:
+        info = replace(_trouble(found), tenant=tenant or UNSET)
+        if found.code == "dying" and node.queues.is_private(tenant, found.queue):
+            info.detail = found.detail.partition(";")[0]  # the error may have been cached before the queue became private
+        trouble.append(info)
+    return replace(_overview(view.totals), trouble=trouble, trouble_count=view.trouble_count, tenant_count=len(view.tenants["trouble"]))
+
+
+def _overview(view: TenantOverview) -> diagnostics.Overview:
+    return diagnostics.Overview(
+        now=format_instant(view.now_ms),
+        oldest_ready_age_s=age_s(view.oldest_due_at_ms, view.now_ms),
+        lateness=diagnostics.LatenessByTiming(*map(responses.lateness, view.lateness)),
+        jobs=diagnostics.JobSums(*view.jobs),
+        finished=diagnostics.FinishedSums(*view.finished),
+        trouble=list(map(_trouble, view.trouble)),
+        history=history_info(view.history_from_ms, view.history),
     )
 
 
@@ -171,7 +200,7 @@ def _trouble(found: DetectedProblem) -> diagnostics.TroubleInfo:
 
 async def forecast(node: Node, request: Request) -> Response:
     """Return the number of jobs due in each whole minute of [from, to). The default range is the next 24 hours."""
-    now_ms = node.clock.wall_ms()
+    tenant, now_ms = _tenant_or_all(node, request), node.clock.wall_ms()
     from_ms = bound_of(request.query, "from", now_ms)
     to_ms = bound_of(request.query, "to", from_ms + _HOURS_DEFAULT * 3_600_000)
     from_ms -= from_ms % _MINUTE_MS
@@ -181,9 +210,11 @@ async def forecast(node: Node, request: Request) -> Response:
     if to_ms - from_ms > limits.FORECAST_S_MAX * 1000:
         raise invalid("?to", f"to is more than {limits.FORECAST_S_MAX // 86400} days after from; request a shorter time range")
     top = cursors.count_of(request.query, "top", FORECAST_TOP_MAX, advice="omit it to get all queues")
+    if not tenant:
+        top = min(top or _ALL_TENANTS_TOP_MAX, _ALL_TENANTS_TOP_MAX)
     # A virtual clock can jump far ahead while an entry is cached, so its time is part of the key.
     key = ("forecast", repr(sorted(request.query.items())), now_ms if node.clock_is_virtual else 0)
-    return await redaction.cached(node, request, key, _FORECAST_TTL_S, lambda: _render_forecast(node, request.tenant, from_ms, to_ms, top))
+    return await redaction.cached(node, request, key, _FORECAST_TTL_S, lambda: _render_forecast(node, tenant, from_ms, to_ms, top))
 
 
 async def _render_forecast(node: Node, tenant: str, from_ms: int, to_ms: int, top: int | None) -> bytes:
@@ -196,9 +227,14 @@ def _minute(minute: MinuteForecast, top: int | None) -> MinuteDue:
     return MinuteDue(
         at=format_instant(minute.at_ms),
         jobs=sum(count for _, count in minute.queues) + minute.other_jobs,
-        queues=[QueueDue(queue=queue, jobs=count) for queue, count in minute.queues],
+        queues=[_queue_due(queue, count) for queue, count in minute.queues],
         other_jobs=UNSET if top is None else minute.other_jobs,
     )
+
+
+def _queue_due(name: str, count: int) -> QueueDue:
+    tenant, _, queue = name.rpartition("/")
+    return QueueDue(tenant=tenant or UNSET, queue=queue, jobs=count)
 
 
 async def list_workers(node: Node, request: Request) -> Response:

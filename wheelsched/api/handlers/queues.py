@@ -91,8 +91,7 @@ async def demand(node: Node, request: Request) -> Response:
     for name in names:
         check_name(name, "?queue", "queue")
         request.check_queue(name)
-    views = await node.queues.views(request.tenant, list(dict.fromkeys(names)))
-    due, running = sum(view.startable for view in views), sum(view.running for view in views)
+    due, running = await node.demand.count(request.tenant, list(dict.fromkeys(names)))
     return ok(Demand(jobs=due + running, due=due, running=running))
 
 

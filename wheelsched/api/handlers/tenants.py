@@ -3,22 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.api.codec import cursors
+from wheelsched.api.codec import cursors, responses
+from wheelsched.api.codec.query_params import choice_in
 from wheelsched.api.codec.settings import TENANT_SETTINGS
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.context.retry_safety import after_change
 from wheelsched.core.errors import InvalidRequest, WheelschedError
+from wheelsched.core.limits import NAME_LENGTH_MAX
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_name
+from wheelsched.core.schemas.diagnostics import JobSums, LatenessByTiming, TenantActivity
+from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.core.schemas.tenants import TenantInfo, TenantPage, TenantPut, TenantUsage
 from wheelsched.model.tenants import DEFAULT, SYSTEM, TenantRow
 from wheelsched.node import Node
+from wheelsched.runtime.pacer import paced
+from wheelsched.services.diagnostics.cluster_overview import TenantDiagnosis
+from wheelsched.services.queue_problems import age_s
 from wheelsched.services.tenants.auth import no_tenant
 
 _USAGE_S: Final = 2.0
@@ -50,12 +58,42 @@ async def get(node: Node, request: Request) -> Response:
 
 async def list_tenants(node: Node, request: Request) -> Response:
     limit = cursors.limit_of(request.query)
-    codec = cursors.CursorCodec(node.settings.cluster.name, "tenants", "")
+    search = request.query.get("search", [""])[0].lower()
+    if len(search) > NAME_LENGTH_MAX:
+        raise invalid("?search", f"search has more than {NAME_LENGTH_MAX} characters; send part of a tenant's name")
+    if (order := choice_in(request, "order", "name", "trouble", "load")) != "name":
+        return ok(await _ranked_page(node, request, order, search, limit))
+    codec = cursors.CursorCodec(node.settings.cluster.name, "tenants", search)
     position = cursors.position_of(request.query, codec)
-    tenants, after = await node.tenants.page(after=position.decode() if position else "", limit=limit)
+    tenants, after = await node.tenants.page(after=position.decode() if position else "", limit=limit, search=search)
     info = [_render(node, name, row) for name, row in tenants]
     await _add_usage_if_known(node, info)
     return ok(TenantPage(tenants=info, next_cursor=codec.cursor(None if after is None else after.encode())))
+
+
+async def _ranked_page(node: Node, request: Request, order: str, search: str, limit: int) -> TenantPage:
+    """Return a page of the cached diagnosis. Ranks change all the time, so the cursor is only an offset."""
+    codec = cursors.CursorCodec(node.settings.cluster.name, "ranked tenants", f"{order} {search}")
+    first = int.from_bytes((cursors.position_of(request.query, codec) or b"")[:4])
+    view, end = await node.cluster_overview.read(), first + limit
+    found = [tenant async for tenant in paced(view.tenants[order]) if search in tenant.name.lower()] if search else view.tenants[order]
+    info = [_with_activity(node, tenant, view.load) async for tenant in paced(found[first:end])]
+    return TenantPage(tenants=info, next_cursor=codec.cursor(end.to_bytes(4) if end < len(found) else None))
+
+
+def _with_activity(node: Node, tenant: TenantDiagnosis, cluster_load: int) -> TenantInfo:
+    info, report = _render(node, tenant.name, tenant.settings), tenant.report
+    info.usage = TenantUsage(creates_per_s=math.ceil(report.created / 60), **report.usage._asdict())
+    info.activity = TenantActivity(
+        jobs=JobSums(*report.jobs),
+        oldest_ready_age_s=age_s(tenant.oldest_due_at_ms, report.at_ms),
+        lateness=LatenessByTiming(*map(responses.lateness, report.lateness)),
+        creates_per_s=round(report.created / 60, 2),
+        starts_per_s=round(report.started / 60, 2),
+        load_share=round(tenant.load / max(cluster_load, 1), 4),
+        trouble=list(dict.fromkeys(found.code for found in tenant.trouble)),
+    )
+    return info
 
 
 async def delete(node: Node, request: Request) -> Response:

@@ -15,8 +15,9 @@ from wheelsched.core.schemas.queues import LatenessInfo
 
 
 class TroubleInfo(ResponseModel, kw_only=True):
-    """A current problem. `queue` is null if it concerns the cluster."""
+    """A current problem. `queue` is null if it concerns the cluster or a whole tenant."""
 
+    tenant: Annotated[str, Meta(description="Only with `all_tenants`, and omitted for a problem of the cluster.")] | UnsetType = UNSET
     code: TroubleCode
     severity: Literal["error", "warning"]
     queue: str | None
@@ -71,6 +72,7 @@ class JobMatches(ResponseModel, kw_only=True):
     jobs: list[Job]
     is_exact: bool
     next_cursor: str | None
+    tenants: Annotated[dict[str, str], Meta(description="With `all_tenants`, the tenant of each job, by job id.")] | UnsetType = UNSET
 
 
 class JobSums(ResponseModel):
@@ -115,6 +117,20 @@ class Overview(ResponseModel, kw_only=True):
     finished: Annotated[FinishedSums, Meta(description="The finished jobs that are still kept, other than dead ones.")]
     trouble: Annotated[list[TroubleInfo], Meta(description="Up to 50 problems, errors first and then oldest first.")]
     history: HistoryInfo
+    tenant_count: Annotated[int, Meta(description="With `all_tenants`, the number of tenants.")] | UnsetType = UNSET
+    trouble_count: Annotated[int, Meta(description="With `all_tenants`, the number of problems, listed or not.")] | UnsetType = UNSET
+
+
+class TenantActivity(ResponseModel, kw_only=True):
+    """What a tenant is doing. The rates are averages over the last minute."""
+
+    jobs: JobSums
+    oldest_ready_age_s: float | None
+    lateness: LatenessByTiming
+    creates_per_s: float
+    starts_per_s: float
+    load_share: Annotated[float, Meta(description="Its share of all tenants' creates and starts, from 0 to 1.")]
+    trouble: Annotated[list[TroubleCode], Meta(description="The codes of its problems, worst first.")]
 
 
 class WaitReason(ResponseModel):

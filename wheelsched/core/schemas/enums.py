@@ -32,13 +32,16 @@ TriggerName = Literal["on_time", "catch_up", "manual", "backfill"]
 # What a token may do; `admin` includes the others.
 ScopeName = Literal["produce", "work", "read", "operate", "admin"]
 
-# Conditions that need an operator's attention: first those of a queue, then those of the cluster.
+# Conditions that need an operator's attention: first those of a queue, then of a tenant, then of the cluster.
 TroubleCode = Literal[
     "paused",
     "at-cap",
     "no-worker",
     "late",
     "dying",
+    "at-quota",
+    "callback-failing",
+    "incomplete",
     "node-down",
     "node-degraded",
     "no-leader",

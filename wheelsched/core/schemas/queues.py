@@ -184,7 +184,7 @@ class Demand(ResponseModel, kw_only=True):
     """How many jobs workers could be running now in some queues."""
 
     jobs: Annotated[int, Meta(description="The sum of `due` and `running`.")]
-    due: Annotated[int, Meta(description="The QUEUED jobs, without those that a pause or a queue's `max_concurrency` holds back.")]
+    due: Annotated[int, Meta(description="The QUEUED jobs, without those that a pause or a concurrency limit holds back.")]
     running: int
 
 

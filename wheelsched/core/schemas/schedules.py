@@ -309,6 +309,7 @@ class BackfillInfo(ResponseModel, kw_only=True):
 
 
 class QueueDue(ResponseModel, kw_only=True):
+    tenant: Annotated[str, Meta(description="Only with `all_tenants`.")] | UnsetType = UNSET
     queue: Name
     jobs: int
 

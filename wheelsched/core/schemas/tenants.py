@@ -9,6 +9,7 @@ from msgspec import UNSET, Meta, UnsetType
 from wheelsched.core import limits
 from wheelsched.core.schemas.base import Instant, Name, RequestModel, ResponseModel
 from wheelsched.core.schemas.declarations import setting
+from wheelsched.core.schemas.diagnostics import TenantActivity
 from wheelsched.core.schemas.enums import ScopeName
 
 _QUEUES: Final = {"pattern": r"^([A-Za-z0-9][A-Za-z0-9._-]*)?\*?$", "minLength": 1, "maxLength": limits.NAME_LENGTH_MAX}
@@ -203,6 +204,7 @@ class TenantInfo(ResponseModel, kw_only=True):
     name: Name
     settings: TenantSettings
     usage: TenantUsage | UnsetType = UNSET
+    activity: Annotated[TenantActivity, Meta(description="Only in a listing by `trouble` or `load`.")] | UnsetType = UNSET
     deleting: bool
 
 

@@ -237,6 +237,10 @@ class CallbackTargetLimiter:
     def __iter__(self) -> Iterator[CallbackRouteState]:
         return iter(self._known)
 
+    def all_hosts(self) -> dict[tuple[str, str], CallbackHostState]:
+        """Return a copy of the table of hosts, by tenant and name."""
+        return dict(self._hosts)
+
     def hosts(self, tenant: str) -> list[CallbackHostState]:
         return [host for (owner, _), host in self._hosts.items() if owner == tenant]
 

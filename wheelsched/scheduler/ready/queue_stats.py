@@ -5,6 +5,7 @@ A node records what happened in the groups that it led at the time, so cluster t
 
 from __future__ import annotations
 
+import sys
 from array import array
 from collections import deque
 from itertools import repeat
@@ -179,6 +180,11 @@ class TenantActivityHistory:
         self._move_to(step)
         return [values.tolist() for values in self._series.values()]
 
+    def pack(self, step: int) -> bytes:
+        """Return what `read` does, as the bytes of one array."""
+        self._move_to(step)
+        return b"".join(self._series.values())
+
     def _move_to(self, step: int) -> None:
         if step > self._step:
             count = min(step - self._step, STEP_COUNT)
@@ -188,3 +194,25 @@ class TenantActivityHistory:
         # that the clock was set back.
         if step != self._step - 1:
             self._step = step
+
+
+class ActivityHistorySum:
+    """The sum of many tenants' histories.
+
+    A history has 1,800 values. Treating it as one large integer, with a 32-bit digit for each value, adds them all in one operation.
+    """
+
+    def __init__(self) -> None:
+        self._sums: dict[int, int] = {}  # by last step, which may advance while tenants are being added
+
+    def add(self, history: TenantActivityHistory, step: int) -> None:
+        self._sums[step] = self._sums.get(step, 0) + int.from_bytes(history.pack(step), sys.byteorder)
+
+    def read(self, step: int) -> list[list[int]]:
+        """Return the hour that ends with `step`, in the same form as `TenantActivityHistory.read`."""
+        total = [[0] * STEP_COUNT for _ in SERIES]
+        for last_step, packed in self._sums.items():
+            for at, value in enumerate(array("I", packed.to_bytes(4 * STEP_COUNT * len(SERIES), sys.byteorder))):
+                if 0 <= (index := at % STEP_COUNT + last_step - step) < STEP_COUNT:
+                    total[at // STEP_COUNT][index] += value
+        return total

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from wheelsched.core.ids import group_of_serial
@@ -112,13 +112,27 @@ class QueueWaitInspector:
                 break
         return count
 
+    def first_jobs(self, queue: QueueState, most: int) -> Iterator[JobState | None]:
+        """Read the jobs of up to `most` records at the front of a queue's ready queues. Yield None for a stale record."""
+        found: list[tuple[int, tuple[int, int]]] = []
+        for lane, _, ready in queue.ready_queues():
+            if len(found) < most:
+                records = ready.take(most - len(found))
+                ready.put_back(records)
+                found += [(lane, record[:2]) for record in TIMER.iter_unpack(records)]
+        return (self._queued_job(*each) for each in found)
+
     def _due_at_ms(self, lane: int, sort_key: tuple[int, int]) -> int | None:
         """Read when the job with this (fire_at, serial) became due. Return None if it is not QUEUED."""
+        state = self._queued_job(lane, sort_key)
+        return None if state is None else due_at_ms(state)
+
+    def _queued_job(self, lane: int, sort_key: tuple[int, int]) -> JobState | None:
         group = group_of_serial(sort_key[1], self._group_count)
         for key, _ in self._store.find(keys.JOBS, [keys.job_seek(group, lane, *sort_key)]):
             row = self._store.get(keys.STATE, keys.state_key(group, keys.parse_job_key(key)[4]))
             if row is not None and status_of(state := decode_state(row), self._watermark_ms(group)) is Status.QUEUED:
-                return due_at_ms(state)
+                return state
         return None
 
 

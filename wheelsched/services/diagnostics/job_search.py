@@ -41,7 +41,10 @@ _ID_END: Final = re.compile(r"(?:job_|…|\.\.\.)?([0-9a-f]{8,32})")
 
 
 class JobSearchQuery(msgspec.Struct, frozen=True):
-    """What to search for. `queue` is empty for any queue, and `allowed` has the queue patterns that the caller's token is restricted to."""
+    """What to search for. `queue` is empty for any queue, and `allowed` has the queue patterns that the caller's token is restricted to.
+
+    An empty `tenant` searches the job ids of all tenants, but no job keys.
+    """
 
     tenant: str
     text: str
@@ -82,7 +85,7 @@ class JobSearchService:
     async def find(self, query: JobSearchQuery, cursor: bytes | None) -> JobSearchPage:
         """Return the matching jobs, the latest due first. Only the first page, which has no `cursor`, includes the matches by job key."""
         found = JobSearchPage()
-        if cursor is None:
+        if cursor is None and query.tenant:
             for part in await self._leaders.ask_all(FIND_BY_KEY, lambda groups: (query, groups)):
                 found = _with_jobs(found, part.jobs, is_exact=part.is_exact)
         if match := _ID_END.fullmatch(query.text):
@@ -100,7 +103,9 @@ class JobSearchService:
         """
         prefix, tail = keys.group_prefix(group), bytes.fromhex(digits[len(digits) % 2 :])
         end = keys.prefix_end(prefix) if cursor is None else prefix + cursor
-        wanted, found = JobFilter(query.tenant, is_basic=True), JobSearchPage()
+        if len(tail) == ID_BYTES:  # a whole id needs no scan
+            prefix, end = prefix + tail, prefix + tail + b"\0"
+        found = JobSearchPage()
         for scanned in count(0, _IDS_AT_ONCE):
             self._leaders.require(group)
             rows = self._store.scan_back(keys.STATE, prefix, end, _IDS_AT_ONCE)
@@ -110,6 +115,7 @@ class JobSearchService:
                 found.cursor = end[len(prefix) : size]
                 break
             for state in [decode_state(row) for key, row in rows if key.endswith(tail) and key.hex().endswith(digits)]:
+                wanted = JobFilter(query.tenant or state.tenant, is_basic=True)
                 if query.includes(state.queue) and (record := self._jobs.matching(wanted, place_of(state), None)) is not None:
                     found.jobs.append(record)
             if len(rows) < _IDS_AT_ONCE:

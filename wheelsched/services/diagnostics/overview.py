@@ -122,7 +122,7 @@ class OverviewService:
 
     async def read(self, tenant: str) -> TenantOverview:
         step = self._clock.wall_ms() // STEP_MS
-        responses, trouble = await asyncio.gather(self._leaders.ask_everyone(OVERVIEW, tenant, step), self._cluster_trouble())
+        responses, trouble = await asyncio.gather(self._leaders.ask_everyone(OVERVIEW, tenant, step), self.cluster_trouble())
         parts = list(responses.values())
         trouble += await self._queues.find_trouble(tenant, [part.loads for part in parts])
         return TenantOverview(
@@ -133,7 +133,7 @@ class OverviewService:
             [worst_quantiles(of_lane) for of_lane in zip(*(part.lateness for part in parts), strict=True)],
             sorted(trouble, key=DetectedProblem.rank)[:TROUBLE_MAX],
             (step - STEP_COUNT + 1) * STEP_MS,
-            [_summed(series) for series in zip(*(part.history for part in parts), strict=True)],
+            [sum_series(series) for series in zip(*(part.history for part in parts), strict=True)],
         )
 
     async def queue_history(self, tenant: str, queue: str) -> tuple[int, list[list[int | None]]] | None:
@@ -144,14 +144,14 @@ class OverviewService:
         """
         step = self._clock.wall_ms() // STEP_MS
         parts = [part for part in (await self._leaders.ask_everyone(QUEUE_HISTORY, tenant, queue, step)).values() if part]
-        return ((step - STEP_COUNT + 1) * STEP_MS, [_summed(series) for series in zip(*parts, strict=True)]) if parts else None
+        return ((step - STEP_COUNT + 1) * STEP_MS, [sum_series(series) for series in zip(*parts, strict=True)]) if parts else None
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._keep_history(), name="history")
             while True:
                 await asyncio.sleep(_WATCH_S)
-                await self._cluster_trouble()
+                await self.cluster_trouble()
 
     # Jobs.
 
@@ -221,7 +221,7 @@ class OverviewService:
         stopped = [] if membership is None else membership.standby_lag.stopped_groups()
         return _NodeHealth(list(self._dispatcher.led), not self._store.writable, self._is_clock_off(), lag_ms, standby_lags_ms, stopped)
 
-    async def _cluster_trouble(self) -> list[DetectedProblem]:
+    async def cluster_trouble(self) -> list[DetectedProblem]:
         """Return the cluster's current problems, such as a node that is down. Each is dated from when this node first saw it."""
         now_ms = self._clock.wall_ms()
         found = list(self._faults(await self._leaders.ask_everyone(CONDITION)))
@@ -278,7 +278,7 @@ def _sample(queue: QueueState, step: int) -> tuple[int, int, int, int, int]:
     return sums
 
 
-def _summed(parts: tuple[list[int], ...]) -> list[int | None]:
+def sum_series(parts: tuple[list[int], ...]) -> list[int | None]:
     """Add up the nodes' time series point by point, aligned at their ends. Points from before any node started are None.
 
     The series differ in length, because all end now but each begins when its node started.

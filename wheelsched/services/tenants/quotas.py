@@ -133,6 +133,7 @@ class QuotaEnforcer:
     def _on_changed(self, tenant: str) -> None:
         row = self._limits_of(tenant) or TenantRow()
         self._counts.pop(tenant, None)
+        self.usage.forget_rejection(tenant)
         self._recently_admitted.clear()
         if row.creates_per_s <= 0:
             self._buckets.pop(tenant, None)
@@ -157,7 +158,11 @@ class QuotaEnforcer:
         if bucket is not None and bucket.level >= 1:
             bucket.level -= count
         elif (row := self._limits_of(tenant)) is not None:
-            await self._check(tenant, row, count)
+            try:
+                await self._check(tenant, row, count)
+            except QuotaExceeded as error:
+                self.usage.note_rejection(tenant, error.quota or "a quota")
+                raise
         self.usage.note_creates(tenant, count)
 
     async def _check(self, tenant: str, row: TenantRow, count: int) -> None:
@@ -212,6 +217,7 @@ class QuotaEnforcer:
 
         The error has no retry time, because waiting does not help.
         """
+        self.usage.note_rejection(tenant, "max_due_per_minute")
         most = (self._limits_of(tenant) or TenantRow()).max_due_per_minute
         return QuotaExceeded(
             f"tenant {tenant} has reached its limit of about {most} jobs due in the minute starting {minute} (max_due_per_minute); "

@@ -138,10 +138,10 @@ class TenantService:
         await self._access.catch_up()
         return TenantRow() if tenant == tenants.SYSTEM else self._access.tenants().get(tenant)
 
-    async def page(self, *, after: str, limit: int) -> tuple[list[tuple[str, TenantRow]], str | None]:
-        """Return the tenants whose names sort after `after`, and the name to continue after (None on the last page)."""
+    async def page(self, *, after: str, limit: int, search: str = "") -> tuple[list[tuple[str, TenantRow]], str | None]:
+        """Return the tenants whose names contain `search` and sort after `after`, and the name to continue after, if any."""
         await self._access.catch_up()
-        found = sorted((name, row) for name, row in self._access.tenants().items() if name > after)
+        found = sorted((name, row) for name, row in self._access.tenants().items() if name > after and search in name.lower())
         return found[:limit], found[limit - 1][0] if len(found) > limit else None
 
     # Removing the data of deleted tenants.

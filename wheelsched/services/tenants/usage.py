@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
@@ -15,6 +15,7 @@ from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import PRIORITY_COUNT
 
+_RECENT_S: Final = 60
 _UNFINISHED_CELLS: Final = Status.SUCCEEDED * PRIORITY_COUNT
 
 
@@ -41,7 +42,9 @@ class TenantUsageTracker:
         self._second = 0
         self._created: Counter[str] = Counter()  # by tenant, in that second
         self._created_before: Counter[str] = Counter()
-        leaders.serve(STOCKS, self._stocks_here)
+        self._recent: deque[tuple[int, Counter[str]]] = deque(maxlen=_RECENT_S)  # earlier values of `_second` and `_created`
+        self._rejections: dict[str, tuple[float, str]] = {}  # by tenant: when a quota last rejected jobs, and which
+        leaders.serve(STOCKS, self.stocks_here)
         leaders.serve(CREATE_RATES, self._rates_here)
 
     async def stocks(self, tenants: Sequence[str]) -> list[TenantJobUsage]:
@@ -49,7 +52,7 @@ class TenantUsageTracker:
         found = await self._leaders.ask_all(STOCKS, lambda _: (tenants,))
         return [TenantJobUsage(*map(sum, zip(*parts, strict=True))) for parts in zip(*found, strict=True)]
 
-    async def _stocks_here(self, tenants: Sequence[str]) -> list[TenantJobUsage]:
+    async def stocks_here(self, tenants: Sequence[str]) -> list[TenantJobUsage]:
         stocks = []
         async for tenant in paced(tenants):
             running, pending, stored_bytes = 0, 0, self._blob_bytes(tenant)
@@ -63,6 +66,25 @@ class TenantUsageTracker:
     def note_creates(self, tenant: str, count: int) -> None:
         self._move_on()
         self._created[tenant] += count
+
+    async def created_in_last_minute(self) -> Counter[str]:
+        """Return how many jobs each tenant has created through this node."""
+        self._move_on()
+        total = self._created.copy()
+        async for counts in paced([counts for second, counts in self._recent if second > self._second - _RECENT_S]):
+            total.update(counts)
+        return total
+
+    def note_rejection(self, tenant: str, quota: str) -> None:
+        self._rejections[tenant] = self._loop.time(), quota
+
+    def forget_rejection(self, tenant: str) -> None:
+        self._rejections.pop(tenant, None)
+
+    def rejected_by(self, tenant: str) -> str:
+        """Return the quota that has rejected the tenant's jobs on this node in the last minute, or an empty string."""
+        at_s, quota = self._rejections.get(tenant, (0.0, ""))
+        return quota if self._loop.time() - at_s < _RECENT_S else ""
 
     async def create_rates(self, tenants: Sequence[str]) -> list[int]:
         """Return how many jobs each tenant created in the last second, summed over the nodes that respond."""
@@ -81,6 +103,7 @@ class TenantUsageTracker:
         """Rotate the counters if a new second has begun, and return the elapsed fraction of it. This always uses real time."""
         now_s = self._loop.time()
         if (second := int(now_s)) != self._second:
+            self._recent.append((self._second, self._created))
             self._created_before = self._created if second == self._second + 1 else Counter()
             self._second, self._created = second, Counter()
         return now_s - second

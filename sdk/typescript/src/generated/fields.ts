@@ -20,4 +20,5 @@ export const MAP_FIELDS: ReadonlySet<string> = new Set([
   "refused",
   "skipped",
   "tasks",
+  "tenants",
 ]);

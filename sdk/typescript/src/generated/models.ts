@@ -575,7 +575,7 @@ export interface DefaultRetryInfo {
 export interface Demand {
   /** The sum of `due` and `running`. */
   jobs: number;
-  /** The QUEUED jobs, without those that a pause or a queue's `maxConcurrency` holds back. */
+  /** The QUEUED jobs, without those that a pause or a concurrency limit holds back. */
   due: number;
   running: number;
 }
@@ -1012,6 +1012,8 @@ export interface JobMatches {
   jobs: Array<Job>;
   isExact: boolean;
   nextCursor: string | null;
+  /** With `allTenants`, the tenant of each job, by job id. */
+  tenants?: Record<string, string>;
 }
 
 export interface JobPage {
@@ -1200,6 +1202,10 @@ export interface Overview {
   /** Up to 50 problems, errors first and then oldest first. */
   trouble: Array<TroubleInfo>;
   history: HistoryInfo;
+  /** With `allTenants`, the number of tenants. */
+  tenantCount?: number;
+  /** With `allTenants`, the number of problems, listed or not. */
+  troubleCount?: number;
 }
 
 /** Details of a pause. `by` is the token's name, or null if authentication is off. `until` is the end of a queue's timed pause. */
@@ -1291,13 +1297,15 @@ export interface Queue {
   startsPerS: number;
   /** The time to drain the QUEUED jobs at the current start rate. */
   emptyInS: number | null;
-  trouble: Array<"at-cap" | "backup-behind" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk">;
+  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk">;
   settings: QueueSettingsInfo;
   /** The settings that have no effect, and why. Omitted if there are none. */
   warnings?: Array<string>;
 }
 
 export interface QueueDue {
+  /** Only with `allTenants`. */
+  tenant?: string;
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   queue: string;
   jobs: number;
@@ -1795,12 +1803,27 @@ export interface TaskTargetOutput {
   type: "task";
 }
 
+/** What a tenant is doing. The rates are averages over the last minute. */
+export interface TenantActivity {
+  jobs: JobSums;
+  oldestReadyAgeS: number | null;
+  lateness: LatenessByTiming;
+  createsPerS: number;
+  startsPerS: number;
+  /** Its share of all tenants' creates and starts, from 0 to 1. */
+  loadShare: number;
+  /** The codes of its problems, worst first. */
+  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk">;
+}
+
 /** A tenant. `usage` is omitted while a group has no leader. `deleting` is true while its data is being deleted. */
 export interface TenantInfo {
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   name: string;
   settings: TenantSettings;
   usage?: TenantUsage;
+  /** Only in a listing by `trouble` or `load`. */
+  activity?: TenantActivity;
   deleting: boolean;
 }
 
@@ -1934,9 +1957,11 @@ export interface TroubleEventData {
   detail: string;
 }
 
-/** A current problem. `queue` is null if it concerns the cluster. */
+/** A current problem. `queue` is null if it concerns the cluster or a whole tenant. */
 export interface TroubleInfo {
-  code: "at-cap" | "backup-behind" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk";
+  /** Only with `allTenants`, and omitted for a problem of the cluster. */
+  tenant?: string;
+  code: "at-cap" | "at-quota" | "backup-behind" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk";
   severity: "error" | "warning";
   queue: string | null;
   /** The number of jobs affected or, for a cluster problem, of nodes or groups. */

@@ -58,6 +58,12 @@ export function address() {
 /** The link to a page, in the tenant that is being looked at. */
 export const href = (path, query) => `#/${path}${queryString({ tenant: address().query.get("tenant"), ...query })}`;
 
+/** Whether the session may see every tenant. */
+export const seesCluster = () => state.session.auth === "none" || !(state.session.tenant || state.session.queues);
+
+/** Whether the pages that can cover all tenants do so: with a cluster token, until a tenant is chosen. */
+export const showsCluster = () => state.session.auth === "token" && seesCluster() && !address().query.get("tenant");
+
 /** The link to this page with some parameters changed, from the start of its list. */
 export function hrefWith(changes) {
   const { section, name, query } = address();

@@ -2,7 +2,7 @@
 
 import { render } from "./vendor/preact.js";
 import { useEffect, useErrorBoundary, useState } from "./vendor/hooks.js";
-import { address, get, href, openDialog, prefer, state, update, usePoll } from "./api.js";
+import { address, get, href, openDialog, prefer, seesCluster, showsCluster, state, update, usePoll } from "./api.js";
 import { LOCAL_ZONE, clock, viewerZone } from "./format.js";
 import { Empty, Loaded, Page, Problem, html, submitting } from "./parts.js";
 
@@ -17,9 +17,12 @@ const SECTIONS = [
   { path: "callbacks", title: "Callbacks", letter: "b", list: "callbacks" },
   { path: "dead-letters", title: "Dead letters", letter: "d", list: "dead-letters" },
   { path: "forecast", title: "Forecast", letter: "f", list: "forecast" },
+  { path: "tenants", title: "Tenants", letter: "n", list: "tenants" },
   { path: "cluster", title: "Cluster", letter: "c", list: "cluster" },
 ];
 const ROUTES = [...SECTIONS, { path: "overview", list: "overview" }, { path: "search", list: "search" }];
+const CLUSTER_WIDE = ["", "overview", "tenants", "forecast", "cluster"];
+const sections = () => SECTIONS.filter(({ path }) => path !== "tenants" || seesCluster());
 
 function App() {
   const { session, dialog, announcement } = state;
@@ -32,7 +35,7 @@ function App() {
       </a>
       ${session && html`<${Navigation} /><${Tools} />`}
     </header>
-    <main class="stack"><${Router} /></main>
+    <main class="stack">${session && html`<${Scope} />`}<${Router} /></main>
     ${dialog}
     <div class="announcement" role="status">${announcement && html`<p key=${announcement}>${announcement.text}</p>`}</div>
   `;
@@ -40,13 +43,23 @@ function App() {
 
 function Navigation() {
   const link = ({ path, title }) => html`<a href=${href(path)} aria-current=${path === address().section ? "page" : null}>${title}</a>`;
-  return html`<nav aria-label="Pages">${SECTIONS.map(link)}</nav>`;
+  return html`<nav aria-label="Pages">${sections().map(link)}</nav>`;
+}
+
+/** Tells an operator that the page covers only one tenant. */
+function Scope() {
+  const { section, query } = address();
+  const tenant = query.get("tenant") || (showsCluster() && !CLUSTER_WIDE.includes(section) && "default");
+  if (!tenant || !seesCluster() || ["tenants", "cluster"].includes(section)) return null;
+  return html`<div class="row"><a href="#/tenants">All tenants</a> / <strong>${tenant}</strong></div>`;
 }
 
 function Tools() {
   const isUtc = state.zone === "UTC";
   const { auth, name, tenant } = state.session;
-  const who = [name, address().query.get("tenant") ?? (auth === "token" && (tenant ?? "default"))].filter(Boolean).join(" · ");
+  const chosen = address().query.get("tenant");
+  const implied = showsCluster() && CLUSTER_WIDE.includes(address().section) ? "all tenants" : (tenant ?? "default");
+  const who = [name, chosen ?? (auth === "token" && implied)].filter(Boolean).join(" · ");
   return html`
     <div class="tools">
       <form role="search" onSubmit=${submitting(search)}>
@@ -81,7 +94,7 @@ async function searchTarget(text) {
 
 async function openSettings() {
   const { Settings } = await import("./settings.js");
-  openDialog(html`<${Settings} sections=${SECTIONS} />`);
+  openDialog(html`<${Settings} sections=${sections()} />`);
 }
 
 // --- the router
@@ -131,7 +144,7 @@ let lastKey;
 function onKey(event) {
   const isTyping = event.target.matches("input:not([type=checkbox]), select");
   if (state.shortcuts === "off" || !state.session || state.dialog || isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
-  const section = lastKey === "g" && SECTIONS.find(({ letter }) => letter === event.key);
+  const section = lastKey === "g" && sections().find(({ letter }) => letter === event.key);
   lastKey = event.key;
   if (section) location.assign(href(section.path));
   else if (event.key in KEYS) KEYS[event.key]();

@@ -141,7 +141,10 @@ export const Status = ({ of }) => html`<${Badge} tone=${STATUS_TONES[of]}>${of}<
 
 // The start of an id is a time, and the same for a whole batch.
 export const JobLink = ({ id }) => (id ? html`<a class="id" href=${href(`jobs/${id}`)} title=${id}>…${id.slice(-8)}</a>` : NONE);
-export const QueueLink = ({ name }) => html`<a class="name" href=${href(`queues/${name}`)}>${name}</a>`;
+export const queueName = ({ tenant, queue }) => [tenant, queue].filter(Boolean).join("/");
+export const QueueLink = ({ name, tenant }) =>
+  html`<a class="name" href=${href(`queues/${name}`, tenant && { tenant })}>${queueName({ tenant, queue: name })}</a>`;
+export const TenantLink = ({ name }) => html`<a class="name" href=${href("", { tenant: name })}>${name}</a>`;
 export const ScheduleLink = ({ name }) => html`<a class="name" href=${href(`schedules/${name}`)}>${name}</a>`;
 export const TaskLink = ({ name, queue }) => html`<a class="task-name" href=${href("jobs", { queue, task: name })}>${name}</a>`;
 

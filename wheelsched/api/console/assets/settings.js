@@ -1,12 +1,12 @@
-// The dialog behind `?`: who is logged in, the tenant, the theme, the shortcuts.
+// The dialog behind `?`: who is logged in, the theme, the shortcuts.
 
-import { address, href, prefer, send, state, update, usePoll } from "./api.js";
+import { prefer, send, state, update } from "./api.js";
 import { Dialog, useAction } from "./dialogs.js";
 import { LOCAL_ZONE, time } from "./format.js";
 import { Facts, Field, html } from "./parts.js";
 
 export function Settings({ sections }) {
-  const { auth, name, user, tenant, scopes, queues, expires_at } = state.session;
+  const { auth, name, user, scopes, queues, expires_at } = state.session;
   const hasToken = auth === "token";
   const [logOut, error] = useAction(async () => {
     await send("DELETE", "session");
@@ -28,7 +28,6 @@ export function Settings({ sections }) {
         <${Preference} label="Theme" name="theme" options=${{ system: "System", light: "Light", dark: "Dark" }} />
         <${Preference} label="Times in" name="zone" options=${{ local: LOCAL_ZONE, UTC: "UTC" }} />
         <${Preference} label="Shortcuts" name="shortcuts" options=${{ on: "On", off: "Off" }} />
-        ${!(hasToken && tenant) && html`<${TenantChoice} />`}
       </div>
       <ul class="shortcuts">${shortcuts.map(([keys, what]) => html`<li><kbd>${keys}</kbd>${what}</li>`)}</ul>
     <//>
@@ -37,12 +36,4 @@ export function Settings({ sections }) {
 
 function Preference({ name, ...rest }) {
   return html`<${Field} value=${state[name]} onChange=${({ target }) => prefer(name, target.value)} ...${rest} />`;
-}
-
-function TenantChoice() {
-  const { data } = usePoll((get) => get("tenants", { limit: 1000 }), 60);
-  const { section, query } = address();
-  const choose = ({ target }) => location.assign(href(section, { tenant: target.value }));
-  const options = data && Object.fromEntries(data.tenants.map(({ name }) => [name, name]));
-  return data && html`<${Field} label="Tenant" value=${query.get("tenant") ?? "default"} options=${options} onChange=${choose} />`;
 }

@@ -1,9 +1,9 @@
 // The coming day: a row an hour, a column a minute. A line chart would hide a spike of one minute in 1,440.
 
 import { useMemo, useState } from "../vendor/hooks.js";
-import { state, usePoll } from "../api.js";
+import { showsCluster, state, usePoll } from "../api.js";
 import { count, day, minute, number, sum, toInput, viewerZone } from "../format.js";
-import { Card, Empty, Loaded, Page, QueueLink, Table, html } from "../parts.js";
+import { Card, Empty, Loaded, Page, QueueLink, Table, html, queueName } from "../parts.js";
 
 const MINUTE_MS = 60_000;
 const HOUR_MS = 60 * MINUTE_MS;
@@ -16,7 +16,7 @@ const minuteOfHour = (at) => Number(toInput(at).slice(-2));
 const label = (at) => `${day(at)} ${minute(at)}`;
 
 export default function Forecast() {
-  const poll = usePoll((get) => get("forecast", { top: 8 }).then(digest), 60);
+  const poll = usePoll((get) => get("forecast", { top: 8, all_tenants: showsCluster() }).then(digest), 60);
   const nothing = html`<${Empty} title="Nothing is due in the next 24 hours">Delayed jobs and the runs of schedules show here.<//>`;
   return html`
     <${Page} title="Forecast" note="Jobs that will be due in the next 24 hours, by minute. Times in ${viewerZone()}.">
@@ -41,7 +41,7 @@ function digest(answer) {
 const COLUMNS = [
   { title: "Minute", look: "tight", cell: ({ at }) => label(at) },
   { title: "Jobs", look: "number", cell: ({ jobs }) => number(jobs) },
-  { title: "Queues", look: "rest", cell: ({ queues }) => queues.map(({ queue, jobs }) => `${queue} ${number(jobs)}`).join(" · ") },
+  { title: "Queues", look: "rest", cell: ({ queues }) => queues.map((one) => `${queueName(one)} ${number(one.jobs)}`).join(" · ") },
 ];
 
 function Day({ forecast }) {
@@ -63,7 +63,7 @@ function Minute({ at, jobs = 0, queues = [], other_jobs }) {
   return html`
     <${Card} title="${label(at)} · ${count(jobs, "job")}">
       <ul class="shares">
-        ${queues.map((one) => html`<li><${QueueLink} name=${one.queue} />${number(one.jobs)}</li>`)}
+        ${queues.map((one) => html`<li><${QueueLink} name=${one.queue} tenant=${one.tenant} />${number(one.jobs)}</li>`)}
         ${other_jobs > 0 && html`<li><span>other queues</span>${number(other_jobs)}</li>`}
         ${jobs === 0 && html`<li class="muted">Nothing is due.</li>`}
       </ul>

@@ -1,7 +1,7 @@
 // One job: why it waits, where its time went, and what it carries.
 
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "../vendor/hooks.js";
-import { curl, href, openDialog, post, request, send, state, usePoll } from "../api.js";
+import { address, curl, href, openDialog, post, request, seesCluster, send, state, usePoll } from "../api.js";
 import { BulkButton, VERBS } from "../bulk.js";
 import { Children, CloseButton } from "../children.js";
 import { Confirm } from "../dialogs.js";
@@ -40,6 +40,10 @@ async function load(get, id) {
     const [job, waiting, { events }, { attempts }] = await Promise.all(parts.map((part) => get(`jobs/${id}${part}`)));
     return { job, waiting, events, attempts };
   } catch (error) {
+    if (error.status === 404 && seesCluster()) {
+      const tenant = (await get("jobs:search", { text: id, all_tenants: true }).catch(() => null))?.tenants[id];
+      if (tenant && tenant !== address().query.get("tenant")) location.replace(href(`jobs/${id}`, { tenant }));
+    }
     if (error.status === 404) error.message += ": it never existed, its retention has expired, or it belongs to another tenant.";
     throw error;
   }

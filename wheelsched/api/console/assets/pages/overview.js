@@ -1,12 +1,14 @@
 // What needs a look, the sums, and the last hour.
 
 import { useState } from "../vendor/hooks.js";
-import { curl, href, usePoll } from "../api.js";
+import { curl, href, showsCluster, usePoll } from "../api.js";
 import { Charts, instantOf } from "../charts.js";
 import { NONE, count, duration, number, relative, spaced, sum, time, viewerZone } from "../format.js";
-import { Badge, Empty, Facts, Loaded, Page, Time, html } from "../parts.js";
+import { Badge, Card, Empty, Facts, Loaded, Page, Time, html, queueName } from "../parts.js";
+import { TenantTable } from "./tenants.js";
 
 const TROUBLES_SHOWN = 5;
+const BUSIEST_SHOWN = 3;
 const BACKLOG_S = 60;
 
 export default function Overview() {
@@ -19,19 +21,27 @@ export default function Overview() {
   `;
 }
 
+async function loadCluster(get) {
+  const requests = [get("overview", { all_tenants: true }), get("tenants", { order: "load", limit: BUSIEST_SHOWN })];
+  const [overview, { tenants }] = await Promise.all(requests);
+  const isNew = !overview.trouble.length && !sum(Object.values({ ...overview.jobs, ...overview.finished }));
+  return { ...overview, isNew, busiest: tenants.filter(({ activity }) => activity.load_share) };
+}
+
 async function load(get) {
+  if (showsCluster()) return loadCluster(get);
   const overview = await get("overview");
   const isIdle = !overview.trouble.length && !sum(Object.values(overview.jobs)) && !sum(overview.history?.started ?? []);
   return { ...overview, isNew: isIdle && !(await get("jobs", { limit: 1, view: "basic" })).jobs.length };
 }
 
-function verdict({ isNew, trouble }) {
+function verdict({ isNew, trouble, trouble_count }) {
   if (isNew) return "No jobs yet";
-  return trouble.length ? count(trouble.length, "problem") : "All on time";
+  return trouble.length ? count(trouble_count ?? trouble.length, "problem") : "All on time";
 }
 
-function note({ trouble, history }) {
-  const zone = `Times in ${viewerZone()}.`;
+function note({ trouble, history, tenant_count }) {
+  const zone = `${tenant_count ? `The whole cluster, with ${count(tenant_count, "tenant")}. ` : ""}Times in ${viewerZone()}.`;
   if (trouble.length || !history) return zone;
   const steps = BACKLOG_S / history.step_s;
   const backlog = history.ready.findLastIndex((_, last) => last >= steps && history.ready.slice(last - steps, last + 1).every(Boolean));
@@ -53,8 +63,9 @@ function FirstJob() {
   `;
 }
 
-function Dashboard({ trouble, jobs, lateness, oldest_ready_age_s, history }) {
-  const link = (status, value) => html`<a href=${href("jobs", { status })}>${number(value)}</a>`;
+function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, lateness, oldest_ready_age_s, history }) {
+  const target = (...page) => (tenant_count > 1 ? href("tenants") : href(...page));
+  const link = (status, value) => html`<a href=${target("jobs", { status })}>${number(value)}</a>`;
   // Without the last step, which is not over yet.
   const lastMinute = history?.started.slice(-7, -1).filter((value) => value !== null) ?? [];
   const figures = {
@@ -65,35 +76,44 @@ function Dashboard({ trouble, jobs, lateness, oldest_ready_age_s, history }) {
     Started: lastMinute.length ? `${number(sum(lastMinute) / lastMinute.length / history.step_s)}/s` : NONE,
     Retrying: link("RETRYING", jobs.retrying),
     Scheduled: link("SCHEDULED", jobs.scheduled),
-    "Died, last hour": history ? html`<a href=${href("dead-letters")}>${number(sum(history.dead))}</a>` : NONE,
+    "Died, last hour": history ? html`<a href=${target("dead-letters")}>${number(sum(history.dead))}</a>` : NONE,
   };
   return html`
-    ${trouble.length > 0 && html`<${Troubles} all=${trouble} />`}
+    ${trouble.length > 0 && html`<${Troubles} all=${trouble} total=${trouble_count} />`}
     <${Facts} look="figures" of=${figures} />
+    ${tenant_count > 1 && busiest.length > 0 && html`<${Busiest} tenants=${busiest} />`}
     ${history && html`<${Charts} history=${history} />`}
   `;
 }
 
+function Busiest({ tenants }) {
+  const all = html`<a href=${href("tenants", { order: "load" })}>All by load →</a>`;
+  return html`<${Card} title="Busiest tenants, last minute" actions=${all}><${TenantTable} label="Busiest tenants" tenants=${tenants} /><//>`;
+}
+
 // --- trouble
 
-function Troubles({ all }) {
+function Troubles({ all, total }) {
   const [isOpen, setOpen] = useState(false);
-  const keyOf = ({ code, queue, detail }) => `${code} ${queue ?? detail}`;
+  const keyOf = ({ code, tenant, queue, detail }) => `${code} ${tenant} ${queue ?? detail}`;
   const toggle = () => setOpen(!isOpen);
-  const more = all.length - TROUBLES_SHOWN;
-  const shown = isOpen ? all : all.slice(0, TROUBLES_SHOWN);
+  // The list for the whole cluster begins with one problem of each kind, and none of those may be hidden.
+  const first = Math.max(TROUBLES_SHOWN, total ? new Set(all.map(({ code }) => code)).size : 0);
+  const more = all.length - first;
+  const shown = isOpen ? all : all.slice(0, first);
   return html`
     <ul class="card troubles">${shown.map((trouble) => html`<${Trouble} key=${keyOf(trouble)} ...${trouble} />`)}</ul>
     ${more > 0 && html`<div><button class="small" onClick=${toggle}>${isOpen ? "fewer" : `and ${more} more`}</button></div>`}
+    ${total > all.length && html`<div><a href=${href("tenants")}>Not all problems are listed. See the tenants, worst first →</a></div>`}
   `;
 }
 
-function Trouble({ code, severity, queue, since, detail }) {
+function Trouble({ code, severity, tenant, queue, since, detail }) {
   const tone = severity === "error" ? "bad" : "warn";
-  const [target, action] = remedy(code, queue);
+  const [target, action] = remedy(code, tenant, queue);
   return html`
     <li class=${tone}>
-      <strong>${queue ?? "Cluster"}</strong>
+      <strong>${queueName({ tenant, queue }) || "Cluster"}</strong>
       <span><${Badge} tone=${tone}>${spaced(code)}<//></span>
       <p>${detail}</p>
       <span class="muted">since <${Time} at=${since} /> (${relative(since)})</span>
@@ -102,7 +122,11 @@ function Trouble({ code, severity, queue, since, detail }) {
   `;
 }
 
-function remedy(code, queue) {
+function remedy(code, tenant, queue) {
+  const scope = tenant && { tenant };
+  if (code === "at-quota") return [href("tenants", { search: tenant }), "View usage"];
+  if (code === "callback-failing") return [href("callbacks", scope), "Open callbacks"];
   if (!queue) return [href("cluster"), "Open cluster"];
-  return code === "dying" ? [href("dead-letters", { queue }), "View dead letters"] : [href(`queues/${queue}`), "Open queue"];
+  if (code === "dying") return [href("dead-letters", { ...scope, queue }), "View dead letters"];
+  return [href(`queues/${queue}`, scope), "Open queue"];
 }
