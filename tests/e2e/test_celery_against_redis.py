@@ -70,8 +70,8 @@ def started(shop):
 def test_a_time_limit_counts_only_the_tasks_own_time_while_the_broker_is_frozen(broker, tmp_path, pool, frozen_s):
     with Shop(broker.url, tmp_path, broker_transport_options={}) as shop:
         results = [shop.send("hold", "first"), *(shop.send("nap", name, 0.1, time_limit=4) for name in "abc")]
-        # With Redis, a heartbeat event would block the worker's event loop.
-        shop.start_worker("--without-heartbeat" if broker.is_redis else "-E", pool=pool, concurrency=1)
+        # With Redis, an event would block the worker's event loop, so only wheelsched's long freeze has events.
+        shop.start_worker("-E" if frozen_s > 10 and not broker.is_redis else "--without-heartbeat", pool=pool, concurrency=1)
         shop.wait_for_runs("first")
         wait_for(lambda: pool == "gevent" or shop.log().count("] received") == 4, "prefetching")
         with frozen(broker.send_signal):
