@@ -281,7 +281,7 @@ class AsyncClient(EarlierAsyncClient):
     async def put_blob(self, data: bytes) -> str:
         """Upload `data`, from 1 byte to 64 MiB in any format, and return its `payload_ref`.
 
-        Attach the blob to a job or schedule within 24 hours. Raises `NotFound` on a cluster without the `blobs.url` setting.
+        Attach the blob to a job or schedule within 24 hours. A cluster without `blobs.url` raises `PayloadTooLarge` above 4 MiB.
         """
         return await blobs.upload(self._calls, data)
 
