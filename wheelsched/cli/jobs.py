@@ -19,6 +19,7 @@ from wheelsched.cli.options import DURATION, KEY, TIME, CommandContext, given_op
 from wheelsched.cli.output import short, short_error
 from wheelsched.cli.short_ids import full_id, in_any_tenant
 from wheelsched.client import JobFailed
+from wheelsched.core.errors import Forbidden
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName
 
 COLUMNS: Final = ("JOB", "QUEUE", "STATUS", "FIRE AT", ">ATTEMPT", "PRIORITY", "~LAST ERROR")
@@ -330,8 +331,9 @@ def discard(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -
 @click.argument("job_id")
 @_job_options
 @click.option("--if-version", type=click.IntRange(min=1), help="Only if the job still has this version.")
+@click.option("--unset", type=click.Choice(["labels"]), help="Remove the job's labels, except those given with --label.")
 @remote_options
-def set_(session: CommandContext, job_id: str, if_version: int | None, **options: Any) -> None:
+def set_(session: CommandContext, job_id: str, if_version: int | None, unset: str | None, **options: Any) -> None:
     """Change the given fields of a SCHEDULED job.
 
     \b
@@ -339,12 +341,18 @@ def set_(session: CommandContext, job_id: str, if_version: int | None, **options
       wheelsched jobs set job_01j9x2m4r8t6v0c3e5g7k9n1p4 --delay 1h --priority critical
     """
     changes = given_options(options)
+    if unset:
+        changes.setdefault("labels", {})
     if not changes:
         raise click.UsageError("nothing to change; give at least one option, such as --delay 1h")
     job_id = full_id(session, job_id)
-    if "labels" in changes:
-        current = session.remote.call_json(session.client.jobs.get, job_id, fetch_blob=False)
-        changes["labels"], if_version = current["labels"] | changes["labels"], if_version or current["version"]
+    if "labels" in changes and not unset:
+        try:
+            current = session.remote.call_json(session.client.jobs.get, job_id, fetch_blob=False)
+        except Forbidden:
+            click.echo("warning: the token cannot read the job, so --label replaces all of its labels", err=True)
+        else:
+            changes["labels"], if_version = current["labels"] | changes["labels"], if_version or current["version"]
     job = session.remote.call_json(session.client.jobs.set, job_id, if_version=if_version, **changes)
     session.output.result(job, f"{job['job_id']} {job['status']} for {job['fire_at']}, version {job['version']}")
 

@@ -94,3 +94,9 @@ async def test_a_schedules_labels_can_be_replaced_or_removed(run):
     await run(f"schedules put s --queue q {WORK}")
     assert (await run("schedules set s --unset labels --label b=2"))["job_template"]["labels"] == {"b": "2"}
     assert not (await run("schedules set s --unset labels"))["job_template"].get("labels")
+
+
+async def test_jobs_set_replaces_or_removes_labels_when_asked(run):
+    name = (await run("jobs create q --delay 1h --label a=1"))["job_id"]
+    assert (await run(f"jobs set {name} --unset labels --label b=2"))["labels"] == {"b": "2"}
+    assert (await run(f"jobs set {name} --unset labels"))["labels"] == {}
