@@ -13,6 +13,7 @@ from tests.harness.node import START_MS, DirectNode, make_settings, open_test_no
 from wheelsched.services.backup import BackupManifest, fill_group
 from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node
 from wheelsched.store.memory import MemoryStore
+from wheelsched.store.object_store import ObjectStore
 
 
 async def back_up(node: DirectNode, folder: Path) -> BackupManifest:
@@ -90,3 +91,13 @@ async def wait_current(node):
     """Let a second pass, and wait until the backup has reached the present."""
     await node.advance(s=1)
     await wait_for(node, lambda reports: all(report.until_ms == node.now_ms for report in reports))
+
+
+def upload_without_threads(monkeypatch):
+    """Make requests to object stores block, so that none is still under way once its node has stopped."""
+
+    async def call(store, request, **_):
+        await asyncio.sleep(0)
+        return request(store._open())
+
+    monkeypatch.setattr(ObjectStore, "_call", call)

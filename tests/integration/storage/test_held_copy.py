@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.harness.node import open_test_node
-from tests.support.backups import back_up, restored_node
+from tests.support.backups import back_up, restored_node, upload_without_threads
 from wheelsched.core.errors import Unavailable
 from wheelsched.model import keys, tenants
 from wheelsched.services.backup.continuous import service
@@ -24,6 +24,7 @@ def contents(folder):
 @pytest.mark.parametrize("shared", [("blobs",), ("blobs", "backups", "archive")], ids="+".join)
 async def test_nothing_that_is_done_in_a_held_copy_changes_productions_blobs_or_backups(tmp_path, monkeypatch, shared):
     monkeypatch.setattr(service, "_INTERVAL_SHARE", 0.0005)
+    upload_without_threads(monkeypatch)
     bucket = tmp_path / "bucket"
     settings = {"cluster": {"group_count": 2}} | {name: {"url": (bucket / name).as_uri()} for name in shared}
     async with open_test_node(settings=settings) as production:

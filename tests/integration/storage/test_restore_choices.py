@@ -11,14 +11,14 @@ import yaml
 
 from tests.harness.node import START_MS, DirectNode, open_test_node
 from tests.harness.process import size
-from tests.support.backups import back_up, backed_up, restored_node, wait_current, wait_for
+from tests.support.backups import back_up, backed_up, restored_node, upload_without_threads, wait_current, wait_for
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.model.blobs import make_ref
 from wheelsched.model.rows import decode_state
-from wheelsched.services.backup.continuous import group_writer, layout, service
+from wheelsched.services.backup.continuous import group_writer, layout, pruning, service
 from wheelsched.store.rocks import RocksStore
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
@@ -27,6 +27,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch):
     monkeypatch.setattr(service, "_INTERVAL_SHARE", 0.0005)
+    monkeypatch.setattr(pruning, "HEADS_RECENT", 1_000_000)
+    upload_without_threads(monkeypatch)
 
 
 @pytest.fixture
