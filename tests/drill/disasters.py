@@ -1,6 +1,6 @@
 """The actions that replace the whole cluster: restores and a forced promotion. They follow the manual.
 
-They run one at a time after the other actions, once the customers have gone. Each sets up its own work, lets the workers pay for it,
+They run one at a time after the other actions, once the customers have gone. Each sets up its own work, lets the workers run it,
 and then takes the cluster back to before that. The workers keep running throughout.
 """
 
@@ -21,6 +21,7 @@ from examples.billing import refunds
 from tests.drill.actions import Scene
 from tests.drill.deployment import PRICES, RETRY, TIMEOUT_S, Deployment, Stuck
 from tests.harness.releases import ROOT
+from wheelsched.core.ids import PARTITION_COUNT, schedule_partition
 from wheelsched.core.instants import format_instant, parse_instant
 
 # The queues in which the work of a disaster begins.
@@ -65,10 +66,17 @@ def restore_after_a_crash(scene: Scene) -> None:
     start_work = _prepare_work(scene, 1991, month_count=6)
     _wait_for_backup(deployment)
     timeline = deployment.folder / "backups" / f"timeline-{_get(deployment, '/v1/backups/continuous')['timeline']}"
-    late = [timeline / f"heads/{group:03}" for group in scene.rng.sample(range(deployment.cluster.group_count), 2)]
+    group_count = deployment.cluster.group_count
+    ahead = schedule_partition("acme", "months.start") * group_count // PARTITION_COUNT
+    late = [timeline / f"heads/{group:03}" for group in range(group_count) if group != ahead]
     heads = {(head := max(folder.glob("*[0-9a-f]"))): head.read_bytes() for folder in late}
-    start_work()
-    scene.operator.settle()
+    # Each monthly run creates its fan-out in some group, and then succeeds. The invoices still wait.
+    deployment.insist(lambda: deployment.acme.queues.resume("months"))
+    deployment.wait(
+        "the monthly runs have finished",
+        lambda: not any(scene.operator.jobs(deployment.acme, queue="months", status=status) for status in ("QUEUED", "RUNNING")),
+        pause_s=0.5,
+    )
     _wait_for_backup(deployment)
     deployment.cluster.kill()
     for head, content in heads.items():  # as if these groups' uploads had failed since then
