@@ -244,6 +244,9 @@ class RestoreReport(NamedTuple):
             counts = ", ".join(f"{count:,} {kind}" for kind, count in sorted(later.counts.items()))
             yield f"jobs after the restored time: {counts}; the created ones are lost, and the others will run again"
             yield f"their ids are in {self.folder}; the lists are complete up to {format_instant(later.until_ms)}"
+        if later is not None and later.is_cut_short:
+            until = format_instant(later.until_ms)
+            yield f"warning: the backup has a gap or a lost file, so jobs that ran or were created after {until} may not be listed"
 
 
 def rebuild(

@@ -268,3 +268,25 @@ def test_a_restore_falls_back_to_an_older_base_copy_or_head_and_otherwise_names_
     restored, error = restore()
     assert restored is None and segment.name in error and "choose another time with --at" in error
     assert restore(at_ms=parse_instant(error.split()[-1]))[0]
+
+
+def test_a_restore_warns_if_a_damaged_file_hides_later_jobs(backup, restore, monkeypatch):
+    monkeypatch.setattr(group_writer, "TAIL_BYTES_MAX", 0)
+
+    async def record():
+        async with backed_up(backup.as_uri()) as node:
+            await wait_current(node)
+            at_ms = node.now_ms
+            await create(node, "early")
+            await wait_for(node, lambda reports: all(each.index == node.node.replicas.applied_index(each.group) for each in reports))
+            segments = set(backup.glob("*/log/*/*"))
+            await node.advance(s=10)
+            await create(node, "late")
+            return at_ms, segments
+
+    at_ms, segments = asyncio.run(record())
+    assert "warning" not in restore(at_ms=at_ms)[1]
+    for segment in set(backup.glob("*/log/*/*")) - segments:
+        segment.write_bytes(b"damaged")
+    restored, out = restore(at_ms=at_ms)
+    assert restored == set() and f"jobs that ran or were created after {format_instant(at_ms)} may not be listed" in out

@@ -30,9 +30,13 @@ _ENDINGS: Final[dict[int, str]] = {
 
 @dataclass(slots=True)
 class LaterJobs:
-    """How many jobs each list has. The lists are complete up to `until_ms`, and go further for some groups."""
+    """How many jobs each list has. The lists are complete up to `until_ms`, and go further for some groups.
+
+    `is_cut_short` says that a gap or a lost file ended a group's list before the end of its backup.
+    """
 
     until_ms: int
+    is_cut_short: bool = False
     counts: Counter[str] = field(default_factory=Counter)
 
 
@@ -92,7 +96,9 @@ async def write_later_jobs(reader: TimelineReader, at_ms: int, folder: Path) -> 
                 break
             except DamagedFile as error:
                 await reader.do_without(error, at_ms)
-        later.until_ms = min(later.until_ms, reader.timeline.start_of(group, at_ms)[0].until_ms)
+        until_ms = reader.timeline.start_of(group, at_ms)[0].until_ms
+        later.until_ms = min(later.until_ms, until_ms)
+        later.is_cut_short |= until_ms < reader.timeline.recorded[group].restorable[-1].until_ms
         for kind, name, job_ids in changes.lists():
             later.counts[kind] += len(job_ids)
             _append(folder / kind / name, job_ids)
