@@ -17,6 +17,7 @@ from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import celery
 import pytest
 from celery import chain, chord, group
 from celery.exceptions import TaskRevokedError
@@ -166,6 +167,13 @@ class TestOneWorker:
         assert wait_for_job(client, shop.send("die", "once"), "DEAD").last_error["type"].endswith("WorkerLostError")
         wait_for_job(client, shop.send("die_late", "twice"), "SUCCEEDED")
         assert (shop.runs()["once"], shop.runs()["twice"]) == (1, 2)
+
+    @pytest.mark.parametrize(("task", "args"), [("die_and_retry", ["recovered"]), ("die_after_success", [])])
+    def test_a_lost_process_leaves_no_dead_letter_if_celery_recovers(self, shop, client, task, args):
+        result = shop.send(task, *args)
+        (job,) = [job for job in jobs_of(client, result) if "retry" not in job.labels]
+        wait_for(lambda: client.jobs.get(job.job_id).finished_at)
+        assert client.jobs.get(job.job_id).status == ("SUCCEEDED" if celery.VERSION[:2] >= (5, 7) else "DEAD")
 
     def test_time_limits_end_the_job(self, shop, client):
         soft, hard = shop.send("hold", "soft", soft_time_limit=2), shop.send("hold", "hard", time_limit=2)

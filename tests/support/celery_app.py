@@ -151,6 +151,11 @@ def make_app(url, folder, **settings):
 
     app.task(name="die", shared=False)(die)
     app.task(name="die_late", shared=False, acks_late=True, reject_on_worker_lost=True)(die)
+    app.task(name="die_and_retry", shared=False, retry_on_worker_lost=True, default_retry_delay=0)(die)
+
+    @task(on_success=lambda *_: os.kill(os.getpid(), signal.SIGKILL))
+    def die_after_success():
+        pass
 
     @task(bind=True)
     def own_id(self: Task, name):

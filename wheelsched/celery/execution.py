@@ -107,10 +107,25 @@ class Execution:
             self._finish(*((None, "") if failure is None else _cause_of(failure)))
 
     def _on_error(self, failure: Any, **kwargs: Any) -> None:
+        # When a process dies, Celery may retry its task or find that it had succeeded. Only the request's event reveals that.
+        error: BaseException | None
+        error, traceback = _cause_of(failure)
+        send_event = self.request.send_event
+
+        def note_event(type: str, **fields: Any) -> None:
+            nonlocal error
+            if type == "task-succeeded":
+                error = None
+            elif type == "task-retried":
+                error = Retry(str(error))
+            send_event(type, **fields)
+
+        self.request.send_event = note_event
         try:
             self._options["error_callback"](failure, **kwargs)
         finally:
-            self._finish(*_cause_of(failure))
+            del self.request.send_event
+            self._finish(error, traceback)
 
     def _on_timeout(self, soft: bool, timeout: float) -> None:
         try:
