@@ -65,13 +65,21 @@ def find_application(connection: Any) -> Any:
 
     kombu does not pass the application to a transport, and `current_app` is right only in the thread that created the application.
     """
-    apps = [app for app in pkgutil.resolve_name("celery._state:_get_active_apps")() if app.configured]
-    apps.sort(key=lambda app: app != celery.current_app)
-    for app in apps:
+    for app in sorted(_applications(), key=lambda app: app != celery.current_app):
         for other in (app.connection_for_write(), app.connection_for_read()):
             if other.get_transport_cls() is connection.get_transport_cls() and _location(other) == _location(connection):
                 return app
     return None
+
+
+def configured_urls() -> list[str]:
+    """Return the broker URLs in the settings of this process's Celery applications."""
+    settings = [setting for app in _applications() for setting in (app.conf.broker_read_url, app.conf.broker_write_url)]
+    return [url for setting in settings for url in (setting.split(";") if isinstance(setting, str) else setting or ())]
+
+
+def _applications() -> list[Any]:
+    return [app for app in pkgutil.resolve_name("celery._state:_get_active_apps")() if app.configured]
 
 
 def _location(connection: Any) -> object:

@@ -9,11 +9,12 @@ from typing import Any, Final
 
 from kombu.common import Broadcast
 from kombu.transport import virtual
+from kombu.utils.url import parse_url
 
 from wheelsched import __version__
 from wheelsched.celery.broker import DEFAULT_PORT, Broker
 from wheelsched.celery.channel import BrokerUnavailable, Channel, kombu_errors
-from wheelsched.celery.compatibility import DRIVER, TRANSPORT_NAMES, check_names, find_application, is_in_task
+from wheelsched.celery.compatibility import DRIVER, TRANSPORT_NAMES, check_names, configured_urls, find_application, is_in_task
 from wheelsched.celery.polling import Inbox
 from wheelsched.celery.routing import Routing
 
@@ -44,7 +45,13 @@ class Transport(virtual.Transport):
 
     @cached_property
     def broker(self) -> Broker:
-        return Broker.of(self.client, is_secure=self.is_secure)
+        return Broker.of(self.client, is_secure=self.is_secure or self._has_secure_url())
+
+    def _has_secure_url(self) -> bool:
+        """Return whether the settings give this address as `wheelscheds://`. kombu discards the scheme if `broker_transport` is set."""
+        address = self.client.hostname or "localhost", self.client.port or DEFAULT_PORT
+        places = [parse_url(url) for url in configured_urls() if url.lower().startswith("wheelscheds://")]
+        return any((place["hostname"] or "localhost", place["port"] or DEFAULT_PORT) == address for place in places)
 
     @cached_property
     def app(self) -> Any:

@@ -141,6 +141,22 @@ def test_a_url_gives_the_nodes_token_and_tenant():
         Broker.of(kombu.Connection("wheelscheds://n1;wheelsched://n2"), is_secure=True)
 
 
+@pytest.mark.parametrize(
+    ("settings", "read", "write"),
+    [
+        ({"broker_url": "wheelsched://localhost"}, "http", "http"),
+        ({"broker_url": "wheelscheds://:secret@localhost"}, "https", "https"),
+        ({"broker_url": "wheelscheds://localhost:1;wheelscheds://localhost:2"}, "https", "https"),
+        ({"broker_read_url": "wheelsched://localhost:1", "broker_write_url": "wheelscheds://localhost:2"}, "http", "https"),
+    ],
+)
+def test_the_setting_broker_transport_does_not_turn_tls_off(app, settings, read, write):
+    app.conf.update(settings, broker_transport="wheelsched.celery.transport:Transport")
+    for connection, scheme in ((app.connection_for_read(), read), (app.connection_for_write(), write)):
+        for each in (connection, connection.clone()):
+            assert {url.partition(":")[0] for url in each.transport.broker.urls} == {scheme}
+
+
 def test_a_connection_fails_if_no_node_responds():
     with pytest.raises(OperationalError, match="cannot connect"):
         kombu.Connection(f"wheelsched://127.0.0.1:{free_ports(1)[0]}").ensure_connection(max_retries=0)
