@@ -34,7 +34,7 @@ _BACKOFF: Final = Backoff(initial_s=0.1, cap_s=1.0)
 # How long a request may take without `socket_timeout`. A task waits longer, because it would fail after having done its work.
 _REQUEST_S: Final = 10.0
 _REQUEST_IN_TASK_S: Final = 300.0
-_BRIEF_S: Final = 5.0
+_BRIEF_S, _PATIENT_S = 5.0, 120.0
 # Airflow gives a publish one second, in a new process that cannot know which node is silent. This leaves time for a second node.
 _FIRST_TRY_S: Final = 0.4
 # Redis's timeouts do not count the time that a large message spends in transfer, so ours grow with its size.
@@ -55,7 +55,7 @@ def _limited(seconds: float, retries: int) -> Iterator[None]:
 
 
 class _LimitedTransport(BlockingTransport):
-    """Applies the limits of `Broker.within` and `Broker.briefly`, and under them soon repeats a slow request on another node."""
+    """Applies the limits that a `Broker` has set for a block, and under them soon repeats a slow request on another node."""
 
     async def call(self, method: str, path: str, **options: Any) -> Answer:
         if (limits := _limits.get()) is not None:
@@ -121,6 +121,10 @@ class Broker:
     def within(self, timeout_s: float | None = None) -> AbstractContextManager[None]:
         """Limit each request in the block, with its retries, to `timeout_s` or else to the application's timeout."""
         return _limited(timeout_s or self.request_s or (_REQUEST_IN_TASK_S if is_in_task() else _REQUEST_S), _RETRIES)
+
+    def patiently(self) -> AbstractContextManager[None]:
+        """Let each request in the block outlast an overloaded cluster, because a worker cannot go on without it."""
+        return _limited(_PATIENT_S, _RETRIES)
 
     def briefly(self, timeout_s: float | None = None) -> AbstractContextManager[None]:
         """Let each request in the block go around the nodes once, because it is not worth a wait or its caller will retry."""

@@ -193,7 +193,7 @@ class Leases:
                         return
                     self._changed.wait(5.0)
                 completions, releases, self._completions, self._releases = self._completions, self._releases, [], []
-            with self._broker.briefly():
+            with self._broker.patiently():
                 results = zip(completions, client.complete_many(completions), strict=True)
             completions = [completion for completion, result in results if not self._is_reported(completion.token, result)]
             while releases and self._try_release(*releases[-1]):

@@ -110,7 +110,7 @@ class StoredRevocations:
     def _newest_jobs(self) -> list[Job]:
         jobs = self._broker.client.jobs.iterate(queue=QUEUE, status="SCHEDULED", from_at=self._from_at, order="desc")
         try:
-            with self._broker.briefly():
+            with self._broker.patiently():
                 return list(islice(jobs, _KEYS_MAX))
         except Forbidden as error:
             if not self._has_warned:

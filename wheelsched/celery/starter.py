@@ -102,7 +102,7 @@ class Starter:
 
     def _acknowledge(self, batch: list[Execution], inbox: Inbox) -> WheelschedError | None:
         """Acknowledge some attempts, and return an error if any must be tried again."""
-        with self._broker.briefly():
+        with self._broker.patiently():
             results = self._broker.client.acknowledge_many(each.delivery.job.lease_token for each in batch)
         error = None
         for execution, result in zip(batch, results, strict=True):

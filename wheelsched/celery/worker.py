@@ -151,7 +151,7 @@ class WheelschedStep(bootsteps.StartStopStep):
         claimed_at = deliveries[0].job.lease_expires_at - timedelta(seconds=self._broker.lease_s)
         try:
             self._revocations.read(time.monotonic() - _REVOCATIONS_S, claimed_at)
-            with self._broker.briefly():
+            with self._broker.patiently():
                 for delivery in deliveries:
                     redrives.prepare(self._broker.client, delivery)
         except WheelschedError as error:

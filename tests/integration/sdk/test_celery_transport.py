@@ -19,6 +19,7 @@ from tests.harness.links import free_ports
 from tests.harness.process import NodeProcess
 from wheelsched.celery import UnsupportedFeature, compatibility
 from wheelsched.celery.broker import Broker
+from wheelsched.celery.revocation import StoredRevocations
 from wheelsched.client import Client, transport
 from wheelsched.client.blocking import BlockingTransport
 from wheelsched.core.errors import OutcomeUnknown
@@ -204,6 +205,21 @@ def test_a_new_producer_gives_a_silent_node_less_than_half_a_second(app, node, c
         app.conf.broker_url = broker_url(f"http://127.0.0.1:{silent.getsockname()[1]}", node.url)
         assert only_job(client, app.send_task("t")).status == "QUEUED"
     assert timeouts_s[0] < 0.5
+
+
+def test_revocations_can_be_read_from_a_node_that_needs_ten_seconds(app, monkeypatch):
+    exchange = BlockingTransport.exchange
+
+    async def respond_slowly(self, address, request):
+        if request.timeout_s < 10:
+            raise OutcomeUnknown("timed out")
+        return await exchange(self, address, request)
+
+    app.control.revoke("slow", terminate=True)
+    monkeypatch.setattr(BlockingTransport, "exchange", respond_slowly)
+    revocations = StoredRevocations(app.connection_for_read().transport.broker)
+    revocations.read(0)
+    assert revocations.get("slow").terminate
 
 
 def test_purge_deletes_waiting_and_delayed_tasks(app, client):
