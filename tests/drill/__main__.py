@@ -33,9 +33,8 @@ def main() -> int:
     isolate_network(fresh=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("the drill was terminated"))  # so that its processes are stopped
     # These are imported only now, because a process that has threads cannot isolate itself.
-    from tests.drill.actions import ACTION_NAMES
     from tests.drill.disasters import DISASTERS
-    from tests.drill.run import run_drill
+    from tests.drill.run import ACTION_NAMES, run_drill
 
     names = (*ACTION_NAMES, *DISASTERS)
     if unknown := set(options.only or ()) - set(names):

@@ -7,7 +7,6 @@ may stop only what its lane owns, and must put it back. It returns False if it f
 
 from __future__ import annotations
 
-import itertools
 import json
 import random
 import signal
@@ -551,6 +550,3 @@ def upgrade(scene: Scene) -> None:
             process.stop()
             deployment.use_sdks(process, ROOT)
             deployment.start(process)
-
-
-ACTION_NAMES: Final = tuple(function.__name__ for function in (upgrade, *itertools.chain(*LANES.values())))

@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
+from tests.drill import celery_actions  # noqa: F401 (importing a module registers its actions)
 from tests.drill.actions import LANES, Action, Scene, name_of, upgrade
 from tests.drill.audit import Evidence
 from tests.drill.deployment import TENANTS, Deployment
@@ -19,6 +20,7 @@ from tests.drill.operators import Operator
 from tests.harness.releases import RELEASES, ROOT, release_tree
 from wheelsched.core.errors import NotFound
 
+ACTION_NAMES: Final = tuple(function.__name__ for function in (upgrade, *itertools.chain(*LANES.values())))
 MONTH_INTERVAL_S: Final = 5
 
 

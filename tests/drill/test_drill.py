@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from tests.drill.actions import ACTION_NAMES
 from tests.drill.disasters import DISASTERS
+from tests.drill.run import ACTION_NAMES
 from tests.harness.releases import ROOT
 from tests.harness.typescript import need_node
 
@@ -21,6 +21,7 @@ FAULTS_OF_0_3 = {
     "deliver_a_checkpoint_late": "Rule 4: a saved step ran again",
     "crash_during_notices": "Rule 4: fencing token repeated",
     "fail_notices": "Rule 5: more runs than attempts, after a fault (500)",
+    "freeze_nodes_under_celery": "Rule 6: a correct handler's job died in celery",
     "raise_once": "Rule 7: card number in a job log",
 }
 

@@ -55,3 +55,14 @@ def top_up(task, reference, cents):
 def pay_out(task, reference, cents):
     with recording_run(task, reference):
         provider.post("payouts", reference, cents, key=task.request.id)
+
+
+@app.task(name="grant", **RETRIES)
+def grant(_task, reference):
+    """Its producer may send it twice, so its runs are not recorded."""
+    provider.post("mail", reference, 0, key=reference)
+
+
+@app.task(name="tick", time_limit=5)
+def tick():
+    """It can exceed its limit only if something other than its own work is counted."""
