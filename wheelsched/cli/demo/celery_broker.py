@@ -56,7 +56,7 @@ def run_celery_demo(folder: Path, output: Output, *, pace: float) -> bool:
     with node_process(folder, port=node.port), Client(node.url) as client, _worker(url, folder):
         output.say("both have started again; waiting for the tasks")
         time.sleep(max(max(due_s.values()) - time.time(), 0))
-        _wait(lambda: not client.jobs.list(status=("SCHEDULED", "QUEUED", "RUNNING", "RETRYING")).items, folder)
+        _wait(lambda: not client.jobs.list(queue="celery", status=("SCHEDULED", "QUEUED", "RUNNING", "RETRYING")).items, folder)
         errors = [job.last_error for job in client.dead_letters.list("celery").items]
     return _report(output, due_s, folder / "reminders.jsonl", [f"{error['type']}: {error['message']}" for error in errors])
 
