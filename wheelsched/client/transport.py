@@ -271,13 +271,12 @@ class Transport(ABC):
         if parent := tracing.traceparent():
             sent.setdefault("traceparent", parent)
         is_long_poll = bool(query) and any(name == "wait_s" and value.strip("0.") for name, value in query)
-        tries, renewed, retries = 0, False, self.retries if retries is None else retries
+        tries, renewed = 0, False
         unknown: OutcomeUnknown | None = None
         while True:
             tries += 1
             token = self._access.token
             try_s = min(timeout_s or self.timeout_s, first_try_s, max(until_s - time.monotonic(), TRY_S_MIN))
-            first_try_s *= 2
             request = Request(method, target, body, self._access.headers() | sent, try_s, is_claim, is_long_poll, until_s)
             address = self._addresses[self._base_index]
             try:
@@ -293,6 +292,8 @@ class Transport(ABC):
                     return Answer(error.status, b"", after_unknown=True)
                 if isinstance(error, OutcomeUnknown):
                     unknown = error
+                first_try_s *= 2
+                retries = self.retries if retries is None else retries
                 if tries > retries or time.monotonic() >= until_s or not is_repeatable(error, repeat):
                     if unknown is not None and method not in READ_METHODS and (still_unknown := after_unknown(unknown.detail, error)):
                         raise still_unknown from error
