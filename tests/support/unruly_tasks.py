@@ -45,7 +45,9 @@ def run_in_child(job: Job) -> None:
 
 def run_in_pool(job: Job) -> None:
     """The pool would replace a worker that is killed, and the idle one holds a lock that the pool needs in order to end."""
-    with job.own(multiprocessing.get_context("fork").Pool(2)) as pool:
+    context = multiprocessing.get_context("fork")
+    started = context.Barrier(2)  # Python drops a signal that reaches a process just after its fork.
+    with job.own(context.Pool(2, started.wait)) as pool:
         pool.map(os.system, [script(job)])
 
 
