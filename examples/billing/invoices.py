@@ -1,7 +1,7 @@
 """The monthly run invoices every customer, and then sends one summary."""
 
 import asyncio
-from datetime import date
+from datetime import UTC, date, datetime
 
 from sqlalchemy import select
 
@@ -14,6 +14,9 @@ from .payments import charge
 
 class InvoicesMissing(Fatal):
     """Some invoices are dead letters. Redrive them, and then the summary."""
+
+
+FIXED_PAST_TIME = datetime(2000, 1, 1, tzinfo=UTC)
 
 
 def monthly_prices() -> dict[int, int]:
@@ -31,7 +34,7 @@ async def start_month() -> None:
     prices = await asyncio.to_thread(monthly_prices)
     # With these keys, a retry continues the same fan-out instead of starting a second one.
     # With a fixed run_at too, the invoices get the same idempotency keys if a restore loses them and this handler runs again.
-    async with send_summary.options(idempotency_key=f"summary-{month}", run_at=interval.from_at).fan_out(month) as summary:
+    async with send_summary.options(idempotency_key=f"summary-{month}", run_at=FIXED_PAST_TIME).fan_out(month) as summary:
         await summary.add_many(
             invoice.options(idempotency_key=f"customer-{customer_id}").new(customer_id, month, cents)
             for customer_id, cents in prices.items()
