@@ -137,7 +137,13 @@ class Attempts(Feature):
             verb, body = "complete", {"outcome": "cancelled"}
         is_over = self.story.now_ms > self.claimed_at_ms[job.name] + claimed["timeout_s"] * 1_000
         response = await self.story.call("POST", f"/v1/attempts/{claimed['lease_token']}:{verb}", body, may_fail=(409,))
-        self.story.expect("a lease is valid until the attempt times out", ("error" in response) == is_over, job.name)
+        # An acknowledged attempt whose expiry killed the job may still succeed or snooze.
+        is_lost = job["status"] == "DEAD" and "worker_lost" in str(job["last_error"])
+        if is_lost and "error" not in response and (body.get("outcome") == "succeeded" or "delay_s" in body):
+            if verb == "complete":
+                self.story.succeeded_late.add(job.name)
+        else:
+            self.story.expect("a lease is valid until the attempt times out", ("error" in response) == is_over, job.name)
         self.story.note(f"{verb} {job.name}: {body}")
 
     async def drain(self) -> None:
@@ -850,6 +856,7 @@ class NamedTasks(Feature):
             (job["queue"], job["labels"]["task"], figure_of[job["status"]])
             for job in self.story.jobs.values()
             if job["queue"] in queues and job["status"] in figure_of and "task" in job["labels"] and not job.is_flow
+            if job.name not in self.story.succeeded_late  # its attempt was counted when it expired
         )
         tasks = [task for task in (await self.story.call("GET", "/v1/tasks"))["tasks"] if task["queue"] in queues]
         listed = Counter({(task["queue"], task["task"], figure): task[figure] for task in tasks for figure in ("running", "succeeded")})

@@ -119,6 +119,7 @@ class Story:
         self.cluster, self.stack = cluster, stack
         self.rng = random.Random(seed)
         self.outcome = Outcome()
+        self.succeeded_late: set[str] = set()
         self.jobs: dict[str, Job] = {}  # by id
         self.worked_queues: list[str] = []  # the queues that the shared worker claims from
         self.step = 0
