@@ -5,10 +5,10 @@ import { curl, href, showsCluster, usePoll } from "../api.js";
 import { Charts, instantOf } from "../charts.js";
 import { NONE, count, duration, number, relative, spaced, sum, time, viewerZone } from "../format.js";
 import { Badge, Card, Empty, Facts, Loaded, Page, Time, html, queueName } from "../parts.js";
-import { TenantTable } from "./tenants.js";
 
 const TROUBLES_SHOWN = 5;
 const BUSIEST_SHOWN = 3;
+let TenantTable; // loaded only for a cluster with several tenants
 const BACKLOG_S = 60;
 
 export default function Overview() {
@@ -24,6 +24,7 @@ export default function Overview() {
 async function loadCluster(get) {
   const requests = [get("overview", { all_tenants: true }), get("tenants", { order: "load", limit: BUSIEST_SHOWN })];
   const [overview, { tenants }] = await Promise.all(requests);
+  if (overview.tenant_count > 1) ({ TenantTable } = await import("./tenants.js"));
   const isNew = !overview.trouble.length && !sum(Object.values({ ...overview.jobs, ...overview.finished }));
   return { ...overview, isNew, busiest: tenants.filter(({ activity }) => activity.load_share) };
 }
