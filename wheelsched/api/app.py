@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from asyncio import CancelledError
+from asyncio import CancelledError, sleep
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace
 from functools import partial
@@ -48,6 +48,7 @@ log = structlog.get_logger(__name__)
 _ACCEPT_CACHE_MAX: Final = 1_000
 # Revoking a token must take effect within a second, so the token is checked again if the body took longer than this to arrive.
 _ARRIVED_SOON_S: Final = 0.5
+_FROZEN_MS: Final = 1_000
 # W3C Trace Context, 3.2: version, trace, parent, flags. Later versions may append fields after a dash.
 _TRACEPARENT: Final = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:\Z|-)")
 _TRACEPARENT_LENGTH: Final = 55
@@ -107,6 +108,8 @@ class Api:
             path, _, query = target.partition("?")
             route_index, route, name = _route(method, path)
             body.on_route(route)
+            if route.lane is RequestCategory.WORK and route.method != "GET" and self.node.lag.lag_ms > _FROZEN_MS:
+                await _cancel_if_abandoned(route, body)
             self._origins.check(method, target, headers)
             if self.node.roster.is_standby and not route.path.startswith(_SERVED_BY_STANDBY):
                 raise Unavailable(_STANDBY, retry_after_s=1)
@@ -233,6 +236,17 @@ class Api:
             allows = self._accepts[accept] = _allows_json(accept)
         if not allows:
             raise NotAcceptable(f"Accept {shown(accept)} excludes application/json, the only supported type; omit the header")
+
+
+async def _cancel_if_abandoned(route: Route, body: RequestBodySource) -> None:
+    """Let the client's end of file cancel this request, as it does a poll, and allow time to read one that has already arrived.
+
+    The request may have waited while the node was frozen. If its client has given up and moved to another node, it would now undo the
+    client's later changes, for example by pausing a queue that has been resumed.
+    """
+    body.on_route(replace(route, is_poll=True))
+    for _ in range(3):  # a busy loop may run a timer before it reads its sockets again
+        await sleep(0.005)
 
 
 def is_urgent(method: str, target: str) -> bool:
