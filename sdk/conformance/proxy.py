@@ -57,7 +57,7 @@ class FaultyProxy:
         self._listeners = [Listener(partial(self._handle, index)) for index in range(len(node_urls))]
         self._node_urls = node_urls
         self._faults: list[Fault] = []
-        self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(), connector=aiohttp.TCPConnector(force_close=True))
+        self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(), connector=aiohttp.TCPConnector(force_close=True, limit=0))
         self.calls: list[Call] = []
         self.adds_unknown_fields = False
         self.resume = asyncio.Event()

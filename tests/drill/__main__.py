@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.drill import report
+from tests.drill import report, resources
 from tests.drill.audit import audit
 from tests.harness.isolation import isolate_network
 from tests.harness.releases import release_tree
@@ -24,7 +24,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.drill", description=__doc__)
     parser.add_argument("--seed", type=int, default=fresh_seed(1_000_000), help="chooses the actions and their order (default: a new one)")
     parser.add_argument("--minutes", type=float, default=2.5, help="how long to go on with actions; each happens at least once")
-    parser.add_argument("--release", help="run the server and SDKs of this commit or source folder, instead of upgrading to this checkout")
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument(
+        "--retention", type=int, default=0, metavar="SECONDS", help="delete jobs this soon, and check that resources level off"
+    )
+    source.add_argument("--release", help="run the server and SDKs of this commit or source folder, instead of upgrading to this checkout")
     parser.add_argument(
         "--folder", type=Path, help="a new folder to keep the record, logs and data in (default: kept only after a failure)"
     )
@@ -45,7 +49,7 @@ def main() -> int:
         folder = (options.folder or Path(tempfile.mkdtemp(prefix="drill-"))).resolve()
         folder.mkdir(parents=True, exist_ok=options.folder is None)
         print(f"seed {options.seed}; the record and the logs are in {folder}", flush=True)
-        evidence = run_drill(folder, options.seed, options.minutes, options.only or names, release)
+        evidence = run_drill(folder, options.seed, options.minutes, options.only or names, release, options.retention)
     except (pytest.skip.Exception, pytest.fail.Exception, FileExistsError) as error:
         parser.exit(2, f"error: {error}\n")
     findings = audit(evidence)
@@ -53,11 +57,16 @@ def main() -> int:
     if has_failed:
         print(*report.failure(evidence, findings), sep="\n")
     print(*report.table(evidence, findings), sep="\n")
+    if samples := evidence.of_kind["resources"]:
+        growing = resources.still_growing(samples)
+        print(*resources.table(samples), *(f"  still growing: {name}" for name in growing), sep="\n")
+        has_failed |= bool(growing)
     if has_failed:
         variables = {
             "SEED": options.seed,
             "MINUTES": f"{options.minutes:g}",
             "RELEASE": options.release,
+            "RETENTION": options.retention or None,
             "ONLY": options.only and " ".join(options.only),
         }
         assignments = (f"{name}={shlex.quote(str(value))}" for name, value in variables.items() if value is not None)

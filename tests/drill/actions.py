@@ -22,13 +22,13 @@ from typing import Final
 from examples.billing import settings
 from examples.billing.payments import callback
 from tests.drill import faults, receivers
-from tests.drill.deployment import LEASE_S, STUCK_S, TENANTS, Deployment
+from tests.drill.deployment import LEASE_S, RETRY, STUCK_S, TENANTS, Deployment
 from tests.drill.operators import Operator
 from tests.drill.processes import Process
 from tests.drill.record import Event
 from tests.harness.releases import ROOT
-from wheelsched.client import RetryPolicy
-from wheelsched.core.errors import JobFinished, NotFound
+from wheelsched.client import Client, RetryPolicy
+from wheelsched.core.errors import JobFinished, NotFound, WheelschedError
 from wheelsched.model.formats import NEWEST_FORMAT
 
 # How long an action waits for something to strike.
@@ -295,7 +295,7 @@ def deliver_twice(scene: Scene) -> bool:
 @action("nodes")
 def kill_a_node(scene: Scene) -> None:
     """Kill a node."""
-    node = scene.rng.choice(list(scene.deployment.cluster.nodes.values()))
+    node = scene.deployment.cluster.nodes[scene.rng.choice(scene.deployment.restartable_nodes)]
     node.kill()
     scene.pause(0, 8)
     node.spawn()
@@ -317,7 +317,7 @@ def freeze_a_node(scene: Scene) -> None:
 @action("nodes")
 def restart_a_node(scene: Scene) -> None:
     """Restart a node."""
-    scene.deployment.restart_node(scene.rng.choice(scene.deployment.cluster.names))
+    scene.deployment.restart_node(scene.rng.choice(scene.deployment.restartable_nodes))
     recover(scene)
 
 
@@ -529,6 +529,24 @@ def rotate_tokens(scene: Scene) -> None:
         with suppress(NotFound):  # a request that is repeated after a lost response finds the token gone
             deployment.insist(lambda client=client, old_id=old_id: client.tokens.revoke(old_id))
     scene.pause(4, 8)
+
+
+@action("nodes")
+def pause_through_a_frozen_node(scene: Scene) -> None:
+    """Pause a queue through a frozen node, and resume it elsewhere."""
+    deployment, reference = scene.deployment, scene.operator.new_reference("statement")
+    node = scene.rng.choice(list(deployment.cluster.nodes.values()))
+    node.signal(signal.SIGSTOP)
+    try:
+        with Client(node.url, token=deployment.admin_token, tenant="acme", timeout_s=2) as client, suppress(WheelschedError):
+            client.queues.pause(reference)
+        with paused(scene, "acme", reference):
+            scene.pause(0, 1)
+    finally:
+        node.signal(signal.SIGCONT)
+    recover(scene)
+    new = callback(0, f"{deployment.receiver.url}/0", reference, 0).replace(queue=reference, job_key=None, retry=RETRY)
+    scene.operator.enqueue(new, reference, "webhooks")
 
 
 def upgrade(scene: Scene) -> None:

@@ -8,13 +8,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
 from examples.billing import sample, settings
 from examples.billing.payments import limit_callbacks
 from examples.billing.stand_in import StandIn
+from tests.drill import resources
 from tests.drill.load_balancer import running_load_balancer
 from tests.drill.processes import EXIT_S_MAX, Process, install_sdks
 from tests.drill.receivers import Receiver
@@ -42,10 +43,13 @@ class Stuck(RuntimeError):
 
 
 class Deployment:
-    """Starts the nodes and the application from the source tree `tree`. Closing `stack` stops everything."""
+    """Starts the nodes and the application from the source tree `tree`. Closing `stack` stops everything.
 
-    def __init__(self, folder: Path, seed: int, tree: Path, stack: ExitStack) -> None:
-        self.folder, self._seed = folder, seed
+    If it `measures_resources`, the nodes have small buffers, which fill up soon, and no action restarts the first node.
+    """
+
+    def __init__(self, folder: Path, seed: int, tree: Path, stack: ExitStack, *, measures_resources: bool = False) -> None:
+        self.folder, self._seed, self._measures_resources = folder, seed, measures_resources
         (folder / "faults").mkdir()
         self.record = Record(folder)
         self.is_aborted = threading.Event()
@@ -71,8 +75,8 @@ class Deployment:
         self._generation = 0
 
     def _start_nodes(self, tree: Path, stack: ExitStack) -> None:
-        admin_token = "wst_" + os.urandom(32).hex()[:43]
-        (self.folder / "admin-token").write_text(admin_token)
+        self.admin_token = "wst_" + os.urandom(32).hex()[:43]
+        (self.folder / "admin-token").write_text(self.admin_token)
         (self.folder / "backups").mkdir()
         self.cluster = ClusterProcesses(self.folder / "cluster", group_count=4)
         self.cluster.write_file(
@@ -80,6 +84,7 @@ class Deployment:
                 "auth": {"mode": "token", "admin_token_file": str(self.folder / "admin-token")},
                 "backups": {"url": (self.folder / "backups").as_uri(), "lag_max_s": 10},
                 "executor": {"allow_networks": ["127.0.0.1/32"]},
+                "store": {"block_cache_mib": 8, "write_buffer_mib": 4} if self._measures_resources else {},
             }
         )
         stack.callback(self.cluster.kill)
@@ -98,7 +103,7 @@ class Deployment:
         self._connect()
 
     def _connect(self) -> None:
-        stack, admin_token = self._stack, (self.folder / "admin-token").read_text()
+        stack, admin_token = self._stack, self.admin_token
         urls = [self.cluster.nodes[name].url for name in self.cluster.names]
         self.admin = stack.enter_context(Client(urls, token=admin_token, timeout_s=10))
         self.clients = {tenant: stack.enter_context(Client(urls, token=admin_token, tenant=tenant, timeout_s=10)) for tenant in TENANTS}
@@ -192,6 +197,15 @@ class Deployment:
             return all(self.cluster.ask(name, "/readyz") for name in self.cluster.names)
 
         self.wait("all nodes are ready", are_ready, pause_s=0.25)
+
+    @property
+    def restartable_nodes(self) -> tuple[str, ...]:
+        return self.cluster.names[1:] if self._measures_resources else self.cluster.names
+
+    def record_resources(self) -> None:
+        if self._measures_resources and (node := self.cluster.nodes["n1"]).is_alive:
+            with suppress(OSError):
+                self.record.add("resources", pid=node.pid, used=resources.measure(node.pid, node.data_dir))
 
     def restart_node(self, name: str, *, is_upgrade: bool = False) -> None:
         node = self.cluster.nodes[name]

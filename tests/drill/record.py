@@ -20,6 +20,7 @@ It is identified by `job` and `token`, its fencing token. A Celery task has its 
 | `redriven`, `unfinished` | `job`, `queue`, `error` | The operator redrove it, or gave up. |
 | `rewound` | | A restore or a forced promotion took the cluster back in time. |
 | `log` | `job`, `text` | The operator read this in a job's log. |
+| `resources` | `pid`, `used` | The first node used this much memory, disk space and open files. |
 | `action`, `ready`, `exited` | `name` | An action began, a process started, or one exited by itself. |
 """
 

@@ -17,6 +17,7 @@ from tests.drill.audit import Evidence
 from tests.drill.deployment import TENANTS, Deployment
 from tests.drill.disasters import DISASTERS
 from tests.drill.operators import Operator
+from tests.drill.resources import tree_with_retention
 from tests.harness.releases import RELEASES, ROOT, release_tree
 from wheelsched.core.errors import NotFound
 
@@ -24,16 +25,20 @@ ACTION_NAMES: Final = tuple(function.__name__ for function in (upgrade, *itertoo
 MONTH_INTERVAL_S: Final = 5
 
 
-def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], release: Path | None) -> Evidence:
+def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], release: Path | None, retention_s: int = 0) -> Evidence:
     """Play each of the named actions once, and again until `minutes` have passed. Return the evidence for the audit.
 
-    With `release`, the nodes and the SDKs are those of that source tree throughout, and there is no upgrade.
+    With `release`, the nodes and the SDKs are those of that source tree throughout, and there is no upgrade. With `retention_s`,
+    they are a copy of this checkout that keeps finished jobs for that long.
     """
+    if retention_s:
+        release = tree_with_retention(folder / "tree", retention_s)
     is_upgraded = release is None and upgrade.__name__ in names
     lanes = {lane: chosen for lane, actions in LANES.items() if (chosen := [each for each in actions if each.__name__ in names])}
     end_s = time.monotonic() + 60 * minutes
     with ExitStack() as stack:
-        deployment = Deployment(folder, seed, release_tree(RELEASES[-1]) if is_upgraded else release or ROOT, stack)
+        tree = release_tree(RELEASES[-1]) if is_upgraded else release or ROOT
+        deployment = Deployment(folder, seed, tree, stack, measures_resources=retention_s > 0)
         operator = Operator(deployment)
         # Until the upgrade, avoid the known faults of the last release: it leaks into job logs, and cancels a fan-out that it interrupts.
         deployment.start(*deployment.processes, **({"grace_s": 120, "job_logs": "never"} if is_upgraded else {}))
@@ -61,6 +66,7 @@ def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], r
                         for tenant in TENANTS:
                             operator.start_month(tenant)
                         deployment.restart_exited()
+                        deployment.record_resources()
                         for future in wait(futures, MONTH_INTERVAL_S, FIRST_EXCEPTION).done:
                             future.result()
                     for future in futures:
