@@ -48,7 +48,7 @@ def transfer(job: Job[Refund]) -> str:
     job.acknowledge_blocking()  # from here on, a crash or a timeout makes a dead letter instead of a retry
     try:
         return provider.post("transfers", job.payload.reference, job.payload.cents, key=None, has_account=customer.has_account)
-    except OSError as error:  # an ordinary exception would still be retried
+    except Exception as error:  # any exception but Fatal would be retried, even one from reading the response
         raise TransferFailed(str(error)) from error
 
 

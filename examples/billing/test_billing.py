@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from datetime import date
+from http.client import IncompleteRead
 from pathlib import Path
 
 import pytest
@@ -32,7 +33,7 @@ def world(node: SyncTestNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         yield stand_in
 
 
-def fail_once(monkeypatch: pytest.MonkeyPatch, failing_service: str) -> None:
+def fail_once(monkeypatch: pytest.MonkeyPatch, failing_service: str, error: Exception) -> None:
     """Lose the provider's response to the next request to one service."""
     post = provider.post
 
@@ -40,7 +41,7 @@ def fail_once(monkeypatch: pytest.MonkeyPatch, failing_service: str) -> None:
         result = post(service, reference, cents, key=key, **details)
         if service == failing_service:
             monkeypatch.setattr(provider, "post", post)
-            raise ConnectionResetError
+            raise error
         return result
 
     monkeypatch.setattr(provider, "post", post_and_fail)
@@ -54,7 +55,7 @@ def done(world: StandIn, service: str) -> list[tuple[str, int]]:
 def test_each_customer_is_charged_once_and_the_summary_waits(
     node: SyncTestNode, world: StandIn, monkeypatch: pytest.MonkeyPatch, failing_service: str
 ) -> None:
-    fail_once(monkeypatch, failing_service)
+    fail_once(monkeypatch, failing_service, ConnectionResetError())
     node.advance(to="2027-04-01T00:00:00Z")
     node.work_off(app)
     node.assert_created(invoice, status="RETRYING", count=1)
@@ -96,8 +97,11 @@ def test_a_refund_is_reserved_transferred_and_announced(node: SyncTestNode, worl
     assert [entry.service for entry in world.books()] == ["reservations", "transfers", "mail"]
 
 
-def test_an_unconfirmed_transfer_is_escalated_and_not_repeated(node: SyncTestNode, world: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
-    fail_once(monkeypatch, "transfers")
+@pytest.mark.parametrize("error", [ConnectionResetError(), IncompleteRead(b"")])
+def test_an_unconfirmed_transfer_is_escalated_and_not_repeated(
+    node: SyncTestNode, world: StandIn, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    fail_once(monkeypatch, "transfers", error)
     refunds.request(refunds.Refund("refund-1", customer_id=1, cents=500))
     node.work_off(app)
     node.advance(s=3600)
