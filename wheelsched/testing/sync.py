@@ -144,23 +144,26 @@ class SyncTestNode:
         task = task.task if isinstance(task, Function) else task
         if unknown := [name for name in fields if not hasattr(Job, name)]:
             raise TypeError(f"a job has no attribute {unknown[0]!r}")
-        raw: bytes | None
+        new: NewJob | None
         if isinstance(task, NewJob):
             if payload is not ANY:
                 raise TypeError("pass either a NewJob or a payload, not both")
-            owner, queue, raw = getattr(task, "task", None), task.queue, task.payload_raw
+            owner, queue, new = getattr(task, "task", None), task.queue, task
             name = (task.labels or {}).get(NAME_LABEL)
             jobs = [job for job in self.jobs(queue) if name in (None, job.labels.get(NAME_LABEL))]
         else:
             owner, queue = (None, task) if isinstance(task, str) else (task, task.queue)
-            raw = None if payload is ANY else (NewJob(queue, payload) if owner is None else owner.new(payload)).payload_raw
+            new = None if payload is ANY else (NewJob(queue, payload) if owner is None else owner.new(payload))
             jobs = self.jobs(task)
 
         def payload_of(job: Job) -> Any:
             return readable_payload(owner, job, bytes(job.payload_raw))
 
         def wanted_of(job: Job) -> dict[str, Any]:
-            return fields if raw is None else {"payload": readable_payload(owner, job, raw), **fields}
+            if new is None:
+                return fields
+            labelled = replace(job, labels={**job.labels, **(new.labels or {})})
+            return {"payload": readable_payload(owner, labelled, new.payload_raw), **fields}
 
         def values_of(job: Job, names: Iterable[str]) -> dict[str, Any]:
             return {name: payload_of(job) if name == "payload" else getattr(job, name) for name in names}

@@ -12,16 +12,17 @@ from contextlib import suppress
 from typing import Any, Final
 
 import structlog
+from msgspec.structs import replace
 
-from wheelsched.client import NewJob
+from wheelsched.client import ClaimedJob, NewJob
 from wheelsched.client.blocking import finished
 from wheelsched.client.encoding import decode_json, encode_json
-from wheelsched.worker.enqueue_hooks import EnqueueHook, call_hook
+from wheelsched.worker.enqueue_hooks import EnqueueHook, call_hook, changed_labels
 
 log = structlog.get_logger("wheelsched.worker")
 
-# An encoded checkpoint is the list [_MARK, value]. An SDK that cannot decode it would take an object for a checkpoint without steps, and
-# run them again. It rejects a list.
+# An encoded checkpoint is the list [_MARK, value, labels], with the labels that the hooks have set, such as a nonce. An SDK that cannot
+# decode it would take an object for a checkpoint without steps, and run them again. It rejects a list.
 _MARK: Final = "wheelsched.encoded"
 _SAMPLE: Final = b'{"steps":{"sample":1}}'
 # What a hook raises for a value that lacks the fields or the type that it expects.
@@ -32,9 +33,15 @@ def encoded_part(checkpoint: bytes) -> bytes | None:
     """Return what the hooks have made of a stored checkpoint, or None if it is stored as it was saved."""
     if _MARK.encode() in checkpoint[:40]:
         match decode_json(checkpoint):
-            case [mark, value] if mark == _MARK:
+            case [mark, value, _] if mark == _MARK:
                 return encode_json(value)
     return None
+
+
+def as_payload(claimed: ClaimedJob, checkpoint: bytes) -> tuple[ClaimedJob, bytes]:
+    """Return the job and the payload from which the `around` hooks restore an encoded checkpoint."""
+    _, value, labels = decode_json(checkpoint)
+    return replace(claimed, labels={**claimed.labels, **labels}), encode_json(value)
 
 
 class CheckpointCodec:
@@ -43,7 +50,7 @@ class CheckpointCodec:
     Args:
         hooks: The app's `on_enqueue` hooks.
         job: The running job with its decoded payload. The hooks get a copy that has a checkpoint as its payload.
-        decode: Passes JSON through the `around` hooks that replace payloads.
+        decode: Passes an encoded checkpoint through the `around` hooks that replace payloads.
         decode_blocking: Does the same in a thread.
         is_payload_decoded: Whether a hook has replaced the job's payload, which shows that this worker has its keys.
     """
@@ -82,10 +89,14 @@ class CheckpointCodec:
         assert self._encoders is not None
         if not self._encoders or checkpoint == b"null":
             return checkpoint
+        return self._encode_with(self._encoders, checkpoint)
+
+    def _encode_with(self, hooks: Sequence[EnqueueHook], checkpoint: bytes) -> bytes:
         new = self._job().replace(payload=decode_json(checkpoint))
-        for hook in self._encoders:
+        labels = dict(new.labels or {})
+        for hook in hooks:
             new = call_hook(hook, new)
-        return b'["%b",%b]' % (_MARK.encode(), new.payload_raw)
+        return b'["%b",%b,%b]' % (_MARK.encode(), new.payload_raw, encode_json(changed_labels(labels, new)))
 
     async def _choose(self, decode: Callable[[bytes], Awaitable[bytes]]) -> list[EnqueueHook]:
         encoders, errors = [], []
@@ -98,8 +109,9 @@ class CheckpointCodec:
                 errors.append((hook, error))
             if new.payload_raw != before:
                 encoders.append(hook)
+        sample = self._encode_with(encoders, _SAMPLE)
         with suppress(*_SHAPE_ERRORS):
-            if encoders and decode_json(await decode(new.payload_raw)) == decode_json(_SAMPLE):
+            if encoders and decode_json(await decode(sample)) == decode_json(_SAMPLE):
                 return encoders
         for hook, failure in errors:
             if not isinstance(failure, _SHAPE_ERRORS):

@@ -50,6 +50,11 @@ def call_hook(hook: EnqueueHook, new: NewJob) -> NewJob:
     return new if changed is None else changed
 
 
+def changed_labels(before: Mapping[str, str], new: NewJob) -> dict[str, str]:
+    """Return the labels that hooks have added or changed. Decoding the payload may need them."""
+    return {name: value for name, value in (new.labels or {}).items() if before.get(name) != value}
+
+
 def apply_hooks(hooks: Sequence[EnqueueHook], new: NewJob, repair: Callable[[NewJob], NewJob] = lambda new: new) -> NewJob:
     """Return the job after all hooks, which also see each payload of a flow's steps. `repair` follows each hook that makes a change."""
     given = new.tasks or {}
@@ -67,4 +72,7 @@ def _hooked_step(hooks: Sequence[EnqueueHook], flow: NewJob, step: Mapping[str, 
     if step.get("payload") is None or step.get("target"):
         return step
     labels = {**(flow.labels or {}), **(step.get("labels") or {})}
-    return {**step, "payload": apply_hooks(hooks, NewJob(step.get("queue") or flow.queue, step["payload"], labels=labels)).payload}
+    new = apply_hooks(hooks, NewJob(step.get("queue") or flow.queue, step["payload"], labels=dict(labels)))
+    if new.payload is not step["payload"] and (changed := changed_labels(labels, new)):
+        step = {**step, "labels": {**(step.get("labels") or {}), **changed}}
+    return {**step, "payload": new.payload}

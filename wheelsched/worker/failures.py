@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
 from wheelsched.core.errors import NotFound, WheelschedError
-from wheelsched.worker.outcomes import GiveBack, Retry, Snooze, Stopped, describe, lost_result_reason
+from wheelsched.worker.outcomes import GiveBack, Retry, Snooze, Stopped, deciding_error, describe, lost_result_reason
 
 log = logging.getLogger("wheelsched.worker")
 
@@ -65,7 +65,7 @@ def _raised_by(future: asyncio.Future[Any]) -> BaseException | None:
 
 
 def _is_deliberate(error: BaseException | None) -> bool:
-    return isinstance(error, Retry | Snooze)
+    return error is not None and isinstance(deciding_error(error), Retry | Snooze)
 
 
 @dataclass(slots=True)

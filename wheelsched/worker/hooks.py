@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from wheelsched.client import ClaimedJob, NewJob
 from wheelsched.worker import scope
-from wheelsched.worker.checkpoint_codec import CheckpointCodec, encoded_part, payload_or_bytes
+from wheelsched.worker.checkpoint_codec import CheckpointCodec, as_payload, encoded_part, payload_or_bytes
 from wheelsched.worker.enqueue_hooks import EnqueueHook
 from wheelsched.worker.job import Job, Signs
 from wheelsched.worker.outcomes import Stopped
@@ -126,7 +126,7 @@ class Hooks:
                 self._note_decoder(hook, job, payloads)
             loop = asyncio.get_running_loop()
             if (encoded := self._add_codec(job, lambda: loop, is_payload_decoded=len(payloads) > 1)) is not None:
-                job._resume_from(await self.decoding(is_certain=True).decode(job._claimed, encoded))
+                job._resume_from(await self.decoding(is_certain=True).decode(*as_payload(job._claimed, encoded)))
             result = await resolve(handler(job))
         return result
 
@@ -140,7 +140,7 @@ class Hooks:
                 stack.enter_context(_bridge(manager, get_loop()) if isinstance(manager, AbstractAsyncContextManager) else manager)
                 self._note_decoder(hook, job, payloads)
             if (encoded := self._add_codec(job, get_loop, is_payload_decoded=len(payloads) > 1)) is not None:
-                job._resume_from(self.decoding(is_certain=True).decode_blocking(job._claimed, encoded, get_loop))
+                job._resume_from(self.decoding(is_certain=True).decode_blocking(*as_payload(job._claimed, encoded), get_loop))
             result = resolve_blocking(handler(job), get_loop)
         return result
 
@@ -166,17 +166,18 @@ class Hooks:
             self._decoder_ids.add(id(hook))
 
     def _add_codec(self, job: Job, get_loop: GetLoop, *, is_payload_decoded: bool) -> bytes | None:
-        """Make the job encode its checkpoints if the app encodes payloads. Return the stored checkpoint's encoded part, if it has one."""
+        """Make the job encode its checkpoints if the app encodes payloads. Return the stored checkpoint if it is encoded."""
         if not self.around:
             return None
-        encoded = encoded_part(bytes(job._claimed.checkpoint_raw))
+        stored = bytes(job._claimed.checkpoint_raw)
+        encoded = None if encoded_part(stored) is None else stored
         if self.on_enqueue and (self._decoder_ids or encoded is not None):
             claimed, decoding = job._claimed, self.decoding(is_certain=True)
             job._codec = CheckpointCodec(
                 self.on_enqueue,
                 lambda: NewJob(claimed.queue, payload_or_bytes(bytes(claimed.payload_raw)), labels=dict(job.labels), job_key=job.job_key),
-                lambda raw: decoding.decode(claimed, raw),
-                lambda raw: decoding.decode_blocking(claimed, raw, get_loop),
+                lambda raw: decoding.decode(*as_payload(claimed, raw)),
+                lambda raw: decoding.decode_blocking(*as_payload(claimed, raw), get_loop),
                 is_payload_decoded=is_payload_decoded,
             )
         return encoded

@@ -24,9 +24,9 @@ from wheelsched.core.limits import PAGE_MAX, PROGRESS_BYTES_MAX
 from wheelsched.core.schemas.enums import LogLevelName
 from wheelsched.worker.checkpoint_codec import CheckpointCodec, encoded_part
 from wheelsched.worker.checkpoints import Checkpoints
-from wheelsched.worker.outcomes import SoftTimeout, Stopped, encode_result
+from wheelsched.worker.outcomes import SoftTimeout, Stopped
 from wheelsched.worker.producer import Call, Producer
-from wheelsched.worker.results import Child, as_child, step_result, upstream_result
+from wheelsched.worker.results import Child, as_child, encode_step_result, step_result, upstream_result
 from wheelsched.worker.schema import Schema
 from wheelsched.worker.waits import PROGRAMS
 
@@ -465,7 +465,7 @@ class Job(Generic[P_co]):
             kind: The type to convert the result to, or else raise `ResultUnavailable`. The default is plain JSON values.
         """
         self._require_loop("step")
-        return self._step(name, function, Schema(kind))
+        return self._step(name, function, Schema(kind, is_nested=True))
 
     async def _step(self, name: str, function: Callable[[], Any], schema: Schema) -> Any:
         checkpoints = self._own_checkpoints()
@@ -479,7 +479,7 @@ class Job(Generic[P_co]):
             if inspect.isawaitable(returned):
                 returned = await returned
             with checkpoints.saving(name):
-                await _wait(checkpoints.save_step(name, result := encode_result(returned), self._send))
+                await _wait(checkpoints.save_step(name, result := encode_step_result(returned, schema), self._send))
             return step_result(name, result, schema)
 
     @overload
@@ -489,7 +489,7 @@ class Job(Generic[P_co]):
     def step_blocking(self, name: str, function: Callable[[], Any], kind: Any = Any) -> Any:
         """Call `function` unless the step `name` is already saved, and return its result as a `kind`, like `step`, in a plain function."""
         self._require_thread("step")
-        checkpoints, schema = self._own_checkpoints(), Schema(kind)
+        checkpoints, schema = self._own_checkpoints(), Schema(kind, is_nested=True)
         with checkpoints.step(name) as results:
             if name in results:
                 return step_result(name, encode_json(results[name]), schema)
@@ -498,7 +498,7 @@ class Job(Generic[P_co]):
             self.raise_if_stopped()
             returned = function()
             with checkpoints.saving(name):
-                checkpoints.save_step(name, result := encode_result(returned), self._send).result()
+                checkpoints.save_step(name, result := encode_step_result(returned, schema), self._send).result()
             return step_result(name, result, schema)
 
     def _own_checkpoints(self) -> Checkpoints:

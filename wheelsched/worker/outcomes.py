@@ -148,6 +148,17 @@ def end_of(token: str, future: Future[Any], reason: StopReason | None, *, timeou
     return failed(token, error)
 
 
+def deciding_error(error: BaseException) -> BaseException:
+    """Return the member of an exception group, as a `TaskGroup` raises, that chooses the attempt's outcome. Otherwise return `error`."""
+    if not isinstance(error, BaseExceptionGroup):
+        return error
+    members = [deciding_error(member) for member in error.exceptions]
+    for member in members:
+        if isinstance(member, Fatal):
+            return member
+    return members[0] if all(isinstance(member, Retry | Snooze) for member in members) else error
+
+
 def is_failure(completion: Completion) -> bool:
     """Return whether an attempt has failed. A snooze is reported as a failure, but is none."""
     return completion.outcome in ("retryable_failure", "fatal_failure") and completion.error != {"type": "Snooze"}
@@ -223,7 +234,7 @@ def reduced(completion: Completion, message: str) -> Completion:
 def failed(token: str, error: BaseException) -> Completion:
     """The end of a handler that raised, in plain values that can be sent. Never raises."""
     try:
-        match error:
+        match error := deciding_error(error):
             case Snooze(after_s=after_s, count=count):
                 kind = Completion if count else Postponement
                 return kind(token, "retryable_failure", error={"type": "Snooze"}, retry_after_s=_checked_s(after_s))

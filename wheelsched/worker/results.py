@@ -7,8 +7,9 @@ from typing import Any, Generic, TypeVar
 from msgspec.structs import asdict
 
 from wheelsched.client import AsyncClient, Job
+from wheelsched.client.values import to_plain
 from wheelsched.core.errors import NotFound
-from wheelsched.worker.outcomes import ResultUnavailable, lost_result_reason
+from wheelsched.worker.outcomes import ResultUnavailable, encode_result, lost_result_reason
 from wheelsched.worker.schema import Schema
 
 T = TypeVar("T")
@@ -38,6 +39,11 @@ class Child(Job, Generic[T], frozen=True, kw_only=True):
 def as_child(job: Job, schema: Schema | None) -> Job:
     """Return `job` with a result of the given type, or unchanged if there is no `schema`."""
     return job if schema is None else Child(**asdict(job), _schema=schema)
+
+
+def encode_step_result(result: Any, schema: Schema) -> bytes:
+    """Return a step's result as JSON. Bytes become base64 if the step has a type that restores them, and are otherwise taken as JSON."""
+    return encode_result(to_plain(result) if isinstance(result, bytes | bytearray) and schema.kind is not Any else result)
 
 
 def step_result(name: str, raw: bytes, schema: Schema) -> Any:

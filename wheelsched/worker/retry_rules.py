@@ -97,7 +97,9 @@ class RetryRules:
 
     def retries(self, error: BaseException, job: Job[Any]) -> bool:
         """Return whether `retry_on` allows another attempt after `error`. It does if this process has not called the job's handler."""
-        return self.retry_on is None or job._producer is None or isinstance(error, (*self.retry_on, *_ALWAYS_RETRIED))
+        if self.retry_on is None or job._producer is None or isinstance(error, (*self.retry_on, *_ALWAYS_RETRIED)):
+            return True
+        return isinstance(error, BaseExceptionGroup) and all(self.retries(member, job) for member in error.exceptions)
 
     def apply(self, end: Completion, claimed: ClaimedJob, job: Job[Any], error: BaseException | None) -> Completion:
         """Return the outcome to report in place of `end`. `error` is what the handler raised."""

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from wheelsched.client import AsyncClient, ClaimedJob, Job, NewJob
 from wheelsched.client.blocking import BlockingTransport
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound
-from wheelsched.worker.checkpoint_codec import encoded_part, payload_or_bytes
+from wheelsched.worker.checkpoint_codec import as_payload, encoded_part, payload_or_bytes
 from wheelsched.worker.hooks import GetLoop, Hooks
 from wheelsched.worker.task import NAME_LABEL
 
@@ -40,10 +40,13 @@ _CLAIM_FIELDS: Final = (
 
 def decoded_job(hooks: Hooks, job: Job, get_loop: GetLoop) -> Job:
     """Return `job` with its payload and checkpoint as a handler would see them. What cannot be decoded stays as it is stored."""
-    claimed, checkpoint = _as_claimed(job), encoded_part(bytes(job.checkpoint_raw))
-    for field, raw in (("payload_raw", bytes(job.payload_raw)), ("checkpoint_raw", checkpoint)):
+    claimed, checkpoint = _as_claimed(job), bytes(job.checkpoint_raw)
+    encoded = {"payload_raw": (claimed, bytes(job.payload_raw))}
+    if encoded_part(checkpoint) is not None:
+        encoded["checkpoint_raw"] = as_payload(claimed, checkpoint)
+    for field, (claimed, raw) in encoded.items():
         try:
-            if raw is not None and (decoding := hooks.decoding(is_certain=checkpoint is not None)).around:
+            if (decoding := hooks.decoding(is_certain="checkpoint_raw" in encoded)).around:
                 job = replace(job, **{field: Raw(decoding.decode_blocking(claimed, raw, get_loop))})
         except Exception as error:  # This may be why the job has died.
             log.warning("dead_job_not_decoded", dead_job=job.job_id, field=field.removesuffix("_raw"), error_type=type(error).__name__)
@@ -74,8 +77,8 @@ class StoredJobs:
             return job
         is_blocking = isinstance(client.jobs._calls.transport, BlockingTransport)
         stored, wanted = [
-            self.payload_blocking(job, raw) if is_blocking else await self._payload(job, raw)
-            for raw in (bytes(job.payload_raw), new.payload_raw)
+            self.payload_blocking(each, raw) if is_blocking else await self._payload(each, raw)
+            for each, raw in ((job, bytes(job.payload_raw)), (replace(job, labels=dict(new.labels or {})), new.payload_raw))
         ]
         return job if payload_or_bytes(stored) == payload_or_bytes(wanted) else None
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import pickle
 from contextvars import ContextVar
 
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from tests.integration.sdk.test_functions import statuses
 from tests.integration.sdk.test_tasks import served, working
@@ -255,3 +257,58 @@ async def test_a_pool_process_encrypts_and_resumes_steps(tmp_path):
                 vault.app.stop()
                 await run
     assert (done.result, ledger.read_text(), len(checkpoints)) == (True, "charged\n", 1) and CARD not in str(checkpoints)
+
+
+def with_nonce_in_a_label(app):
+    """Add hooks whose ciphertext can only be decrypted together with its label, and return `app`."""
+    cipher = AESGCM(bytes(32))
+
+    @app.on_enqueue
+    def seal(job):
+        nonce = os.urandom(12)
+        return job.replace(payload=cipher.encrypt(nonce, job.payload_raw, None).hex(), labels={**(job.labels or {}), "nonce": nonce.hex()})
+
+    @app.around
+    def unseal(job):
+        if "nonce" in job.labels:
+            job.replace_payload(cipher.decrypt(bytes.fromhex(job.labels["nonce"]), bytes.fromhex(job.payload), None))
+        yield
+
+    return app
+
+
+@pytest.mark.parametrize("has_payload", [True, False])
+@pytest.mark.parametrize("kind", ["async", "plain"])
+def test_a_checkpoint_keeps_the_labels_that_are_needed_to_decrypt_it(node, kind, has_payload):
+    app, seen = with_nonce_in_a_label(App()), []
+
+    async def with_await(job):
+        seen.append(await job.step("charge", lambda: [CARD, job.attempt]))
+        raise ConnectionError
+
+    def plain(job):
+        seen.append(job.step_blocking("charge", lambda: [CARD, job.attempt]))
+        raise ConnectionError
+
+    task = app.task("q")(with_await if kind == "async" else plain)
+    node.client.jobs.create_many([task.new(7) if has_payload else NewJob("q")])
+    statuses(node, app)
+    assert seen == [[CARD, 1]] * 6 and CARD not in stored(node)
+
+
+def test_a_repeated_create_is_decrypted_with_its_own_labels(node):
+    task = with_nonce_in_a_label(App()).task("q")(lambda job: None)
+    assert task.create_blocking(1, idempotency_key="k").job_id == task.create_blocking(1, idempotency_key="k").job_id
+    with pytest.raises(IdempotencyKeyReused):
+        task.create_blocking(2, idempotency_key="k")
+    node.assert_created(task, payload=1, count=1)
+    node.assert_created(task.new(2), count=0)
+
+
+def test_a_flow_step_keeps_the_labels_that_are_needed_to_decrypt_it(node):
+    app, seen = with_nonce_in_a_label(App()), {}
+    app.task("steps")(lambda job: seen.update({job.flow_task: job.payload}))
+    tasks = {"own": {"queue": "steps", "payload": CARD}, "inherited": {"queue": "steps"}}
+    app.task("flows")(lambda job: None).create_blocking([CARD], tasks=tasks)
+    node.work_off(app)
+    assert seen == {"own": CARD, "inherited": [CARD]}

@@ -15,7 +15,7 @@ from tests.support import unsaved_work
 from wheelsched.client import JobFailed
 from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.testing import SyncTestNode
-from wheelsched.worker import App, Retry, Snooze, SoftTimeout, current_job
+from wheelsched.worker import App, Fatal, Retry, Snooze, SoftTimeout, current_job
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -261,3 +261,50 @@ def test_a_value_that_only_the_new_version_takes_waits_for_a_new_worker(node):
     (first,) = node.work_off(old_app)
     node.advance(s=60)
     assert (first.error["type"], [end.result for end in node.work_off(new_app)]) == ("InvalidPayload", ["sepa"])
+
+
+@pytest.mark.parametrize(
+    ("errors", "retry_on", "status", "retry_after_s"),
+    [
+        ([Fatal("declined")], None, "DEAD", None),
+        ([OSError(), ExceptionGroup("inner", [Fatal("declined")])], None, "DEAD", None),
+        ([Retry(after_s=600)], OSError, "RETRYING", 600),
+        ([Snooze(600), Snooze(600)], None, "RETRYING", 600),
+        ([Snooze(600), OSError()], None, "RETRYING", None),
+        ([OSError()], OSError, "RETRYING", None),
+        ([OSError(), KeyError()], OSError, "DEAD", None),
+        ([KeyError()], ExceptionGroup, "RETRYING", None),
+    ],
+)
+def test_the_exceptions_in_a_task_group_decide_about_a_retry(node, errors, retry_on, status, retry_after_s):
+    app = App()
+
+    async def fail(error):
+        raise error
+
+    @app.task("q", retry_on=retry_on)
+    async def handle(job):
+        async with asyncio.TaskGroup() as group:
+            for error in errors:
+                group.create_task(fail(error))
+
+    handle.create_blocking()
+    end = node.work_off(app)[0]
+    assert (end.status, end.retry_after_s) == (status, retry_after_s)
+
+
+@pytest.mark.parametrize("kind", ["async", "plain"])
+def test_a_step_of_the_type_bytes_is_saved_and_resumed(node, kind):
+    app, seen = App(retry={"max_attempts": 2}), []
+
+    async def with_await(job):
+        seen.append(await job.step("render", lambda: b"\xffPDF%d" % job.attempt, bytes))
+        raise ConnectionError
+
+    def plain(job):
+        seen.append(job.step_blocking("render", lambda: b"\xffPDF%d" % job.attempt, bytes))
+        raise ConnectionError
+
+    app.task("q")(with_await if kind == "async" else plain).create_blocking()
+    statuses(node, app)
+    assert seen == [b"\xffPDF1"] * 2
