@@ -24,7 +24,9 @@ class HeldReports:
 
     def add(self, completion: Completion, period_ms: int) -> None:
         """Hold a success for the next beat. Submit any other outcome at once, and every outcome if `period_ms` is 0."""
-        if not period_ms or completion.outcome != "succeeded":
+        if has_failed := completion.outcome != "succeeded":
+            self._submit_all()  # a circuit breaker counts consecutive failures, so it needs the successes between them
+        if has_failed or not period_ms:
             self._submit(completion)
             return
         if not self._held:

@@ -223,6 +223,17 @@ async def test_the_side_door_has_no_other_calls_and_the_front_door_none_of_its()
         assert (await api.call("POST", "/v1/claims", {"max": 1})).status == 400
 
 
+@pytest.mark.parametrize("message", ["returned 308 (redirect to /x/?{}); use the final URL", "cannot write to https://a.example/x?{}"])
+async def test_the_last_error_of_a_target_hides_queries(message: str) -> None:
+    """Any token that may read sees this error, even if the job's queue is private."""
+    async with serving() as api, executor(api) as socket:
+        await create(api)
+        (job,) = await socket.claim()
+        await socket.end(job, "fatal_failure", endpoint="alive", error={"type": "redirect", "message": message.format("a=(1);&sig=s3")})
+        (target,) = (await api.call("GET", "/v1/targets")).json["targets"]
+        assert target["last_error"] == message.format("hidden")
+
+
 async def test_a_target_that_fails_is_listed_and_can_be_called_again() -> None:
     async with serving() as api, executor(api) as socket:
         for _ in range(12):

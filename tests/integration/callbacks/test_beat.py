@@ -167,12 +167,28 @@ def test_the_executor_holds_only_successes_and_only_until_just_before_the_beat()
     async def story() -> None:
         tokens: list[str] = []
         held = HeldReports(lambda end: tokens.append(end.token), lambda: 1_000)
-        held.add(Completion("patient", "succeeded"), 40)
         held.add(Completion("failed", "retryable_failure"), 40)
+        held.add(Completion("patient", "succeeded"), 40)
         held.add(Completion("awaited", "succeeded"), 0)
         await asyncio.sleep(0.03)
         assert tokens == ["failed", "awaited"]
         await asyncio.sleep(0.004)
         assert tokens == ["failed", "awaited", "patient"]
+
+    on_virtual_loop(story())
+
+
+@pytest.mark.parametrize("period_ms", [0, 40])
+def test_failures_do_not_overtake_held_successes(period_ms: int) -> None:
+    """A circuit breaker would take scattered failures for consecutive ones."""
+
+    async def story() -> None:
+        submitted: list[Completion] = []
+        held = HeldReports(submitted.append, lambda: 1_000)
+        ends = [Completion(str(number), "succeeded" if number % 4 else "retryable_failure") for number in range(24)]
+        for end in ends:
+            held.add(end, 40 if end.outcome == "succeeded" else period_ms)
+        await asyncio.sleep(0.04)
+        assert submitted == ends
 
     on_virtual_loop(story())

@@ -79,6 +79,8 @@ NEWEST_FIRST_MS: Final = 10_000
 SUSPECT_ROUTES_MAX: Final = 8
 # The epoch of a call that a breaker did not admit.
 _BYPASSED: Final = -1
+# An error may quote a URL, as in "(redirect to URL); ". A private queue hides the query, but a host's last error is shown to every reader.
+_QUOTED_QUERY: Final = re.compile(r"\?\S+?(?=\); |\s|$)")
 _ID_OR_QUERY: Final = re.compile(r"\?.*|(?<=/)(?!v[0-9]+/)[^/?0-9]*[0-9][^/?]*")
 
 
@@ -413,7 +415,7 @@ class CallbackTargetLimiter:
         target, host = call.target, call.target.host
         self._hold(target, -1)
         if error:
-            host.last_error = error[:ERROR_LENGTH_MAX]
+            host.last_error = _QUOTED_QUERY.sub("?hidden", error)[:ERROR_LENGTH_MAX]
         now_ms = target.called_at_ms = self._now_ms()
         has_failed = endpoint >= CircuitBreakerCallOutcome.FAILURE
         # A handler that fails shows that its host is up.
