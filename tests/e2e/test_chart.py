@@ -151,6 +151,12 @@ def test_a_pod_serves_on_until_it_has_left_its_service() -> None:
     assert program == "sleep" and 5 <= int(seconds) <= pod["terminationGracePeriodSeconds"] - 30
 
 
+@pytest.mark.parametrize(("grace_s", "pod_s"), [(5, 60), (300, 330), ("5m", 330)])
+def test_a_nodes_pod_outlasts_the_grace_period_of_its_callbacks(grace_s: int | str, pod_s: int) -> None:
+    nodes = the("StatefulSet", rendered({"settings": {"executor": {"grace_s": grace_s}}}))
+    assert nodes["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] == pod_s
+
+
 def worker_pod(**values: Any) -> Any:
     worker = {"image": "shop:1", "app": "shop:app", "tokenSecret": "t", **values}
     return the("Deployment", rendered({"workers": {"w": worker}}))["spec"]["template"]["spec"]

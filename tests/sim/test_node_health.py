@@ -5,10 +5,13 @@ import itertools
 from contextlib import asynccontextmanager
 
 import pytest
+from multidict import CIMultiDict
 
 from tests.harness.calling import OK, REFUSED, Calling
+from tests.harness.http import Body
 from tests.harness.socket_cluster import metrics_of
 from tests.harness.virtual_zones import open_zones
+from wheelsched.api.executor_api import ExecutorRequestHandler
 from wheelsched.cli.callbacks import _cells
 from wheelsched.cluster.membership import node_health, planner, reconciler
 from wheelsched.core.ids import format_job_id
@@ -161,6 +164,21 @@ async def test_a_silent_callback_process_degrades_its_node_but_a_starting_one_do
         assert "callback process" in (await degraded(cluster))["n01"]
 
 
+async def test_a_callback_process_without_a_free_slot_does_not_degrade_its_node():
+    """Such a process claims nothing, and only polls for the batches of sinks."""
+
+    async def poll(node):
+        session = Calling(node, lambda *_: OK).service
+        api = ExecutorRequestHandler(node, session)
+        node.vitals.watch_executors(lambda: session.request_count)
+        while True:
+            await api.handle("POST", "/v1/batches:take", CIMultiDict(), Body(b"{}"))
+
+    async with open_zones(3, 3) as cluster, running(poll(cluster.nodes["n01"])):
+        await assert_no_election(cluster, 15)
+        assert not await degraded(cluster)
+
+
 async def test_a_stopping_node_does_not_hand_its_groups_to_a_degraded_one():
     async with open_zones(3, 3) as cluster:
         cluster.nodes["n01"].vitals.watch_executors(lambda: 7)
@@ -169,6 +187,16 @@ async def test_a_stopping_node_does_not_hand_its_groups_to_a_degraded_one():
         cluster.nodes["n02"].stop()
         await wait_evacuated(cluster, "n01", "n02")
         assert cluster.nodes["n01"].metrics.elections == won
+
+
+async def test_draining_one_of_three_nodes_gives_a_degraded_one_no_groups():
+    async with open_zones(3, 6) as cluster, running(keep_writing(cluster)):
+        cluster.disks["n01"].extra_delay_ms = 150
+        await wait_evacuated(cluster, "n01")
+        await cluster.call("n03", "POST", "/v1/cluster/nodes/n02:drain")
+        await asyncio.sleep(5)
+        assert "after 30 s without symptoms" in (await degraded(cluster))["n01"]
+        assert set(leaders(cluster).values()) == {"n03"}
 
 
 async def run_jobs(cluster, name, count):

@@ -51,7 +51,8 @@ log = structlog.get_logger(__name__)
 # How long a claim waits for a tenant's first signing key. This is several times what creating one takes.
 _FIRST_KEY_S: Final = 0.25
 
-_BATCHES_WAIT_S: Final = 5.0
+# An executor without a free slot does not claim, so only this poll shows that it is working (`node/vitals.py`).
+_BATCHES_WAIT_S: Final = 1.0
 # Requests for sink batches have no route of their own. They borrow this one, so that a disconnect cancels their wait.
 _CLAIMS: Final = next(route for route in ROUTES if route.path == "/v1/claims")
 

@@ -63,13 +63,19 @@ class HealthRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def judge_health(
-    records: Mapping[int, HealthRecord], nodes: Collection[int], vitals: Mapping[int, NodeVitals], elapsed_ms: int
+    records: Mapping[int, HealthRecord],
+    nodes: Collection[int],
+    vitals: Mapping[int, NodeVitals],
+    elapsed_ms: int,
+    drained: Collection[int] = (),
 ) -> dict[int, HealthRecord]:
     """Return the records of `nodes`, which are those that could lead, `elapsed_ms` after `records`. At most a minority is degraded.
 
-    A node that is missing from `vitals`, because it is down or runs an older release, has no symptoms.
+    A node that is missing from `vitals`, because it is down or runs an older release, has no symptoms. The `drained` nodes are not
+    judged, but still count as peers. Otherwise draining one of three nodes would leave no minority, and give its groups to a sick node.
     """
-    symptoms = find_symptoms({node: vitals[node] for node in nodes if node in vitals})
+    peers = (*nodes, *drained)
+    symptoms = find_symptoms({node: vitals[node] for node in peers if node in vitals})
     elapsed_ms = min(elapsed_ms, REPORT_MS_MAX)
     judged = {node: _advance(records.get(node, HealthRecord()), symptoms.get(node, ""), elapsed_ms) for node in nodes}
 
@@ -81,7 +87,7 @@ def judge_health(
     unfit = [node for node, record in judged.items() if record.cause or (node in symptoms and record.sick_ms >= SICK_MS)]
     for place, node in enumerate(sorted(unfit, key=precedence), 1):
         record = judged[node]
-        if 2 * place >= len(nodes):
+        if 2 * place >= len(peers):
             judged[node] = replace(record, cause="")
         elif not record.cause:
             judged[node] = replace(record, cause=symptoms[node], degraded_count=record.degraded_count + 1)

@@ -192,8 +192,9 @@ class MembershipReconciler:
     async def _judge_health(self, reports: Mapping[int, NodeStatusReport], elapsed_ms: int) -> None:
         """Update the health records and send them to the other nodes. A cluster that has been healthy has none, and sends nothing."""
         vitals = {node: report.health.vitals for node, report in reports.items() if report.health and report.health.vitals}
-        earlier = self.health.records
-        records = judge_health(earlier, self.plan_input({}).active(), vitals, elapsed_ms)
+        earlier, state = self.health.records, self.plan_input({})
+        drained = [node for node in state.expected() if state.must_leave(node)]
+        records = judge_health(earlier, state.active(), vitals, elapsed_ms, drained)
 
         async def send(node: int) -> None:
             with suppress(WheelschedError):

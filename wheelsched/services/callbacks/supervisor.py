@@ -17,7 +17,7 @@ RESTART_DELAY_S: Final = (0.1, 5.0)
 STABLE_AFTER_S: Final = 30.0
 # Extra time at shutdown, after the drain period, for the executor to report results and release jobs.
 END_S: Final = 6.0
-# A working executor polls for batches every five seconds. It is killed after this many checks in a row without a request. Checks are
+# A working executor polls for batches every second. It is killed after this many checks in a row without a request. Checks are
 # counted instead of time, so that a stall of the node itself is not blamed on the executor.
 CHECK_S: Final = 1.0
 SILENT_CHECKS_MAX: Final = 30

@@ -25,10 +25,18 @@ labels: {{- include "wheelsched.labels" . | nindent 2 }}
 {{- define "wheelsched.host" }}{{ include "wheelsched.name" . }}.{{ .Release.Namespace }}.svc{{ end }}
 {{- define "wheelsched.domain" }}{{ include "wheelsched.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}{{ end }}
 
+{{- /* A node gets 30 s more than its callbacks in flight. executor.grace_s is a number of seconds, or a duration such as 5m. */}}
+{{- define "wheelsched.stopSeconds" -}}
+{{- $grace := (.Values.settings.executor).grace_s | default 30 | toString }}
+{{- $start := now }}
+{{- $end := mustDateModify (regexReplaceAll "([0-9])$" $grace "${1}s") $start }}
+{{- sub (unixEpoch $end) (unixEpoch $start) | max 30 | add 30 }}
+{{- end }}
+
 {{- define "wheelsched.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
-terminationGracePeriodSeconds: {{ .terminationGraceSeconds | default 60 }}
+terminationGracePeriodSeconds: {{ .terminationGraceSeconds }}
 securityContext:
   runAsNonRoot: true
   runAsUser: 10001

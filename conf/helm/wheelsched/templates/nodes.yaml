@@ -24,7 +24,7 @@ spec:
       annotations:
         checksum/settings: {{ include "wheelsched.settings" . | sha256sum | quote }}
     spec:
-      {{- include "wheelsched.pod" . | nindent 6 }}
+      {{- include "wheelsched.pod" (dict "Values" .Values "terminationGraceSeconds" (include "wheelsched.stopSeconds" .)) | nindent 6 }}
       {{- range $key, $value := pick .Values "nodeSelector" "tolerations" "serviceAccountName" }}
       {{- if $value }}
       {{ $key }}: {{ toJson $value }}
