@@ -51,10 +51,10 @@ def restore_to_a_time(scene: Scene) -> None:
     def listed(pattern: str) -> list[str]:
         return [job_id for path in deployment.cluster.folder.glob(f"n1/later-jobs/{pattern}") for job_id in path.read_text().split()]
 
-    if paid := listed("*/acme+refunds.txt"):  # the bank takes no idempotency key
+    if paid := listed("*/acme/refunds.txt"):  # the bank takes no idempotency key
         token = ("--token-file", str(deployment.folder / "admin-token"))
         _command(deployment, "jobs", "cancel", "--tenant", "acme", "--url", deployment.cluster.nodes["n1"].url, *token, *paid)
-    if dropped.job_id in listed("created-unfinished/*"):
+    if dropped.job_id in listed("created-unfinished/*/*"):
         record.add("waived", reference=record.find(0, kind="expected", job=dropped.job_id).reference)
     _release(deployment)
     start_work()

@@ -2,9 +2,11 @@
 
 import multiprocessing
 import os
+import random
 import shutil
 import signal
 import sys
+import time
 from itertools import count
 
 import pytest
@@ -16,7 +18,8 @@ from tests.harness.machines import Machines
 from tests.harness.process import NodeProcess, start_fork_server
 from tests.harness.restore_crashes import restore_until
 from wheelsched.client import Client
-from wheelsched.core.instants import parse_instant
+from wheelsched.core.instants import format_instant, parse_instant
+from wheelsched.core.limits import REPLICATED_BLOB_BYTES_MAX
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.store import StoreError
@@ -102,6 +105,39 @@ def test_the_blobs_of_all_processes_of_a_machine_are_backed_up_and_restored(tmp_
     assert code == 0, error
     assert [blob.read_bytes() for blob in machine.folder.rglob("blob_*")] == [BLOB] * 8
     assert len(list(machine.folder.glob("n1/blobs/*/*/*"))) == 8
+
+
+def test_a_clusters_replicated_blobs_are_restored_from_base_copies_and_from_the_log(tmp_path, call):
+    url, payloads = (tmp_path / "backup").as_uri(), {}
+    cluster = ClusterProcesses(tmp_path / "cluster", 1, group_count=2, settings={"scheduler.loop_lag_max_ms": 60_000})
+
+    def create(size):
+        payload = random.Random(size).randbytes(size)
+        with Client(cluster.nodes["n1"].url) as client:
+            payloads[client.jobs.create("q", payload_ref=client.put_blob(payload)).job_id] = payload
+
+    try:
+        cluster.start()
+        create(300_000)
+        cluster.kill()
+        cluster.write_file({"backups": {"url": url, "lag_max_s": 1}})
+        cluster.start()
+        cluster.wait("the base copies are complete", lambda: (cluster.ask("n1", "/v1/backups/continuous") or {}).get("restorable_until"))
+        create(REPLICATED_BLOB_BYTES_MAX)
+        wait_until_restorable(cluster, format_instant(time.time_ns() // 1_000_000))
+        cluster.kill()
+        assert not list(tmp_path.rglob("blob_*")) and call("verify", url)[0] == 0
+        for cluster.group_count in (2, 4):
+            shutil.rmtree(cluster.folder / "n1")
+            cluster.write_file()
+            code, _, error = call("restore", url, "-c", cluster.file, "--node", "n1")
+            assert code == 0, error
+            cluster.start()
+            with Client(cluster.nodes["n1"].url) as client:
+                assert all(client.request("GET", f"/v1/jobs/{job_id}/payload") == payload for job_id, payload in payloads.items())
+            cluster.kill()
+    finally:
+        cluster.kill()
 
 
 def wait_until_restorable(cluster, at):

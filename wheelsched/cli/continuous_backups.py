@@ -269,7 +269,8 @@ def rebuild(
     from wheelsched.services.backup.continuous.later_jobs import write_later_jobs
     from wheelsched.services.backup.continuous.rebuild import TimelineReader
     from wheelsched.services.backup.continuous.timelines import choose_timeline, read_timelines
-    from wheelsched.services.backup.restore_data_dirs import BLOBS_NAME, LATER_JOBS_NAME, groups_needed
+    from wheelsched.services.backup.restore_data_dirs import BLOBS_NAME, groups_needed
+    from wheelsched.store.data_directory import LATER_JOBS_NAME
 
     def replay(store: Store, groups: Sequence[int]) -> Iterator[tuple[int, GroupState]]:
         reader.on_bytes = advancer(bar, "bytes replayed", reader.bytes_to_replay(groups, at_ms))
@@ -320,16 +321,18 @@ def _suggesting_without_blobs() -> Iterator[None]:
 async def _fetch_blobs(reader: TimelineReader, folder: Path, settings: Settings, bar: Progress | None) -> Path | None:
     from wheelsched.store.object_store import ObjectStore
 
+    with _suggesting_without_blobs():
+        if not (names := await reader.check_blobs()):  # all are in the groups' rows
+            return None
     if settings.cluster.nodes and not settings.blobs.url:
         raise CommandFailed("the backup has blobs, which a cluster keeps in blobs.url; set that, or use --without-blobs", exit_code=USAGE)
     with _suggesting_without_blobs():
-        names = await reader.check_blobs()
         advance, local = advancer(bar, "blobs", len(names)), ObjectStore(folder.as_uri(), "TMPDIR")
         for name in names:
             await reader.copy_blob(name, local)
             advance(1)
     if has_local_blobs(settings):
-        return folder if names else None
+        return folder
     shared = ObjectStore(settings.blobs.url, "blobs.url")
     for name in names:
         with (folder / name).open("rb") as file:

@@ -193,7 +193,7 @@ class NodeComponents:
         # Tenants.
         propose_meta_later = partial(leaders.propose_later, keys.META_GROUP)
         self.access = AccessControl(store, clock, settings, self.files, catch_up=leaders.catch_up, propose_later=propose_meta_later)
-        self.tenants = TenantService(store, self.access, leaders, self.blobs.sweep, clock)
+        self.tenants = TenantService(store, self.access, leaders, self._sweep_blobs, clock)
         self.audit = AuditLog(store, leaders)
         self.quotas = QuotaEnforcer(leaders, self.access, dispatcher, partial(self.blobs.replicated.stored_bytes, dispatcher.led))
 
@@ -286,6 +286,10 @@ class NodeComponents:
 
     def _weight_of(self, tenant: str) -> int:
         return self.access.weight_of(tenant)
+
+    async def _sweep_blobs(self, tenant: str, before_ms: int) -> bool:
+        # A restore to just before a tenant's deletion needs its newest blobs too.
+        return await self.continuous_backups.copy_blobs() and await self.blobs.sweep(tenant, before_ms)
 
     def _cluster_id(self) -> bytes:
         return b"" if self.membership is None else self.membership.cluster_id

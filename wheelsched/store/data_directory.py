@@ -5,6 +5,7 @@
     db.creating/     a database whose creation was interrupted; the next start removes it
     db.damaged/      a damaged database, kept until the node has been rebuilt from the others (see `damage.py`)
     ballast          reserved disk space (see `disk_space.py`)
+    later-jobs/      the lists of the jobs that a restore repeats or loses
     processes/       the directories of the machine's other node processes, if it has any (see `runtime/per_process_settings.py`)
 
 Because `db/` is never created without its identity row, a database that lacks the row has lost data.
@@ -29,9 +30,10 @@ DB_NAME = "db"
 CREATING_NAME = "db.creating"
 DAMAGED_DB_NAME = "db.damaged"
 PID_NAME = "wheelsched.pid"
+LATER_JOBS_NAME = "later-jobs"
 IDENTITY_KEY = b"I"  # in raft_meta
 
-_OURS = frozenset((DB_NAME, CREATING_NAME, DAMAGED_DB_NAME, PID_NAME, BALLAST_NAME, PROCESSES_NAME, "lost+found"))
+_OURS = frozenset((DB_NAME, CREATING_NAME, DAMAGED_DB_NAME, PID_NAME, BALLAST_NAME, PROCESSES_NAME, LATER_JOBS_NAME, "lost+found"))
 
 
 class DirectoryIdentity(msgspec.Struct, array_like=True, frozen=True):

@@ -220,8 +220,8 @@ class ObjectStore:
         """Yield the names of all objects below a folder, unordered, in lists of up to 1,000. `after` skips those up to it."""
         pages = await self._call(lambda backend: backend.list(folder, offset=after, chunk_size=_LISTED_AT_ONCE))
         while names := await self._call(lambda _: [found["path"] for found in next(pages, ())]):
-            # Consoles create a "folder" as an empty object named `prefix/`, which is listed with an empty name.
-            if names := [name for name in names if name]:
+            # Consoles create a "folder" as an empty object named `prefix/`, which is listed under the folder's own name.
+            if names := [name for name in names if name != folder.rstrip("/")]:
                 yield names
 
     async def delete(self, names: Sequence[str]) -> None:

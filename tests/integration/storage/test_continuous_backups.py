@@ -313,6 +313,17 @@ async def test_a_rejected_request_is_reported_without_the_credentials(monkeypatc
     assert "backup_upload_failed" in logs and "secret-session-token" not in logs + status.decode()
 
 
+@pytest.mark.slow
+async def test_folder_markers_in_a_bucket_do_not_stop_the_pruning(monkeypatch):
+    with mock_bucket(monkeypatch) as bucket:
+        async with backed_up("s3://bucket") as node:
+            with bucket.lock:
+                bucket.objects |= {key.rsplit("/", 2)[0] + "/": b"" for key in bucket.objects}
+            writer, _ = node.node.continuous_backups._writers[0]
+            writer.end_base(None)
+            await writer.prune(is_stalled=False)
+
+
 async def test_the_status_says_when_backups_are_off():
     async with open_test_node() as node:
         status = json.loads(await node.client.request("GET", "/v1/backups/continuous"))

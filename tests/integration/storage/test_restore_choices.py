@@ -9,16 +9,20 @@ from contextlib import closing
 import pytest
 import yaml
 
+from tests.harness.callers import open_callers
+from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.node import START_MS, DirectNode, open_test_node
 from tests.harness.process import size
 from tests.support.backups import back_up, backed_up, restored_node, upload_without_threads, wait_current, wait_for
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import format_instant, parse_instant
+from wheelsched.core.limits import NAME_LENGTH_MAX
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.model.blobs import make_ref
 from wheelsched.model.rows import decode_state
 from wheelsched.services.backup.continuous import group_writer, layout, pruning, service
+from wheelsched.store.damage import set_aside
 from wheelsched.store.rocks import RocksStore
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
@@ -149,10 +153,57 @@ def test_a_restore_lists_the_jobs_that_ran_or_were_created_later(backup, restore
     assert f"their ids are in {folder}" in restore(at_ms=at_ms)[1]
     kinds = {"paid": "succeeded", "one": "succeeded", "failed": "dead", "unwanted": "cancelled", "paying": "started", "flow": "started"}
     kinds |= {"new": "created-unfinished", "brief": "created-finished"}
-    assert {str(path.relative_to(folder)): path.read_text() for path in folder.glob("*/*")} == {
-        f"{kind}/default+{queue}.txt": jobs[queue]["job_id"] + "\n" for queue, kind in kinds.items()
+    assert {str(path.relative_to(folder)): path.read_text() for path in folder.glob("*/*/*")} == {
+        f"{kind}/default/{queue}.txt": jobs[queue]["job_id"] + "\n" for queue, kind in kinds.items()
     }
     assert restore("--without-later-jobs", at_ms=at_ms)[0] and not folder.exists()
+
+
+def backed_up_tenants(backup):
+    return open_callers(backup.parent, backups={"url": backup.as_uri()}, cluster={"group_count": 2})
+
+
+@pytest.mark.parametrize("length", [1, NAME_LENGTH_MAX])
+def test_the_lists_allow_any_names_and_do_not_prevent_the_rebuild_of_a_damaged_node(backup, restore, tmp_path, length):
+    name, data = "n" * length, tmp_path / "data"
+
+    async def record():
+        async with backed_up_tenants(backup) as callers:
+            await callers.ok("PUT", f"/v1/tenants/{name}")
+            await wait_current(callers.node)
+            await callers.node.advance(s=10)
+            return await callers.ok("POST", "/v1/jobs", {"queue": name}, tenant=name)
+
+    job = asyncio.run(record())
+    restored, out = restore(at_ms=parse_instant(job["created_at"]) - 1_000)
+    assert restored == set(), out
+    assert [path.read_text() for path in data.glob("later-jobs/**/*.txt")] == [job["job_id"] + "\n"]
+    assert set_aside(data)
+    RocksStore(data, StoreSettings()).close()
+
+
+def test_a_tenant_that_is_deleted_between_two_uploads_is_restored_with_its_blobs(backup, restore, call, tmp_path):
+    async def record():
+        async with backed_up_tenants(backup) as callers:
+            node = callers.node
+            await wait_current(node)
+            for _, uploads in node.node.continuous_backups._writers.values():
+                uploads.cancel()  # the next upload is the one when the node stops
+            ref = (await callers.ok("POST", "/v1/blobs", b"1", tenant="acme"))["payload_ref"]
+            job = await callers.ok("POST", "/v1/jobs", {"queue": "q", "payload_ref": ref}, tenant="acme")
+            await node.advance(s=10)
+            await callers.ok("DELETE", "/v1/tenants/acme")
+            await node.advance(s=20)
+            for _ in range(2):
+                await node.node.tenants.wipe()
+            assert await node.node.blobs.open("acme", ref) is None
+            return job
+
+    job = asyncio.run(record())
+    restored, out = restore(at_ms=parse_instant(job["created_at"]) + 5_000)
+    assert restored == {job["job_id"]}, out
+    assert [blob.read_bytes() for blob in tmp_path.glob("data/blobs/*/acme/*")] == [b"1"]
+    assert call("verify", backup)[0] == 0
 
 
 @pytest.mark.parametrize("is_running", [False, True], ids=["stopped", "running"])
@@ -196,6 +247,8 @@ def test_a_single_node_with_a_clusters_replicated_blobs_needs_no_copies_of_them(
 
     assert asyncio.run(record()) == restore()[0]
     assert call("verify", backup)[0] == 0
+    code, _, error = call("restore", backup, "-c", ClusterProcesses(tmp_path / "cluster", group_count=4).file, "--node", "n1")
+    assert code == 0, error
 
 
 async def record_history(backup, rng):

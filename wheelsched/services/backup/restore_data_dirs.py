@@ -36,7 +36,7 @@ from wheelsched.services.backup.format import BackupGroupReader, ManifestGroupEn
 from wheelsched.services.backup.group_splitting import BackupGroupSplitter, groups_from
 from wheelsched.services.backup.restore import check_splittable, finish_replayed_group
 from wheelsched.store import Store, StoreError
-from wheelsched.store.data_directory import DB_NAME, PID_NAME, DataDirectory, DirectoryIdentity, sync_directory
+from wheelsched.store.data_directory import DB_NAME, LATER_JOBS_NAME, PID_NAME, DataDirectory, DirectoryIdentity, sync_directory
 from wheelsched.store.disk_space import BALLAST_NAME
 from wheelsched.store.format import add_directory_format
 from wheelsched.store.raftlog import Puts, stored_groups
@@ -49,7 +49,6 @@ _MARK_NAME: Final = "restored-from"
 # This one says what the staging directory is being filled with. It is hidden, because a new database needs an empty directory.
 _PLAN_NAME: Final = ".plan"
 BLOBS_NAME: Final = "blobs"
-LATER_JOBS_NAME: Final = "later-jobs"
 _EXTRA_NAMES: Final = (BLOBS_NAME, LATER_JOBS_NAME)
 _MAY_BE_THERE: Final = frozenset((PID_NAME, ASIDE_NAME, PROCESSES_NAME, "lost+found"))
 

@@ -83,11 +83,11 @@ class _GroupChanges:
                 is_finished = fate not in ("", "started")
                 by_kind[fate if job_id not in self._created else "created-finished" if is_finished else "created-unfinished"].append(job_id)
             for kind, job_ids in by_kind.items():
-                yield kind, f"{tenant}+{queue}.txt", job_ids
+                yield kind, f"{tenant}/{queue}.txt", job_ids
 
 
 async def write_later_jobs(reader: TimelineReader, at_ms: int, folder: Path) -> LaterJobs:
-    """Write the files `KIND/TENANT+QUEUE.txt` below `folder`, with one job id on each line. A gap or a lost file ends a group's list."""
+    """Write the files `KIND/TENANT/QUEUE.txt` below `folder`, with one job id on each line. A gap or a lost file ends a group's list."""
     later = LaterJobs(1 << 62)
     for group in range(reader.timeline.about.group_count):
         while True:

@@ -164,6 +164,15 @@ class ContinuousBackupService:
             finally:
                 self._tasks = None
 
+    async def copy_blobs(self) -> bool:
+        """Copy the local blobs that the backup lacks, so that the originals can be deleted. Return False if that is not possible now."""
+        if self._mirror is None:
+            return not (self.is_on and self._blobs.is_local)
+        with suppress(Unavailable):
+            await self._mirror.copy_new()
+            return True
+        return False
+
     # Stopping.
 
     @asynccontextmanager
