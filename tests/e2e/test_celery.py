@@ -123,6 +123,18 @@ class TestOneWorker:
         assert wait_for_job(client, result, "SUCCEEDED").result == {"state": "FAILURE", "reason": "KeyError: 'sold out'"}
         assert result.state == "FAILURE"
 
+    def test_a_job_does_not_time_out_while_it_waits_for_a_slot(self, shop, client):
+        """The jobs of an imported schedule have one attempt, and their task's time limit as their timeout."""
+        for name in ("busy1", "busy2"):
+            shop.send("hold", name)
+        shop.wait_for_runs("busy1", "busy2")
+        job = client.jobs.create("celery", {"task": "mark", "args": ["patient"]}, timeout_s=10, retry={"max_attempts": 1})
+        outcomes = wait_for(lambda: {attempt.outcome for attempt in client.jobs.attempts(job.job_id) if attempt.outcome != "running"})
+        shop.let_go("busy1", "busy2")
+        assert outcomes == {"released"}
+        client.jobs.wait(job, timeout_s=WAIT_S)
+        assert shop.runs()["patient"] == 1
+
     def test_a_redriven_task_runs_although_it_has_expired(self, shop, client):
         result = shop.send("fail_until_open", "expired", expires=0.001, queue="idle")
         (job,) = client.claim("idle", wait_s=30)
@@ -325,6 +337,36 @@ def test_a_warm_shutdown_returns_prefetched_tasks_at_once_and_finishes_running_o
     assert [job.status for job in jobs_of(client, running)] == ["SUCCEEDED"]
     assert {attempt.outcome for attempt in client.jobs.attempts(job.job_id)} == {"released"}
     assert not shop.runs()["prefetched"]
+
+
+def test_a_warm_shutdown_returns_a_task_that_was_waiting_for_a_new_process(node, client, tmp_path):
+    with Shop(broker_url(node.url), tmp_path, worker_max_tasks_per_child=1, worker_proc_alive_timeout=WAIT_S) as shop:
+        worker = shop.start_worker(concurrency=1)
+        shop.send("hold", "first")
+        shop.wait_for_runs("first")
+        (tmp_path / "slow-init").touch()
+        shop.let_go("first")
+        shop.wait_for_runs("init")
+        result = shop.send("mark", "second")
+        wait_for_job(client, result, "RUNNING")
+        for _ in range(5):  # This gives the worker time to pass the task to its pool.
+            shop.app.control.ping(timeout=WAIT_S, limit=1)
+        worker.terminate()
+        wait_for(lambda: "Warm shutdown" in shop.log())
+        shop.let_go("init")
+        assert worker.wait(WAIT_S) == 0
+        status = wait_for(lambda: {job.status for job in jobs_of(client, result)} & {"QUEUED", "DEAD", "SUCCEEDED"})
+        assert status == {"SUCCEEDED" if shop.runs()["second"] else "QUEUED"}
+
+
+def test_a_backlog_behind_celerys_own_rate_limit_drains_although_each_task_waits_too_long(node, client, tmp_path):
+    settings = {"task_default_rate_limit": "2/s", "worker_prefetch_multiplier": 16, "test_prefetched_s_max": 2}
+    with Shop(broker_url(node.url), tmp_path, **settings) as shop:
+        for _ in range(16):
+            shop.send("mark", "limited")
+        shop.start_worker(concurrency=1)
+        shop.wait_for_runs(*["limited"] * 16)
+        assert shop.runs()["limited"] == 16
 
 
 def test_a_task_that_arrives_after_its_consumer_was_cancelled_is_returned_at_once(shop, client, monkeypatch):

@@ -28,9 +28,9 @@ def cluster(tmp_path):
         cluster.kill()
 
 
-def publish_from_a_new_process(shop, name):
+def publish_from_a_new_process(shop, name, size):
     """Give a forked process one second to publish, as Airflow does. What it learns about the nodes ends with it."""
-    process = multiprocessing.get_context("fork").Process(target=shop.send, args=("nap", name, 0.2), kwargs={"task_id": name})
+    process = multiprocessing.get_context("fork").Process(target=shop.send, args=("nap", "x" * size, 0.2), kwargs={"task_id": name})
     process.start()
     process.join(1)
     process.kill()
@@ -38,7 +38,8 @@ def publish_from_a_new_process(shop, name):
     return process.exitcode == 0
 
 
-def test_no_task_fails_while_any_one_node_is_frozen(cluster, tmp_path):
+@pytest.mark.parametrize("size", [10, 200_000])
+def test_no_task_fails_while_any_one_node_is_frozen(cluster, tmp_path, size):
     with Shop(broker_url(*cluster.urls), tmp_path, broker_transport_options={}, task_time_limit=3) as shop, Client(cluster.urls) as client:
         shop.start_worker("-E")
         shop.send("mark", "connects the parent")
@@ -46,7 +47,7 @@ def test_no_task_fails_while_any_one_node_is_frozen(cluster, tmp_path):
         for node_name, node in cluster.nodes.items():
             names = [f"{node_name}-{number}" for number in range(25)]
             with frozen(node.signal):
-                tries += [next((count for count in (1, 2, 3, 4) if publish_from_a_new_process(shop, name)), None) for name in names]
+                tries += [next((n for n in (1, 2, 3, 4) if publish_from_a_new_process(shop, name, size)), None) for name in names]
                 assert None not in tries
                 results = [shop.app.AsyncResult(name) for name in names]
                 wait_for(lambda results=results: all(result.ready() for result in results))

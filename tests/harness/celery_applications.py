@@ -41,6 +41,7 @@ def run_celery(folder, *arguments):
         with running_redis(port=6379):  # Some of the tests know no other port. This process has a network of its own.
             variables = {"TEST_BROKER": broker_url(node.start()), "TEST_BACKEND": "redis://127.0.0.1", "PYTHONPATH": f"{folder}:{ROOT}"}
             variables |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "C_FORCE_ROOT": "1"}
+            variables["CELERY_CONFIG_MODULE"] = "wheelsched.celery"  # One test starts a worker without an application.
             command = [sys.executable, "-m", "pytest", "-p", "wheelsched.celery", "-p", "celery.contrib.pytest", "--timeout", "300"]
             command += ["--ignore", "t/integration/test_backend.py", *(arguments or ["t/integration"])]  # That file tests only Azure.
             return subprocess.call(command, cwd=folder, env=os.environ | variables)

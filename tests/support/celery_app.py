@@ -1,6 +1,7 @@
 """A Celery application for tests. Its tasks append a line to a file whenever they start, so that a test can count runs."""
 
 import ctypes
+import importlib
 import json
 import os
 import signal
@@ -162,6 +163,9 @@ def make_app(url, folder, **settings):
         note(f"{name} {self.request.id}")
 
     if os.environ.get("TEST_CELERY_URL"):
+        if prefetched_s := settings.get("test_prefetched_s_max"):
+            importlib.import_module("wheelsched.celery.execution")._PREFETCHED_S_MAX = prefetched_s
+        signals.worker_process_init.connect(lambda **_: (folder / "slow-init").exists() and wait("init"), weak=False)
         signals.task_revoked.connect(lambda request, **_: note(f"revoked {request.id}"), weak=False)
         signals.worker_ready.connect(lambda sender, **_: note(f"ready {sender.pid}"), weak=False)
     return app

@@ -23,7 +23,7 @@ from wheelsched.celery.compatibility import UnsupportedFeature, uses_wheelsched
 
 __all__ = ["UnsupportedFeature"]
 
-TRANSPORT_ALIASES["wheelsched"] = "wheelsched.celery.transport:Transport"
+TRANSPORT_ALIASES["wheelsched"] = "wheelsched.celery.transport:PlainTransport"
 TRANSPORT_ALIASES["wheelscheds"] = "wheelsched.celery.transport:SecureTransport"
 
 

@@ -62,9 +62,10 @@ class _LimitedTransport(BlockingTransport):
             seconds, options["retries"] = limits
             transfer_s = len(options.get("body") or b"") / _TRANSFER_BYTES_PER_S
             options["until_s"] = time.monotonic() + seconds + transfer_s
-            # Each try of an upload stores another blob.
-            if self._has_fallback and path != "/v1/blobs" and options.get("repeat", Repeat.ALWAYS) is Repeat.ALWAYS:
+            if self._has_fallback and options.get("repeat", Repeat.ALWAYS) is Repeat.ALWAYS:
                 options["first_try_s"] = _FIRST_TRY_S + transfer_s
+                if path == "/v1/blobs":  # An upload gets longer, so a small request first finds a node that responds.
+                    await super().call("GET", "/v1/session", until_s=options["until_s"], first_try_s=_FIRST_TRY_S, retries=limits[1])
         return await super().call(method, path, **options)
 
 

@@ -19,6 +19,7 @@ TRANSPORT_NAMES: Final = (
 )
 WORKER_NAMES: Final = (
     "celery.worker.consumer.mingle:Mingle.compatible_transports",
+    "celery.worker.consumer.consumer:Consumer._schedule_bucket_request",
     "celery.worker.control:Panel.data",
     "celery.worker.request:Request._already_cancelled",
     "celery.worker.request:Request._already_revoked",
@@ -67,15 +68,10 @@ def find_application(connection: Any) -> Any:
     """
     for app in sorted(_applications(), key=lambda app: app != celery.current_app):
         for other in (app.connection_for_write(), app.connection_for_read()):
-            if other.get_transport_cls() is connection.get_transport_cls() and _location(other) == _location(connection):
+            # Unlike a new connection, a clone always has its URL parsed.
+            if uses_wheelsched(other) and _location(other.clone()) == _location(connection):
                 return app
     return None
-
-
-def configured_urls() -> list[str]:
-    """Return the broker URLs in the settings of this process's Celery applications."""
-    settings = [setting for app in _applications() for setting in (app.conf.broker_read_url, app.conf.broker_write_url)]
-    return [url for setting in settings for url in (setting.split(";") if isinstance(setting, str) else setting or ())]
 
 
 def _applications() -> list[Any]:

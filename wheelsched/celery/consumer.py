@@ -6,6 +6,7 @@ import os
 import socket
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -118,7 +119,8 @@ class JobConsumer:
             return max(self._room(), 0)
 
     def _on_jobs(self, names: dict[str, str], jobs: Sequence[ClaimedJob]) -> None:
-        deliveries = [delivery for job in jobs if (delivery := self._receive(job, names[job.queue])) is not None]
+        held = [self._hold(job, names[job.queue]) for job in jobs]  # Downloading their blobs may take longer than a lease.
+        deliveries = [delivery for delivery in held if self._receive(delivery)]
         if deliveries and self.after_claim is not None:
             self.after_claim(deliveries)
         for delivery in deliveries:
@@ -131,16 +133,20 @@ class JobConsumer:
                 subscription.catch_up()
         self._inbox.put([partial(self._deliver, delivery) for delivery in deliveries])
 
-    def _receive(self, job: ClaimedJob, queue: str) -> Delivery | None:
-        """Take charge of a claimed job. Return its delivery, or None if it is not to be delivered now."""
+    def _hold(self, job: ClaimedJob, queue: str) -> Delivery:
         delivery = Delivery(job, queue, Message())
         self.leases.add(delivery)
+        return delivery
+
+    def _receive(self, delivery: Delivery) -> Delivery | None:
+        """Give a delivery its message and return it, or return None if it is not to be delivered now."""
+        job, queue = delivery.job, delivery.queue
         is_worker, is_notice = self.before_delivery is not None, "revoked" in job.labels
         if is_notice and not is_worker:  # `celery migrate` would turn it into a task that runs.
             self.leases.complete(delivery, "cancelled")
             return None
         try:
-            if job.payload_ref is not None and bytes(job.payload_raw) == b"null":  # The claim could not download it.
+            if job.payload_ref is not None:
                 job = blobs.holding(job, self._broker.client.get_blob(job.payload_ref))
             delivery.message = message = messages.from_job(job, queue, self._channel)
         except Exception as error:  # kombu's JSON decoder runs the application's code for custom types.
@@ -184,8 +190,8 @@ class JobConsumer:
 
     def get(self, queue: str, *, no_ack: bool) -> Message | None:
         """Claim one message without waiting."""
-        while jobs := self._broker.client.claim(valid_name(queue), lease_s=self._broker.lease_s):
-            if (delivery := self._receive(jobs[0], queue)) is not None:
+        while jobs := self._broker.client.claim(valid_name(queue), lease_s=self._broker.lease_s, fetch_blobs=False):
+            if (delivery := self._receive(self._hold(jobs[0], queue))) is not None:
                 if no_ack:
                     self.acknowledge(delivery.message.delivery_tag)
                 return delivery.message
@@ -237,6 +243,14 @@ class JobConsumer:
             self.leases.release_unless_running(delivery)
             if delivery.is_settled:
                 self.make_room(delivery.message.delivery_tag)
+
+    def release_expiring(self) -> None:
+        """Return the jobs that have waited for half of their timeout. One with a single attempt would otherwise die without running."""
+        now_s = time.monotonic()
+        for delivery in self.leases.deliveries():
+            job = delivery.job
+            if job.timeout_s and now_s - delivery.claimed_s > job.timeout_s / 2 and job.labels.get("task") not in self.own_strategies:
+                self.leases.release_unless_running(delivery)  # It counts against the prefetch limit until Celery tries to start it.
 
     def close(self) -> None:
         self._callbacks.clear()

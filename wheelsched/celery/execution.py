@@ -169,7 +169,9 @@ class Execution:
 
     def interrupt(self) -> None:
         """Settle a task that the worker has stopped or abandoned, as in a cold shutdown."""
-        if self.request.task.acks_late:
+        # A warm shutdown has read all that the pool had to report, so a task that was not accepted never started.
+        is_unstarted = not self.is_accepted and state.should_terminate is None
+        if self.request.task.acks_late or is_unstarted:
             self._leases.release(self.delivery, _AT_ONCE_S if self.delivery.is_acknowledged else None)
         elif self.is_accepted:
             error = describe_failure("worker_lost", "the worker shut down while the task was running")

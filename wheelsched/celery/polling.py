@@ -156,7 +156,8 @@ class Claimer(Poller):
     def _poll(self) -> None:
         if room := self._wait_for_room():
             queues, lease_s = list(self._queues), self._broker.lease_s
-            self._on_jobs(self._client.claim(queues, jobs_max=room, lease_s=lease_s, wait_s=_WAIT_S, worker=self._worker))
+            jobs = self._client.claim(queues, jobs_max=room, lease_s=lease_s, wait_s=_WAIT_S, worker=self._worker, fetch_blobs=False)
+            self._on_jobs(jobs)
             self._queues.rotate(0 if self._is_ordered else -1)
 
 

@@ -28,11 +28,11 @@ _RETRY_S: Final = 0.5
 class Starter:
     """Counts the pool's slots itself, because Celery's `semaphore` guards only some pools and gains a slot whenever a process exits."""
 
-    def __init__(self, broker: Broker, pool: Any, apply_async: Callable[..., Any], semaphore: Any) -> None:
+    def __init__(self, broker: Broker, pool: Any, apply_async: Callable[..., Any], on_skipped: Callable[[Any], None]) -> None:
         self._broker = broker
         self._pool = pool
         self._apply_async = apply_async
-        self._semaphore = semaphore
+        self._on_skipped = on_skipped  # called with each request whose turn came, but which did not start
         self._inbox: Inbox | None = None
         self._waiting: deque[Execution] = deque()
         self._in_slots: set[Execution] = set()
@@ -125,6 +125,5 @@ class Starter:
         finally:
             if not execution.is_submitted:
                 execution.give_back()
-                if self._semaphore is not None:
-                    self._semaphore.release()
+                self._on_skipped(execution.request)
         return True

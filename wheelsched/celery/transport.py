@@ -14,16 +14,18 @@ from kombu.utils.url import parse_url
 from wheelsched import __version__
 from wheelsched.celery.broker import DEFAULT_PORT, Broker
 from wheelsched.celery.channel import BrokerUnavailable, Channel, kombu_errors
-from wheelsched.celery.compatibility import DRIVER, TRANSPORT_NAMES, check_names, configured_urls, find_application, is_in_task
+from wheelsched.celery.compatibility import DRIVER, TRANSPORT_NAMES, check_names, find_application, is_in_task
 from wheelsched.celery.polling import Inbox
 from wheelsched.celery.routing import Routing
 
 # The event loop delivers messages for this long before it attends to anything else. The solo pool runs a task during its delivery.
 _DELIVERY_S: Final = 0.005
+# The transport option that carries a URL's scheme to the clones of a connection.
+_SECURE_OPTION: Final = "wheelsched_tls"
 
 
 class Transport(virtual.Transport):
-    """The transport for `wheelsched://`. The SDK's client fails over between nodes, so a consumer never loses its connection."""
+    """The transport that `broker_transport` names. The SDK's client fails over between nodes, so a consumer never loses its connection."""
 
     Channel = Channel
     driver_type = driver_name = DRIVER
@@ -31,10 +33,14 @@ class Transport(virtual.Transport):
     implements = virtual.Transport.implements.extend(asynchronous=True, exchange_type=frozenset({"direct", "topic", "fanout"}))
     connection_errors = recoverable_connection_errors = (*virtual.Transport.connection_errors, BrokerUnavailable)
     is_secure = False
+    can_parse_url = True  # If kombu parsed the URL, it would discard the scheme, and so turn TLS off.
 
     def __init__(self, client: Any, **options: Any) -> None:
         check_names(TRANSPORT_NAMES)
         super().__init__(client, **options)
+        if "://" in (client.hostname or ""):
+            _apply_url(client)
+        self.can_parse_url = False
         self.inbox = Inbox()
         self._pid = os.getpid()
         self._hub: Any = None
@@ -45,13 +51,7 @@ class Transport(virtual.Transport):
 
     @cached_property
     def broker(self) -> Broker:
-        return Broker.of(self.client, is_secure=self.is_secure or self._has_secure_url())
-
-    def _has_secure_url(self) -> bool:
-        """Return whether the settings give this address as `wheelscheds://`. kombu discards the scheme if `broker_transport` is set."""
-        address = self.client.hostname or "localhost", self.client.port or DEFAULT_PORT
-        places = [parse_url(url) for url in configured_urls() if url.lower().startswith("wheelscheds://")]
-        return any((place["hostname"] or "localhost", place["port"] or DEFAULT_PORT) == address for place in places)
+        return Broker.of(self.client, is_secure=self.is_secure or _SECURE_OPTION in self.client.transport_options)
 
     @cached_property
     def app(self) -> Any:
@@ -108,7 +108,24 @@ class Transport(virtual.Transport):
             self.inbox.close()
 
 
-class SecureTransport(Transport):
+def _apply_url(connection: Any) -> None:
+    """Replace a connection's URL with its parts. Celery shows `hostname` to others, so that must not keep the token."""
+    parts = parse_url(connection.hostname)
+    connection.hostname = parts.pop("hostname")
+    if parts.pop("transport") == "wheelscheds":
+        connection.transport_options = {**connection.transport_options, _SECURE_OPTION: True}
+    for name, value in parts.items():
+        if value is not None:
+            setattr(connection, name, value)
+
+
+class PlainTransport(Transport):
+    """The transport for `wheelsched://`."""
+
+    can_parse_url = False
+
+
+class SecureTransport(PlainTransport):
     """The transport for `wheelscheds://`, which uses TLS."""
 
     is_secure = True

@@ -67,7 +67,7 @@ class WheelschedStep(bootsteps.StartStopStep):
         self._pollers: list[Poller] = []
         self._timer: Any = None
         self._pool_apply_async, self._pool.apply_async = self._pool.apply_async, self._apply_async
-        self._starter = Starter(self._broker, self._pool, self._pool_apply_async, self._controller.semaphore)
+        self._starter = Starter(self._broker, self._pool, self._pool_apply_async, partial(_pass_turn, consumer))
         consumer.wheelsched = self
 
     def start(self, consumer: Any) -> None:
@@ -82,6 +82,7 @@ class WheelschedStep(bootsteps.StartStopStep):
         self._pollers = [
             CancellationWatcher(self._broker, lambda: jobs.queues),
             Periodic(self._broker, "revocations", self._explain_cancellations, 0.5),
+            Periodic(self._broker, "timeouts", jobs.release_expiring, 0.5),
         ]
         if not self._conf.get("worker_disable_prefetch"):
             self._pollers.append(
@@ -241,6 +242,18 @@ class WheelschedStep(bootsteps.StartStopStep):
         request = {"id": task_id, "name": name, "args": args, "kwargs": kwargs, "type": name, "hostname": self._consumers[-1].worker}
         request |= {"time_start": None, "acknowledged": False, "delivery_info": delivery_info, "worker_pid": None}
         return {"eta": eta.isoformat(), "priority": 6, "request": request}
+
+
+def _pass_turn(consumer: Any, request: Any) -> None:
+    """Give the next task the slot and the `rate_limit` token of one that did not start.
+
+    Otherwise every task of a backlog could wait too long for its token, and then use it up only to be claimed afresh.
+    """
+    if consumer.controller.semaphore is not None:
+        consumer.controller.semaphore.release()
+    if (bucket := consumer.task_buckets.get(request.name)) is not None:
+        bucket._tokens = bucket.capacity
+        consumer._schedule_bucket_request(bucket)
 
 
 def _clear_eta(request: Any, **_: Any) -> None:

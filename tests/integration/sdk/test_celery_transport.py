@@ -3,6 +3,7 @@
 import socket
 import subprocess
 import sys
+import threading
 from datetime import UTC, datetime, timedelta
 from queue import Empty
 
@@ -158,6 +159,19 @@ def test_the_setting_broker_transport_does_not_turn_tls_off(app, settings, read,
             assert {url.partition(":")[0] for url in each.transport.broker.urls} == {scheme}
 
 
+@pytest.mark.parametrize(
+    "url", ["wheelscheds://:secret@localhost:1/acme", "wheelscheds://:secret@localhost:1/acme;wheelscheds://localhost:2"]
+)
+def test_a_url_that_is_not_in_the_settings_keeps_tls_with_broker_transport(app, url):
+    app.conf.broker_transport = "wheelsched.celery.transport:Transport"
+    for connection in (app.connection_for_write(url), app.connection_for_write(url).clone()):
+        shown = connection.as_uri() + connection.info()["hostname"]
+        broker = connection.transport.broker
+        assert (broker.urls[0], broker.token, broker.tenant) == ("https://localhost:1", "secret", "acme")
+        assert "secret" not in shown
+    assert app.connection_for_write().clone().transport.app is app
+
+
 def test_a_connection_fails_if_no_node_responds():
     with pytest.raises(OperationalError, match="cannot connect"):
         kombu.Connection(f"wheelsched://127.0.0.1:{free_ports(1)[0]}").ensure_connection(max_retries=0)
@@ -205,6 +219,40 @@ def test_a_new_producer_gives_a_silent_node_less_than_half_a_second(app, node, c
         app.conf.broker_url = broker_url(f"http://127.0.0.1:{silent.getsockname()[1]}", node.url)
         assert only_job(client, app.send_task("t")).status == "QUEUED"
     assert timeouts_s[0] < 0.5
+
+
+def test_a_large_message_gives_a_silent_node_less_than_half_a_second(app, node, client, monkeypatch):
+    exchange, timeouts_s = BlockingTransport.exchange, []
+
+    async def ignore_the_first_request(self, address, request):
+        timeouts_s.append(request.timeout_s)
+        if len(timeouts_s) == 1:
+            raise OutcomeUnknown("timed out")
+        return await exchange(self, address, request)
+
+    app.conf.broker_url = broker_url(node.url, node.url.replace("127.0.0.1", "localhost"))
+    app.send_task("t")
+    monkeypatch.setattr(BlockingTransport, "exchange", ignore_the_first_request)
+    assert only_job(client, app.send_task("t", ["x" * 1_000_000])).payload_ref
+    assert timeouts_s[0] < 0.5
+
+
+def test_leases_are_renewed_while_large_messages_are_downloaded(app, client, monkeypatch):
+    exchange, renewed, received = BlockingTransport.exchange, threading.Event(), []
+
+    async def download_slowly(self, address, request):
+        if "heartbeat" in request.target:
+            renewed.set()
+        elif request.target.startswith("/v1/blobs/"):
+            received.append(renewed.wait(30))
+        return await exchange(self, address, request)
+
+    app.conf.broker_transport_options = {"lease_s": 3}
+    app.send_task("t", ["x" * 100_000])
+    monkeypatch.setattr(BlockingTransport, "exchange", download_slowly)
+    with app.connection_for_read() as connection, connection.SimpleQueue(app.conf.task_default_queue) as queue:
+        assert queue.get(timeout=90).payload[0] == ["x" * 100_000]
+    assert received[0]
 
 
 def test_revocations_can_be_read_from_a_node_that_needs_ten_seconds(app, monkeypatch):
