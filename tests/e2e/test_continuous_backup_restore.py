@@ -118,6 +118,10 @@ def test_a_clusters_replicated_blobs_are_restored_from_base_copies_and_from_the_
 
     try:
         cluster.start()
+        cluster.wait(
+            "blobs can be stored",
+            lambda: min(group["format"] or 0 for group in (cluster.ask("n1", "/v1/cluster") or {}).get("groups", [{"format": 0}])) >= 4,
+        )
         create(300_000)
         cluster.kill()
         cluster.write_file({"backups": {"url": url, "lag_max_s": 1}})

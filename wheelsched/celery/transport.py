@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from kombu.common import Broadcast
 from kombu.transport import virtual
-from kombu.utils.url import parse_url
+from kombu.utils.url import as_url, parse_url
 
 from wheelsched import __version__
 from wheelsched.celery.broker import DEFAULT_PORT, Broker
@@ -40,7 +40,6 @@ class Transport(virtual.Transport):
         super().__init__(client, **options)
         if "://" in (client.hostname or ""):
             _apply_url(client)
-        self.can_parse_url = False
         self.inbox = Inbox()
         self._pid = os.getpid()
         self._hub: Any = None
@@ -48,6 +47,13 @@ class Transport(virtual.Transport):
 
     def driver_version(self) -> str:
         return __version__
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        """Rebuild the connection's URL, of which `uri` has only the host."""
+        client = self.client
+        scheme = "wheelscheds" if _SECURE_OPTION in client.transport_options else "wheelsched"
+        parts = client.hostname, client.port, client.userid, client.password, client.virtual_host
+        return str(as_url(scheme, *parts, sanitize=not include_password, mask=mask))
 
     @cached_property
     def broker(self) -> Broker:
