@@ -57,7 +57,7 @@ def changed_labels(before: Mapping[str, str], new: NewJob) -> dict[str, str]:
 
 def apply_hooks(hooks: Sequence[EnqueueHook], new: NewJob, repair: Callable[[NewJob], NewJob] = lambda new: new) -> NewJob:
     """Return the job after all hooks, which also see each payload of a flow's steps. `repair` follows each hook that makes a change."""
-    given = new.tasks or {}
+    given, payload, labels = new.tasks or {}, new.payload, dict(new.labels or {}) if new.tasks else {}
     for hook in hooks:
         if (changed := call_hook(hook, new)) is not new:
             new = repair(changed)
@@ -65,7 +65,14 @@ def apply_hooks(hooks: Sequence[EnqueueHook], new: NewJob, repair: Callable[[New
         return new
     # A hook that has changed a step's payload itself must not get that payload a second time.
     untouched = {name for name, step in new.tasks.items() if name in given and step.get("payload") is given[name].get("payload")}
-    return new.replace(tasks={name: _hooked_step(hooks, new, step) if name in untouched else step for name, step in new.tasks.items()})
+    steps = {name: _hooked_step(hooks, new, step) if name in untouched else step for name, step in new.tasks.items()}
+    if new.payload is not payload:  # A step without a payload gets the flow's, but not the labels that decoding it may need.
+        steps |= {name: _with_labels(step, changed_labels(labels, new)) for name, step in steps.items() if "payload" not in step}
+    return new.replace(tasks=steps)
+
+
+def _with_labels(step: Mapping[str, Any], labels: Mapping[str, str]) -> Mapping[str, Any]:
+    return {**step, "labels": {**(step.get("labels") or {}), **labels}} if labels else step
 
 
 def _hooked_step(hooks: Sequence[EnqueueHook], flow: NewJob, step: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -73,6 +80,6 @@ def _hooked_step(hooks: Sequence[EnqueueHook], flow: NewJob, step: Mapping[str, 
         return step
     labels = {**(flow.labels or {}), **(step.get("labels") or {})}
     new = apply_hooks(hooks, NewJob(step.get("queue") or flow.queue, step["payload"], labels=dict(labels)))
-    if new.payload is not step["payload"] and (changed := changed_labels(labels, new)):
-        step = {**step, "labels": {**(step.get("labels") or {}), **changed}}
+    if new.payload is not step["payload"]:
+        step = _with_labels(step, changed_labels(labels, new))
     return {**step, "payload": new.payload}
