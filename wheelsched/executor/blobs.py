@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from typing import Final
@@ -16,6 +17,8 @@ _READS_MAX: Final = 16
 # An upload whose receiver takes nothing for this long gives up its read, and later starts another. The time doubles with each stall,
 # so that a slow receiver causes only a few more reads.
 STALL_S = 1.0
+# A receiver that has already accepted a request, and then takes nothing for this long, does not want the rest of the blob.
+UNREAD_S = 2.0
 
 
 class BlobUnavailable(Exception):
@@ -83,13 +86,28 @@ class BlobBody(aiohttp.Payload):
         super().__init__(upload)
         self._upload = upload
         self._byte_count = size
+        self._writer: AbstractStreamWriter | None = None  # only during an upload
 
     @property
     def size(self) -> int:
         return self._byte_count
 
     async def write(self, writer: AbstractStreamWriter) -> None:
-        await self._upload(writer)
+        self._writer = writer
+        try:
+            await self._upload(writer)
+        finally:
+            self._writer = None
+
+    async def finish(self, transport: asyncio.Transport) -> None:
+        """Wait until the whole blob has been sent, or the receiver has stopped reading it."""
+        position, moved_at_s = (0, 0), time.monotonic()
+        while not transport.is_closing() and (self._writer is not None or transport.get_write_buffer_size()):
+            if position != (position := (0 if self._writer is None else self._writer.output_size, transport.get_write_buffer_size())):
+                moved_at_s = time.monotonic()
+            elif time.monotonic() > moved_at_s + UNREAD_S:
+                return
+            await asyncio.sleep(0.01)
 
     def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
         raise TypeError("a blob is not held whole")

@@ -19,6 +19,9 @@ import aiohttp
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.helpers import set_exception
 from aiohttp.http_exceptions import HttpProcessingError
+from aiohttp.http_parser import RawResponseMessage
+
+from wheelsched.executor.blobs import BlobBody
 
 # The size limit for one response header. aiohttp's default of 8 KiB is smaller than some content security policies.
 HEADER_BYTES_MAX: Final = 32 * 1024
@@ -51,7 +54,15 @@ class BoundedResponseHandler(ResponseHandler):
         self.reused_until_s = time.monotonic() + random.uniform(*REUSED_S)
         self.has_received = False  # whether any byte has arrived since the current request got this connection
         self.parse_s = 0.0  # CPU time spent on parsing, until its reader resets this
+        self.blob: BlobBody | None = None  # the current request's body, if that is a blob
         self._heads_bytes = 0
+
+    async def read(self) -> tuple[RawResponseMessage, aiohttp.StreamReader]:
+        """Return the next response. A success waits for the upload, which aiohttp would cut short as soon as the response had ended."""
+        head, body = await super().read()
+        if self.blob is not None and self.transport is not None and 200 <= head.code < 300:
+            await self.blob.finish(self.transport)
+        return head, body
 
     def close(self) -> None:
         """Close the connection, dropping any unsent data. Otherwise a receiver that reads nothing would keep it open for ever."""

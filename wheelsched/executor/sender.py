@@ -72,6 +72,7 @@ class HttpRequestProgress:
     handler: BoundedResponseHandler | None = None
     connected_at_s: float = 0.0
     status: int | None = None
+    blob: BlobBody | None = None
 
     @property
     def is_connected(self) -> bool:
@@ -93,6 +94,7 @@ _PROGRESS: ContextVar[HttpRequestProgress] = ContextVar("progress")
 def _on_connected(handler: BoundedResponseHandler) -> None:
     progress = _PROGRESS.get()
     progress.handler, progress.connected_at_s = handler, time.monotonic()
+    handler.blob = progress.blob
 
 
 class CallbackAddressBlockedError(OSError):
@@ -213,6 +215,7 @@ class CallbackSender:
         headers = self._headers(job, host, now_s)
         signer = Signer(idempotency_key=job.idempotency_key, at_s=int(now_s), secrets=job.signing_secrets)
         body = None if job.target.method in METHODS_WITHOUT_BODY else await self._signed_body(job, signer, progress)
+        progress.blob = body if isinstance(body, BlobBody) else None
         headers.update(signer.headers())
         request = {
             "method": job.target.method,

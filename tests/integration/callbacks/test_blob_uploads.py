@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -19,22 +19,10 @@ from wheelsched.executor.outcomes import CallbackHttpResponse
 from wheelsched.executor.sender import CallbackSender
 
 
-@pytest.mark.slow
-async def test_stuck_uploads_hold_up_no_other_host_and_resume_intact(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blobs, "_READS_MAX", 2)
-    blob = random.Random(1).randbytes(12_000_000)
-    stuck, may_read, are_intact = asyncio.Barrier(3), asyncio.Event(), []
-
+@asynccontextmanager
+async def sending(blob, tmp_path):
     async def download(_request: web.Request) -> web.Response:
         return web.Response(body=blob)
-
-    async def read_later(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer), suppress(ConnectionError, asyncio.IncompleteReadError):
-            await reader.readuntil(b"\r\n\r\n")
-            await stuck.wait()
-            await may_read.wait()
-            are_intact.append(await reader.readexactly(len(blob)) == blob)
-            writer.write(OK)
 
     app, path = web.Application(), str(tmp_path / "node.sock")
     app.router.add_get("/v1/blobs/b", download)
@@ -44,8 +32,50 @@ async def test_stuck_uploads_hold_up_no_other_host_and_resume_intact(tmp_path: P
     sender = CallbackSender(
         allowed=networks(["127.0.0.0/8"]), hosts=CallbackHostSecretCache(""), names=DnsResolver(), blobs=blobs.ExecutorBlobReader(path)
     )
-    async with AsyncExitStack() as stack, sender, Receiver() as healthy, await asyncio.start_server(read_later, "127.0.0.1") as server:
-        stack.push_async_callback(runner.cleanup)
+    try:
+        async with sender:
+            yield sender
+    finally:
+        await runner.cleanup()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reads", [True, False])
+async def test_a_receiver_that_accepts_before_it_reads_gets_the_whole_blob_if_it_wants(tmp_path, monkeypatch, reads):
+    monkeypatch.setattr(blobs, "UNREAD_S", 60 if reads else 0.1)
+    blob, received, has_returned = random.Random(1).randbytes(12_000_000), asyncio.Queue(), asyncio.Event()
+
+    async def accept_first(reader, writer):
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(OK)
+            await (asyncio.sleep(0.1) if reads else has_returned.wait())
+            try:
+                received.put_nowait(reads and await reader.readexactly(len(blob)) == blob)
+            except (ConnectionError, asyncio.IncompleteReadError):
+                received.put_nowait(False)
+
+    async with sending(blob, tmp_path) as sender, await asyncio.start_server(accept_first, "127.0.0.1") as server:
+        response = await sender.call(a_callback(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", payload_ref="b", timeout_s=60))
+        has_returned.set()
+        assert (response, await received.get()) == (CallbackHttpResponse(200, b"ok", "text/plain"), reads)
+
+
+@pytest.mark.slow
+async def test_stuck_uploads_hold_up_no_other_host_and_resume_intact(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(blobs, "_READS_MAX", 2)
+    blob = random.Random(1).randbytes(12_000_000)
+    stuck, may_read, are_intact = asyncio.Barrier(3), asyncio.Event(), []
+
+    async def read_later(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError, asyncio.IncompleteReadError):
+            await reader.readuntil(b"\r\n\r\n")
+            await stuck.wait()
+            await may_read.wait()
+            are_intact.append(await reader.readexactly(len(blob)) == blob)
+            writer.write(OK)
+
+    async with sending(blob, tmp_path) as sender, Receiver() as healthy, await asyncio.start_server(read_later, "127.0.0.1") as server:
         job = a_callback(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", payload_ref="b", timeout_s=600)
         uploads = asyncio.gather(sender.call(job), sender.call(job))
         await stuck.wait()
