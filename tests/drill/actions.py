@@ -27,7 +27,7 @@ from tests.drill.operators import Operator
 from tests.drill.processes import Process
 from tests.drill.record import Event
 from tests.harness.releases import ROOT
-from wheelsched.client import Client, RetryPolicy
+from wheelsched.client import Client, NewJob, RetryPolicy
 from wheelsched.core.errors import JobFinished, NotFound, WheelschedError
 from wheelsched.model.formats import NEWEST_FORMAT
 
@@ -547,6 +547,23 @@ def pause_through_a_frozen_node(scene: Scene) -> None:
     recover(scene)
     new = callback(0, f"{deployment.receiver.url}/0", reference, 0).replace(queue=reference, job_key=None, retry=RETRY)
     scene.operator.enqueue(new, reference, "webhooks")
+
+
+@action("neighbours")
+def keep_the_nodes_busy(scene: Scene) -> None:
+    """Keep the nodes on their beat with a third tenant, and delete it."""
+    deployment, tenant, per_s, seconds = scene.deployment, scene.operator.new_reference("busy"), 200, 40
+    deployment.insist(lambda: deployment.admin.tenants.put(tenant))
+    with Client([node.url for node in deployment.cluster.nodes.values()], token=deployment.admin_token, tenant=tenant) as client:
+        for second in range(seconds):
+            # The caller's own keys spread the jobs over all groups.
+            jobs = [NewJob("unserved", delay_s=1 + number / per_s, idempotency_key=f"{second}-{number}") for number in range(per_s)]
+            with suppress(WheelschedError):
+                client.jobs.create_many(jobs)
+            deployment.pause(0.9)
+    with suppress(NotFound):  # a request that is repeated after a lost response finds the tenant gone
+        deployment.insist(lambda: deployment.admin.tenants.delete(tenant))
+    scene.pause(5, 20)
 
 
 def upgrade(scene: Scene) -> None:
