@@ -24,6 +24,7 @@ from wheelsched.core.urls import URL_VARIABLE
 from wheelsched.outbox import Outbox, Relay
 from wheelsched.worker import init_process, logs, reloader
 from wheelsched.worker.app import App, _access_with, load_app
+from wheelsched.worker.current import dedicated_to_jobs
 from wheelsched.worker.handover import Command
 from wheelsched.worker.monitor import Watchdog, serving
 from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
@@ -95,6 +96,7 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
 
 def _work(app: App, settings: WorkerSettings, options: WorkerOptions, queues: Sequence[str], say: Callable[[str], object]) -> None:
     with ExitStack() as stack:
+        stack.enter_context(dedicated_to_jobs())
         watchdog = stack.enter_context(Watchdog(app, blocked_after_s=options.blocked_after_s))
         if options.monitor is not None:
             stack.enter_context(serving(options.monitor, watchdog, slots=settings.slots))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any, Final, Literal, overload
@@ -17,6 +19,20 @@ from wheelsched.worker.scope import running_job
 
 # Set where a job runs without a scope of its own: in eager mode, or when a test calls a function's task.
 CURRENT: Final[ContextVar[Job[Any] | None]] = ContextVar("wheelsched_current_job", default=None)
+# Not empty while this process does nothing but run jobs. A thread without `_HAS_CONTEXT` was then started by the application.
+_dedications: Final[list[object]] = []
+_HAS_CONTEXT: Final = ContextVar("wheelsched_has_context", default=False)
+
+
+@contextmanager
+def dedicated_to_jobs() -> Iterator[None]:
+    """Declare that this process is only a worker, unlike a web server that also runs one."""
+    _dedications.append(token := _HAS_CONTEXT.set(True))
+    try:
+        yield
+    finally:
+        _dedications.pop()
+        _HAS_CONTEXT.reset(token)
 
 
 @overload
@@ -28,10 +44,15 @@ def current_job(*, or_local: bool = False) -> Job[Any] | None:
 
     Args:
         or_local: Outside any job, return a new local one, so that a function with steps can also be called in place. Its steps always
-            run, and nothing is stored.
+            run, and nothing is stored. In a thread that a handler has started, this raises RuntimeError, because a retry would get
+            another idempotency key.
     """
     job = CURRENT.get() or running_job()
-    return local_job(local_claim(NewJob("local"))) if job is None and or_local else job
+    if job is not None or not or_local:
+        return job
+    if _dedications and not _HAS_CONTEXT.get():
+        raise RuntimeError("this thread belongs to no job; pass the job to it, or call its function with contextvars.copy_context().run")
+    return local_job(local_claim(NewJob("local")))
 
 
 def local_job(claimed: ClaimedJob) -> Job[Any]:

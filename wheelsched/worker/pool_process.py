@@ -26,6 +26,7 @@ from wheelsched import tracing
 from wheelsched.client.access import AccessOptions
 from wheelsched.core.job_logs import fitted
 from wheelsched.worker import log_capture, logs, soft_timeout, system
+from wheelsched.worker.current import dedicated_to_jobs
 from wheelsched.worker.failures import with_origin
 from wheelsched.worker.hooks import HookReference, Hooks
 from wheelsched.worker.job import Job
@@ -196,7 +197,7 @@ def main(connected: socket.socket) -> None:
     threading.Thread(target=_exit_with_parent, name="wheelsched parent watch", daemon=True).start()
     connection = _Connection(connected)
     # A service manager may signal every process of the worker, but the worker decides when this one stops.
-    with system.handling_shutdown_signals(lambda _number, _frame: None):
+    with system.handling_shutdown_signals(lambda _number, _frame: None), dedicated_to_jobs():
         if (setup := connection.receive()) is None:
             return
         try:
