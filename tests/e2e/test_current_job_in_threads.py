@@ -27,7 +27,7 @@ def handle(job):
 
 
 app.task("thread")(handle)
-app.task("process", )(handle)
+app.task("process", processes=True)(handle)
 """
 
 
