@@ -410,6 +410,19 @@ def test_a_cold_shutdown_returns_only_tasks_that_may_run_again(shop, client):
     assert [jobs_of(client, result)[0].status for result in (ordinary, late)] == ["DEAD", "QUEUED"]
 
 
+def test_tasks_that_finish_during_a_soft_shutdown_have_succeeded(node, client, tmp_path):
+    with Shop(broker_url(node.url), tmp_path, worker_soft_shutdown_timeout=10) as shop:
+        worker = shop.start_worker(concurrency=3)
+        results = [shop.send("hold", "ordinary"), shop.send("hold_late", "late"), shop.send("hold_late", "endless")]
+        shop.wait_for_runs("ordinary", "late", "endless")
+        wait_for(lambda: len((shop.app.control.inspect([worker.name], timeout=WAIT_S).active() or {}).get(worker.name, ())) == 3)
+        worker.send_signal(signal.SIGQUIT)
+        wait_for(lambda: "Soft Shutdown" in shop.log())
+        shop.let_go("ordinary", "late")
+        worker.wait(WAIT_S)
+        assert [jobs_of(client, result)[0].status for result in results] == ["SUCCEEDED", "SUCCEEDED", "QUEUED"]
+
+
 def test_two_workers_share_a_concurrency_limit_and_both_get_a_broadcast_task(shop, client):
     client.queues.set("celery", max_concurrency=2)
     workers = [shop.start_worker("--prefetch-multiplier", "1", pool="threads", concurrency=4) for _ in range(2)]

@@ -150,9 +150,11 @@ class Execution:
         """Report the task's outcome. `error` is None if it returned."""
         request, delivery = self.request, self.delivery
         self._end()
+        # A soft shutdown also cancels the tasks that have finished during it, because Celery reads their results only afterwards.
+        is_cancelled = request._already_cancelled and not isinstance(error, Retry | Ignore | None) and not self._is_expected
         if request._already_revoked or (self._is_killed and not state.should_terminate):
             self._leases.complete(delivery, "cancelled")
-        elif request._already_cancelled or self._is_killed or (state.should_terminate and isinstance(error, WorkerLostError)):
+        elif is_cancelled or self._is_killed or (state.should_terminate and isinstance(error, WorkerLostError)):
             self.interrupt()
         elif error is None:
             self._leases.complete(delivery, "succeeded")
