@@ -17,6 +17,9 @@ CARD: Final = "4242424242424242"
 ROUNDING_S: Final = 0.002
 # The example's handlers end a job with these on purpose.
 _OWN_FATAL_ERRORS: Final = re.compile("TransferFailed|InvoicesMissing")
+_RETRY_OVER_QUOTA: Final = re.compile(
+    r"celery\.exceptions\.Reject: .*wheelsched rejected the request: .*(its limit|max_pending|creates_per_s)"
+)
 _ACKNOWLEDGING_QUEUES: Final = ("transfer", "celery")
 # A deployment or a failed node makes a job time out two or three times at most. This many timeouts mean that the machine is overloaded.
 OVERLOAD_TIMEOUTS: Final = 6
@@ -192,6 +195,8 @@ def dead_letters_are_deserved(evidence: Evidence) -> Iterator[Finding]:
         is_lost = death.queue in _ACKNOWLEDGING_QUEUES and death.error.startswith("worker_lost")
         # A monthly run enqueues jobs, so an operator's quota can fail all its attempts.
         is_over_quota = death.queue == "months" and "quota" in death.error.lower()
+        # A Celery task's retry is a new job, and Celery gives the task up if a quota rejects that.
+        is_over_quota |= death.queue == "celery" and _RETRY_OVER_QUOTA.match(death.error) is not None
         # docs/guarantees.md warns that a single attempt can be used up by any one failure.
         is_unlucky = death.max_attempts == 1 or (death.timeouts or 0) >= OVERLOAD_TIMEOUTS
         if not (has_faulty_handler or is_lost or is_over_quota or is_unlucky or _OWN_FATAL_ERRORS.search(errors)):
