@@ -75,6 +75,7 @@ VIOLATIONS = [
     (6, "a correct handler's job died in invoices", [dead()], []),
     (6, "a correct handler's job died in invoices", [dead(error="TimedOut", timeouts=5)], []),
     (6, "a correct handler's job died in invoices", [dead(error="worker_lost: the lease expired")], []),
+    (6, "a correct handler's job died in celery", [dead(queue="celery", error="celery.exceptions.Reject: no response")], []),
     (6, "a correct handler's job died in invoices", [dead(error="QuotaExceeded")], []),
     (6, "a correct handler's job died in invoices", [event("fault", 20, fault=faults.BUG), event("redriven"), started(30, 3), dead()], []),
     (7, "card number in a job log", [event("log", text=f"charging card {CARD}")], []),
@@ -100,6 +101,7 @@ ALLOWED = {
     "a shutdown that uses no attempt": [event("released", 20), started(30, 2), started(40, 3)],
     "a redrive": [event("fault", 20, fault=faults.BUG), started(30, 3), dead(), event("redriven"), started(40, 4)],
     "an error after an acknowledgement": [event("ended", 20, outcome="raised"), *ACKNOWLEDGED_TWICE],
+    "a retry over a quota": [dead(queue="celery", error="celery.exceptions.Reject: wheelsched rejected the request: its limit is 1")],
     "acknowledged work whose worker was lost": [dead(queue="transfer", error="worker_lost: the lease expired")],
 }
 
