@@ -58,6 +58,7 @@ def run_airflow(folder):
         "AIRFLOW_HOME": str(folder),
         "AIRFLOW__CORE__EXECUTOR": "CeleryExecutor",
         "AIRFLOW__CORE__LOAD_EXAMPLES": "false",
+        "AIRFLOW__WORKERS__EXECUTION_API_TIMEOUT": "60",  # Its own API server is slow to warm up on a busy machine.
         "AIRFLOW__CELERY__RESULT_BACKEND": f"db+sqlite:///{folder}/results.db",
     }
 
