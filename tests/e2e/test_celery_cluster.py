@@ -30,7 +30,8 @@ def cluster(tmp_path):
 
 def publish_from_a_new_process(shop, name, size):
     """Give a forked process one second to publish, as Airflow does. What it learns about the nodes ends with it."""
-    process = multiprocessing.get_context("fork").Process(target=shop.send, args=("nap", "x" * size, 0.2), kwargs={"task_id": name})
+    task = ("measure", "x" * size) if size else ("nap", name, 0.2)
+    process = multiprocessing.get_context("fork").Process(target=shop.send, args=task, kwargs={"task_id": name})
     process.start()
     process.join(1)
     process.kill()
@@ -38,7 +39,7 @@ def publish_from_a_new_process(shop, name, size):
     return process.exitcode == 0
 
 
-@pytest.mark.parametrize("size", [10, 200_000])
+@pytest.mark.parametrize("size", [0, 200_000])
 def test_no_task_fails_while_any_one_node_is_frozen(cluster, tmp_path, size):
     with Shop(broker_url(*cluster.urls), tmp_path, broker_transport_options={}, task_time_limit=3) as shop, Client(cluster.urls) as client:
         shop.start_worker("-E")
