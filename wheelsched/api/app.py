@@ -88,7 +88,13 @@ class Api:
         self.counters = RequestMetrics([(route.method, route.path) for route in ROUTES])
         self._forwarder = RequestForwarder(node)
         self.shared = SharedHttpHandlerState(
-            node.clock, self.counters, openapi.document, node.access, node.metrics.call_turn.observe, self._forwarder.subrequest
+            node.clock,
+            self.counters,
+            openapi.document,
+            node.access,
+            node.replicas.is_saturated,
+            node.metrics.call_turn.observe,
+            self._forwarder.subrequest,
         )
         self._forwarder.serve(self.shared)
         self._origins = OriginPolicy(node.settings.http, checks_host=node.access.is_open)

@@ -15,7 +15,7 @@ from tests.harness.http import Body, call, open_api
 from tests.harness.node import DirectNode
 from tests.harness.serving import NOW_MS, ServedNode, serving
 from wheelsched.api import app, server
-from wheelsched.api.context.fair_queue import HOLD_S_MAX, ITEMS_MAX, RequestCategory
+from wheelsched.api.context.fair_queue import HOLD_S_MAX, ITEMS_MAX, SATURATED_ITEMS, RequestCategory
 from wheelsched.api.routes import ROUTES
 from wheelsched.cluster.routing.router import CALL_MS
 
@@ -120,8 +120,18 @@ async def test_completions_in_a_claim_are_applied_while_the_claim_waits_for_its_
         assert not claim.done()
         (ended,) = (await call(api.node, "GET", "/v1/jobs"))["jobs"]
         assert ended["status"] == "SUCCEEDED"
-        api.shared.claim_queue.leave(2 * ITEMS_MAX)
+        api.shared.claim_queue.leave("other", 2 * ITEMS_MAX)
         assert await claim == {"jobs": [], "results": [{"status": 200, "job_id": job["job_id"], "job_status": "SUCCEEDED"}]}
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("other_tenant", [None, "acme"])
+async def test_a_saturated_node_holds_back_a_flood_only_if_it_has_other_tenants(other_tenant):
+    async with node_with_a_running_job() as (api, _):
+        await call(api.node, "PUT", f"/v1/tenants/{other_tenant or 'default'}", {})
+        api.node.replicas._saturated_until_ms = api.node.clock.mono_ms() + 1_000
+        held = {lane for lane, queue in api.shared.lanes.items() if not all(queue.enter("default", SATURATED_ITEMS) for _ in range(2))}
+        assert held == ({RequestCategory.WORK, RequestCategory.COMPLETIONS} if other_tenant else set())
 
 
 @pytest.mark.virtual_time
@@ -133,7 +143,7 @@ async def test_a_small_claim_does_not_wait_behind_an_excess_of_creates():
         async with asyncio.timeout(1):
             (job,) = (await call(api.node, "POST", "/v1/queues/mail:claim", {"max": 100}))["jobs"]
         assert job["job_id"] == waiting["job_id"] and not create.done()
-        api.shared.work_queue.leave(2 * ITEMS_MAX)
+        api.shared.work_queue.leave("other", 2 * ITEMS_MAX)
         await create
 
 

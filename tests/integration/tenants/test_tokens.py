@@ -308,7 +308,7 @@ async def test_a_call_that_waits_for_its_turn_has_none_without_its_token(tmp_pat
             await asyncio.sleep(0)
         await callers.node.while_running(callers.node.node.tenants.revoke_token("", token["token_id"]))
         assert not waiting.done()
-        turns.leave(2 * ITEMS_MAX)
+        turns.leave("bolt", 2 * ITEMS_MAX)
         assert (await waiting).status == 401
 
 

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from wheelsched.api.context.fair_queue import ALONE_AFTER_S, FairRequestQueue
+from wheelsched.api.context.fair_queue import ALONE_AFTER_S, HOLD_S_MAX, SATURATED_ITEMS, FairRequestQueue
 from wheelsched.api.routes import ROUTES
 
 pytestmark = pytest.mark.virtual_time
@@ -18,7 +18,8 @@ class Node:
     """Does ten items in a millisecond, one call after the other."""
 
     def __init__(self, **weights: int) -> None:
-        self.turns = FairRequestQueue(lambda tenant: weights.get(tenant, 1), items_max=1_000)
+        self.is_saturated = False
+        self.turns = FairRequestQueue(lambda tenant: weights.get(tenant, 1), items_max=1_000, is_saturated=lambda: self.is_saturated)
         self.done: Counter[str] = Counter()
         self._loop = asyncio.Lock()
 
@@ -30,7 +31,7 @@ class Node:
                 await asyncio.sleep(size / 10_000)
             self.done[tenant] += size
         finally:
-            self.turns.leave(size)
+            self.turns.leave(tenant, size)
 
     async def flood(self, tenant: str, size: int) -> None:
         while True:
@@ -101,5 +102,47 @@ async def test_a_tenant_that_is_alone_has_twice_the_room_until_another_calls() -
     assert [turns.enter("a", 1_000) for _ in range(2)] == [True, False]
     await asyncio.sleep(ALONE_AFTER_S)
     assert [turns.enter("a", 1_000) for _ in range(2)] == [True, False]
-    turns.leave(1_000)
+    turns.leave("a", 1_000)
     assert [turns.enter(tenant, 1) for tenant in "ba"] == [False, False]
+
+
+@pytest.mark.parametrize(("size", "weight"), [(1, 1), (10, 1), (100, 1), (100, 1_000)])
+async def test_on_a_saturated_node_a_request_waits_for_only_a_few_items_of_a_flood(size: int, weight: int) -> None:
+    node = Node(flood=weight)
+    node.is_saturated = True
+    flooding = asyncio.ensure_future(flooded(node, {"flood": (3_000 // size, size)}, 2))
+    await asyncio.sleep(1.5)
+    for _ in range(20):
+        before = node.done["flood"]
+        await node.call("other", 1)
+        assert node.done["flood"] - before <= SATURATED_ITEMS
+    await flooding
+    assert node.turns._in_flight_of == {}
+
+
+@pytest.mark.parametrize("sizes", [*itertools.product((10, 100, 1_000), repeat=2)], ids=str)
+async def test_weights_still_divide_a_saturated_node(sizes: tuple[int, int]) -> None:
+    node = Node(small=1, large=3)
+    node.is_saturated = True
+    await flooded(node, {"small": (3_000 // sizes[0], sizes[0]), "large": (3_000 // sizes[1], sizes[1])}, 20)
+    assert node.done["large"] / node.done["small"] == pytest.approx(3, rel=0.05)
+    assert node.done.total() > 0.98 * 200_000
+
+
+async def test_a_request_that_hangs_on_a_saturated_node_does_not_block_its_tenant() -> None:
+    turns = FairRequestQueue(lambda _: 1, is_saturated=lambda: True)
+    await turns.take("a", SATURATED_ITEMS)
+    assert turns.try_take("a", 1) is None
+    async with asyncio.timeout(2 * HOLD_S_MAX):
+        await turns.take("a", 1)
+
+
+async def test_several_floods_together_keep_little_in_flight_on_a_saturated_node() -> None:
+    node = Node()
+    node.is_saturated = True
+    flooding = asyncio.ensure_future(flooded(node, dict.fromkeys("abc", (30, 100)), 2))
+    await asyncio.sleep(1.5)
+    before = node.done.total()
+    await node.call("other", 1)
+    assert node.done.total() - before <= 3 * SATURATED_ITEMS + 1
+    await flooding

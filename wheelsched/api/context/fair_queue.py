@@ -4,6 +4,9 @@ All requests share one event loop. Without a limit, a tenant that sends batches 
 single job behind all of them. So a node processes only a limited number of items at once. Further requests wait, and deficit round robin
 over the tenants (Shreedhar and Varghese, 1995) picks the next one. Below the limit, nothing waits and admission is just a counter.
 
+Admitted work is applied in order of arrival, so whatever exceeds the node's speed waits in front of every tenant's next log entry. While
+the node is *saturated* in that way, the tenant with the most in flight for its weight is held back here, where it delays nobody else.
+
 **Probes, heartbeats and completions never wait behind other work.** A late probe gets the node killed, and a late heartbeat or
 completion makes a job run twice. Three measures ensure this, and `tests/integration/http/test_urgent_requests.py` checks them for every
 route:
@@ -34,6 +37,9 @@ ITEMS_MAX: Final = 1_000
 # A tenant that has been the only caller for this long may have twice as many items in flight. That fills the log entries, and raises
 # throughput by an eighth.
 ALONE_AFTER_S: Final = 1.0
+# A saturated node holds back a tenant only from this many items in flight. That makes the log entries smaller, which costs the tenant up
+# to a third of its throughput.
+SATURATED_ITEMS: Final = 100
 # The number of items that a tenant of weight 1 is credited in each round.
 QUANTUM: Final = 100
 # Receiving, replicating and storing this many bytes costs about as much as one small job.
@@ -66,10 +72,10 @@ class FairQueueSlot:
     slot for `HOLD_S_MAX` while others wait.
     """
 
-    __slots__ = ("_queue", "began_s", "size")
+    __slots__ = ("_queue", "began_s", "size", "tenant")
 
-    def __init__(self, queue: FairRequestQueue, size: int, began_s: float) -> None:
-        self._queue, self.size, self.began_s = queue, size, began_s
+    def __init__(self, queue: FairRequestQueue, tenant: str, size: int, began_s: float) -> None:
+        self._queue, self.tenant, self.size, self.began_s = queue, tenant, size, began_s
 
     def __enter__(self) -> None:
         ON_WAIT_FOR_LEADER.set(self.end)
@@ -91,6 +97,7 @@ class FairRequestQueue:
         weight: Returns a tenant's relative share of the capacity while tenants compete.
         items_max: The most items in flight.
         free_items_max: Requests with at most this many items never wait.
+        is_saturated: Returns whether `SATURATED_ITEMS` applies, because the node is receiving more work than it can apply.
         on_waited_s: Called with the time that a request spent waiting.
     """
 
@@ -100,6 +107,7 @@ class FairRequestQueue:
         *,
         items_max: int = ITEMS_MAX,
         free_items_max: int = 0,
+        is_saturated: Callable[[], bool] = lambda: False,
         on_waited_s: Callable[[float], None] = lambda _: None,
     ) -> None:
         self._free_items_max = free_items_max
@@ -108,10 +116,13 @@ class FairRequestQueue:
         self._weight = weight
         self._on_waited_s = on_waited_s
         self._items_max = items_max
+        self._is_saturated = is_saturated
         self._in_flight = 0
+        self._in_flight_of: dict[str, int] = {}  # by tenant
         self._last_tenant, self._alone_from_s = "", 0.0
         # The tenants that have waiting requests, in round-robin order. The first is being served.
         self._waiting: dict[str, deque[_Waiting]] = {}
+        self._held_back: dict[str, deque[_Waiting]] = {}  # the tenants that wait for their own requests instead of a turn
         self._credit: dict[str, int] = {}  # items that each tenant may still start in this round
 
     @cached_property
@@ -121,25 +132,25 @@ class FairRequestQueue:
     def try_take(self, tenant: str, size: int) -> FairQueueSlot | None:
         """Return a slot for `size` items, or None if the request would have to wait."""
         if size <= self._free_items_max:
-            return FairQueueSlot(self, 0, 0.0)
-        return self._hold(size) if self.enter(tenant, size) else None
+            return FairQueueSlot(self, tenant, 0, 0.0)
+        return self._hold(tenant, size) if self.enter(tenant, size) else None
 
     async def take(self, tenant: str, size: int) -> FairQueueSlot:
         """Wait for a slot for `size` items, and return it."""
         slot = self.try_take(tenant, size)
         if slot is None:
             await self.wait(tenant, size)
-            slot = self._hold(size)
+            slot = self._hold(tenant, size)
         return slot
 
     def end(self, slot: FairQueueSlot) -> None:
         """Release a slot, unless it has been released already."""
         if slot in self._held:
             del self._held[slot]
-            self.leave(slot.size)
+            self.leave(slot.tenant, slot.size)
 
-    def _hold(self, size: int) -> FairQueueSlot:
-        slot = FairQueueSlot(self, size, self._loop.time())
+    def _hold(self, tenant: str, size: int) -> FairQueueSlot:
+        slot = FairQueueSlot(self, tenant, size, self._loop.time())
         self._held[slot] = None
         return slot
 
@@ -148,7 +159,7 @@ class FairRequestQueue:
         latest_s = self._loop.time() - HOLD_S_MAX
         for slot in [*takewhile(lambda held: held.began_s <= latest_s, self._held)]:
             self.end(slot)
-        self._overdue_timer = self._loop.call_later(HOLD_S_MAX / 8, self._end_overdue) if self._waiting else None
+        self._overdue_timer = self._loop.call_later(HOLD_S_MAX / 8, self._end_overdue) if self._waiting or self._held_back else None
 
     def enter(self, tenant: str, size: int) -> bool:
         """Try to admit a request of `size` items without waiting, and return whether it was admitted.
@@ -157,10 +168,22 @@ class FairRequestQueue:
         """
         if tenant != self._last_tenant:
             self._last_tenant, self._alone_from_s = tenant, self._loop.time() + ALONE_AFTER_S
-        if self._waiting or not self._has_capacity(size):
+        if self._waiting or tenant in self._held_back or not self._has_capacity(size) or self._has_its_share(tenant):
             return False
-        self._in_flight += size
+        self._add(tenant, size)
         return True
+
+    def _add(self, tenant: str, size: int) -> None:
+        self._in_flight += size
+        self._in_flight_of[tenant] = self._in_flight_of.get(tenant, 0) + size
+
+    def _has_its_share(self, tenant: str) -> bool:
+        """Return whether the node is saturated, and no other busy tenant has more in flight for its weight."""
+        own = self._in_flight_of.get(tenant, 0)
+        if own < SATURATED_ITEMS or not self._is_saturated():
+            return False
+        share = own / self._weight(tenant)
+        return all(items <= URGENT_ITEMS_MAX or items / self._weight(other) <= share for other, items in self._in_flight_of.items())
 
     async def pass_through(self, tenant: str, size: int) -> None:
         """Wait for the tenant's turn in the queue, but keep no capacity afterwards.
@@ -169,17 +192,21 @@ class FairRequestQueue:
         """
         if not self.enter(tenant, size):
             await self.wait(tenant, size)
-        self.leave(size)
+        self.leave(tenant, size)
 
-    def leave(self, size: int) -> None:
+    def leave(self, tenant: str, size: int) -> None:
         """Release the capacity of an admitted request, and admit waiting requests that now fit."""
         self._in_flight -= size
+        if left := self._in_flight_of.pop(tenant, 0) - size:
+            self._in_flight_of[tenant] = left
+        if tenant in self._held_back:
+            self._waiting[tenant] = self._held_back.pop(tenant)
         if self._waiting:
             self._admit_waiting()
 
     @property
     def waiting_count(self) -> int:
-        return sum(map(len, self._waiting.values()))
+        return sum(map(len, (*self._waiting.values(), *self._held_back.values())))
 
     def _has_capacity(self, size: int) -> bool:
         """Return whether `size` more items fit. A request that exceeds the whole limit fits when nothing else is in flight."""
@@ -191,10 +218,9 @@ class FairRequestQueue:
     async def wait(self, tenant: str, size: int) -> None:
         """Queue a request of `size` items, and return once it has been admitted."""
         slot: asyncio.Future[None] = self._loop.create_future()
-        if tenant not in self._waiting:
-            self._waiting[tenant] = deque()
-            self._credit[tenant] = 0
-        self._waiting[tenant].append((size, slot))
+        self._credit.setdefault(tenant, 0)
+        (self._held_back.get(tenant) or self._waiting.setdefault(tenant, deque())).append((size, slot))
+        self._admit_waiting()
         since_s = time.monotonic()
         if self._overdue_timer is None:
             self._end_overdue()
@@ -203,7 +229,7 @@ class FairRequestQueue:
             self._on_waited_s(time.monotonic() - since_s)
         except asyncio.CancelledError:
             if slot.done() and not slot.cancelled():
-                self._in_flight -= size  # the request was cancelled just after it was admitted
+                self.leave(tenant, size)  # the request was cancelled just after it was admitted
             self._admit_waiting()
             raise
 
@@ -225,7 +251,10 @@ class FairRequestQueue:
                 continue
             if not self._has_capacity(size):
                 return
+            if len(self._waiting) == 1 and self._has_its_share(tenant):  # while several wait, their credit decides
+                self._held_back[tenant] = self._waiting.pop(tenant)
+                continue
             requests.popleft()
             self._credit[tenant] -= size
-            self._in_flight += size
+            self._add(tenant, size)
             slot.set_result(None)

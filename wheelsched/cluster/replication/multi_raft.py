@@ -304,6 +304,10 @@ class MultiRaft:
         """
         return self._is_alone
 
+    def is_saturated(self) -> bool:
+        """Return whether committed entries have lately had to wait to be applied."""
+        return self._clock.mono_ms() < self._saturated_until_ms
+
     @property
     def inbox_count(self) -> int:
         return self._inboxes.count

@@ -306,6 +306,10 @@ class AccessControl:
         row = self._tenants.get(tenant)
         return 1 if row is None else row.weight
 
+    @property
+    def has_several_tenants(self) -> bool:
+        return len(self._tenants) > (DEFAULT in self._tenants)
+
     def tenants(self) -> dict[str, TenantRow]:
         """Return all tenants by name, including those that are being deleted."""
         return {DEFAULT: TenantRow(), **self._tenants}
