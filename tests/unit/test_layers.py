@@ -309,8 +309,8 @@ def test_the_architecture_page_shows_these_layers() -> None:
     assert not [name for name in PACKAGES if f"`{name}`" not in ARCHITECTURE.read_text(encoding="utf-8")]
 
 
-def test_every_function_on_the_call_paths_of_the_architecture_page_exists() -> None:
-    section = ARCHITECTURE.read_text(encoding="utf-8").split("### Call paths")[1].split("\n## ")[0]
+def test_every_function_on_the_call_paths_of_the_code_tour_exists() -> None:
+    section = (ROOT.parent / "docs/contributing/code-tour.md").read_text(encoding="utf-8").split("## Call paths")[1].split("\n## ")[0]
     named = re.findall(r"`(\w+)\.(?!py`)(\w+)`", section)
     defined = {
         (owner.name if isinstance(owner, ast.ClassDef) else file.stem, node.name)
