@@ -23,3 +23,11 @@ def slow(job):
     job.acknowledge_blocking()
     charge(job.payload)
     raise SoftTimeout  # A real deadline could strike before the acknowledgement on a busy machine.
+
+
+@app.task("refused", soft_timeout_s=600)
+def refused(job):
+    job.acknowledge_blocking()
+    if job.attempt == 1:
+        raise ConnectionRefusedError
+    return job.attempt

@@ -81,7 +81,7 @@ def in_main_thread(signs: Signs) -> Iterator[None]:
         yield
     finally:
         try:
-            signs.take_soft_timeout()
+            signs.soft_deadline_ms = None
         finally:
             timer.cancel()
             timer.join()

@@ -230,6 +230,19 @@ async def test_a_pool_process_does_not_repeat_such_work_either(tmp_path, queue, 
     assert (charges.read_text(), failed.value.job.last_error["type"]) == ("charged\n", error_type)
 
 
+@pytest.mark.slow
+async def test_a_pool_process_retries_an_acknowledged_attempt_that_fails_before_its_soft_timeout():
+    app = unsaved_work.app
+    async with served() as (server, client, _):
+        job = await client.jobs.create("refused", retry={"max_attempts": 2, "max_backoff_s": 0, "initial_backoff_s": 0})
+        run = asyncio.create_task(app.serve(url=server.url))
+        try:
+            assert (await client.jobs.wait(job, timeout_s=120)).result == 2
+        finally:
+            app.stop()
+            await run
+
+
 @pytest.mark.parametrize(
     ("old", "args", "kwargs"),
     [(lambda order: "old", [1], {"locale": "de"}), (lambda order: "old", [1, "de"], {}), (lambda order, locale: "old", [1], {})],
