@@ -138,7 +138,7 @@ def end_of(token: str, future: Future[Any], reason: StopReason | None, *, timeou
     error = CancelledError() if future.cancelled() else future.exception()
     if error is None:
         return succeeded(token, future.result())
-    stopped = isinstance(error, CancelledError | Stopped | WorkerProcessDied)
+    stopped = isinstance(deciding_error(error), CancelledError | Stopped | WorkerProcessDied)
     if reason is StopReason.CANCEL:
         return Completion(token, "cancelled", error=None if stopped else failed(token, error).error)
     if stopped and reason is StopReason.SHUTDOWN:
@@ -156,7 +156,7 @@ def deciding_error(error: BaseException) -> BaseException:
     for member in members:
         if isinstance(member, Fatal):
             return member
-    return members[0] if all(isinstance(member, Retry | Snooze) for member in members) else error
+    return members[0] if all(isinstance(member, Retry | Snooze | Stopped) for member in members) else error
 
 
 def is_failure(completion: Completion) -> bool:

@@ -306,6 +306,28 @@ def test_the_exceptions_in_a_task_group_decide_about_a_retry(node, errors, retry
     assert (end.status, end.retry_after_s) == (status, retry_after_s)
 
 
+async def test_a_shutdown_that_stops_a_task_group_uses_no_attempt():
+    async with served() as (server, client, _):
+        app, started, loop = App(server.url, wait_s=0.1, grace_s=0), asyncio.Event(), asyncio.get_running_loop()
+
+        async def work(job):
+            loop.call_soon_threadsafe(started.set)
+            while True:
+                job.raise_if_stopped()
+                await asyncio.sleep(0.005)
+
+        async def work_twice(job):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(work(job))
+                group.create_task(work(job))
+
+        app.task("q")(lambda job: asyncio.run(work_twice(job)))
+        job = await client.jobs.create("q", retry={"max_attempts": 1})
+        async with working(app):
+            await started.wait()
+        assert (await client.jobs.get(job.job_id)).status == "QUEUED"
+
+
 @pytest.mark.parametrize("kind", ["async", "plain"])
 def test_a_step_of_the_type_bytes_is_saved_and_resumed(node, kind):
     app, seen = App(retry={"max_attempts": 2}), []
