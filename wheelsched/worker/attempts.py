@@ -33,7 +33,7 @@ from wheelsched.worker.leftovers import Leftovers
 from wheelsched.worker.links import LOG_INTERVAL_S, ClientLink
 from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, end_of, is_failure, timed_out
 from wheelsched.worker.reporter import Answer, Reporter
-from wheelsched.worker.retry_rules import without_repeating
+from wheelsched.worker.retry_rules import for_unsaved_step, without_repeating
 from wheelsched.worker.settings import WorkerSettings
 from wheelsched.worker.task import SERVER_TIMEOUT_S, Kind, Task
 
@@ -342,6 +342,8 @@ class Attempts:
         claimed = attempt.claimed
         if isinstance(end, Postponement):
             end = without_repeating(end, attempt.job, future.exception())
+        elif end is GiveBack.RELEASE:
+            end = for_unsaved_step(Completion(claimed.lease_token, "retryable_failure"), attempt.job) or end
         if isinstance(end, Postponement) and await self._postpone(attempt, end):
             tracing.processed("released")
             self.forget(claimed.lease_token)

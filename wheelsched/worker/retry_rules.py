@@ -46,12 +46,18 @@ def without_repeating(end: Completion, job: Job[Any], error: BaseException | Non
     is_acknowledged = job._signs.is_acknowledged and not isinstance(end, Postponement)
     if is_acknowledged and (error is None or job.timed_out or isinstance(error, _CUT_SHORT) or _follows_interruption(error, job)):
         return worker_lost(end)
-    if (checkpoints := job._checkpoints) is not None:
-        if checkpoints.unsaved_steps:
-            return not_saved(end, f"the result of step {min(checkpoints.unsaved_steps)[:100]!r}")
-        if is_acknowledged and checkpoints.has_unsaved_state and is_failure(end):
-            return not_saved(end, "the checkpoint")
+    if (fatal := for_unsaved_step(end, job)) is not None:
+        return fatal
+    if is_acknowledged and job._checkpoints is not None and job._checkpoints.has_unsaved_state and is_failure(end):
+        return not_saved(end, "the checkpoint")
     return end
+
+
+def for_unsaved_step(end: Completion, job: Job[Any]) -> Completion | None:
+    """Return the fatal failure that replaces `end` if a step has run whose result could not be saved. Otherwise return None."""
+    if job._checkpoints is None or not job._checkpoints.unsaved_steps:
+        return None
+    return not_saved(end, f"the result of step {min(job._checkpoints.unsaved_steps)[:100]!r}")
 
 
 def _follows_interruption(error: BaseException, job: Job[Any]) -> bool:

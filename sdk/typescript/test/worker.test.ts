@@ -198,6 +198,20 @@ test("checkpoints carry growing numbers, and a resent one keeps its number", asy
   assert.ok(first >= 1);
 });
 
+test("a shutdown does not repeat a step whose result cannot be saved", async (t) => {
+  let hasCharged = false;
+  const handler: Handler = async (job, signal) => {
+    await job.step("charge", () => ({ toJSON: () => assert.fail("not JSON") })).catch(() => {});
+    hasCharged = true;
+    await new Promise((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
+  };
+  const { worker, outcomes, requests } = await work(t, [{}], handler, { graceS: 0 });
+  await until(() => hasCharged);
+  await worker.close();
+  assert.ok(!requests.some(({ path }) => path.endsWith(":release")));
+  assert.equal((await outcomes())[0]?.error?.type, "CheckpointNotSaved");
+});
+
 test("children and upstream results are read with the attempt's lease", async (t) => {
   const body = { tasks: { a: { job_id: "a", status: "SUCCEEDED" } }, result: 7, jobs: [{ result: 8 }], next_cursor: null };
   const intercept = ({ method, headers }: Received) =>

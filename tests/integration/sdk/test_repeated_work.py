@@ -126,6 +126,24 @@ async def test_a_snooze_does_not_repeat_a_step_whose_result_cannot_be_saved(coun
         assert charges == [1]
 
 
+async def test_a_shutdown_does_not_repeat_a_step_whose_result_cannot_be_saved():
+    async with served() as (server, client, _):
+        app, has_charged = App(server.url, wait_s=0.1, grace_s=0), asyncio.Event()
+
+        @app.task("q")
+        async def handle(job):
+            with suppress(TypeError):
+                await job.step("charge", object)
+            has_charged.set()
+            await asyncio.Event().wait()
+
+        job = await client.jobs.create("q")
+        async with working(app):
+            await has_charged.wait()
+        job = await client.jobs.get(job.job_id)
+        assert job.status == "DEAD" and job.last_error["type"] == "CheckpointNotSaved"
+
+
 def test_a_step_that_raises_or_is_saved_on_a_second_try_is_still_retried(node):
     app, calls = App(), []
 

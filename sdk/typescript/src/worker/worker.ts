@@ -302,8 +302,9 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     const { token, job, stopReason, isAcknowledged } = attempt;
     const finalLog = (hasFailed: boolean) => (this.#sendsLog(attempt, hasFailed) ? attempt : undefined);
     // Running the job again would repeat a step whose result was not saved.
-    const isSnooze = error instanceof Snooze && !attempt.checkpoints?.unsavedSteps.size;
-    if (stopReason === "shutdown" && !isDeliberate(error)) {
+    const mayRunAgain = !attempt.checkpoints?.unsavedSteps.size;
+    const isSnooze = error instanceof Snooze && mayRunAgain;
+    if (stopReason === "shutdown" && !isDeliberate(error) && mayRunAgain) {
       void this.#release(token, { logOf: finalLog(isAcknowledged) });
     } else if (isSnooze && !error.count && stopReason !== "cancelled") {
       const delayS = Math.max(error.afterS, isAcknowledged ? SNOOZE_S_MIN : 0);
