@@ -65,9 +65,10 @@ def apply_hooks(hooks: Sequence[EnqueueHook], new: NewJob, repair: Callable[[New
         return new
     # A hook that has changed a step's payload itself must not get that payload a second time.
     untouched = {name for name, step in new.tasks.items() if name in given and step.get("payload") is given[name].get("payload")}
-    steps = {name: _hooked_step(hooks, new, step) if name in untouched else step for name, step in new.tasks.items()}
+    steps = {name: _hooked_step(hooks, name, step, labels) if name in untouched else step for name, step in new.tasks.items()}
     if new.payload is not payload:  # A step without a payload gets the flow's, but not the labels that decoding it may need.
-        steps |= {name: _with_labels(step, changed_labels(labels, new)) for name, step in steps.items() if "payload" not in step}
+        inheriting = {name: step for name, step in steps.items() if "payload" not in step and not step.get("payload_ref")}
+        steps |= {name: _with_labels(step, changed_labels(labels, new)) for name, step in inheriting.items()}
     return new.replace(tasks=steps)
 
 
@@ -75,11 +76,12 @@ def _with_labels(step: Mapping[str, Any], labels: Mapping[str, str]) -> Mapping[
     return {**step, "labels": {**(step.get("labels") or {}), **labels}} if labels else step
 
 
-def _hooked_step(hooks: Sequence[EnqueueHook], flow: NewJob, step: Mapping[str, Any]) -> Mapping[str, Any]:
+def _hooked_step(hooks: Sequence[EnqueueHook], name: str, step: Mapping[str, Any], flow_labels: Mapping[str, str]) -> Mapping[str, Any]:
+    """Return a step after the hooks. `flow_labels` must be as the caller gave them, so that a label which a hook sets counts as new."""
     if step.get("payload") is None or step.get("target"):
         return step
-    labels = {**(flow.labels or {}), **(step.get("labels") or {})}
-    new = apply_hooks(hooks, NewJob(step.get("queue") or flow.queue, step["payload"], labels=dict(labels)))
+    labels = {**flow_labels, **(step.get("labels") or {})}
+    new = apply_hooks(hooks, NewJob(step.get("queue") or name, step["payload"], labels=dict(labels)))
     if new.payload is not step["payload"]:
         step = _with_labels(step, changed_labels(labels, new))
     return {**step, "payload": new.payload}

@@ -312,3 +312,32 @@ def test_a_flow_step_keeps_the_labels_that_are_needed_to_decrypt_it(node):
     app.task("flows")(lambda job: None).create_blocking([CARD], tasks=tasks)
     node.work_off(app)
     assert seen == {"own": CARD, "inherited": [CARD]}
+
+
+def test_a_flow_step_keeps_a_label_that_the_hook_also_gives_to_the_flow(node):
+    app, seen = App(), {}
+    app.on_enqueue(lambda job: job.replace(payload=KEY.encrypt(job.payload_raw).decode(), labels={**(job.labels or {}), "key": "2027"}))
+    app.around(lambda job: (yield "key" in job.labels and job.replace_payload(KEY.decrypt(job.payload))))
+    app.task("steps")(lambda job: seen.update({job.flow_task: job.payload}))
+    tasks = {"own": {"queue": "steps", "payload": CARD}, "inherited": {"queue": "steps"}}
+    app.task("flows")(lambda job: None).create_blocking([CARD], tasks=tasks)
+    node.work_off(app)
+    assert seen == {"own": CARD, "inherited": [CARD]}
+
+
+def test_a_flow_step_with_a_blob_gets_no_label_of_the_flows_payload(node):
+    app, seen = with_nonce_in_a_label(App()), []
+    app.task("scan")(lambda job: seen.append(job.payload_raw))
+    app.task("flows")(lambda job: None).create_blocking(CARD, tasks={"scan": {"payload_ref": node.client.put_blob(b"%PDF")}})
+    node.work_off(app)
+    assert seen == [b"%PDF"]
+
+
+def test_a_hook_sees_the_queue_that_a_flow_step_is_named_after(node):
+    app, seen = App(), []
+    app.on_enqueue(lambda job: vault.encrypt(job) if job.queue == "charge" else None)
+    app.around(decrypt)
+    app.task("charge")(lambda job: seen.append(job.payload))
+    app.task("orders")(lambda job: None).create_blocking(7, tasks={"charge": {"payload": CARD}})
+    node.work_off(app)
+    assert CARD not in stored(node) and seen == [CARD]
