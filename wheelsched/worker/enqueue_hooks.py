@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import asdict, astuple
 
 from wheelsched.client import NewJob
 
 EnqueueHook = Callable[[NewJob], NewJob | None]
+
+_NAME_LABEL: Final = "task"
 
 
 class PreparedJob(NewJob, frozen=True, dict=True):
@@ -72,6 +74,14 @@ def apply_hooks(hooks: Sequence[EnqueueHook], new: NewJob, repair: Callable[[New
     return new.replace(tasks=steps)
 
 
+def name_of_call(payload: Any) -> dict[str, str]:
+    """Return the label of the function that `payload` calls, if any. A worker cannot find that name in an encoded payload."""
+    match payload:
+        case {"task": str(name), **rest} if rest and rest.keys() <= {"args", "kwargs"}:
+            return {_NAME_LABEL: name}
+    return {}
+
+
 def _with_labels(step: Mapping[str, Any], labels: Mapping[str, str]) -> Mapping[str, Any]:
     return {**step, "labels": {**(step.get("labels") or {}), **labels}} if labels else step
 
@@ -83,5 +93,5 @@ def _hooked_step(hooks: Sequence[EnqueueHook], name: str, step: Mapping[str, Any
     labels = {**flow_labels, **(step.get("labels") or {})}
     new = apply_hooks(hooks, NewJob(step.get("queue") or name, step["payload"], labels=dict(labels)))
     if new.payload is not step["payload"]:
-        step = _with_labels(step, changed_labels(labels, new))
+        step = _with_labels(step, {**name_of_call(step["payload"]), **(step.get("labels") or {}), **changed_labels(labels, new)})
     return {**step, "payload": new.payload}

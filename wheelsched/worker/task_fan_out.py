@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from wheelsched.client import AsyncClient, FanOut, Job, NewJob
 from wheelsched.core.errors import IdempotencyKeyReused, WheelschedError
-from wheelsched.worker.enqueue_hooks import PreparedJob, apply_hooks
+from wheelsched.worker.enqueue_hooks import PreparedJob, apply_hooks, name_of_call
 from wheelsched.worker.producer import Call, Producer
 from wheelsched.worker.scope import running_job
 
@@ -27,7 +27,12 @@ class TaskFanOut(FanOut):
     def _as_child(self, child: NewJob | Mapping[str, Any]) -> NewJob:
         new = super()._as_child(child)
         # No `around` hook could decode a callback's payload, and a blob has already been uploaded.
-        return new if isinstance(new, PreparedJob) or new.target or new.payload_ref else apply_hooks(self._producer.on_enqueue, new)
+        if isinstance(new, PreparedJob) or new.target or new.payload_ref:
+            return new
+        hooked = apply_hooks(self._producer.on_enqueue, new)
+        if hooked.payload is not new.payload and (name := name_of_call(new.payload)):
+            return hooked.replace(labels={**name, **(hooked.labels or {})})
+        return hooked
 
     def _producer_of(self, new: NewJob) -> Producer:
         """Return the producer whose hooks have encoded `new`. A child may belong to another app."""

@@ -341,3 +341,17 @@ def test_a_hook_sees_the_queue_that_a_flow_step_is_named_after(node):
     app.task("orders")(lambda job: None).create_blocking(7, tasks={"charge": {"payload": CARD}})
     node.work_off(app)
     assert CARD not in stored(node) and seen == [CARD]
+
+
+@pytest.mark.parametrize("kind", ["step", "child"])
+def test_an_encrypted_call_without_a_label_still_reaches_its_function(node, kind):
+    app, seen = encrypting(App()), []
+    app.function("mail", name="send")(lambda card: seen.append(card))
+    orders, call = app.task("orders")(lambda job: None), {"task": "send", "args": [CARD]}
+    if kind == "step":
+        orders.create_blocking(tasks={"mail": {"payload": call}})
+    else:
+        with orders.fan_out_blocking() as parent:
+            parent.add(NewJob("mail", call))
+    node.work_off(app)
+    assert seen == [CARD] and CARD not in stored(node)
