@@ -2,7 +2,7 @@
 
 import sqlite3
 
-from sqlalchemy import Boolean, Column, Integer, MetaData, NullPool, String, Table, create_engine
+from sqlalchemy import Boolean, Column, Date, Integer, MetaData, NullPool, String, Table, create_engine
 
 from wheelsched.outbox import Outbox
 from wheelsched.worker import App
@@ -23,6 +23,13 @@ customers = Table(
     Column("monthly_cents", Integer, nullable=False),
     Column("webhook_url", String, nullable=False),
     Column("has_account", Boolean, nullable=False, default=True),
+)
+prices = Table(  # what each customer owes for a month, fixed when its run starts
+    "prices",
+    metadata,
+    Column("month", Date, primary_key=True),
+    Column("customer_id", Integer, primary_key=True),
+    Column("cents", Integer, nullable=False),
 )
 orders = Table(
     "orders",

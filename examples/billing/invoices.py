@@ -3,12 +3,12 @@
 import asyncio
 from datetime import UTC, date, datetime
 
-from sqlalchemy import select
+from sqlalchemy import exists, insert, literal, select
 
 from wheelsched.worker import Fatal, current_job
 
 from . import provider, settings
-from .app import app, customers, engine
+from .app import app, customers, engine, prices
 from .payments import charge
 
 
@@ -19,9 +19,12 @@ class InvoicesMissing(Fatal):
 FIXED_PAST_TIME = datetime(2000, 1, 1, tzinfo=UTC)
 
 
-def monthly_prices() -> dict[int, int]:
-    with engine.connect() as db:
-        return {customer.id: customer.monthly_cents for customer in db.execute(select(customers))}
+def fix_prices(month: date) -> dict[int, int]:
+    """Return what each customer owes for a month. The first call stores that, because a retry must add exactly the same invoices."""
+    current = select(literal(month), customers.c.id, customers.c.monthly_cents).where(~exists().where(prices.c.month == month))
+    with engine.begin() as db:
+        db.execute(insert(prices).from_select(["month", "customer_id", "cents"], current))
+        return {price.customer_id: price.cents for price in db.execute(select(prices).filter_by(month=month))}
 
 
 @app.function("months", name="start", cron="0 0 1 * *", timeout_s=settings.TIMEOUT_S)
@@ -31,13 +34,12 @@ async def start_month() -> None:
     if interval is None:
         raise Fatal("a manual run needs the month, as in `wheelsched schedules run months.start --covers FROM TO`")
     month = interval.from_at.date().replace(day=1)
-    prices = await asyncio.to_thread(monthly_prices)
+    owed = await asyncio.to_thread(fix_prices, month)
     # With these keys, a retry continues the same fan-out instead of starting a second one.
     # With a fixed run_at too, the invoices get the same idempotency keys if a restore loses them and this handler runs again.
     async with send_summary.options(idempotency_key=f"summary-{month}", run_at=FIXED_PAST_TIME).fan_out(month) as summary:
         await summary.add_many(
-            invoice.options(idempotency_key=f"customer-{customer_id}").new(customer_id, month, cents)
-            for customer_id, cents in prices.items()
+            invoice.options(idempotency_key=f"customer-{customer_id}").new(customer_id, month, cents) for customer_id, cents in owed.items()
         )
 
 

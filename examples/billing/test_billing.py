@@ -6,12 +6,14 @@ from http.client import IncompleteRead
 from pathlib import Path
 
 import pytest
+from sqlalchemy import insert, update
 
+from wheelsched.client import FanOut
 from wheelsched.testing import SyncTestNode
 
 from . import orders, provider, refunds, settings
-from .app import app
-from .invoices import invoice, send_summary
+from .app import app, customers, engine
+from .invoices import invoice, send_summary, start_month
 from .sample import create_customers
 from .stand_in import Entry, StandIn
 
@@ -67,6 +69,29 @@ def test_each_customer_is_charged_once_and_the_summary_waits(
     assert done(world, "charges") == [("invoice-2027-03-1", 900), ("invoice-2027-03-2", 2900)]
     assert done(world, "mail") == [*done(world, "charges"), ("summary-2027-03", 3800)]
     node.assert_created("webhooks", job_key="customer-1", payload={"reference": "invoice-2027-03-1", "cents": 900}, count=1)
+
+
+@pytest.mark.parametrize("failing_method", ["add_many", "__aexit__"])
+def test_a_retry_of_the_monthly_run_ignores_later_changes(
+    node: SyncTestNode, world: StandIn, monkeypatch: pytest.MonkeyPatch, failing_method: str
+) -> None:
+    method = getattr(FanOut, failing_method)
+
+    async def call_and_fail(*arguments: object) -> None:
+        await method(*arguments)
+        monkeypatch.setattr(FanOut, failing_method, method)
+        raise ConnectionResetError
+
+    monkeypatch.setattr(FanOut, failing_method, call_and_fail)
+    node.advance(to="2027-04-01T00:00:00Z")
+    node.work_off(app)
+    with engine.begin() as db:
+        db.execute(update(customers).values(monthly_cents=5000))
+        db.execute(insert(customers).values(id=3, card="4242424242424242", monthly_cents=5000, webhook_url="https://shop.example"))
+    node.advance(s=settings.BACKOFF_S)
+    node.work_off(app)
+    node.assert_created(start_month, status="SUCCEEDED")
+    assert done(world, "mail") == [("invoice-2027-03-1", 900), ("invoice-2027-03-2", 2900), ("summary-2027-03", 3800)]
 
 
 def test_an_unpaid_order_is_released_after_half_an_hour(node: SyncTestNode, world: StandIn) -> None:
