@@ -118,7 +118,7 @@ class CheckpointCodec:
                 raise failure
             if not self._is_payload_decoded:
                 call_hook(hook, self._job())  # If it fails for the payload too, it may be an encoder that lacks its key.
-        if encoders or errors:
+        if encoders or errors or self._is_payload_decoded:
             log.warning("checkpoint_not_encoded", reason="the on_enqueue and around hooks do not give every JSON value back unchanged")
         return []
 

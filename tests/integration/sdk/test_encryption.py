@@ -9,6 +9,7 @@ from contextvars import ContextVar
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from structlog.testing import capture_logs
 
 from tests.integration.sdk.test_functions import statuses
 from tests.integration.sdk.test_tasks import served, working
@@ -355,3 +356,13 @@ def test_an_encrypted_call_without_a_label_still_reaches_its_function(node, kind
             parent.add(NewJob("mail", call))
     node.work_off(app)
     assert seen == [CARD] and CARD not in stored(node)
+
+
+def test_a_worker_warns_if_the_encrypting_hook_skips_a_checkpoint(node):
+    app = App()
+    app.on_enqueue(lambda job: None if job.labels else vault.encrypt(job).replace(labels={"encrypted": "yes"}))
+    app.around(decrypt)
+    app.task("q")(lambda job: job.step_blocking("charge", lambda: CARD)).create_blocking(7)
+    with capture_logs() as events:
+        node.work_off(app)
+    assert "checkpoint_not_encoded" in [event["event"] for event in events]
