@@ -11,7 +11,8 @@ from wheelsched.client import NewJob
 
 EnqueueHook = Callable[[NewJob], NewJob | None]
 
-_NAME_LABEL: Final = "task"
+# The label that chooses among the named handlers of a queue.
+NAME_LABEL: Final = "task"
 
 
 class PreparedJob(NewJob, frozen=True, dict=True):
@@ -78,7 +79,7 @@ def name_of_call(payload: Any) -> dict[str, str]:
     """Return the label of the function that `payload` calls, if any. A worker cannot find that name in an encoded payload."""
     match payload:
         case {"task": str(name), **rest} if rest and rest.keys() <= {"args", "kwargs"}:
-            return {_NAME_LABEL: name}
+            return {NAME_LABEL: name}
     return {}
 
 

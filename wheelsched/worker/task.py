@@ -18,7 +18,7 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.jobs import work_of
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
-from wheelsched.worker.enqueue_hooks import PreparedJob, apply_hooks, prepared
+from wheelsched.worker.enqueue_hooks import NAME_LABEL, PreparedJob, apply_hooks, prepared
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import ArgumentsMismatch, Fatal, InvalidPayload
 from wheelsched.worker.producer import Call, Producer
@@ -44,8 +44,6 @@ T = TypeVar("T")
 
 __all__ = ["NAME_LABEL", "Kind", "Producer", "Task", "kind_of", "title_of"]
 
-# The label that chooses among the named handlers of a queue.
-NAME_LABEL: Final = "task"
 # Marks the jobs of Django's Tasks API. They share one handler without a name, although each has a `task` label.
 DJANGO_LABEL: Final = "django.task"
 _NO_PAYLOAD: Final[Any] = None
