@@ -343,3 +343,25 @@ def test_a_restore_warns_if_a_damaged_file_hides_later_jobs(backup, restore, mon
         segment.write_bytes(b"damaged")
     restored, out = restore(at_ms=at_ms)
     assert restored == set() and f"jobs that ran or were created after {format_instant(at_ms)} may not be listed" in out
+
+
+def test_a_later_upload_does_not_change_what_a_time_restores(backup, restore):
+    """Nodes that are restored one after another from a live backup must get the same data."""
+
+    async def record():
+        async with backed_up(backup.as_uri()) as node:
+            early = await create(node, "early")
+            await wait_current(node)
+            for _, uploads in node.node.continuous_backups._writers.values():
+                uploads.cancel()  # the next upload is the one when the node stops
+            files, at_ms = set(backup.rglob("*")), node.now_ms
+            await create(node, "in-flight")  # these are stamped within the backup's range, but are not in it yet
+            await node.advance(s=10)
+            return early, files, at_ms
+
+    early, files, at_ms = asyncio.run(record())
+    assert len(restore()[0]) == 2 * len(early)
+    later = restore(at_ms=at_ms)[0]
+    for head in set(backup.glob("*/heads/*/*")) - files:
+        head.unlink()
+    assert restore(at_ms=at_ms)[0] == later == early

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -267,8 +267,12 @@ class GroupBackupWriter:
                 log.warning("backup_gap", group=group_name(self.group), first_index=chain.index + 1, last_index=index)
                 break
             is_last = entries[-1].index == index
-            time_ms = now_ms if is_last else min(last_stamp_ms(entries) or chain.until_ms, now_ms)
+            time_ms = now_ms if is_last else min(first_stamp_ms(reversed(entries)) or chain.until_ms, now_ms)
             segment = LogSegment(after_ms=chain.until_ms, time_ms=time_ms, entries=entries, counters=counters if is_last else [])
+            # Entries that were in flight at the last upload must not join its tail. They would then count towards a time that could
+            # already be restored, and nodes that are restored to it one after another would get different data.
+            if chain.tail is not None and 0 < first_stamp_ms(entries) <= chain.until_ms:
+                await self._write_segment(chain, chain.tail)
             if chain.tail is not None:
                 segment = msgspec.structs.replace(segment, after_ms=chain.tail.after_ms, entries=chain.tail.entries + entries)
             if is_last and self._replicas.group_state(self.group).format >= 4 and entry_bytes(segment.entries) <= TAIL_BYTES_MAX:
@@ -433,10 +437,10 @@ def entry_bytes(entries: list[Entry]) -> int:
     return sum([len(entry.payload) + 16 for entry in entries])
 
 
-def last_stamp_ms(entries: list[Entry]) -> int:
-    """Return the timestamp of the last entry that has commands, or 0 if none has."""
+def first_stamp_ms(entries: Iterable[Entry]) -> int:
+    """Return the timestamp of the first entry that has commands, or 0 if none has."""
     with suppress(StopIteration):
-        return decode_entry(next(entry for entry in reversed(entries) if entry.kind == EntryKind.COMMANDS).payload).stamp_ms
+        return decode_entry(next(entry for entry in entries if entry.kind == EntryKind.COMMANDS).payload).stamp_ms
     return 0
 
 
