@@ -11,6 +11,7 @@ _CREDENTIALS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSIO
 _ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _VISIBLE_ASCII: Final = re.compile(r"[!-~]*")
 _CODE: Final = re.compile(r"<Code>([\w.-]{1,100})</Code>")
+_USER_INFO: Final = re.compile(r"(?<=://)[^/\s]*@")
 _LINE_LENGTH_MAX: Final = 500
 
 
@@ -51,9 +52,10 @@ def _is_http_url(text: str) -> bool:
 def describe(error: BaseException, url: str, environment: Mapping[str, str]) -> str:
     """Return the first line of an error from obstore, with the provider's error code.
 
-    The rest of the response is left out, because S3 echoes the signed request in it, including the session token.
+    The rest of the response is left out, because S3 echoes the signed request in it, including the session token. So is any user
+    name and password in the endpoint's URL.
     """
-    text = str(error)
+    text = _USER_INFO.sub("", str(error))
     line = text.partition("\n")[0].partition("<")[0].rstrip(": ")[:_LINE_LENGTH_MAX] or type(error).__name__
     if code := _CODE.search(text):
         line += f": {code[1]}"

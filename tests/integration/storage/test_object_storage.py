@@ -43,6 +43,16 @@ def failures(logs: list[Any]) -> list[str]:
 # A failing store affects only the work that needs it
 
 
+@pytest.mark.parametrize("password", ["hush", "hush@hush", "hush%2Fhush"])
+async def test_a_password_in_the_endpoint_is_not_logged(bucket: MockBucket, monkeypatch: pytest.MonkeyPatch, password: str) -> None:
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://user:{password}@127.0.0.1:{bucket.server_port}")
+    bucket.intercept = lambda _: s3_error(403, "AccessDenied")
+    with capture_logs() as logs, pytest.raises(Unavailable) as raised:
+        await ObjectStore(URL, "backups.url").get("a")
+    (told,) = failures(logs)
+    assert f"http://127.0.0.1:{bucket.server_port}/bucket/nightly/a" in told and "hush" not in told + str(raised.value.__cause__)
+
+
 async def test_a_panic_in_the_library_is_unavailable(bucket: MockBucket, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_store, "environment_problem", lambda *_: "")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "dummy\n")
