@@ -9,6 +9,7 @@ import asyncio
 import hashlib
 import json
 import random
+import signal
 import subprocess
 import sys
 import time
@@ -19,7 +20,7 @@ from threading import Event, Timer
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from http_calls import wait_until
+from http_calls import Http, wait_until
 
 from tests.harness.objects import archived, mock_bucket, store_url
 from tests.harness.process import MakeNode, size
@@ -133,3 +134,16 @@ def test_a_bucket_that_hangs_does_not_delay_the_exit(monkeypatch: pytest.MonkeyP
                 process.kill()
                 is_over.set()
     assert process.returncode == 0
+
+
+def test_a_restart_deletes_the_file_of_a_backup_that_was_being_uploaded(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    with mock_bucket(monkeypatch) as bucket:
+        node = make_node(environment=bucket.environment)
+        bucket.intercept = lambda request: node.signal(signal.SIGKILL) if request.key.endswith(".rows") else None
+        with Http(node.start()) as http, pytest.raises(ConnectionError):
+            http.post("/v1/backups", {"path": "s3://bucket/nightly"})
+        assert node.exit_code() == -signal.SIGKILL
+    assert list(node.data_dir.rglob("*.rows"))
+    node.start()
+    assert node.terminate()[0] == 0
+    assert not list(node.data_dir.rglob("*.rows"))

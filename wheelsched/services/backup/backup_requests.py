@@ -29,7 +29,9 @@ from wheelsched.services.backup import BackupManifest, take_backup
 from wheelsched.services.backup.capture import BackupProgress, BackupSnapshotReader, BackupSnapshotReadResponse, Read
 from wheelsched.services.backup.object_store import CLAIM, is_url
 from wheelsched.store import Store
+from wheelsched.store.data_directory import DB_NAME
 from wheelsched.store.object_store import ObjectStore
+from wheelsched.store.scratch import SCRATCH_NAME
 
 RECENT_MAX: Final = 20
 MIB: Final = 1024 * 1024
@@ -137,9 +139,12 @@ class BackupService:
     async def _take_to(self, record: BackupRunStatus, objects: ObjectStore) -> None:
         if not await objects.claim(CLAIM, record.id.encode()):
             raise _bad_path(record.path, "is being used by another backup; choose another prefix")
-        # In a container, the data directory may be the only writable place.
-        parent = data_dir(self._settings).absolute() if self._settings.store.kind == "rocksdb" else None
-        with tempfile.TemporaryDirectory(prefix=".backup-", dir=parent) as folder:
+        parent = None
+        if self._settings.store.kind == "rocksdb":
+            # In a container, the data directory may be the only writable place. The next start empties this folder after a crash.
+            parent = data_dir(self._settings).absolute() / DB_NAME / SCRATCH_NAME
+            parent.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix="backup-", dir=parent) as folder:
             await self._take(record, folder, objects)
 
     async def _take(self, record: BackupRunStatus, path: str, objects: ObjectStore | None = None) -> None:
