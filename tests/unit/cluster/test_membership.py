@@ -210,6 +210,15 @@ async def test_a_node_is_not_given_up_where_a_group_needs_it_for_its_majority() 
         await changes.remove("n2", force=True)
 
 
+async def test_a_running_node_is_not_given_up_while_its_groups_need_it_because_another_is_down() -> None:
+    cluster = await a_cluster(3)
+    changes = cluster.node("n1").changes
+    cluster.kill("n3")
+    with pytest.raises(InvalidRequest, match=r"n2 is up, and group 0 needs it for a majority; first bring back, replace or remove n3$"):
+        await changes.remove("n2", force=True)
+    assert cluster.state_of(raft_id_of("n2")) is MemberState.ACTIVE
+
+
 async def test_the_meta_group_has_an_odd_number_of_voters_again() -> None:
     cluster = await a_cluster(5)
     await cluster.any_node().changes.remove("n5")

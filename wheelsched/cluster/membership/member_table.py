@@ -189,7 +189,7 @@ class MemberTableEditor:
             if row.standby:
                 # No group needs a standby node's vote, except while a planned promotion is under way.
                 if force:
-                    _check_majorities(table, row)
+                    self._check_can_give_up(table, row)
                 return [msgspec.structs.replace(row, state=MemberState.DRAINING, leaves=True, is_gone=row.is_gone or force)]
             others = [other for other in table.live() if other.raft_id != row.raft_id and not other.standby]
             left = [other for other in others if not other.leaves]
@@ -207,10 +207,23 @@ class MemberTableEditor:
             # gracefully.
             is_given_up = force and not (len(left) == 1 and self._is_connected(row.raft_id))
             if is_given_up:
-                _check_majorities(table, row)
+                self._check_can_give_up(table, row)
             return [msgspec.structs.replace(row, state=MemberState.DRAINING, leaves=True, is_gone=row.is_gone or is_given_up)]
 
         return (await self._change(decide, author))[-1]
+
+    def _check_can_give_up(self, table: MemberTable, row: MemberRow) -> None:
+        """Raise `InvalidRequest` if declaring a node lost, which cannot be undone, would stop a group."""
+        _check_majorities(table, row)
+        if not self._is_connected(row.raft_id):
+            return
+        for group in table.groups.values():
+            down = [node for node in group.voters if not self._is_connected(node)]
+            if row.raft_id in group.voters and down and 2 * (len(down) + 1) >= len(group.voters):
+                raise InvalidRequest(
+                    f"{row.name} is up, and group {group_name(group.group)} needs it for a majority; first bring back, replace or "
+                    f"remove {' and '.join(sorted(map(table.name_of, down)))}"
+                )
 
     async def replace(self, name: str, http: str = "", peer: str = "", *, author: AuditAuthor = NOBODY) -> MemberRow:
         """Declare a node's data lost, and add a row with the same name and a new raft id. An empty address keeps its old value."""
