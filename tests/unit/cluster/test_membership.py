@@ -227,6 +227,31 @@ async def test_the_meta_group_has_an_odd_number_of_voters_again() -> None:
     assert (len(configuration.voters), len(configuration.learners)) == (3, 1)
 
 
+@pytest.mark.parametrize("down", ["n1", "n2", "n3", "n4"])
+async def test_a_meta_group_that_shrinks_keeps_the_voters_that_are_up(down: str) -> None:
+    cluster = await a_cluster(5)
+    cluster.kill(down)
+    await cluster.ticks()
+    await cluster.any_node().changes.remove("n5")
+    await cluster.settle()
+    assert set(cluster.groups[META_GROUP].configuration.voters) == set(cluster.up) - {raft_id_of("n5")}
+
+
+async def test_a_node_does_not_leave_the_meta_group_while_it_is_needed_for_the_majority() -> None:
+    cluster = await a_cluster(5)
+    changes = cluster.node("n1").changes
+    await changes.drain("n3")
+    await cluster.settle()
+    away = cluster.kill("n4")
+    cluster.kill("n5")
+    await changes.remove("n3")
+    await cluster.ticks(40)
+    assert cluster.meta_leader()
+    cluster.start(away.identity)
+    await cluster.settle()
+    assert cluster.state_of(raft_id_of("n3")) is MemberState.REMOVED
+
+
 # ---- leaders
 
 

@@ -285,6 +285,7 @@ def _meta_change(state: MembershipPlanInput, row: GroupPlacementRow) -> PendingR
     candidates, spread = state.candidates(), state.spread
     spare = [node for node in row.learners if node in candidates]
     staying = [node for node in row.voters if node in state.expected()]
+    silent = state.silent_replicas(META_GROUP)
     newcomer = min(spare, key=lambda node: spread.sharing(node, staying), default=0)
     for node in sorted((*row.voters, *row.learners), key=lambda node: (not state.is_gone(node), node)):
         member = state.members.get(node)
@@ -296,7 +297,8 @@ def _meta_change(state: MembershipPlanInput, row: GroupPlacementRow) -> PendingR
             return PendingReplicaChange(0, node)
         if newcomer:
             return PendingReplicaChange(newcomer, node)
-        if len(row.voters) > 1 and state.expected_count() < len(row.voters):
+        rest = set(row.voters) - {node}
+        if 2 * len(rest - silent) > len(rest) and state.expected_count() < len(row.voters):
             return PendingReplicaChange(0, node, force=True)
     for node, member in sorted(state.members.items()):
         is_here = member.state in (MemberState.JOINING, MemberState.ACTIVE) and member.incarnation and node in state.reports
@@ -310,9 +312,8 @@ def _meta_change(state: MembershipPlanInput, row: GroupPlacementRow) -> PendingR
     if len(row.voters) > voters_max:
         # Four voters need a larger majority than three but tolerate no more failures. The removed voter is added back as a learner.
         leader = state.leader(row.group)
-        return PendingReplicaChange(
-            0, max(row.voters, key=lambda node: (spread.sharing(node, row.voters), node != leader, node)), force=True
-        )
+        surplus = max(row.voters, key=lambda node: (node in silent, spread.sharing(node, row.voters), node != leader, node))
+        return PendingReplicaChange(0, surplus, force=True)
     moves = _replacements(state, META_GROUP, row.voters, spare) or _best_swaps(state, row.voters, spare)
     return PendingReplicaChange(*min(moves, key=lambda move: (move[1] == state.leader(row.group), move))) if moves else None
 

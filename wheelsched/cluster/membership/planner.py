@@ -101,6 +101,10 @@ class MembershipPlanInput:
         """Return whether a node has been absent for long, and the group has a leader that does not hear from it either."""
         return node in self.long_absent and node not in self.reports and group in self.leaders and self.leaders[group][1].lag(node) is None
 
+    def silent_replicas(self, group: int) -> set[int]:
+        """Return the nodes whose replicas of the group do not respond to its leader."""
+        return {replica.node for replica in self.leaders[group][1].replicas if not replica.is_heard} if group in self.leaders else set()
+
     def is_gone(self, node: int) -> bool:
         row = self.members.get(node)
         return row is None or row.is_gone
