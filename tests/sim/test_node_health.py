@@ -308,6 +308,15 @@ async def test_a_replaced_voter_of_the_meta_group_returns_without_a_command():
         await run_jobs(cluster, dead, 100)
 
 
+async def test_a_node_that_returns_gets_replicas_although_another_is_still_dead():
+    async with open_zones(6, 4, replace_after_s=3) as cluster:
+        for dead in ("n01", "n02"):
+            await cluster.kill(dead)
+            await cluster.settle("n03", lambda info, dead=dead: groups_on(info, dead) <= {"meta"})
+        await cluster.start("n01")
+        await cluster.settle("n03", lambda info: len(groups_on(info, "n01") - {"meta"}) == 2)
+
+
 @pytest.mark.parametrize(("dead", "replace_after_s"), [("n03", 2), ("n01", 0)], ids=["alone in its zone", "turned off"])
 async def test_a_dead_node_keeps_its_replicas(dead, replace_after_s):
     async with open_zones(4, 2, replace_after_s=replace_after_s) as cluster:

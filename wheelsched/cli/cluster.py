@@ -398,7 +398,7 @@ def _is_quiet(groups: Iterable[dict[str, Any]]) -> bool:
 def _has_joined(found: Cluster, node: str) -> bool:
     """Return whether a node is active and holds its share of replicas.
 
-    If any active node is down, the share is not required, because replicas move only while all nodes are up.
+    If any active node is down, the share is not required, because replicas move only once that node counts as dead.
     """
     rows = _named(found, node)
     if [row["state"] for row in rows] != ["active"] or not _is_quiet(found["groups"]):
@@ -406,7 +406,9 @@ def _has_joined(found: Cluster, node: str) -> bool:
     if any(row.get("zone") or row.get("machine") or row.get("standby") for row in found["nodes"]):
         return bool(found["settled"])  # the nodes' shares need not be equal
     others = [row for row in found["nodes"] if row["state"] == "active"]
-    return not all(row["up"] for row in others) or max(row["holds"] for row in others) - rows[0]["holds"] < 2
+    if not all(row["up"] for row in others):
+        return bool(found.get("settled", True))
+    return bool(max(row["holds"] for row in others) - rows[0]["holds"] < 2)
 
 
 def _is_drained(found: Cluster, node: str) -> bool:

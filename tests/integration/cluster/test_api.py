@@ -289,6 +289,19 @@ def test_watching_tells_what_moves_and_ends_when_it_is_done(fake: ScriptedNode, 
     assert out.splitlines()[1:] == ["n2: draining, leads 2, holds 5 groups", "n2: draining, leads 0, holds 5 groups", "done"]
 
 
+def test_watching_a_new_node_waits_for_its_replicas_while_another_is_dead(
+    fake: ScriptedNode, call: Call, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    documents = [a_document(n1=("active", 0, 0), n4=("active", 0, holds)) | {"settled": holds > 0} for holds in (0, 5)]
+    for document in documents:
+        document["nodes"][0]["up"] = False
+    fake.answers["POST", "/v1/cluster/nodes"] = (202, {})
+    fake.answers["GET", "/v1/cluster"] = (200, lambda _path: documents.pop(0))
+    _, out, _ = call("cluster", "add", "n4", "--http", "n4:80", "--peer", "n4:70", "--watch", "--url", fake.url)
+    assert out.splitlines()[-2:] == ["n4: active, leads 0, holds 5 groups", "done"]
+
+
 def test_a_forced_promotion_shows_what_was_kept_and_waits_for_leaders(
     fake: ScriptedNode, call: Call, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -207,8 +207,9 @@ class _ReplicaPlacer:
         A move that would concentrate the group in fewer zones or machines is never chosen.
         """
         state = self._state
-        if len(self._candidates) < 2 or self._candidates != self._active or state.is_switching:
-            return None  # do not rebalance while an active node is down, because it may return at any time
+        awaited = set(self._active).difference(self._candidates, state.long_absent)
+        if len(self._candidates) < 2 or awaited or state.is_switching:
+            return None  # do not rebalance while an active node is down and may return at any time
         loads = self._loads()
         idle = [(row, self._holders(row)) for row in self._rows.values() if row.group != META_GROUP and row.change is None]
         emptiest_first = sorted(loads, key=lambda node: (loads[node], node))
