@@ -189,6 +189,19 @@ async def test_a_stopping_node_does_not_hand_its_groups_to_a_degraded_one():
         assert cluster.nodes["n01"].metrics.elections == won
 
 
+async def test_a_stopping_node_does_not_hand_its_groups_to_a_drained_one():
+    async with open_zones(3, 3) as cluster:
+        for drained, stopping in (("n01", "n02"), ("n02", "n01")):
+            await cluster.call("n03", "POST", f"/v1/cluster/nodes/{drained}:drain")
+            await cluster.call("n03", "POST", "/v1/cluster/groups/0:transfer", {"to": stopping})
+            await asyncio.sleep(3)
+            won = cluster.nodes[drained].metrics.elections
+            await cluster.upgrade(stopping)
+            assert cluster.nodes[drained].metrics.elections == won
+            address = cluster.address(drained)
+            await cluster.call("n03", "POST", "/v1/cluster/nodes", {"id": drained, "http": address.http, "peer": address.peer})
+
+
 async def test_draining_one_of_three_nodes_gives_a_degraded_one_no_groups():
     async with open_zones(3, 6) as cluster, running(keep_writing(cluster)):
         cluster.disks["n01"].extra_delay_ms = 150

@@ -57,8 +57,8 @@ async def watch_leader_health(node: NodeComponents) -> None:
 
 
 async def hand_over_leaderships(node: NodeComponents) -> int:
-    """Transfer this node's leaderships, if possible to nodes that are not degraded. Return how many it still has."""
-    return await node.replicas.hand_over(avoid=() if node.membership is None else node.membership.degraded_nodes())
+    """Transfer this node's leaderships, if possible to nodes that are neither degraded nor draining. Return how many it still has."""
+    return await node.replicas.hand_over(avoid=() if node.membership is None else node.membership.nodes_unfit_to_lead())
 
 
 async def release_workers(node: NodeComponents) -> None:

@@ -124,6 +124,10 @@ class MembershipService:
     def degraded_nodes(self) -> Collection[int]:
         return self.reconciler.health.degraded()
 
+    def nodes_unfit_to_lead(self) -> Collection[int]:
+        """Return the degraded and the draining nodes."""
+        return {*self.degraded_nodes(), *(row.raft_id for row in self.table.live() if row.state == MemberState.DRAINING)}
+
     def _on_members(self, table: MemberTable) -> None:
         use_members(self._transport, table, self._identity, self._nodes, self._roster)
         self._replicas.limit_standby_lag(self.standby_lag_max_ms, self._roster.other_side)
