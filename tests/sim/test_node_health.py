@@ -202,6 +202,18 @@ async def test_a_stopping_node_does_not_hand_its_groups_to_a_drained_one():
             await cluster.call("n03", "POST", "/v1/cluster/nodes", {"id": drained, "http": address.http, "peer": address.peer})
 
 
+async def test_nodes_that_finish_their_calls_together_do_not_keep_passing_groups_around(monkeypatch):
+    async with open_zones(3, 3) as cluster:
+        queues, stopping = [node.dispatcher.callbacks for node in cluster.nodes.values()], []
+        monkeypatch.setattr(type(queues[0]), "is_finishing_calls", property(stopping.__contains__))
+        for queue in queues:
+            stopping.append(queue)
+            await asyncio.sleep(0.7)
+        before = sum(terms(cluster))
+        await asyncio.sleep(8)
+        assert sum(terms(cluster)) - before <= 12 * len(cluster.groups)
+
+
 async def test_draining_one_of_three_nodes_gives_a_degraded_one_no_groups():
     async with open_zones(3, 6) as cluster, running(keep_writing(cluster)):
         cluster.disks["n01"].extra_delay_ms = 150

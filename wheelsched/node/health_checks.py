@@ -50,8 +50,10 @@ async def watch_leader_health(node: NodeComponents) -> None:
             log.warning("peers_slow", remedy="check this node's network and load; it is transferring its leaderships")
         is_clock_off = guard is not None and guard.is_off and node.dispatcher.led
         is_behind = node.leaders.reach.connectivity is NodeServingStatus.BEHIND
-        if (is_slow or is_clock_off or is_behind or node.dispatcher.callbacks.is_finishing_calls) and await hand_over_leaderships(node):
-            # Pause after a failed transfer: a group accepts no proposals during one, and over a slow link it may fail repeatedly.
+        is_stopping = node.dispatcher.callbacks.is_finishing_calls
+        if (is_slow or is_clock_off or is_behind or is_stopping) and (await hand_over_leaderships(node) or is_stopping):
+            # Pause, because a group accepts no proposals during a transfer. One over a slow link may fail repeatedly, and nodes that stop
+            # together would pass the groups back and forth.
             await asyncio.sleep(HAND_OVER_RETRY_S)
         await asyncio.sleep(HEALTH_CHECK_INTERVAL_S)
 
