@@ -22,7 +22,7 @@ import pytest
 from celery import chain, chord, group
 from celery.exceptions import TaskRevokedError
 
-from tests.harness.celery_workers import WAIT_S, Link, Shop, broker_url, get, jobs_of, wait_for, wait_for_job
+from tests.harness.celery_workers import WAIT_S, Link, Shop, broker_url, frozen, get, jobs_of, wait_for, wait_for_job
 from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.links import free_ports
@@ -357,6 +357,28 @@ def test_a_warm_shutdown_returns_a_task_that_was_waiting_for_a_new_process(node,
         assert worker.wait(WAIT_S) == 0
         status = wait_for(lambda: {job.status for job in jobs_of(client, result)} & {"QUEUED", "DEAD", "SUCCEEDED"})
         assert status == {"SUCCEEDED" if shop.runs()["second"] else "QUEUED"}
+
+
+@pytest.mark.parametrize("task", ["hold", "hold_late"])
+def test_a_warm_shutdown_does_not_return_a_task_that_a_process_has_just_been_sent(shop, client, task):
+    worker = shop.start_worker(concurrency=1)
+    assert get(shop.send("add", 1, 2)) == 3
+    (pid,) = shop.app.control.inspect([worker.name], timeout=WAIT_S).stats()[worker.name]["pool"]["processes"]
+    shop.let_go("sent")
+
+    def count_writes():
+        return shop.app.control.inspect([worker.name], timeout=WAIT_S).stats()[worker.name]["pool"]["writes"]["total"]
+
+    wait_for(lambda: client.jobs.list(status="SUCCEEDED").items)
+    with frozen(lambda number: os.kill(pid, number)):
+        sent = shop.send(task, "sent")
+        wait_for(lambda: count_writes() == 2)
+        prefetched = shop.send("mark", "prefetched")
+        wait_for_job(client, prefetched, "RUNNING")
+        worker.terminate()
+        wait_for_job(client, prefetched, "QUEUED")
+    assert worker.wait(WAIT_S) == 0
+    assert (shop.runs()["sent"], jobs_of(client, sent)[0].status) == (1, "SUCCEEDED")
 
 
 def test_a_backlog_behind_celerys_own_rate_limit_drains_although_each_task_waits_too_long(node, client, tmp_path):

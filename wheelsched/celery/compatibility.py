@@ -18,6 +18,7 @@ TRANSPORT_NAMES: Final = (
     "kombu.transport.base:to_rabbitmq_queue_arguments",
 )
 WORKER_NAMES: Final = (
+    "billiard.pool:ApplyResult._write_to",
     "celery.worker.consumer.mingle:Mingle.compatible_transports",
     "celery.worker.consumer.consumer:Consumer._schedule_bucket_request",
     "celery.worker.control:Panel.data",

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from billiard.pool import ApplyResult
 from celery.concurrency import solo, thread
 from celery.exceptions import Ignore, Reject, Retry, TimeLimitExceeded, WorkerLostError
 from celery.worker import state
@@ -76,6 +77,15 @@ class Execution:
         result = apply_async(self._run if runs_in_worker_process(pool) else self._target, **self._options | callbacks)
         if hasattr(result, "terminate"):
             self.request._apply_result = weakref.ref(result)
+        if isinstance(result, ApplyResult):
+            result.discard = self._discard_unless_sent
+
+    def _discard_unless_sent(self) -> None:
+        """When its consumer stops, the prefork pool discards each task whose acceptance it has not read, even if a process will run it."""
+        result = self.request._apply_result()
+        if result._write_to is None:
+            ApplyResult.discard(result)
+            self.give_back()
 
     def _run(self, *args: Any, **kwargs: Any) -> Any:
         try:
@@ -135,7 +145,7 @@ class Execution:
                 self._finish(TimeLimitExceeded(timeout), "")
 
     def give_back(self) -> None:
-        """Return the job of a task that has not been given to the pool."""
+        """Return the job of a task that has not started, and will not start here."""
         self._leases.release(self.delivery, _AT_ONCE_S if self.delivery.may_be_running else None)
         self._end()
 

@@ -54,7 +54,7 @@ class Starter:
         with self._changed:
             unstarted = [*self._waiting, *(each for each in self._in_slots if not each.is_submitted)]
             self._inbox, self._waiting, self._unacknowledged = None, deque(), []
-            # When Celery restarts its consumer, the pool drops the tasks that it has not accepted, without any callback.
+            # When Celery restarts its consumer, the pool may drop the tasks that it has not accepted, without any callback.
             self._in_slots = {each for each in self._in_slots if each.is_accepted}
             self._changed.notify_all()
         for execution in unstarted:
