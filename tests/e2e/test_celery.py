@@ -432,6 +432,16 @@ def test_a_cold_shutdown_returns_only_tasks_that_may_run_again(shop, client):
     assert [jobs_of(client, result)[0].status for result in (ordinary, late)] == ["DEAD", "QUEUED"]
 
 
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_a_cold_shutdown_returns_the_late_tasks_of_a_green_pool(shop, client, pool):
+    worker = shop.start_worker(pool=pool)
+    results = [shop.send("hold_late", name) for name in ("first", "second")]
+    shop.wait_for_runs("first", "second")
+    worker.send_signal(signal.SIGQUIT)
+    worker.wait(WAIT_S)
+    assert [jobs_of(client, result)[0].status for result in results] == ["QUEUED", "QUEUED"]
+
+
 def test_tasks_that_finish_during_a_soft_shutdown_have_succeeded(node, client, tmp_path):
     with Shop(broker_url(node.url), tmp_path, worker_soft_shutdown_timeout=10) as shop:
         worker = shop.start_worker(concurrency=3)

@@ -49,9 +49,11 @@ class Execution:
         self._on_end = on_end
         self._is_requeued = False
         self._is_killed = False
+        self._is_interrupted = False
         self._is_expected = False
         # Celery sends a rejection to kombu later, from its event loop. The outcome needs to know of it at once.
         self._reject, request.on_reject = request.on_reject, self._on_reject
+        request.cancel = self._cancel
         if self.delivery.has_failed_chord:
             options["args"] = redrives.without_chord(request, options["args"])
 
@@ -98,6 +100,11 @@ class Execution:
     def _on_reject(self, logger: Any, errors: Any, requeue: bool) -> None:
         self._is_requeued = requeue
         self._reject(logger, errors, requeue)
+
+    def _cancel(self, *args: Any, **kwargs: Any) -> None:
+        """Note that the worker is stopping a task that was not revoked. A greenlet can end before its request has noted that."""
+        self._is_interrupted = True
+        type(self.request).cancel(self.request, *args, **kwargs)
 
     def _on_accepted(self, *args: Any, **kwargs: Any) -> None:
         self.is_accepted = True
@@ -152,7 +159,8 @@ class Execution:
     def _end(self) -> None:
         if self.request in state.reserved_requests:
             state.task_ready(self.request)
-        self.request.on_reject = self._reject  # Without this cycle, the task's arguments are freed at once.
+        self.request.on_reject = self._reject  # Without these cycles, the task's arguments are freed at once.
+        vars(self.request).pop("cancel", None)
         self._jobs.make_room(self.delivery.message.delivery_tag)
         self._on_end(self)
 
@@ -162,7 +170,7 @@ class Execution:
         self._end()
         # A soft shutdown also cancels the tasks that have finished during it, because Celery reads their results only afterwards.
         is_cancelled = request._already_cancelled and not isinstance(error, Retry | Ignore | None) and not self._is_expected
-        if request._already_revoked or (self._is_killed and not state.should_terminate):
+        if request._already_revoked or (self._is_killed and not (self._is_interrupted or state.should_terminate)):
             self._leases.complete(delivery, "cancelled")
         elif is_cancelled or self._is_killed or (state.should_terminate and isinstance(error, WorkerLostError)):
             self.interrupt()

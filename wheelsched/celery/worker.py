@@ -202,8 +202,6 @@ class WheelschedStep(bootsteps.StartStopStep):
         if has_lapsed and execution.is_accepted and not (delivery.is_acknowledged or execution.is_stopping):
             execution.is_stopping = True
             log.warning("Cancelling task %s, because its lease could not be renewed", execution.request.humaninfo())
-            if self._pool.is_green:
-                execution.interrupt()  # A greenlet can end before its request has noted why.
             with suppress(NotImplementedError):
                 execution.request.cancel(self._pool)
 
