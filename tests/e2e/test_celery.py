@@ -381,6 +381,20 @@ def test_a_warm_shutdown_does_not_return_a_task_that_a_process_has_just_been_sen
     assert (shop.runs()["sent"], jobs_of(client, sent)[0].status) == (1, "SUCCEEDED")
 
 
+def test_a_warm_shutdown_keeps_the_messages_that_a_custom_strategy_is_running(shop, client):
+    worker = shop.start_worker(concurrency=1)
+    running, buffered = shop.send("batched_late", "running"), shop.send("batched_late", "buffered")
+    shop.wait_for_runs("running", "buffered")
+    shop.send("mark", "in the pool")
+    prefetched = shop.send("mark", "prefetched")
+    wait_for_job(client, prefetched, "RUNNING")
+    worker.terminate()
+    wait_for_job(client, prefetched, "QUEUED")
+    shop.let_go("running")
+    assert worker.wait(WAIT_S) == 0
+    assert [jobs_of(client, result)[0].status for result in (running, buffered)] == ["SUCCEEDED", "QUEUED"]
+
+
 def test_a_backlog_behind_celerys_own_rate_limit_drains_although_each_task_waits_too_long(node, client, tmp_path):
     settings = {"task_default_rate_limit": "2/s", "worker_prefetch_multiplier": 16, "test_prefetched_s_max": 2}
     with Shop(broker_url(node.url), tmp_path, **settings) as shop:

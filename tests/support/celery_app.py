@@ -26,6 +26,11 @@ elif os.environ.get("TEST_CELERY_POOL") == "eventlet":
     blocking_sleep = original("time").sleep
 
 
+def wait_for_file(path):
+    while not path.exists():
+        time.sleep(0.02)
+
+
 def make_app(url, folder, **settings):
     folder = Path(folder)
     (folder / "results").mkdir(parents=True, exist_ok=True)
@@ -68,6 +73,20 @@ def make_app(url, folder, **settings):
     def batched(name):
         raise AssertionError("its strategy handles the message")
 
+    def run_in_pool(task, app, consumer):
+        """Like celery-batches with `acks_late`, keep some messages, and acknowledge the others once the pool has run them."""
+
+        def handle(message, body, ack, reject, callbacks, **options):
+            note(name := message.decode()[0][0])
+            if name != "buffered":
+                consumer.pool.apply_async(wait_for_file, (folder / f"open-{name}",), callback=lambda _: message.ack())
+
+        return handle
+
+    @task(Strategy=staticmethod(run_in_pool))
+    def batched_late(name):
+        raise AssertionError("its strategy handles the message")
+
     @task(ignore_result=True)
     def mark(name):
         note(name)
@@ -78,8 +97,7 @@ def make_app(url, folder, **settings):
 
     def wait(name):
         note(name)
-        while not (folder / f"open-{name}").exists():
-            time.sleep(0.02)
+        wait_for_file(folder / f"open-{name}")
         return name
 
     app.task(name="hold", shared=False)(wait)

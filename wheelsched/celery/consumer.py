@@ -237,9 +237,11 @@ class JobConsumer:
         self.make_room(delivery.message.delivery_tag)
         self.leases.release(delivery, delay_s)
 
-    def release_waiting(self) -> None:
+    def release_waiting(self, *, except_own_strategies: bool = False) -> None:
         """Return every job whose task has not started. The others keep their leases until they end."""
         for delivery in self.leases.deliveries():
+            if except_own_strategies and delivery.is_delivered and delivery.job.labels.get("task") in self.own_strategies:
+                continue
             self.leases.release_unless_running(delivery)
             if delivery.is_settled:
                 self.make_room(delivery.message.delivery_tag)

@@ -102,12 +102,13 @@ class WheelschedStep(bootsteps.StartStopStep):
             for queue in jobs.queues:
                 jobs.cancel(queue)
             self._starter.stop()
-            jobs.release_waiting()
+            jobs.release_waiting(except_own_strategies=True)  # Only their strategy knows whether they have started.
 
     def shutdown(self, consumer: Any) -> None:
         """Settle the tasks that the pool did not finish, and send the last outcomes."""
         self.stop(consumer)
         for jobs in self._consumers:
+            jobs.release_waiting()
             for delivery in jobs.leases.deliveries():
                 if (execution := self._executions.get(delivery)) is not None:
                     execution.interrupt()
