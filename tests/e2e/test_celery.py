@@ -456,6 +456,19 @@ def test_a_cold_shutdown_returns_the_late_tasks_of_a_green_pool(shop, client, po
     assert [jobs_of(client, result)[0].status for result in results] == ["QUEUED", "QUEUED"]
 
 
+def test_a_worker_starts_with_more_revocations_than_a_broadcast_can_hold(shop, tmp_path):
+    statedb = ("--statedb", str(tmp_path / "state"))
+    worker = shop.start_worker(*statedb, pool="solo")
+    for _ in range(3):
+        hello = {"from_node": "other", "revoked": [f"{uuid.uuid4()}{'x' * 1_000}" for _ in range(400)]}
+        shop.app.control.broadcast("hello", hello)
+    assert shop.app.control.ping([worker.name], timeout=WAIT_S)
+    worker.terminate()
+    assert worker.wait(WAIT_S) == 0
+    shop.start_worker(*statedb, pool="solo", mingle=True)
+    assert get(shop.send("add", 1, 2)) == 3
+
+
 def test_tasks_that_finish_during_a_soft_shutdown_have_succeeded(node, client, tmp_path):
     with Shop(broker_url(node.url), tmp_path, worker_soft_shutdown_timeout=10) as shop:
         worker = shop.start_worker(concurrency=3)

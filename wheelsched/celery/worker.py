@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -16,6 +17,7 @@ from celery.backends.rpc import RPCBackend
 from celery.worker import state
 from celery.worker.consumer.mingle import Mingle
 from celery.worker.control import Panel
+from kombu.exceptions import OperationalError
 
 from wheelsched.celery import messages, redrives
 from wheelsched.celery.broker import Broker
@@ -28,7 +30,7 @@ from wheelsched.celery.polling import Periodic, Poller
 from wheelsched.celery.revocation import CancellationWatcher, StoredRevocations
 from wheelsched.celery.routing import RPC_BACKEND
 from wheelsched.celery.starter import Starter
-from wheelsched.core.errors import Forbidden, NotFound, WheelschedError
+from wheelsched.core.errors import Forbidden, NotFound, PayloadTooLarge, WheelschedError
 from wheelsched.core.names import valid_name
 
 log = logging.getLogger("wheelsched.celery")
@@ -68,6 +70,8 @@ class WheelschedStep(bootsteps.StartStopStep):
         self._timer: Any = None
         self._pool_apply_async, self._pool.apply_async = self._pool.apply_async, self._apply_async
         self._starter = Starter(self._broker, self._pool, self._pool_apply_async, partial(_pass_turn, consumer))
+        mingle = consumer.blueprint.steps[Mingle.name]
+        mingle.sync = partial(_mingle_if_possible, mingle.sync)
         consumer.wheelsched = self
 
     def start(self, consumer: Any) -> None:
@@ -241,6 +245,16 @@ class WheelschedStep(bootsteps.StartStopStep):
         request = {"id": task_id, "name": name, "args": args, "kwargs": kwargs, "type": name, "hostname": self._consumers[-1].worker}
         request |= {"time_start": None, "acknowledged": False, "delivery_info": delivery_info, "worker_pid": None}
         return {"eta": eta.isoformat(), "priority": 6, "request": request}
+
+
+def _mingle_if_possible(sync: Callable[[Any], None], consumer: Any) -> None:
+    """Greet the other workers. The greeting lists every id in `--statedb`, so it may not fit in a broadcast."""
+    try:
+        sync(consumer)
+    except OperationalError as error:
+        if not isinstance(error.__cause__, PayloadTooLarge):
+            raise
+        log.warning("The worker starts without mingling, because it knows too many revocations: %s", error)
 
 
 def _pass_turn(consumer: Any, request: Any) -> None:
