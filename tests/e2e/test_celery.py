@@ -482,6 +482,16 @@ def test_tasks_that_finish_during_a_soft_shutdown_have_succeeded(node, client, t
         assert [jobs_of(client, result)[0].status for result in results] == ["SUCCEEDED", "SUCCEEDED", "QUEUED"]
 
 
+def test_a_malformed_message_stops_at_most_one_worker(shop, client):
+    shop.start_worker(pool="solo")
+    malformed = shop.app.AsyncResult(str(uuid.uuid4()))
+    with shop.app.producer_or_acquire() as producer:
+        producer.publish({"x": 1, "y": 2}, routing_key="celery", headers={"task": "add", "id": malformed.id})
+    (job,) = jobs_of(client, malformed)
+    outcomes = wait_for(lambda: {attempt.outcome for attempt in client.jobs.attempts(job.job_id)} - {"running"})
+    assert outcomes == {"fatal_failure"}
+
+
 def test_two_workers_share_a_concurrency_limit_and_both_get_a_broadcast_task(shop, client):
     client.queues.set("celery", max_concurrency=2)
     workers = [shop.start_worker("--prefetch-multiplier", "1", pool="threads", concurrency=4) for _ in range(2)]

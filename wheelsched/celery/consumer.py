@@ -181,6 +181,10 @@ class JobConsumer:
             self.acknowledge(delivery.message.delivery_tag)
         try:
             callback(delivery.message)
+        except (KeyError, TypeError, ValueError):
+            if self.before_delivery is not None:  # A malformed message stops a Celery worker, and would stop each of the others in turn.
+                self.reject(delivery.message.delivery_tag, requeue=False)
+            raise
         finally:
             with self._room_changed:
                 delivery.is_delivered = True
