@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import unquote, urlsplit
 
 import click
 
@@ -174,6 +175,8 @@ def is_continuous(path: str) -> bool:
     async def look(objects: ObjectStore) -> bool:
         return bool(await timeline_ids(objects)) and await objects.size(MANIFEST) is None
 
+    if path.startswith("file:///") and not (folder := Path(unquote(urlsplit(path).path))).is_dir():
+        raise CommandFailed(f"{folder} is not a directory")  # opening it as a store would create it
     with reporting_errors(path):
         return ("://" in path or Path(path).is_dir()) and asyncio.run(look(open_store(path)))
 

@@ -182,6 +182,12 @@ def test_verify_and_restore_name_any_damaged_file_and_change_nothing(recorded, r
         path.write_bytes(intact)
 
 
+def test_a_mistyped_file_url_is_named_and_not_created(call, tmp_path):
+    code, _, error = call("verify", (tmp_path / "typo").as_uri())
+    assert code == 1 and f"{tmp_path / 'typo'} is not a directory" in error
+    assert not (tmp_path / "typo").exists()
+
+
 def test_a_lost_blob_does_not_prevent_a_restore_without_blobs(recorded, restore, tmp_path):
     next(recorded.glob("*/blobs/*/*/*")).unlink()
     assert "--without-blobs" in restore(recorded)[2]
