@@ -32,6 +32,8 @@ _HEADS_MAX: Final = 8
 _PARSED_AT_ONCE: Final = 8 * 1024
 # aiohttp stops parsing a body once twice this many bytes, or a sixteenth as many chunks, are waiting to be read.
 _BUFFERED_BYTES: Final = 32 * 1024
+# How often a closed connection checks whether the rest of its response has been parsed.
+_PARSED_CHECK_S: Final = 0.25
 # The blank line that ends a response's head. The line before it may have ended in the previous read.
 _HEAD_END: Final = re.compile(rb"^\r?\n", re.MULTILINE)
 # A connection is reused for a random time in this range. With `dns.FRESH_S`, requests follow a change of address within a minute.
@@ -56,6 +58,19 @@ class BoundedResponseHandler(ResponseHandler):
         self.parse_s = 0.0  # CPU time spent on parsing, until its reader resets this
         self.blob: BlobBody | None = None  # the current request's body, if that is a blob
         self._heads_bytes = 0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keep a paused TLS transport from reading ahead, because uvloop drops what it has buffered when the receiver closes."""
+        super().connection_made(transport)
+        if set_limits := getattr(transport, "set_read_buffer_limits", None):
+            set_limits(high=1, low=0)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        """Wait until everything that arrived has been parsed. Otherwise aiohttp would take a complete response for a truncated one."""
+        if self._reading_paused and self.transport is not None:
+            self._loop.call_later(_PARSED_CHECK_S, self.connection_lost, exc)
+        else:
+            super().connection_lost(exc)
 
     async def read(self) -> tuple[RawResponseMessage, aiohttp.StreamReader]:
         """Return the next response. A success waits for the upload, which aiohttp would cut short as soon as the response had ended."""

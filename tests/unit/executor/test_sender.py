@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 import pytest
+import uvloop
 
 from tests.harness.certificates import need_openssl
 from tests.harness.process import size
@@ -782,6 +783,36 @@ async def test_certificates_are_checked(tmp_path: Path, folder: Path, certificat
             assert end.outcome == "succeeded"
             unknown = await caller.call(a_callback(receiver.url, tenant="other"))
             assert isinstance(unknown, CallbackTransportFailure) and unknown.trouble == "tls", "its authority is another tenant's"
+
+
+@pytest.mark.parametrize("new_loop", [uvloop.new_event_loop, asyncio.new_event_loop], ids=["uvloop", "asyncio"])
+@pytest.mark.parametrize("is_complete", [True, False])
+@pytest.mark.parametrize(
+    "whole", [answer(200, b"x" * 1_000_000), CHUNKED + b"a\r\n0123456789\r\n" * 20_000 + b"0\r\n\r\n"], ids=["length", "chunks"]
+)
+def test_a_long_response_over_tls_is_read_although_the_receiver_has_closed(
+    tmp_path: Path, folder: Path, certificates: Path, whole: bytes, is_complete: bool, new_loop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The executor runs on uvloop, whose TLS layer drops unread data when the connection closes."""
+    monkeypatch.setattr(caller_module, "_PARSE_SLICE_S", 0)
+
+    def reply(listener: socket.socket) -> None:
+        with tls_of(certificates, "server").wrap_socket(listener.accept()[0], server_side=True) as connection:
+            request = b""
+            while not request.endswith(b"\r\n\r\n"):
+                request += connection.recv(4_096)
+            connection.sendall(whole if is_complete else whole[:-8])
+
+    async def story() -> CallbackOutcomeReport:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            listener.settimeout(60)
+            job = a_callback(f"https://127.0.0.1:{listener.getsockname()[1]}/", method="GET", timeout_s=60)
+            async with a_caller(hosts=CallbackHostSecretCache(str(tmp_path))) as caller:
+                return (await asyncio.gather(called(caller, job), asyncio.to_thread(reply, listener)))[0]
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        end = runner.run(story())
+    assert (end.outcome, end.has_timed_out) == ("succeeded" if is_complete else "retryable_failure", False)
 
 
 async def test_who_speaks_no_tls_is_said_to(caller: CallbackSender) -> None:
