@@ -17,7 +17,7 @@ _READS_MAX: Final = 16
 # An upload whose receiver takes nothing for this long gives up its read, and later starts another. The time doubles with each stall,
 # so that a slow receiver causes only a few more reads.
 STALL_S = 1.0
-# A receiver that has already accepted a request, and then takes nothing for this long, does not want the rest of the blob.
+# A receiver that has already accepted a request, and then takes nothing for this long, does not want the rest of its body.
 UNREAD_S = 2.0
 
 
@@ -86,28 +86,29 @@ class BlobBody(aiohttp.Payload):
         super().__init__(upload)
         self._upload = upload
         self._byte_count = size
-        self._writer: AbstractStreamWriter | None = None  # only during an upload
+        self.writer: AbstractStreamWriter | None = None  # only during an upload
 
     @property
     def size(self) -> int:
         return self._byte_count
 
     async def write(self, writer: AbstractStreamWriter) -> None:
-        self._writer = writer
+        self.writer = writer
         try:
             await self._upload(writer)
         finally:
-            self._writer = None
-
-    async def finish(self, transport: asyncio.Transport) -> None:
-        """Wait until the whole blob has been sent, or the receiver has stopped reading it."""
-        position, moved_at_s = (0, 0), time.monotonic()
-        while not transport.is_closing() and (self._writer is not None or transport.get_write_buffer_size()):
-            if position != (position := (0 if self._writer is None else self._writer.output_size, transport.get_write_buffer_size())):
-                moved_at_s = time.monotonic()
-            elif time.monotonic() > moved_at_s + UNREAD_S:
-                return
-            await asyncio.sleep(0.01)
+            self.writer = None
 
     def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
         raise TypeError("a blob is not held whole")
+
+
+async def finish_upload(transport: asyncio.Transport, blob: BlobBody | None) -> None:
+    """Wait until a request's whole body has been sent, or the receiver has stopped reading it. `blob` is the body, if that is a blob."""
+    position, moved_at_s = (0, 0), time.monotonic()
+    while not transport.is_closing() and ((writer := blob and blob.writer) or transport.get_write_buffer_size()):
+        if position != (position := (writer.output_size if writer else 0, transport.get_write_buffer_size())):
+            moved_at_s = time.monotonic()
+        elif time.monotonic() > moved_at_s + UNREAD_S:
+            return
+        await asyncio.sleep(0.01)

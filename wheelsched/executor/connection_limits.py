@@ -21,7 +21,7 @@ from aiohttp.helpers import set_exception
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.http_parser import RawResponseMessage
 
-from wheelsched.executor.blobs import BlobBody
+from wheelsched.executor.blobs import BlobBody, finish_upload
 
 # The size limit for one response header. aiohttp's default of 8 KiB is smaller than some content security policies.
 HEADER_BYTES_MAX: Final = 32 * 1024
@@ -75,8 +75,8 @@ class BoundedResponseHandler(ResponseHandler):
     async def read(self) -> tuple[RawResponseMessage, aiohttp.StreamReader]:
         """Return the next response. A success waits for the upload, which aiohttp would cut short as soon as the response had ended."""
         head, body = await super().read()
-        if self.blob is not None and self.transport is not None and 200 <= head.code < 300:
-            await self.blob.finish(self.transport)
+        if self.transport is not None and 200 <= head.code < 300:
+            await finish_upload(self.transport, self.blob)
         return head, body
 
     def close(self) -> None:

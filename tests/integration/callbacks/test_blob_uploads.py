@@ -40,8 +40,11 @@ async def sending(blob, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning")
 @pytest.mark.parametrize("reads", [True, False])
-async def test_a_receiver_that_accepts_before_it_reads_gets_the_whole_blob_if_it_wants(tmp_path, monkeypatch, reads):
+@pytest.mark.parametrize("is_inline", [False, True], ids=["blob", "payload"])
+async def test_a_receiver_that_accepts_before_it_reads_gets_the_whole_body_if_it_wants(tmp_path, monkeypatch, is_inline, reads):
+    """No payload is this large, but on a slow link a much smaller one exceeds the kernel's buffers."""
     monkeypatch.setattr(blobs, "UNREAD_S", 60 if reads else 0.1)
     blob, received, has_returned = random.Random(1).randbytes(12_000_000), asyncio.Queue(), asyncio.Event()
 
@@ -56,7 +59,8 @@ async def test_a_receiver_that_accepts_before_it_reads_gets_the_whole_blob_if_it
                 received.put_nowait(False)
 
     async with sending(blob, tmp_path) as sender, await asyncio.start_server(accept_first, "127.0.0.1") as server:
-        response = await sender.call(a_callback(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", payload_ref="b", timeout_s=60))
+        body = {"payload": blob} if is_inline else {"payload_ref": "b"}
+        response = await sender.call(a_callback(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", timeout_s=60, **body))
         has_returned.set()
         assert (response, await received.get()) == (CallbackHttpResponse(200, b"ok", "text/plain"), reads)
 
