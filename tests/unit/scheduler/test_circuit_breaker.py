@@ -125,6 +125,14 @@ def test_the_longest_retry_after_of_the_last_ten_failures_is_waited_for() -> Non
     assert target.wait_for_probe() == 60_000
 
 
+def test_a_retry_after_is_forgotten_once_the_target_has_responded() -> None:
+    target = Target()
+    target.call(BUSY, retry_after_ms=60_000)
+    target.call(SUCCESS)
+    target.call(*[CircuitBreakerCallOutcome.UNAVAILABLE] * 5)
+    assert target.wait_for_probe() == 1_000
+
+
 def test_a_call_that_ends_after_the_breaker_moved_changes_nothing() -> None:
     target = Target()
     late = [target.breaker.begin(target.now_ms) for _ in range(30)]

@@ -132,7 +132,7 @@ class CircuitBreaker:
             else:
                 self.reset()
         elif endpoint is not CircuitBreakerCallOutcome.UNKNOWN:
-            self.failures, self._unavailable_count, self._down_since_ms = 0, 0, -1
+            self.failures, self._unavailable_count, self._down_since_ms, self._retry_after = 0, 0, -1, ()
             if endpoint is CircuitBreakerCallOutcome.SUCCESS:
                 if self.state is BreakerState.FAILING:
                     self.reset()
