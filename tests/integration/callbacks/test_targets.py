@@ -462,6 +462,39 @@ def test_what_a_paused_queue_holds_back_does_not_keep_its_target_from_others() -
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("limit", [QueueSettings(max_concurrency=1), QueueSettings(rate_per_s=1.37)], ids=["concurrency", "rate"])
+def test_jobs_resume_after_an_outage_although_another_host_keeps_their_queue_at_its_limit(limit: QueueSettings) -> None:
+    slow = OK._replace(after_s=0.73)
+
+    async def story() -> None:
+        async with open_calling(lambda host, job, now: slow if host == "b.example" else DOWN if now < 8 else OK) as calling:
+            await calling.node.queues.put("default", "q", limit)
+            jobs = await calling.create(count=20, initial_backoff_ms=100)
+            await asyncio.sleep(4)
+            newer = await calling.create("b.example", count=200)
+            await asyncio.sleep(36)
+            assert await calling.statuses(jobs) == {"SUCCEEDED": 20}
+            assert "QUEUED" in await calling.statuses(newer)
+
+    on_virtual_loop(story())
+
+
+def test_a_full_queue_does_not_keep_its_target_from_other_queues() -> None:
+    async def story() -> None:
+        endless = OK._replace(after_s=600)
+        async with open_calling(lambda host, job, now: endless if host == "b.example" else DOWN if now < 2 else OK) as calling:
+            await calling.node.queues.put("default", "full", QueueSettings(max_concurrency=1))
+            await calling.create(count=200, queue="full")
+            await calling.create("b.example", queue="full", timeout_ms=700_000)
+            await asyncio.sleep(5)
+            jobs = await calling.create(count=200, queue="free")
+            await asyncio.sleep(2)
+            assert await calling.statuses(jobs) == {"SUCCEEDED": 200}
+
+    on_virtual_loop(story())
+
+
+@pytest.mark.slow
 def test_jobs_that_were_cancelled_while_they_waited_keep_nobody_waiting() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: DOWN if now < 20 else OK) as calling:

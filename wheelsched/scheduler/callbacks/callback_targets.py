@@ -83,6 +83,8 @@ _BYPASSED: Final = -1
 _QUOTED_QUERY: Final = re.compile(r"\?\S+?(?=\); |\s|$)")
 _ID_OR_QUERY: Final = re.compile(r"\?.*|(?<=/)(?!v[0-9]+/)[^/?0-9]*[0-9][^/?]*")
 
+_QueueFilter = Callable[[QueueState], bool]
+
 
 class CallbackHostState:
     """A host (`scheme://host:port`) that receives a tenant's callbacks, with its circuit breaker and its routes.
@@ -565,29 +567,34 @@ class CallbackTargetLimiter:
             capacity = min(capacity, left)
         if capacity <= 0:
             return False
+        # Queues that can start a job now come first. If all are full, their jobs must wait in their ready queues instead, because only
+        # there do they get a turn. Those jobs are not counted as `returning`, so that they keep no capacity from other queues.
+        can_start = any(ref.queue.may_take() for ref in target.parked)
+        is_eligible = _can_start if can_start else _is_unpaused
         if BreakerState.PROBING in (target.breaker.state, target.host.breaker.state):
-            count = self._unpark_probe(target, queues)
+            count = self._unpark_probe(target, is_eligible, queues) if can_start or not target.in_flight else 0
         else:
             count = 0
             if self._now_ms() < target.newest_first_until_ms:
                 # A ready queue puts the oldest first, so a queue with a concurrency limit gets only as many as it can start next.
                 for queue in {ref.queue for ref in target.parked if ref.queue.limits.max_concurrency > 0 and not ref.queue.limits.paused}:
                     capacity = min(capacity, max(queue.limits.max_concurrency - queue.callback_count, 0))
-                count = self._unpark_untried(target, capacity, queues, even_if_full=True)
-            count += self._unpark_lane(target, TimingLane.PRECISE, capacity - count, queues)
-            count += self._unpark_lane(target, TimingLane.FLEXIBLE, capacity - count, queues)
+                count = self._unpark_untried(target, capacity, _is_unpaused, queues)
+            count += self._unpark_lane(target, TimingLane.PRECISE, capacity - count, is_eligible, queues)
+            count += self._unpark_lane(target, TimingLane.FLEXIBLE, capacity - count, is_eligible, queues)
         self._parked_count -= count
-        target.returning += count
-        self._expected[target] = None
-        self._returning[target.tenant] += count
+        if can_start:
+            target.returning += count
+            self._expected[target] = None
+            self._returning[target.tenant] += count
         if not target.parked:
             del self._parked[target]
         return count > 0
 
     @staticmethod
-    def _unpark_untried(target: CallbackRouteState, capacity: int, queues: dict[QueueState, None], *, even_if_full: bool = False) -> int:
+    def _unpark_untried(target: CallbackRouteState, capacity: int, is_eligible: _QueueFilter, queues: dict[QueueState, None]) -> int:
         """Requeue up to `capacity` of a target's newest waiting jobs that have never been tried, and return how many."""
-        refs = [ref for ref in target.parked if ref.is_untried and (not ref.queue.limits.paused if even_if_full else ref.queue.may_take())]
+        refs = [ref for ref in target.parked if ref.is_untried and is_eligible(ref.queue)]
         count = 0
         for ref in sorted(refs, key=target.parked.newest, reverse=True):
             if count < capacity:
@@ -595,17 +602,18 @@ class CallbackTargetLimiter:
                 queues[ref.queue] = None
         return count
 
-    def _unpark_probe(self, target: CallbackRouteState, queues: dict[QueueState, None]) -> int:
-        """Requeue one of a target's waiting jobs to probe its half-open circuit breaker. Return 1, or 0 if no job's queue has capacity.
+    def _unpark_probe(self, target: CallbackRouteState, is_eligible: _QueueFilter, queues: dict[QueueState, None]) -> int:
+        """Requeue one of a target's waiting jobs to probe its half-open circuit breaker. Return 1, or 0 if no job's queue is eligible.
 
         A slowed route probes with its newest untried job. Other probes can be 15 s apart, so only every second one does, or a trickle of
         failing jobs would take them all. The rest come from different ready queues in turn, so that one failing job cannot either.
         """
-        target.probed_newest = (target.breaker.is_slowed or not target.probed_newest) and bool(self._unpark_untried(target, 1, queues))
+        wants_newest = target.breaker.is_slowed or not target.probed_newest
+        target.probed_newest = wants_newest and bool(self._unpark_untried(target, 1, is_eligible, queues))
         if target.probed_newest:
             return 1
         for ref in list(target.parked):
-            if ref.queue.may_take():
+            if is_eligible(ref.queue):
                 count = target.parked.unpark(ref, 1)
                 if ref in target.parked:
                     target.parked[ref] = target.parked.pop(ref)
@@ -614,14 +622,15 @@ class CallbackTargetLimiter:
         return 0
 
     @staticmethod
-    def _unpark_lane(target: CallbackRouteState, lane: int, capacity: int, queues: dict[QueueState, None]) -> int:
+    def _unpark_lane(
+        target: CallbackRouteState, lane: int, capacity: int, is_eligible: _QueueFilter, queues: dict[QueueState, None]
+    ) -> int:
         """Requeue up to `capacity` of the jobs that are waiting for a target in one lane (precise or flexible). Return how many.
 
-        The capacity is divided among the priorities by weight, and the earliest jobs of a priority go first. A job keeps waiting if its own
-        queue has no capacity, because it would use up the target's capacity without starting.
+        The capacity is divided among the priorities by weight, and the earliest jobs of a priority go first.
         """
         parked = target.parked
-        refs = [ref for ref in parked if ref.lane == lane and ref.queue.may_take()]
+        refs = [ref for ref in parked if ref.lane == lane and is_eligible(ref.queue)]
         if not refs or not capacity:
             return 0
         refs.sort(key=parked.first)
@@ -737,3 +746,11 @@ class CallbackTargetLimiter:
             else:
                 self._forget(target)
                 surplus -= 1
+
+
+def _can_start(queue: QueueState) -> bool:
+    return queue.may_take() > 0
+
+
+def _is_unpaused(queue: QueueState) -> bool:
+    return not queue.limits.paused
