@@ -250,7 +250,7 @@ class CallbackSender:
             return replace(response, hint=_NULL_HINT)
         if response.status == 407 and self._proxy is not None and place.url.scheme == "http":
             # The proxy may only be relaying the handler's response, so this uses an attempt. For https, the CONNECT fails instead.
-            return replace(response, hint="check the credentials in executor.proxy", is_retryable=True)
+            return replace(response, hint="executor.proxy must accept this node without a password", is_retryable=True)
         if response.status == 401 and host is not None:
             names = [value.secret for value in job.target.headers.values() if isinstance(value, SecretHeader)]
             current = self._hosts.reread(job.tenant, place.host) if names else host

@@ -88,7 +88,7 @@ def _pattern_of(kind: inspect.Type) -> str:
 
 def describe_pattern(pattern: str) -> str:
     if "http://[" in pattern:
-        return "an http:// address, like http://proxy.example.org:3128"
+        return "an http:// address without a user name or password, like http://proxy.example.org:3128"
     if "]+/[0-9]" in pattern:
         return "an address with its prefix length, like 10.1.0.0/16 or fd00::/8"
     if "://" in pattern:

@@ -51,7 +51,8 @@ def read_value(key: SettingDefinition, given: Value) -> Value | InvalidSettingVa
     try:
         msgspec.convert(text, _annotated(key))
     except msgspec.ValidationError:
-        return InvalidSettingValue(f"{key.name} {text!r} is not {key.bounds}")
+        shown = re.sub(r"^(\w+://)?.*@", r"\1hidden@", text)  # a URL may contain a password
+        return InvalidSettingValue(f"{key.name} {shown!r} is not {key.bounds}")
     return text
 
 

@@ -50,6 +50,7 @@ def test_nothing_given_is_the_defaults() -> None:
         ("allow_networks: [10.0.0.0/8, 10.1.0.0]", "2: executor.allow_networks[1] '10.1.0.0' is not an address with its prefix length"),
         ("allow_networks: [10.0.0.1/8]", "2: executor.allow_networks '10.0.0.1/8' is not a valid network: 10.0.0.1/8 has host bits set"),
         ("proxy: https://proxy.example.org", "2: executor.proxy 'https://proxy.example.org' is not an http:// address"),
+        ("proxy: http://ada:p@ss/word@proxy:3128", "2: executor.proxy 'http://hidden@proxy:3128' is not an http:// address without a user"),
         ("max_concurrency: 5", "2: executor.max_concurrency 5 is below 10"),
     ],
 )
