@@ -566,6 +566,18 @@ def keep_the_nodes_busy(scene: Scene) -> None:
     scene.pause(5, 20)
 
 
+@action("sales")
+def change_prices_in_mid_fan_out(scene: Scene) -> bool:
+    """Change prices between two attempts of a fan-out."""
+    if (fault := scene.strike("months.fan-out", faults.WAIT_AND_RAISE)) is None:
+        return False
+    with closing(sqlite3.connect(settings.DATABASE, timeout=STUCK_S)) as db, db:
+        db.execute("UPDATE customers SET monthly_cents = monthly_cents + 1")
+    faults.let_go(scene.deployment.record, fault.job)
+    scene.pause(15, 25)
+    return True
+
+
 def upgrade(scene: Scene) -> None:
     """Upgrade from the last release.
 
