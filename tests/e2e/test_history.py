@@ -131,6 +131,14 @@ def test_a_story_that_holds_together_has_no_fault() -> None:
     assert Story().faults() == []
 
 
+@pytest.mark.parametrize("outcome", ["released", "lease_expired"])
+def test_a_long_poll_may_get_the_same_attempt_again_only_after_its_release(outcome: str) -> None:
+    story = Story()
+    story.jobs[A] = replace(story.jobs[A], attempts=[a_row(1, "w-1", outcome, from_ms=900, to_ms=950), *story.jobs[A].attempts])
+    faults = story.faults()
+    assert faults == [] if outcome == "released" else f"one_live_lease: {A} has attempt 1 of w-1 2 times" in faults
+
+
 def test_what_is_not_known_is_no_fault() -> None:
     """An answer that was lost may mean either: that it happened or that it did not."""
     story = Story()

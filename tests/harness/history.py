@@ -213,10 +213,13 @@ def _check_attempts(
     job_id: str, found: SeenJob, claims: Mapping[str, ClaimCall], handed: Sequence[tuple[ClaimCall, Handed]], lossy: bool
 ) -> Iterator[str]:
     """Compare a job's stored attempts with the claims that clients made."""
-    rows = Counter((row["attempt"], row["worker"]) for row in found.attempts)
-    for key, count in rows.items():
-        if count > 1:
-            yield f"one_live_lease: {job_id} has attempt {key[0]} of {key[1]} {count} times"
+    rows: dict[tuple[int, str], list[str]] = defaultdict(list)
+    for row in found.attempts:
+        rows[row["attempt"], row["worker"]].append(row["outcome"])
+    for key, outcomes in rows.items():
+        # A node releases a job whose claim committed too late for its response, and the same long poll may then get it again.
+        if any(outcome != "released" for outcome in outcomes[:-1]):
+            yield f"one_live_lease: {job_id} has attempt {key[0]} of {key[1]} {len(outcomes)} times"
     for call, one in handed:
         if (one.attempt, call.worker) not in rows:
             yield f"never_lost: {job_id} was handed out as attempt {one.attempt} to {call.worker}, of which nothing is known"
