@@ -92,7 +92,7 @@ class Api:
             self.counters,
             openapi.document,
             node.access,
-            node.replicas.is_saturated,
+            node.is_contended,
             node.metrics.call_turn.observe,
             self._forwarder.subrequest,
         )

@@ -153,6 +153,7 @@ class NodeComponents:
             group_count=self.group_count,
             callback_slots=settings.executor.max_concurrency,
             weight_of=self._weight_of,
+            is_contended=self.is_contended,
             make_purger=partial(ArchivingPurger, settings, store, replicas, clock, rng, line_of) if settings.archive.url else None,
         )
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
@@ -283,6 +284,10 @@ class NodeComponents:
         if self.network is None or node == self.leaders.own_id:
             return self.settings.node.id
         return next((peer.name for peer in self.network.statistics() if peer.node == node), str(node))
+
+    def is_contended(self) -> bool:
+        """Return whether this node is saturated, and has tenants who could delay each other."""
+        return self.replicas.is_saturated() and self.access.has_several_tenants
 
     def _weight_of(self, tenant: str) -> int:
         return self.access.weight_of(tenant)

@@ -131,6 +131,7 @@ class Dispatcher:
         group_count: int,
         callback_slots: int,
         weight_of: Callable[[str], int] = lambda _tenant: 1,
+        is_contended: Callable[[], bool] = lambda: False,
         make_purger: Callable[[QueueRegistry, Sequence[int]], JobPurger] | None = None,
     ) -> None:
         """Build the scheduler's components and connect them.
@@ -138,6 +139,7 @@ class Dispatcher:
         Args:
             callback_slots: How many callbacks may be in flight at once.
             weight_of: Returns a tenant's weight in the fair sharing of callback slots and flexible starts.
+            is_contended: Returns whether the node is saturated, and has several tenants.
             make_purger: Builds a replacement for the default `JobPurger` from the queue registry and the live list of led groups.
         """
         self._store = store
@@ -172,7 +174,9 @@ class Dispatcher:
         self.tasks = TaskStatistics()
         metrics.sources.append(partial(task_samples, self.tasks, clock))
         recorder = JobMetrics(metrics, self.queues, self.tasks, self.leases, self._has_dead_step)
-        self.callbacks = CallbackJobDispatcher(lambda: self.claims, self.budget, self.beat, self._has_fired, callback_slots, weight_of)
+        self.callbacks = CallbackJobDispatcher(
+            lambda: self.claims, self.budget, self.beat, self._has_fired, callback_slots, weight_of, is_contended
+        )
         self.claims: ClaimBroker = ClaimBroker(store, replicas, group_count, self.caps, self.budget, self.callbacks, recorder.on_started)
         self.loader = TimerLoader(
             store,

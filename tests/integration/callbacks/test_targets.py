@@ -24,6 +24,7 @@ from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.pacer import pacing
 from wheelsched.scheduler.callbacks import callback_targets, circuit_breaker
+from wheelsched.scheduler.callbacks.callback_queue import CONTENDED_JOBS_MAX
 from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState, CircuitBreakerCallOutcome
 from wheelsched.scheduler.parking.parked_jobs import LimitBlockedJobs, ReadyQueueRef
 from wheelsched.scheduler.ready.queues import QueueState
@@ -517,6 +518,27 @@ def test_tenants_share_places_by_weight() -> None:
             called = {tenant: sum(call.job_id in of for call in calling.calls) for tenant, of in jobs.items()}
             assert sum(called.values()) > 150
             assert 2.85 <= called["heavy"] / called["light"] <= 3.15, called
+
+    on_virtual_loop(story())
+
+
+@pytest.mark.parametrize("is_saturated", [False, True])
+def test_a_saturated_node_claims_few_of_a_tenants_callbacks_at_a_time(monkeypatch, is_saturated: bool) -> None:
+    async def story() -> None:
+        async with open_calling(lambda host, job, now: OK) as calling:
+            await calling.node.tenants.put("other", TenantRow())
+            monkeypatch.setattr(calling.node.replicas, "is_saturated", lambda: is_saturated)
+            broker, sizes = calling.node.dispatcher.claims, []
+
+            async def claim(reserved, worker, original=broker.claim_callbacks):
+                sizes.append(len(jobs := await original(reserved, worker)))
+                return jobs
+
+            monkeypatch.setattr(broker, "claim_callbacks", claim)
+            jobs = await calling.create(count=600)
+            await asyncio.sleep(10)
+            assert await calling.statuses(jobs) == {"SUCCEEDED": 600}
+            assert (max(sizes) <= CONTENDED_JOBS_MAX) == is_saturated
 
     on_virtual_loop(story())
 

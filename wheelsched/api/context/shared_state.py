@@ -52,22 +52,19 @@ class SharedHttpHandlerState:
         on_waited_s: Callable[[float], None],
         subrequest: Callable[..., Awaitable[Any]],
     ) -> None:
-        def must_share() -> bool:
-            return is_saturated() and access.has_several_tenants
-
         self.subrequest = subrequest
         self.orders = CreationSequenceCounter(clock)
-        self.work_queue = FairRequestQueue(access.weight_of, is_saturated=must_share, on_waited_s=on_waited_s)
+        self.work_queue = FairRequestQueue(access.weight_of, is_saturated=is_saturated, on_waited_s=on_waited_s)
         self.lanes = {
             RequestCategory.WORK: self.work_queue,
             RequestCategory.PROBES: FairRequestQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX),
             RequestCategory.HEARTBEATS: FairRequestQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX),
-            RequestCategory.COMPLETIONS: FairRequestQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX, is_saturated=must_share),
+            RequestCategory.COMPLETIONS: FairRequestQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX, is_saturated=is_saturated),
         }
         # Requests that may wait for the object store have their own queue, so that a hung store holds up no other request.
         self.blob_queue = FairRequestQueue(access.weight_of)
         # Small claims wait here when `work_queue` is full. Behind an excess of creates, workers would stand idle while the backlog grows.
-        self.claim_queue = FairRequestQueue(access.weight_of, is_saturated=must_share, on_waited_s=on_waited_s)
+        self.claim_queue = FairRequestQueue(access.weight_of, is_saturated=is_saturated, on_waited_s=on_waited_s)
         self.cache = HttpResponseTtlCache()
         self.counters = counters
         self.rejections = RejectionMetrics()

@@ -58,6 +58,9 @@ _JOBS_PER_WEIGHT: Final = 4
 # The part of the call slots that flexible callbacks leave free for precise ones.
 _PRECISE_HEADROOM: Final = 0.1
 SWEEP_S: Final = 1.0
+# On a saturated node, one claim takes at most this many of a tenant's callbacks for each unit of its weight. Other tenants' log entries
+# wait behind that claim and its completions.
+CONTENDED_JOBS_MAX: Final = 50
 _FEW: Final = 16  # this many jobs can be parked in a quarter of a millisecond
 
 
@@ -99,6 +102,7 @@ class CallbackJobDispatcher:
         has_fired: Callable[[JobState], bool],
         slot_count: int,
         weight_of: Callable[[str], int],
+        is_contended: Callable[[], bool],
     ) -> None:
         """Create an empty callback queue.
 
@@ -107,6 +111,7 @@ class CallbackJobDispatcher:
             has_fired: Returns whether a job is QUEUED.
             slot_count: How many calls may be in flight at once.
             weight_of: Returns a tenant's weight, which sets its share while tenants compete for slots.
+            is_contended: Returns whether `CONTENDED_JOBS_MAX` applies.
         """
         self._get_claims = claims
         self._budget = budget
@@ -115,6 +120,7 @@ class CallbackJobDispatcher:
         self._has_turn = False
         self._headroom = int(slot_count * _PRECISE_HEADROOM)
         self._weight_of = weight_of
+        self._is_contended = is_contended
         self._loop = asyncio.get_running_loop()
         self.targets = CallbackTargetLimiter(slot_count, self.now_ms)
         self.reachability = HostReachability(self.now_ms)
@@ -339,6 +345,8 @@ class CallbackJobDispatcher:
                 skipped.append(tenant)
                 continue
             weight = self._weight_of(tenant)
+            if count > CONTENDED_JOBS_MAX * weight and self._is_contended():
+                count = CONTENDED_JOBS_MAX * weight
             self._fair_queues[lane].add(tenant, weight)
             by_tenant[tenant], available[tenant] = choices, count
             offered += min(count, weight * _JOBS_PER_WEIGHT)
