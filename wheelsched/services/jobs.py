@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
@@ -49,6 +50,7 @@ from wheelsched.store import Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 
 # The most jobs scanned for one page. Labels have no index and are filtered during the scan, so a page may come back short.
+# A tenant's concurrent listings share this number. They take turns, so otherwise enough of them would all time out together.
 SCANNED_MAX: Final = 5_000
 # A job's history shows its newest transitions and errors up to these bounds, so that the response fits a message between nodes.
 TRANSITIONS_MAX: Final = 10_000
@@ -74,6 +76,7 @@ class JobService:
         self._clock = clock
         self._group_count = leaders.group_count
         self.listing = JobScanner(store, heads, dispatcher, replicas.watermark_ms, leaders.group_count)
+        self._listing_counts = Counter[str]()  # by tenant
         leaders.serve(LIST_JOBS, self.page_here)
         leaders.serve(HOLDS_KEY, self._holds_key_here)
 
@@ -317,10 +320,18 @@ class JobService:
     async def page_here(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, limit: int) -> JobPage:
         """Return the next `limit` matching jobs after `cursor`, or fewer if they would not fit in one response."""
         self._leaders.require(*groups)
+        self._listing_counts[wanted.tenant] += 1
+        try:
+            return await self._scan_page(wanted, groups, cursor, limit)
+        finally:
+            self._listing_counts -= Counter([wanted.tenant])
+
+    async def _scan_page(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, limit: int) -> JobPage:
         jobs: list[JobRecord] = []
         budget = PageByteBudget()
         # First fetch slightly more than `limit`, to learn whether this is the last page. If too few of those match, fetch far more.
-        for count in (limit + limit // 8 + 1, SCANNED_MAX):
+        count = limit + limit // 8 + 1
+        for _ in range(2):
             sort_keys = await self.listing.first(wanted, groups, cursor, count)
             self._leaders.require(*groups)
             for index, place in enumerate(sort_keys):
@@ -338,6 +349,7 @@ class JobService:
                 cursor = place
             if len(sort_keys) < count:
                 return JobPage(jobs, None)
+            count = max(count, SCANNED_MAX // self._listing_counts[wanted.tenant])
         return JobPage(jobs, cursor)
 
     async def each(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange) -> AsyncIterator[JobRecord | None]:
