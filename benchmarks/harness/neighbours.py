@@ -60,7 +60,7 @@ class Neighbour:
 
     async def schedules(self, count: int) -> WorkTime:
         """SIZE schedules, whose runs may not overlap, are due at once."""
-        due_ms = self._time_after_preparing(count, per_s=1_500)
+        due_ms = self._time_after_preparing(count, per_s=1_000)
         timing = {"every_s": 3_600, "anchor_at": instant(due_ms), "overlap": "forbid"}
 
         def schedule(number: int) -> dict[str, Any]:

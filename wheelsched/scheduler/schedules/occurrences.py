@@ -36,6 +36,9 @@ from wheelsched.store.scanning import scan_rows
 # This many occurrences are read, decided and proposed together, which takes about 7 ms. A plain job that falls due meanwhile waits for two
 # or three slices. Larger slices are only slightly faster.
 SLICE: Final = 48
+# On a saturated node, a slow commit means a long line of entries and not a sick group. Further slices would only put every other job
+# behind them, so the loop waits this long for each.
+SATURATED_PATIENCE_S: Final = 0.5
 # After this node becomes leader, workers get this long to report runs that have ended, before an overlap policy is applied to those runs.
 REPORT_MS: Final = 2_000
 TRIES_MAX: Final = 20
@@ -165,7 +168,7 @@ class OccurrenceLoop:
             await self._wakeup.wait_until(self._clock.mono_ms() + IDLE_MS)
             if self._is_automatic:
                 while self._waits and not self.on_hold:
-                    if not await self._slice(PATIENCE_S):
+                    if not await self._slice(SATURATED_PATIENCE_S if self._replicas.is_saturated() else PATIENCE_S):
                         break  # only groups with a proposal in flight are left; a reply wakes the loop
                     await asyncio.sleep(0)
 
