@@ -167,7 +167,7 @@ class CallbackJobDispatcher:
         """
         while await began.wait():
             await asyncio.sleep(pause_ms / 1000)
-            await pace_after_slice()
+            await (pace() if pause_ms else pace_after_slice())  # a step of a few calls is far less than a slice
             began.clear()
             end()
             self._unpark()
