@@ -67,6 +67,7 @@ class CheckpointCodec:
         self._is_payload_decoded = is_payload_decoded
         self._hooks, self._job, self._decode, self._decode_blocking = hooks, job, decode, decode_blocking
         self._encoders: list[EnqueueHook] | None = None
+        self._hidden_label: str | None = None  # the job's label that the hooks do not get
         self._choosing = asyncio.Lock()  # keeps the saves that wait for the trial in order
 
     async def prepare(self) -> None:
@@ -91,16 +92,22 @@ class CheckpointCodec:
             return checkpoint
         return self._encode_with(self._encoders, checkpoint)
 
+    def _as_job(self, checkpoint: bytes) -> NewJob:
+        job = self._job()
+        labels = {name: value for name, value in (job.labels or {}).items() if name != self._hidden_label}
+        return job.replace(payload=decode_json(checkpoint), labels=labels)
+
     def _encode_with(self, hooks: Sequence[EnqueueHook], checkpoint: bytes) -> bytes:
-        new = self._job().replace(payload=decode_json(checkpoint))
+        new = self._as_job(checkpoint)
         labels = dict(new.labels or {})
         for hook in hooks:
             new = call_hook(hook, new)
         return b'["%b",%b,%b]' % (_MARK.encode(), new.payload_raw, encode_json(changed_labels(labels, new)))
 
-    async def _choose(self, decode: Callable[[bytes], Awaitable[bytes]]) -> list[EnqueueHook]:
+    def _try_hooks(self) -> tuple[list[EnqueueHook], list[tuple[EnqueueHook, Exception]]]:
+        """Return the hooks that change the sample, and those that raise with their errors."""
         encoders, errors = [], []
-        new = self._job().replace(payload=decode_json(_SAMPLE))
+        new = self._as_job(_SAMPLE)
         for hook in self._hooks:
             before = new.payload_raw
             try:
@@ -109,6 +116,17 @@ class CheckpointCodec:
                 errors.append((hook, error))
             if new.payload_raw != before:
                 encoders.append(hook)
+        return encoders, errors
+
+    async def _choose(self, decode: Callable[[bytes], Awaitable[bytes]]) -> list[EnqueueHook]:
+        self._hidden_label = None
+        encoders, errors = self._try_hooks()
+        if self._is_payload_decoded and not encoders and not errors:
+            # A hook may skip a job that has the label with which it marks encoded payloads, so look for that label.
+            for name in self._job().labels or {}:
+                self._hidden_label = name
+                if encoders := self._try_hooks()[0]:
+                    break
         sample = self._encode_with(encoders, _SAMPLE)
         with suppress(*_SHAPE_ERRORS):
             if encoders and decode_json(await decode(sample)) == decode_json(_SAMPLE):

@@ -358,9 +358,34 @@ def test_an_encrypted_call_without_a_label_still_reaches_its_function(node, kind
     assert seen == [CARD] and CARD not in stored(node)
 
 
+@pytest.mark.parametrize("marks", [["encrypted"], ["encrypted", "key"]])
+@pytest.mark.parametrize("kind", ["async", "plain"])
+def test_a_hook_that_skips_jobs_labelled_as_encrypted_still_encrypts_checkpoints(node, kind, marks):
+    app, seen = App(), []
+
+    @app.on_enqueue
+    def encrypt_once(job):
+        if job.labels["class"] == "secret" and "encrypted" not in job.labels:
+            return vault.encrypt(job).replace(labels={**job.labels, **dict.fromkeys(marks, "1")})
+        return None
+
+    async def with_await(job):
+        seen.append(await job.step("charge", lambda: [CARD, job.attempt]))
+        raise ConnectionError
+
+    def plain(job):
+        seen.append(job.step_blocking("charge", lambda: [CARD, job.attempt]))
+        raise ConnectionError
+
+    app.around(decrypt)
+    app.task("q")(with_await if kind == "async" else plain).create_blocking(7, labels={"class": "secret"})
+    statuses(node, app)
+    assert seen == [[CARD, 1]] * 6 and CARD not in stored(node)
+
+
 def test_a_worker_warns_if_the_encrypting_hook_skips_a_checkpoint(node):
     app = App()
-    app.on_enqueue(lambda job: None if job.labels else vault.encrypt(job).replace(labels={"encrypted": "yes"}))
+    app.on_enqueue(lambda job: vault.encrypt(job) if isinstance(job.payload, int) else None)
     app.around(decrypt)
     app.task("q")(lambda job: job.step_blocking("charge", lambda: CARD)).create_blocking(7)
     with capture_logs() as events:
