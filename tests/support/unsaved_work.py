@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import signal
+from contextlib import suppress
+
 from wheelsched.worker import App, SoftTimeout
 
 app = App("http://127.0.0.1:1", wait_s=0.1, slots=1, processes=True)
@@ -16,6 +20,24 @@ def charge(path):
 @app.task("unsaved")
 def unsaved(job):
     job.step_blocking("charge", lambda: charge(job.payload))
+
+
+@app.task("killed")
+def killed(job):
+    with suppress(TypeError):
+        job.step_blocking("charge", lambda: charge(job.payload))
+    os.kill(os.getpid(), signal.SIGKILL)  # as the worker does at a timeout
+
+
+@app.task("recovered")
+def recovered(job):
+    if job.attempt == 1:
+        with suppress(TypeError):
+            job.step_blocking("read", object)
+    first_attempt = job.step_blocking("read", lambda: job.attempt)
+    if job.attempt == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return first_attempt + 1
 
 
 @app.task("slow")

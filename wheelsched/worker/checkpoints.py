@@ -9,26 +9,19 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from wheelsched.client.encoding import decode_json, encode_json
-from wheelsched.worker.outcomes import SoftTimeout, Stopped
+from wheelsched.worker.outcomes import Stopped
 
 _STEPS: Final = "steps"
 
 
 class Checkpoints:
-    """Keeps an attempt's checkpoint as JSON. Steps may finish at the same time, on several threads.
-
-    Attributes:
-        unsaved_steps: The steps that have run, but whose results could not be saved.
-        has_unsaved_state: Whether the latest `save_checkpoint` has failed.
-    """
+    """Keeps an attempt's checkpoint as JSON. Steps may finish at the same time, on several threads."""
 
     def __init__(self, checkpoint: bytes) -> None:
         self._lock = threading.RLock()
         self._saved = checkpoint
         self._newest = checkpoint  # includes what is still being saved
         self._step_names: set[str] = set()
-        self.unsaved_steps: set[str] = set()
-        self.has_unsaved_state = False
 
     def value(self) -> Any:
         return decode_json(self._saved)
@@ -73,26 +66,6 @@ class Checkpoints:
         except BaseException:
             self._step_names.discard(name)
             raise
-
-    @contextmanager
-    def saving(self, step: str | None) -> Iterator[None]:
-        """Note whether the block, which saves a step or with None the whole state, fails. An interruption does not stop the save."""
-        try:
-            yield
-        except (Stopped, SoftTimeout):
-            raise
-        except Exception:
-            self._note_saved(step, is_saved=False)
-            raise
-        self._note_saved(step, is_saved=True)
-
-    def _note_saved(self, step: str | None, *, is_saved: bool) -> None:
-        if step is None:
-            self.has_unsaved_state = not is_saved
-        elif is_saved:
-            self.unsaved_steps.discard(step)
-        else:
-            self.unsaved_steps.add(step)
 
     def save_step(self, name: str, result: bytes, send: Callable[[bytes], Future[None]]) -> Future[None]:
         """Start to save the checkpoint with one more step, whose `result` is JSON."""

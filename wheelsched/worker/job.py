@@ -9,6 +9,7 @@ import multiprocessing.pool
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, get_args, overload
@@ -83,9 +84,11 @@ class Signs:
         "link",
         "log",
         "on_progress",
+        "on_unsaved",
         "owned",
         "shutting_down",
         "soft_deadline_ms",
+        "unsaved",
     )
 
     def __init__(
@@ -103,6 +106,27 @@ class Signs:
         self.had_soft_timeout = False
         # What the handler has passed to `Job.own`.
         self.owned: list[Any] | None = None
+        # The steps that have run but whose results could not be saved, and None if the latest `save_checkpoint` has failed.
+        self.unsaved: set[str | None] = set()
+        self.on_unsaved: Callable[[frozenset[str | None]], object] | None = None
+
+    @contextmanager
+    def saving(self, step: str | None) -> Iterator[None]:
+        """Note whether the block, which saves a step or with None the whole state, fails. An interruption does not stop the save."""
+        try:
+            yield
+        except (Stopped, SoftTimeout):
+            raise
+        except Exception:
+            self._note_saved(step, is_saved=False)
+            raise
+        if step in self.unsaved:
+            self._note_saved(step, is_saved=True)
+
+    def _note_saved(self, step: str | None, *, is_saved: bool) -> None:
+        (self.unsaved.discard if is_saved else self.unsaved.add)(step)
+        if self.on_unsaved is not None:
+            self.on_unsaved(frozenset(self.unsaved))
 
     def is_stopping(self) -> bool:
         is_late = self.deadline_ms is not None and self.deadline_ms <= mono_ms()
@@ -427,12 +451,12 @@ class Job(Generic[P_co]):
         """
         self._require_loop("save_checkpoint")
         checkpoints, codec = self._own_checkpoints(), self._codec
-        with checkpoints.saving(None):
+        with self._signs.saving(None):
             raw = encode_json(state)
             saving = checkpoints.save(raw, self._send) if codec is None else None
 
         async def wait() -> None:
-            with checkpoints.saving(None):
+            with self._signs.saving(None):
                 if codec is not None:
                     await codec.prepare()
                 await _wait(saving or checkpoints.save(raw, self._send))
@@ -443,7 +467,7 @@ class Job(Generic[P_co]):
         """Durably store `state`, like `save_checkpoint`, in a plain function."""
         self._require_thread("save_checkpoint")
         checkpoints = self._own_checkpoints()
-        with checkpoints.saving(None):
+        with self._signs.saving(None):
             if self._codec is not None:
                 self._codec.prepare_blocking()
             checkpoints.save(state, self._send).result()
@@ -478,7 +502,7 @@ class Job(Generic[P_co]):
             returned = function()
             if inspect.isawaitable(returned):
                 returned = await returned
-            with checkpoints.saving(name):
+            with self._signs.saving(name):
                 await _wait(checkpoints.save_step(name, result := encode_step_result(returned, schema), self._send))
             return step_result(name, result, schema)
 
@@ -497,7 +521,7 @@ class Job(Generic[P_co]):
                 self._codec.prepare_blocking()
             self.raise_if_stopped()
             returned = function()
-            with checkpoints.saving(name):
+            with self._signs.saving(name):
                 checkpoints.save_step(name, result := encode_step_result(returned, schema), self._send).result()
             return step_result(name, result, schema)
 

@@ -25,7 +25,7 @@ from wheelsched.worker import pool_process, system
 from wheelsched.worker.handlers import Handler, Running
 from wheelsched.worker.job import Job, mono_ms
 from wheelsched.worker.outcomes import Snooze, Stopped, WorkerProcessDied
-from wheelsched.worker.pool_process import HEADER, Call, Finished, Logged, Progress, Request, Setup, frame
+from wheelsched.worker.pool_process import HEADER, Call, Finished, Logged, Progress, Request, Setup, Unsaved, frame
 
 log = structlog.get_logger("wheelsched.worker")
 
@@ -214,7 +214,7 @@ class _Process:
             raise WorkerProcessDied(f"the handler's process {await self._describe_exit()}") from None
         return message
 
-    async def _on_message(self, message: Progress | Logged | Request, job: Job) -> None:
+    async def _on_message(self, message: Progress | Logged | Unsaved | Request, job: Job) -> None:
         signs = job._signs
         if isinstance(message, Request):
             response = Finished()
@@ -224,7 +224,9 @@ class _Process:
                 response = Finished(error=error)
             await self._loop.sock_sendall(self._socket, frame(response))
             return
-        if isinstance(message, Logged) and signs.link is not None:
+        if isinstance(message, Unsaved):
+            signs.unsaved = set(message.steps)
+        elif isinstance(message, Logged) and signs.link is not None:
             signs.link.log(job, message.level, message.message)
         elif isinstance(message, Progress) and signs.on_progress is not None:
             signs.on_progress(message.value)

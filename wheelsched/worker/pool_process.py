@@ -17,7 +17,7 @@ import time
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -73,6 +73,13 @@ class Logged:
 
 
 @dataclass(frozen=True, slots=True)
+class Unsaved:
+    """The job's `Signs.unsaved`. The worker needs it to prevent a retry if this process is killed."""
+
+    steps: frozenset[str | None]
+
+
+@dataclass(frozen=True, slots=True)
 class Request:
     """A checkpoint to store, or None to acknowledge the attempt. The worker responds with `Finished`."""
 
@@ -118,7 +125,7 @@ class _Connection:
         header = self._reader.read(HEADER.size)
         return pickle.loads(self._reader.read(HEADER.unpack(header)[0])) if len(header) == HEADER.size else None
 
-    def exchange(self, job: Job, message: Logged | Request) -> None:
+    def exchange(self, job: Job, message: Logged | Unsaved | Request) -> None:
         """Send a message for the running job. Wait for the response to a `Request`, and raise its error."""
         with self._sending:
             if self._running is not job:
@@ -151,7 +158,7 @@ class _WorkerLink:
     def __init__(self, connection: _Connection, *, keeps_logs: bool) -> None:
         self._connection = connection
         self._keeps_logs = keeps_logs
-        self._messages: queue.SimpleQueue[tuple[Job, Logged | Request, Future[None]]] = queue.SimpleQueue()
+        self._messages: queue.SimpleQueue[tuple[Job, Logged | Unsaved | Request, Future[None]]] = queue.SimpleQueue()
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="wheelsched link", daemon=True)
         self._thread.start()
@@ -171,7 +178,11 @@ class _WorkerLink:
             # Waiting bounds the memory, and the last lines before a crash are not lost.
             self._submit(job, Logged(level, fitted(message))).exception()
 
-    def _submit(self, job: Job, message: Logged | Request) -> Future[None]:
+    def send_unsaved(self, job: Job, steps: frozenset[str | None]) -> None:
+        if os.getpid() == self._pid:
+            self._submit(job, Unsaved(steps)).exception()
+
+    def _submit(self, job: Job, message: Logged | Unsaved | Request) -> Future[None]:
         future: Future[None] = Future()
         future.set_running_or_notify_cancel()
         self._messages.put((job, message, future))
@@ -181,7 +192,7 @@ class _WorkerLink:
         while True:
             self._exchange(*self._messages.get())
 
-    def _exchange(self, job: Job, message: Logged | Request, future: Future[None]) -> None:
+    def _exchange(self, job: Job, message: Logged | Unsaved | Request, future: Future[None]) -> None:
         try:
             self._connection.exchange(job, message)
         except Exception as error:
@@ -211,6 +222,7 @@ def main(connected: socket.socket) -> None:
             job = call.job
             job._signs.link = link
             job._signs.on_progress = lambda value, job=job: connection.send_progress(job, value)
+            job._signs.on_unsaved = partial(link.send_unsaved, job)
             result, raised = contextvars.copy_context().run(_run, call, hooks)
             connection.finish(Finished(result, raised, system.memory_mb()))
         hooks.stop_blocking(_event_loop)

@@ -48,16 +48,16 @@ def without_repeating(end: Completion, job: Job[Any], error: BaseException | Non
         return worker_lost(end)
     if (fatal := for_unsaved_step(end, job)) is not None:
         return fatal
-    if is_acknowledged and job._checkpoints is not None and job._checkpoints.has_unsaved_state and is_failure(end):
+    if is_acknowledged and None in job._signs.unsaved and is_failure(end):
         return not_saved(end, "the checkpoint")
     return end
 
 
 def for_unsaved_step(end: Completion, job: Job[Any]) -> Completion | None:
     """Return the fatal failure that replaces `end` if a step has run whose result could not be saved. Otherwise return None."""
-    if job._checkpoints is None or not job._checkpoints.unsaved_steps:
+    if not (steps := [step for step in tuple(job._signs.unsaved) if step is not None]):
         return None
-    return not_saved(end, f"the result of step {min(job._checkpoints.unsaved_steps)[:100]!r}")
+    return not_saved(end, f"the result of step {min(steps)[:100]!r}")
 
 
 def _follows_interruption(error: BaseException, job: Job[Any]) -> bool:

@@ -233,7 +233,9 @@ def test_a_timeout_of_the_handlers_own_is_retried_after_an_acknowledgement(node)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("queue", "error_type"), [("unsaved", "CheckpointNotSaved"), ("slow", "worker_lost")])
+@pytest.mark.parametrize(
+    ("queue", "error_type"), [("unsaved", "CheckpointNotSaved"), ("killed", "CheckpointNotSaved"), ("slow", "worker_lost")]
+)
 async def test_a_pool_process_does_not_repeat_such_work_either(tmp_path, queue, error_type):
     app, charges = unsaved_work.app, tmp_path / "charges"
     async with served() as (server, client, _):
@@ -249,10 +251,11 @@ async def test_a_pool_process_does_not_repeat_such_work_either(tmp_path, queue, 
 
 
 @pytest.mark.slow
-async def test_a_pool_process_retries_an_acknowledged_attempt_that_fails_before_its_soft_timeout():
+@pytest.mark.parametrize("queue", ["refused", "recovered"], ids=["failed before its soft timeout", "saved its step on a second try"])
+async def test_a_pool_process_retries_an_attempt_that_repeats_no_such_work(queue):
     app = unsaved_work.app
     async with served() as (server, client, _):
-        job = await client.jobs.create("refused", retry={"max_attempts": 2, "max_backoff_s": 0, "initial_backoff_s": 0})
+        job = await client.jobs.create(queue, retry={"max_attempts": 2, "max_backoff_s": 0, "initial_backoff_s": 0})
         run = asyncio.create_task(app.serve(url=server.url))
         try:
             assert (await client.jobs.wait(job, timeout_s=120)).result == 2
