@@ -192,7 +192,7 @@ class FireLoop:
                 if due.records:
                     self._await_watermark(due.group, due.lane, due.records, now_ms)
                 if due.occurrences:
-                    self._occurrences.add(due.group, due.occurrences)
+                    self._occurrences.add(due.group, due.lane, due.occurrences)
                 for details in due.held:
                     if details.width:
                         self._flows.setdefault(due.group, deque()).append(details)

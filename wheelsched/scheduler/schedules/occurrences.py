@@ -25,9 +25,10 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel
-from wheelsched.model.rows import TIMER, JobState
+from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import Course, Definition, Overlap
 from wheelsched.runtime.wakeup import InterruptibleSleep
+from wheelsched.scheduler.schedules.due_occurrences import DueOccurrences
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.timers.wheels import OverflowTimerRecord, Timers
 from wheelsched.store import Store
@@ -36,6 +37,8 @@ from wheelsched.store.scanning import scan_rows
 # This many occurrences are read, decided and proposed together, which takes about 7 ms. A plain job that falls due meanwhile waits for two
 # or three slices. Larger slices are only slightly faster.
 SLICE: Final = 48
+# Precise occurrences go first, except in one slice of this many, so that an endless supply of them cannot starve the flexible ones.
+FLEXIBLE_TURN: Final = 8
 # On a saturated node, a slow commit means a long line of entries and not a sick group. Further slices would only put every other job
 # behind them, so the loop waits this long for each.
 SATURATED_PATIENCE_S: Final = 0.5
@@ -86,8 +89,9 @@ class OccurrenceLoop:
         self._timetable = timetable
         self._group_of_schedule = group_of_schedule
         self._is_automatic = is_automatic
-        # (group, packed records) that were swept but not examined yet. A few sweeps may deliver a hundred thousand records.
-        self._swept: deque[tuple[int, bytes]] = deque()
+        # By lane, what was swept but not examined yet. A few sweeps may deliver a hundred thousand records.
+        self._swept = DueOccurrences(timers, SLICE), DueOccurrences(timers, SLICE)
+        self._slice_count = 0
         self._retries: deque[_DueOccurrence] = deque()
         self._delayed: deque[tuple[int, _DueOccurrence]] = deque()  # (monotonic time of the retry, occurrence)
         self._named: set[bytes] = set()  # job ids of the occurrences that are in flight or awaiting a retry
@@ -130,7 +134,8 @@ class OccurrenceLoop:
     def end(self, group: int) -> None:
         """Drop the pending occurrences of a group that this node no longer leads."""
         del self._began_ms[group]
-        self._swept = deque(part for part in self._swept if part[0] != group)
+        for swept in self._swept:
+            swept.drop_group(group)
         for item in [*self._retries, *(item for _, item in self._delayed)]:
             if item.group == group:
                 self._named.discard(item.details.job_id)
@@ -142,14 +147,15 @@ class OccurrenceLoop:
         """Drop all pending occurrences, because the wall clock was set back and the timers will be reloaded."""
         for group, began_ms in self._began_ms.items():
             self._began_ms[group] = min(began_ms, now_ms)
-        self._swept.clear()
+        for swept in self._swept:
+            swept.clear()
         self._retries.clear()
         self._delayed.clear()
         self._named.clear()
 
-    def add(self, group: int, records: bytes) -> None:
+    def add(self, group: int, lane: int, records: bytes) -> None:
         """Queue due schedule occurrences, given as packed timers, so that the loop decides whether to run or skip them."""
-        self._swept.append((group, records))
+        self._swept[lane].add(group, records)
         self._wakeup.wake()
 
     def __contains__(self, job_id: bytes) -> bool:
@@ -161,7 +167,7 @@ class OccurrenceLoop:
         return job_id in self._named
 
     def __len__(self) -> int:
-        return len(self._named) + sum(len(records) for _, records in self._swept) // TIMER.size
+        return len(self._named) + sum(map(len, self._swept))
 
     async def run(self) -> None:
         while True:
@@ -181,7 +187,7 @@ class OccurrenceLoop:
 
     @property
     def _waits(self) -> bool:
-        return bool(self._swept or self._retries or self._inflight.has_completed or self._is_delay_over)
+        return bool(any(self._swept) or self._retries or self._inflight.has_completed or self._is_delay_over)
 
     @property
     def _is_delay_over(self) -> bool:
@@ -223,7 +229,7 @@ class OccurrenceLoop:
     def _take(self) -> list[_DueOccurrence]:
         """Remove and return up to `SLICE` due occurrences, starting with those that are being retried.
 
-        Occurrences of groups with a proposal in flight move to the back, so that they block no others.
+        Occurrences of groups with a proposal in flight are passed over, so that they block no others.
         """
         while self._is_delay_over:
             self._retries.append(self._delayed.popleft()[1])
@@ -236,17 +242,9 @@ class OccurrenceLoop:
                 passed += 1
             else:
                 batch.append(item)
-        passed = 0
-        while len(batch) < SLICE and passed < len(self._swept):
-            group, records = self._swept.popleft()
-            if group in self._inflight:
-                self._swept.append((group, records))
-                passed += 1
-                continue
-            size = (SLICE - len(batch)) * TIMER.size
-            if len(records) > size:
-                self._swept.appendleft((group, records[size:]))
-            batch += [_DueOccurrence(group, details) for details in self._timers.take_next(group, records[:size])]
+        self._slice_count += 1
+        for swept in self._swept if self._slice_count % FLEXIBLE_TURN else reversed(self._swept):
+            batch += [_DueOccurrence(group, details) for group, details in swept.take(SLICE - len(batch), self._inflight)]
         self._named.update(item.details.job_id for item in batch)
         return batch
 
