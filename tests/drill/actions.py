@@ -142,6 +142,18 @@ def deploy_in_mid_fan_out(scene: Scene) -> bool:
 
 
 @action("workers")
+def deploy_after_a_rejected_step(scene: Scene) -> bool:
+    """Deploy while a handler cleans up after a step that could not be saved."""
+    point, record = f"invoices.{scene.rng.choice(STEPS)}", scene.deployment.record
+    with _POINT_LOCKS[f"{point}.result"]:
+        faults.arm(record, f"{point}.result", faults.NOT_JSON)
+        try:
+            return deploy_during(scene, f"{point}.rejected")
+        finally:
+            faults.disarm(record, f"{point}.result")
+
+
+@action("workers")
 def run_two_versions(scene: Scene) -> bool:
     """Run two versions side by side.
 

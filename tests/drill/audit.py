@@ -156,7 +156,7 @@ def repeats_have_causes(evidence: Evidence) -> Iterator[Finding]:
             saved |= earlier.steps("saved")
             for step in sorted(saved & later.steps("started")):
                 yield Finding("a saved step ran again", job, step)
-            if earlier.outcome("reported") == "retryable_failure" and cause != "redrive":
+            if (earlier.outcome("reported") == "retryable_failure" or earlier.has("released")) and cause != "redrive":
                 for step in sorted(earlier.steps("rejected") & later.steps("started")):
                     yield Finding("a step that cannot be saved ran again", job, step)
 

@@ -12,6 +12,22 @@ from wheelsched.client import NewJob
 from wheelsched.core.errors import WheelschedError
 
 
+@action("workers")
+def deploy_in_a_celery_burst(scene: Scene) -> bool:
+    """Deploy a Celery worker while it starts a backlog."""
+    deployment, worker = scene.deployment, scene.deployment.celery
+    with worker.lock:
+        worker.stop()
+        scene.pause(8, 10)
+        for _ in range(4):
+            since = deployment.record.count()
+            deployment.start(worker)
+            has_struck = scene.see(since, kind="started", queue="celery")
+            worker.stop()
+        deployment.start(worker)
+    return has_struck is not None
+
+
 @action("nodes")
 def freeze_nodes_under_celery(scene: Scene) -> None:
     """Freeze each node under Celery's timeouts."""

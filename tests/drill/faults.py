@@ -1,6 +1,6 @@
 """Faults that wait for a handler. The drill arms a *point* with a file, and the first handler to pass that point takes the fault.
 
-A point is `QUEUE.start`, `QUEUE.end`, `months.fan-out`, or `invoices.STEP.` with `before`, `unsaved`, `result` or `after`.
+A point is `QUEUE.start`, `QUEUE.end`, `months.fan-out`, or `invoices.STEP.` with `before`, `unsaved`, `result`, `rejected` or `after`.
 Those of the TypeScript worker begin with `ts-`, and that worker has its own copy of `take`.
 """
 

@@ -121,8 +121,12 @@ async def step(job, name, function, *args, original=Job.step, **options):
         return results[0]
 
     await pass_async(job, f"{name}.before")
-    with recording_save(job, name, lambda: bool(results)):
-        result = await original(job, name, call, *args, **options)
+    try:
+        with recording_save(job, name, lambda: bool(results)):
+            result = await original(job, name, call, *args, **options)
+    except TypeError:
+        await pass_async(job, f"{name}.rejected")
+        raise
     await pass_async(job, f"{name}.after")
     return result
 
