@@ -2,6 +2,7 @@
 
 The small tenant creates 40 precise jobs a second, each due a second later. Half are for workers, and half are callbacks. In a cluster, it
 never connects to the node that the faults hit. The goal is that 99% of its jobs start within a second, or 0.25 s beside a neighbour.
+Beside `schedules`, its workers' jobs are runs of schedules too.
 For a machine's fault, the count begins ten seconds after the fault. For a neighbour, it lasts until the neighbour's work is done.
 
 A case is NAME, NAME:SIZE, `machines` or `neighbours`. Each gets new nodes. All need a C compiler, and those that drop packets also need
@@ -13,6 +14,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
+import math
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -76,7 +78,8 @@ CASES: Final = (Case("calm"), *MACHINES, *NEIGHBOURS)
 class SmallTenant:
     """Creates jobs at a steady rate, whether or not earlier requests have returned, and reports how late they start."""
 
-    def __init__(self, load: TenantLoad, requests: asyncio.TaskGroup) -> None:
+    def __init__(self, load: TenantLoad, requests: asyncio.TaskGroup, *, has_schedules: bool) -> None:
+        self._has_schedules = has_schedules
         self._load = load
         self._requests = requests
         self._created_count = 0
@@ -87,15 +90,22 @@ class SmallTenant:
         while len(due_ms) < seconds * JOBS_PER_S or not and_until():
             await sleep_until(began_ms + len(due_ms) * 1000 / JOBS_PER_S)
             is_callback, at_ms = len(due_ms) % 2 == 1, now_ms() + 1_000
+            is_schedule = self._has_schedules and not is_callback
+            at_ms = math.ceil(at_ms / 1000 + 1) * 1000 if is_schedule else at_ms
             job = self._load.job(SMALL, PRECISE, at_ms, is_callback=is_callback, queue="hooks" if is_callback else "q")
             due_ms[job["payload"]["number"]] = at_ms
-            self._requests.create_task(self._create(job))
+            self._requests.create_task(self._schedule(job) if is_schedule else self._create(job))
         self._created_count += len(due_ms)
         return due_ms
 
     async def _create(self, job: dict[str, Any]) -> None:
         key = job.pop("idempotency_key")
         await self._load.must("POST", "/v1/jobs", SMALL, job, headers=f"Idempotency-Key: {key}\r\n")
+
+    async def _schedule(self, job: dict[str, Any]) -> None:
+        name, at = job.pop("idempotency_key"), job.pop("run_at")
+        schedule = {"every_s": 3_600, "start_at": at, "anchor_at": at, "overlap": "forbid", "job_template": job}
+        await self._load.must("PUT", f"/v1/schedules/{name}", SMALL, schedule)
 
     async def figures(self, case: Case, due_ms: dict[int, float], *, p99_ms_max: float | None = None) -> list[Figure]:
         """Wait for the last jobs to start, and return the figures of those in `due_ms`."""
@@ -128,7 +138,8 @@ async def measure(cluster: ClusterProcesses, case: Case, arguments: argparse.Nam
     async with open_load(cluster, 2, nodes=healthy) as load, asyncio.TaskGroup() as requests:
         if healthy:
             await spread_leaders(cluster, load)
-        faults, tenant = MachineFaults(cluster, await load.add_receiver(SMALL, 0.05)), SmallTenant(load, requests)
+        faults = MachineFaults(cluster, await load.add_receiver(SMALL, 0.05))
+        tenant = SmallTenant(load, requests, has_schedules=case.name == "schedules")
         for _ in range(WORKERS):
             load.add_worker(SMALL)
         await load.wait_started(len(await tenant.produce(WARM_UP_S)))
