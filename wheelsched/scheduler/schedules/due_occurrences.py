@@ -20,7 +20,8 @@ class DueOccurrences:
         self._timers = timers
         self._share = share
         self._parts: dict[tuple[int, int], bytearray] = {}  # by (round, group)
-        self._order: list[tuple[int, int, int]] = []  # a heap of (round, arrival, group)
+        # A heap of (round, -arrival, group). Within a round, a newcomer goes before the share of a crowd that is already waiting.
+        self._order: list[tuple[int, int, int]] = []
         self._arrivals = itertools.count()
         self._next_place: dict[str, int] = {}  # by tenant; a round has `share` places
 
@@ -42,7 +43,7 @@ class DueOccurrences:
             number = place // self._share
             if (part := self._parts.get((number, group))) is None:
                 part = self._parts[number, group] = bytearray()
-                heapq.heappush(self._order, (number, next(self._arrivals), group))
+                heapq.heappush(self._order, (number, -next(self._arrivals), group))
             part += TIMER.pack(*record)
 
     def take(self, count: int, busy: Container[int]) -> list[tuple[int, OverflowTimerRecord]]:
