@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
-from collections.abc import Container
+from collections.abc import Callable
 
 from wheelsched.model.rows import TIMER, TIMER_BYTES
 from wheelsched.scheduler.timers.wheels import OverflowTimerRecord, Timers
@@ -46,13 +46,13 @@ class DueOccurrences:
                 heapq.heappush(self._order, (number, -next(self._arrivals), group))
             part += TIMER.pack(*record)
 
-    def take(self, count: int, busy: Container[int]) -> list[tuple[int, OverflowTimerRecord]]:
-        """Remove and return up to `count` occurrences, each with its group. Those of the `busy` groups keep their places."""
+    def take(self, count: int, is_busy: Callable[[int], bool]) -> list[tuple[int, OverflowTimerRecord]]:
+        """Remove and return up to `count` occurrences, each with its group. Those of busy groups keep their places."""
         taken: list[tuple[int, OverflowTimerRecord]] = []
         passed = []
         while len(taken) < count and self._order:
             number, _, group = self._order[0]
-            if group in busy:
+            if is_busy(group):
                 passed.append(heapq.heappop(self._order))
                 continue
             part, size = self._parts[number, group], (count - len(taken)) * TIMER_BYTES

@@ -244,7 +244,8 @@ class OccurrenceLoop:
                 batch.append(item)
         self._slice_count += 1
         for swept in self._swept if self._slice_count % FLEXIBLE_TURN else reversed(self._swept):
-            batch += [_DueOccurrence(group, details) for group, details in swept.take(SLICE - len(batch), self._inflight)]
+            taken = swept.take(SLICE - len(batch), lambda group: group in self._inflight)
+            batch += [_DueOccurrence(group, details) for group, details in taken]
         self._named.update(item.details.job_id for item in batch)
         return batch
 
