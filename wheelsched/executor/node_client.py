@@ -55,7 +55,7 @@ class ParentNodeHttpTransport(PooledTransport):
 
     def __init__(self, path: str) -> None:
         # Retry only briefly: the node is on this machine, so it either responds or has exited.
-        super().__init__(["http://node"], timeout_s=10.0, retries=2, backoff=Backoff(initial_s=0.05, cap_s=0.5), connections_max=16)
+        super().__init__(["http://this-node"], timeout_s=10.0, retries=2, backoff=Backoff(initial_s=0.05, cap_s=0.5), connections_max=16)
         self._path = path
 
     def _connector(self) -> aiohttp.BaseConnector:
