@@ -15,6 +15,7 @@ from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.queues import seconds
 from wheelsched.client.encoding import path_segment
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.model.formats import NEWEST_FORMAT
 
 _POLL_S: Final = 1.0
 _COPY_LINE_S: Final = 10.0
@@ -94,7 +95,7 @@ def _show_warnings(session: CommandContext, found: Cluster) -> None:
 def _show_upgrade(session: CommandContext, found: Cluster) -> None:
     """Name the nodes that keep the cluster on an older format. Nodes of release 0.1.0 do not report formats."""
     current, offers = found.get("format", 1), {node["id"]: node.get("format_max") or 0 for node in found["nodes"] if not node["lost"]}
-    if (newest := max(offers.values(), default=0)) > current:
+    if (newest := max([NEWEST_FORMAT, *offers.values()])) > current:
         waiting_for = ", ".join(name for name, offer in offers.items() if offer < newest) or "the switch"
         session.output.say(f"The cluster uses format {current}. Format {newest} is waiting for {waiting_for}.")
 

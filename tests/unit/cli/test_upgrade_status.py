@@ -1,0 +1,21 @@
+"""What `wheelsched cluster status` says about an unfinished upgrade."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from wheelsched.cli.cluster import _show_upgrade
+from wheelsched.model.formats import NEWEST_FORMAT as NEW
+
+OLD = NEW - 1
+
+
+@pytest.mark.parametrize(
+    ("current", "offers", "waiting_for"),
+    [(OLD, [OLD, OLD], "n1, n2"), (OLD, [NEW, OLD], "n2"), (OLD, [NEW, NEW], "the switch"), (NEW, [NEW, NEW], None)],
+    ids=["postponed on all nodes", "one old node", "switching", "finished"],
+)
+def test_the_status_names_the_nodes_that_hold_the_format_back(current, offers, waiting_for):
+    lines, nodes = [], [{"id": f"n{number}", "format_max": offer, "lost": False} for number, offer in enumerate(offers, 1)]
+    _show_upgrade(SimpleNamespace(output=SimpleNamespace(say=lines.append)), {"format": current, "nodes": nodes})
+    assert lines == ([f"The cluster uses format {OLD}. Format {NEW} is waiting for {waiting_for}."] if waiting_for else [])
