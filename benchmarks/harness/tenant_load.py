@@ -182,7 +182,7 @@ class _Receiver(asyncio.Protocol):
 async def open_load(cluster: ClusterProcesses, tenant_count: int, *, nodes: Sequence[str] = ()) -> AsyncIterator[TenantLoad]:
     """Create the tenants, which are numbered from 0, and yield a load without workers or receivers. It connects to `nodes`, or to all."""
     allow_open_files()
-    load = TenantLoad(cluster.http_ports[name] for name in nodes or cluster.names)
+    load = TenantLoad(cluster.http_ports[name] for name in nodes or cluster.http_ports)
     try:
         await for_each(range(tenant_count), lambda tenant: load.must("PUT", f"/v1/tenants/t{tenant}", None, {}))
         yield load
