@@ -90,24 +90,24 @@ class CheckpointCodec:
         assert self._encoders is not None
         if not self._encoders or checkpoint == b"null":
             return checkpoint
-        return self._encode_with(self._encoders, checkpoint)
+        return self._encode_with(self._encoders, checkpoint, self._hidden_label)
 
-    def _as_job(self, checkpoint: bytes) -> NewJob:
+    def _as_job(self, checkpoint: bytes, hidden_label: str | None) -> NewJob:
         job = self._job()
-        labels = {name: value for name, value in (job.labels or {}).items() if name != self._hidden_label}
+        labels = {name: value for name, value in (job.labels or {}).items() if name != hidden_label}
         return job.replace(payload=decode_json(checkpoint), labels=labels)
 
-    def _encode_with(self, hooks: Sequence[EnqueueHook], checkpoint: bytes) -> bytes:
-        new = self._as_job(checkpoint)
+    def _encode_with(self, hooks: Sequence[EnqueueHook], checkpoint: bytes, hidden_label: str | None) -> bytes:
+        new = self._as_job(checkpoint, hidden_label)
         labels = dict(new.labels or {})
         for hook in hooks:
             new = call_hook(hook, new)
         return b'["%b",%b,%b]' % (_MARK.encode(), new.payload_raw, encode_json(changed_labels(labels, new)))
 
-    def _try_hooks(self) -> tuple[list[EnqueueHook], list[tuple[EnqueueHook, Exception]]]:
+    def _try_hooks(self, hidden_label: str | None) -> tuple[list[EnqueueHook], list[tuple[EnqueueHook, Exception]]]:
         """Return the hooks that change the sample, and those that raise with their errors."""
         encoders, errors = [], []
-        new = self._as_job(_SAMPLE)
+        new = self._as_job(_SAMPLE, hidden_label)
         for hook in self._hooks:
             before = new.payload_raw
             try:
@@ -119,17 +119,18 @@ class CheckpointCodec:
         return encoders, errors
 
     async def _choose(self, decode: Callable[[bytes], Awaitable[bytes]]) -> list[EnqueueHook]:
-        self._hidden_label = None
-        encoders, errors = self._try_hooks()
+        hidden_label = None  # not stored yet, because another thread may already be encoding
+        encoders, errors = self._try_hooks(None)
         if self._is_payload_decoded and not encoders and not errors:
             # A hook may skip a job that has the label with which it marks encoded payloads, so look for that label.
             for name in self._job().labels or {}:
-                self._hidden_label = name
-                if encoders := self._try_hooks()[0]:
+                if encoders := self._try_hooks(name)[0]:
+                    hidden_label = name
                     break
-        sample = self._encode_with(encoders, _SAMPLE)
+        sample = self._encode_with(encoders, _SAMPLE, hidden_label)
         with suppress(*_SHAPE_ERRORS):
             if encoders and decode_json(await decode(sample)) == decode_json(_SAMPLE):
+                self._hidden_label = hidden_label
                 return encoders
         for hook, failure in errors:
             if not isinstance(failure, _SHAPE_ERRORS):

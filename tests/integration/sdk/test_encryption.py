@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import pickle
+import threading
 from contextvars import ContextVar
 
 import pytest
@@ -381,6 +382,36 @@ def test_a_hook_that_skips_jobs_labelled_as_encrypted_still_encrypts_checkpoints
     app.task("q")(with_await if kind == "async" else plain).create_blocking(7, labels={"class": "secret"})
     statuses(node, app)
     assert seen == [[CARD, 1]] * 6 and CARD not in stored(node)
+
+
+def test_a_checkpoint_is_encrypted_while_another_thread_still_tries_the_hooks(node):
+    app, is_trying, has_saved = App(), threading.Event(), threading.Event()
+
+    @app.on_enqueue
+    def encrypt_once(job):
+        if threading.current_thread().name == "slow" and "a" not in job.labels and not is_trying.is_set():
+            is_trying.set()
+            has_saved.wait(60)
+        return None if "encrypted" in job.labels else vault.encrypt(job).replace(labels={**job.labels, "encrypted": "1"})
+
+    def handle(job):
+        slow = threading.Thread(target=job._codec.prepare_blocking, name="slow")
+        job.step_blocking("charge", lambda: restart_trial(job, slow) or CARD)
+        has_saved.set()
+        slow.join()
+        raise Fatal("keeps its checkpoint")
+
+    def restart_trial(job, slow):
+        """Let a thread enter the trial as if it had found no choice yet, just before this one made it."""
+        chosen, job._codec._encoders = job._codec._encoders, None
+        slow.start()
+        is_trying.wait(60)
+        job._codec._encoders = chosen
+
+    app.around(decrypt)
+    app.task("q")(handle).create_blocking(7, labels={"a": "1"})
+    assert statuses(node, app) == ["DEAD"] and is_trying.is_set()
+    assert CARD not in stored(node)
 
 
 def test_a_worker_warns_if_the_encrypting_hook_skips_a_checkpoint(node):
