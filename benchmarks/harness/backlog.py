@@ -16,10 +16,14 @@ from benchmarks.harness.client import run_loop
 from benchmarks.harness.common import BenchmarkFailed, temporary_directory
 from benchmarks.harness.tenant_load import TenantLoad, for_each, open_load
 from tests.harness.cluster_process import ClusterProcesses
+from wheelsched.core.settings import StoreSettings
 
 TENANTS, QUEUES, BATCH_JOBS = 100, 10, 1_000
 # What a job may take on disk, with room for compactions.
 DISK_BYTES_PER_JOB: Final = 1_200
+# A node's ballast and write-ahead log, and the free space below which it rejects new jobs.
+_NODE_BYTES: Final = 256 * 1024**2
+_RESERVE_BYTES: Final = StoreSettings().free_bytes_min
 # The background check for damage would fill the caches and add its CPU time.
 _SETTINGS: Final = {"logging.level": "warning", "scheduler.loop_lag_max_ms": 60_000, "store.check_interval_s": 0}
 _WORDS: Final = ["invoice", "reminder", "payment", "seat", "hold", "release", "merchant", "settlement", "report", "order", "amount"]
@@ -37,9 +41,9 @@ class Setup:
     def node(self, *, copies: int = 1, settings: Mapping[str, object] | None = None) -> Iterator[ClusterProcesses]:
         """Run one node, after checking that the disk has space for `copies` of the jobs."""
         with temporary_directory() as folder:
-            needed, free = copies * self.jobs * DISK_BYTES_PER_JOB + 4 * 1024**3, shutil.disk_usage(folder).free
+            needed, free = copies * (self.jobs * DISK_BYTES_PER_JOB + _NODE_BYTES) + _RESERVE_BYTES, shutil.disk_usage(folder).free
             if free < needed:
-                raise BenchmarkFailed(f"{folder.parent} has {free / 1e9:.0f} GB free, but needs {needed / 1e9:.0f} GB; set BENCH_DIR")
+                raise BenchmarkFailed(f"{folder.parent} has {free // 10**6:,} MB free, but needs {needed // 10**6:,} MB; set BENCH_DIR")
             given = {**_SETTINGS, **(settings or {}), **self.settings}
             cluster = ClusterProcesses(folder, 1, group_count=self.groups, settings=given)
             cluster.nodes["n1"].release = self.tree
