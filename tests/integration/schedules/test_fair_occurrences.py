@@ -41,7 +41,7 @@ async def test_a_schedule_runs_while_most_of_an_earlier_crowd_still_waits(monkey
         await asyncio.sleep((due_ms - node.clock.wall_ms()) / 1000 + 5)
         while not await count_started("reports", "default"):
             assert await occurrences.run_once()
-        assert await count_started("crowd", tenant) < CROWD / 2
+        assert await count_started("crowd", tenant) < (SLICE if options == PRECISE else CROWD / 2)  # a precise one is in the next slice
         while await occurrences.run_once():
             pass
         assert (await count_started("crowd", tenant), len(occurrences)) == (CROWD, 0)
