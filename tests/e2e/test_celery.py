@@ -469,6 +469,22 @@ def test_a_worker_starts_with_more_revocations_than_a_broadcast_can_hold(shop, t
     assert get(shop.send("add", 1, 2)) == 3
 
 
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_reply_that_is_too_large_says_so_and_later_commands_are_obeyed(shop, pool):
+    worker = shop.start_worker(pool=pool)
+    control = shop.app.control
+    wait_for(lambda: control.ping([worker.name], timeout=1))
+    for _ in range(3):
+        control.broadcast("hello", {"from_node": "other", "revoked": [f"{uuid.uuid4()}{'x' * 1_000}" for _ in range(400)]})
+    worker.send_signal(signal.SIGSTOP)  # so that it receives the next two commands together
+    control.inspect([worker.name], timeout=1).revoked()
+    control.add_consumer("added")
+    worker.send_signal(signal.SIGCONT)
+    inspect = control.inspect([worker.name], timeout=WAIT_S)
+    wait_for(lambda: "added" in {queue["name"] for queue in (inspect.active_queues() or {}).get(worker.name, ())}, "the new queue")
+    assert "too large" in inspect.revoked()[worker.name]["error"]
+
+
 def test_tasks_that_finish_during_a_soft_shutdown_have_succeeded(node, client, tmp_path):
     with Shop(broker_url(node.url), tmp_path, worker_soft_shutdown_timeout=10) as shop:
         worker = shop.start_worker(concurrency=3)

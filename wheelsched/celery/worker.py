@@ -15,6 +15,7 @@ from typing import Any, Final
 from celery import Task, bootsteps, signals
 from celery.backends.rpc import RPCBackend
 from celery.worker import state
+from celery.worker.consumer.control import Control
 from celery.worker.consumer.mingle import Mingle
 from celery.worker.control import Panel
 from kombu.exceptions import OperationalError
@@ -80,6 +81,8 @@ class WheelschedStep(bootsteps.StartStopStep):
         jobs.after_claim, jobs.leases.keeper = partial(self._prepare, jobs), self._keeper
         jobs.own_strategies = {name for name, task in consumer.app.tasks.items() if task.Strategy != Task.Strategy}
         self._consumers = [*(earlier for earlier in self._consumers if earlier is not jobs and earlier.leases.deliveries()), jobs]
+        node = consumer.blueprint.steps[Control.name].box.node
+        node.reply = partial(_reply_or_explain, node)
         if self._keeper is not None:
             self._keeper.start()
         self._starter.start(consumer.connection.transport.inbox)
@@ -255,6 +258,17 @@ def _mingle_if_possible(sync: Callable[[Any], None], consumer: Any) -> None:
         if not isinstance(error.__cause__, PayloadTooLarge):
             raise
         log.warning("The worker starts without mingling, because it knows too many revocations: %s", error)
+
+
+def _reply_or_explain(node: Any, reply: Any, **address: Any) -> None:
+    """Reply to a remote control command. If that raised, Celery would subscribe afresh and lose the commands that had arrived since."""
+    try:
+        type(node).reply(node, reply, **address)
+    except OperationalError as error:
+        log.warning("Cannot reply to a remote control command: %s", error)
+        if isinstance(error.__cause__, PayloadTooLarge):
+            with suppress(OperationalError):
+                type(node).reply(node, {node.hostname: {"error": str(error)}}, **address)
 
 
 def _pass_turn(consumer: Any, request: Any) -> None:
