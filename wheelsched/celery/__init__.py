@@ -11,10 +11,12 @@ cancellations and revocations in step (`revocation.py`).
 
 from __future__ import annotations
 
+from functools import wraps
 from typing import Any
 
 try:
     from celery import signals
+    from kombu import Connection
     from kombu.transport import TRANSPORT_ALIASES
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(f"wheelsched.celery needs Celery 5.4 or later ({error}); run pip install celery", name=error.name) from error
@@ -27,10 +29,22 @@ TRANSPORT_ALIASES["wheelsched"] = "wheelsched.celery.transport:PlainTransport"
 TRANSPORT_ALIASES["wheelscheds"] = "wheelsched.celery.transport:SecureTransport"
 
 
+_init_connection = Connection.__init__
+
+
+@wraps(_init_connection)
+def _init_keeping_tls(self: Any, hostname: Any = "localhost", *args: Any, **options: Any) -> None:
+    # With `broker_transport = "wheelsched"`, kombu would discard the URL's scheme, and the token would be sent unencrypted.
+    if options.get("transport") == "wheelsched" and "wheelscheds://" in str(hostname).lower():
+        options["transport"] = "wheelscheds"
+    _init_connection(self, hostname, *args, **options)
+
+
 def _add_bootstep(sender: Any, **_: Any) -> None:
     # Celery only logs an exception in a signal's receiver. The step is given by name, so that a failure to import it stops the worker.
     if uses_wheelsched(sender.app.connection_for_read()):
         sender.app.steps["consumer"].add("wheelsched.celery.worker:WheelschedStep")
 
 
+Connection.__init__ = _init_keeping_tls
 signals.worker_init.connect(_add_bootstep)

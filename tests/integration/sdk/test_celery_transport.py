@@ -149,11 +149,14 @@ def test_a_url_gives_the_nodes_token_and_tenant():
         ({"broker_url": "wheelsched://localhost"}, "http", "http"),
         ({"broker_url": "wheelscheds://:secret@localhost"}, "https", "https"),
         ({"broker_url": "wheelscheds://localhost:1;wheelscheds://localhost:2"}, "https", "https"),
+        ({"broker_url": ["wheelscheds://localhost:1", "wheelscheds://localhost:2"]}, "https", "https"),
+        ({"broker_url": "WheelschedS://localhost"}, "https", "https"),
         ({"broker_read_url": "wheelsched://localhost:1", "broker_write_url": "wheelscheds://localhost:2"}, "http", "https"),
     ],
 )
-def test_the_setting_broker_transport_does_not_turn_tls_off(app, settings, read, write):
-    app.conf.update(settings, broker_transport="wheelsched.celery.transport:Transport")
+@pytest.mark.parametrize("transport", ["wheelsched", "wheelsched.celery.transport:Transport"])
+def test_the_setting_broker_transport_does_not_turn_tls_off(app, settings, read, write, transport):
+    app.conf.update(settings, broker_transport=transport)
     for connection, scheme in ((app.connection_for_read(), read), (app.connection_for_write(), write)):
         for each in (connection, connection.clone()):
             assert {url.partition(":")[0] for url in each.transport.broker.urls} == {scheme}
@@ -162,8 +165,9 @@ def test_the_setting_broker_transport_does_not_turn_tls_off(app, settings, read,
 @pytest.mark.parametrize(
     "url", ["wheelscheds://:secret@localhost:1/acme", "wheelscheds://:secret@localhost:1/acme;wheelscheds://localhost:2"]
 )
-def test_a_url_that_is_not_in_the_settings_keeps_tls_with_broker_transport(app, url):
-    app.conf.broker_transport = "wheelsched.celery.transport:Transport"
+@pytest.mark.parametrize("transport", ["wheelsched", "wheelsched.celery.transport:Transport"])
+def test_a_url_that_is_not_in_the_settings_keeps_tls_with_broker_transport(app, url, transport):
+    app.conf.broker_transport = transport
     for connection in (app.connection_for_write(url), app.connection_for_write(url).clone()):
         shown = connection.as_uri() + connection.info()["hostname"]
         broker = connection.transport.broker
