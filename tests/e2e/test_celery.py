@@ -498,14 +498,32 @@ def test_tasks_that_finish_during_a_soft_shutdown_have_succeeded(node, client, t
         assert [jobs_of(client, result)[0].status for result in results] == ["SUCCEEDED", "SUCCEEDED", "QUEUED"]
 
 
-def test_a_malformed_message_stops_at_most_one_worker(shop, client):
-    shop.start_worker(pool="solo")
-    malformed = shop.app.AsyncResult(str(uuid.uuid4()))
-    with shop.app.producer_or_acquire() as producer:
-        producer.publish({"x": 1, "y": 2}, routing_key="celery", headers={"task": "add", "id": malformed.id})
-    (job,) = jobs_of(client, malformed)
-    outcomes = wait_for(lambda: {attempt.outcome for attempt in client.jobs.attempts(job.job_id)} - {"running"})
-    assert outcomes == {"fatal_failure"}
+@pytest.mark.parametrize("pool", ["prefork", "solo"])
+def test_a_malformed_message_is_a_dead_letter_and_the_worker_goes_on(shop, client, pool):
+    shop.start_worker(pool=pool)
+    call = [[1, 2], {}, {}]
+    for body, headers in [({"x": 1, "y": 2}, {}), ([1], {}), (call, {"timelimit": 5}), (call, {"eta": "soon"})]:
+        malformed = shop.app.AsyncResult(str(uuid.uuid4()))
+        with shop.app.producer_or_acquire() as producer:
+            producer.publish(body, routing_key="celery", headers={"task": "add", "id": malformed.id, **headers})
+        wait_for_job(client, malformed, "DEAD")
+        assert get(shop.send("add", 1, 2)) == 3
+
+
+def test_a_task_that_waited_for_a_frozen_node_when_its_worker_died_runs_on_another(node, client, tmp_path):
+    with Shop(broker_url(node.url), tmp_path, broker_transport_options={"lease_s": 10}) as shop:
+        worker = shop.start_worker(concurrency=1)
+        shop.send("hold", "running")
+        shop.wait_for_runs("running")
+        waiting = shop.send("mark", "waiting")
+        wait_for(lambda: waiting.id in shop.log(), "the prefetched task")
+        with frozen(node.signal):
+            shop.let_go("running")
+            time.sleep(2)  # The worker sends the next task's acknowledgement, and the node's stall becomes long enough to count.
+            shop.kill(worker)
+        shop.start_worker(concurrency=1)
+        (job,) = wait_for(lambda: [job for job in jobs_of(client, waiting) if job.status in ("SUCCEEDED", "DEAD")])
+        assert (job.status, shop.runs()["waiting"]) == ("SUCCEEDED", 1)
 
 
 def test_two_workers_share_a_concurrency_limit_and_both_get_a_broadcast_task(shop, client):

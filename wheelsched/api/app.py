@@ -24,7 +24,7 @@ from wheelsched.api.context.metrics import RequestMetrics
 from wheelsched.api.context.request import PROBLEM, Request, Response
 from wheelsched.api.context.shared_state import SharedHttpHandlerState
 from wheelsched.api.forwarding import RequestForwarder
-from wheelsched.api.handlers import admin, blobs
+from wheelsched.api.handlers import admin, attempts, blobs
 from wheelsched.api.handlers.audit import author_of
 from wheelsched.api.origin_policy import OriginPolicy
 from wheelsched.api.routes import ROUTES, Route, find
@@ -49,6 +49,7 @@ _ACCEPT_CACHE_MAX: Final = 1_000
 # Revoking a token must take effect within a second, so the token is checked again if the body took longer than this to arrive.
 _ARRIVED_SOON_S: Final = 0.5
 _FROZEN_MS: Final = 1_000
+_ACKNOWLEDGEMENTS: Final = (attempts.acknowledge, attempts.acknowledge_batch)
 # W3C Trace Context, 3.2: version, trace, parent, flags. Later versions may append fields after a dash.
 _TRACEPARENT: Final = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:\Z|-)")
 _TRACEPARENT_LENGTH: Final = 55
@@ -114,7 +115,7 @@ class Api:
             path, _, query = target.partition("?")
             route_index, route, name = _route(method, path)
             body.on_route(route)
-            if route.lane is RequestCategory.WORK and route.method != "GET" and self.node.lag.lag_ms > _FROZEN_MS:
+            if _is_harmful_when_late(route) and self.node.lag.lag_ms > _FROZEN_MS:
                 await _cancel_if_abandoned(route, body)
             self._origins.check(method, target, headers)
             if self.node.roster.is_standby and not route.path.startswith(_SERVED_BY_STANDBY):
@@ -244,11 +245,16 @@ class Api:
             raise NotAcceptable(f"Accept {shown(accept)} excludes application/json, the only supported type; omit the header")
 
 
+def _is_harmful_when_late(route: Route) -> bool:
+    return route.method != "GET" if route.lane is RequestCategory.WORK else route.handler in _ACKNOWLEDGEMENTS
+
+
 async def _cancel_if_abandoned(route: Route, body: RequestBodySource) -> None:
     """Let the client's end of file cancel this request, as it does a poll, and allow time to read one that has already arrived.
 
     The request may have waited while the node was frozen. If its client has given up and moved to another node, it would now undo the
-    client's later changes, for example by pausing a queue that has been resumed.
+    client's later changes, for example by pausing a queue that has been resumed. An acknowledgement would make a job DEAD, although its
+    worker never got the response, and so never began the work.
     """
     body.on_route(replace(route, is_poll=True))
     for _ in range(3):  # a busy loop may run a timer before it reads its sockets again

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 import sys
@@ -23,6 +24,8 @@ from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.core.names import valid_name
 from wheelsched.core.schemas.attempts import CLAIM_QUEUES_MAX
+
+log = logging.getLogger("wheelsched.celery")
 
 # While tasks are waiting in the worker anyway, a claim waits this long for room for a larger batch.
 _LINGER_S: Final = 0.02
@@ -181,10 +184,12 @@ class JobConsumer:
             self.acknowledge(delivery.message.delivery_tag)
         try:
             callback(delivery.message)
-        except (KeyError, TypeError, ValueError):
-            if self.before_delivery is not None:  # A malformed message stops a Celery worker, and would stop each of the others in turn.
-                self.reject(delivery.message.delivery_tag, requeue=False)
-            raise
+        except (AttributeError, LookupError, TypeError, ValueError):
+            if self.before_delivery is None or delivery.is_dispatched:
+                raise
+            # Celery lets the errors of a malformed message through, which would stop each worker in turn.
+            log.exception("Rejected job %s, because Celery cannot read its message", delivery.job.job_id)
+            self.reject(delivery.message.delivery_tag, requeue=False)
         finally:
             with self._room_changed:
                 delivery.is_delivered = True
