@@ -41,6 +41,7 @@ from wheelsched.core.schemas import problem
 from wheelsched.core.schemas.base import Nothing
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import decode, encode, shown
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.node import Node
 
 log = structlog.get_logger(__name__)
@@ -212,7 +213,7 @@ class Api:
 
     def error_response(self, error: WheelschedError, request_id: str) -> Response:
         """Return the problem+json response for an error."""
-        return Response(error.status, encode(problem.problem_of(error, request_id)), PROBLEM, problem.headers(error))
+        return Response(error.status, encode(problem.problem_of(without_frames(error), request_id)), PROBLEM, problem.headers(error))
 
     def _request_id(self, headers: Mapping[str, str]) -> str:
         given = headers.get("X-Request-Id")

@@ -99,7 +99,7 @@ _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _HEADS: Final = compiled("heads")
 
 
-class _ReceivedRequest(msgspec.Struct, gc=False):
+class _ReceivedRequest(msgspec.Struct):
     """A received request. Its body is either complete in `body` or streamed through `payload`."""
 
     method: str
@@ -397,6 +397,10 @@ class HttpConnection(BaseProtocol):
         try:
             while await self._next():
                 pass
+        except asyncio.CancelledError:
+            # The client has gone. The error, if the task kept it, and the requests' bodies would all form cycles with this connection.
+            self._message, self._payload = None, EMPTY_PAYLOAD
+            self._messages.clear()
         except Exception:
             log.exception("connection_failed")
         finally:

@@ -38,6 +38,7 @@ from wheelsched.core.schemas.executor import (
 )
 from wheelsched.core.schemas.problem import problem_of
 from wheelsched.core.schemas.strict_json import encode
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.signing import SigningKey, host_secret
 from wheelsched.model.states import Outcome
@@ -122,7 +123,7 @@ class ExecutorRequestHandler:
 
     @staticmethod
     def _error_response(error: WheelschedError, request_id: str) -> Response:
-        return Response(error.status, encode(problem_of(error, request_id)), PROBLEM, problem.headers(error))
+        return Response(error.status, encode(problem_of(without_frames(error), request_id)), PROBLEM, problem.headers(error))
 
     async def _claim(self, _name: str, raw: bytes) -> Response:
         claim = _decoded(raw, CallbackClaimRequest)

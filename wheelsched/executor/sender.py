@@ -29,6 +29,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingWebhookRequest, origin_of
 from wheelsched.core.schemas.executor import ClaimedCallback
 from wheelsched.core.schemas.jobs import SecretHeader
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.executor.address_policy import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobUnavailable, ExecutorBlobReader
 from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, BoundedResponseHandler, ConnectionLimitingHttpConnector
@@ -196,13 +197,9 @@ class CallbackSender:
         except CallbackSecretError as error:
             return CallbackTransportFailure("secret-missing", str(error))
         except Exception as error:
-            if progress.is_signing_blob or isinstance(error.__cause__, BlobUnavailable):
-                return CallbackTransportFailure(
-                    "blob-unavailable", f"{job.payload_ref} cannot be read: {str(error.__cause__ or error) or 'the read timed out'}"
-                )
-            if progress.refused and not progress.is_dialled:
-                return _refused(progress.refused)
-            return replace(_classify_error(error, job, progress), is_unsent=not progress.is_connected)
+            failure = _failure_of(error, job, progress)
+            without_frames(error)
+            return failure
 
     async def _call(self, job: OutgoingWebhookRequest, progress: HttpRequestProgress) -> CallbackHttpResponse | CallbackTransportFailure:
         place = _destination_of(job.target.url)
@@ -412,6 +409,15 @@ def _plain(value: str | None) -> str | None:
 
 def _refused(address: str) -> CallbackTransportFailure:
     return CallbackTransportFailure("address-refused", f"{address} is not a public address; add it to executor.allow_networks to allow it")
+
+
+def _failure_of(error: Exception, job: OutgoingWebhookRequest, progress: HttpRequestProgress) -> CallbackTransportFailure:
+    if progress.is_signing_blob or isinstance(error.__cause__, BlobUnavailable):
+        reason = str(error.__cause__ or error) or "the read timed out"
+        return CallbackTransportFailure("blob-unavailable", f"{job.payload_ref} cannot be read: {reason}")
+    if progress.refused and not progress.is_dialled:
+        return _refused(progress.refused)
+    return replace(_classify_error(error, job, progress), is_unsent=not progress.is_connected)
 
 
 def _classify_error(error: Exception, job: OutgoingWebhookRequest, progress: HttpRequestProgress) -> CallbackTransportFailure:

@@ -67,7 +67,7 @@ class ClaimRenderer(NamedTuple):
     results: Callable[[Results, str], bytes]
 
 
-class WorkerClaim(msgspec.Struct, gc=False):
+class WorkerClaim(msgspec.Struct):
     """A validated and authorised claim. `completions` is None if the request has no such field, and `body_bytes` is the request's size."""
 
     tenant: str

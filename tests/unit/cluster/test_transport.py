@@ -17,6 +17,7 @@ import pytest
 import structlog
 
 from tests.harness.certificates import Authority
+from tests.support.garbage import leaving_no_garbage
 from wheelsched.cluster.replication.peer_outbox import RaftMessageSender
 from wheelsched.cluster.transport import (
     HandshakeIdentity,
@@ -950,6 +951,22 @@ async def test_a_request_that_was_still_queued_was_not_sent() -> None:
         wire.connection_lost(None)
         with pytest.raises(PeerNotConnected, match="n2 is not connected"):
             await asked
+
+
+async def test_a_failed_request_does_not_keep_its_body_in_memory() -> None:
+    one, two = Node(1), Node(2)
+
+    async def answer(_sender: int, _method: str, _body: bytes) -> bytes:
+        error = OutcomeUnknown("the leader has changed")
+        raise error
+
+    two.answer = answer
+    async with running(one, two), leaving_no_garbage(500_000):
+        try:
+            await one.transport.request(2, "create", bytes(1_000_000), 60_000)
+        except OutcomeUnknown as error:
+            detail = error.detail
+    assert detail == "the leader has changed"
 
 
 async def test_no_answer_in_time_is_an_unknown_outcome_and_ends_the_work() -> None:

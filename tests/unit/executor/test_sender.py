@@ -23,6 +23,7 @@ import uvloop
 
 from tests.harness.certificates import need_openssl
 from tests.harness.process import size
+from tests.support.garbage import leaving_no_garbage
 from tests.support.receivers import OK, SECRET, Receiver, a_callback, answer, secret
 from wheelsched.core.schemas.executor import ClaimedCallback
 from wheelsched.executor import connection_limits, dns
@@ -392,6 +393,15 @@ async def test_no_answer_raises_or_leaves_anything_in_memory(caller: CallbackSen
             assert tracemalloc.get_traced_memory()[0] < 2**19
         finally:
             tracemalloc.stop()
+
+
+async def test_a_refused_connection_does_not_keep_the_payload_in_memory(caller: CallbackSender) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        url = f"http://127.0.0.1:{closed.getsockname()[1]}/"
+        async with leaving_no_garbage(500_000):
+            failure = await caller.call(a_callback(url, payload=msgspec.Raw(b'"%b"' % (b"x" * 1_000_000))))
+    assert failure.is_unsent
 
 
 async def test_a_redirect_is_not_followed(caller: CallbackSender) -> None:

@@ -12,6 +12,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.base import BatchItemResponse
 from wheelsched.core.schemas.problem import problem_of
 from wheelsched.core.schemas.strict_json import decode_batch, decode_part
+from wheelsched.core.tracebacks import without_frames
 
 T = TypeVar("T", bound=Struct)
 R = TypeVar("R", bound=BatchItemResponse)
@@ -42,7 +43,7 @@ async def enumerate_yielding(items: Sequence[Raw], at_once: int) -> AsyncIterato
 
 def error_result(result: type[R], error: WheelschedError, request_id: str) -> R:
     """Return the result for a batch item that failed with `error`."""
-    return result(status=error.status, problem=problem_of(error, request_id))
+    return result(status=error.status, problem=problem_of(without_frames(error), request_id))
 
 
 def results_json(results: Sequence[bytes | None]) -> bytes:

@@ -8,6 +8,7 @@ from typing import Final
 
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable, WheelschedError
 from wheelsched.core.schemas.problem import invalid
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.model.blobs import cannot_be_named, named_by
 from wheelsched.node import Node
 
@@ -46,9 +47,9 @@ async def errors_by_spec(node: Node, tenant: str, specs: Sequence[bytes]) -> dic
             try:
                 await check(node, tenant, spec)
             except InvalidRequest as error:
-                errors[spec] = error
+                errors[spec] = without_frames(error)
             except Unavailable as error:
-                errors.update(dict.fromkeys((spec, *left), error))
+                errors.update(dict.fromkeys((spec, *left), without_frames(error)))
 
     await asyncio.gather(*(check_remaining() for _ in range(_LOOKED_UP_AT_ONCE)))
     return errors

@@ -33,6 +33,7 @@ from wheelsched.core.schemas.base import check_item_count, ms_of
 from wheelsched.core.schemas.callbacks import has_body
 from wheelsched.core.schemas.jobs import BatchJob, JobBatch, JobCreate
 from wheelsched.core.schemas.problem import Fault, refuse
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.model.blobs import named_by
 from wheelsched.model.commands import Create, CreateFlow
 from wheelsched.model.flows import decode_graph
@@ -170,7 +171,7 @@ def _parse_item(node: Node, request: Request, body: bytes, spread_ms: int, order
         )
         return _from_model(node, request, model, body, key, spread_ms=spread_ms, order=order)
     except WheelschedError as error:
-        return error
+        return without_frames(error)
 
 
 def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key: str, *, spread_ms: int, order: int) -> ValidatedJobCreate:

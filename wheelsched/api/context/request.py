@@ -23,7 +23,7 @@ PROBLEM: Final = b"application/problem+json"
 OWN_PORT_INSTEAD: Final = ContextVar("own_port_instead", default=0)
 
 
-class Request(msgspec.Struct, gc=False):
+class Request(msgspec.Struct):
     """A request that has been routed and authenticated.
 
     Attributes:

@@ -43,6 +43,7 @@ from wheelsched.core.schemas.attempts import (
 from wheelsched.core.schemas.base import Nothing, check_item_count, ms_of
 from wheelsched.core.schemas.problem import invalid, refusal
 from wheelsched.core.schemas.strict_json import encode
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.model.commands import Acknowledge, AppendLog, ReleaseLease, Reply, SaveCheckpoint
 from wheelsched.model.rows import is_final
 from wheelsched.model.states import Outcome, Status
@@ -305,7 +306,7 @@ def _item(node: Node, body: bytes) -> tuple[End, AppendLog | None]:
         token = parse_token(model.token)
         return (*token, *_completion(node, model)), job_logs.parse(node, token, model.log)
     except WheelschedError as error:
-        return error, None
+        return without_frames(error), None
 
 
 def _cut_error(raw: bytes) -> bytes:

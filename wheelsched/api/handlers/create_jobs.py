@@ -38,6 +38,7 @@ from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.jobs import JobResult
 from wheelsched.core.schemas.problem import refusal
 from wheelsched.core.schemas.strict_json import encode
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.model.commands import Create, CreateFlow, CreateWithKey, Reply
 from wheelsched.model.flows import FlowTaskProgressRecord, task_queues
 from wheelsched.model.job_keys import OnConflict
@@ -136,7 +137,7 @@ async def _admitted(node: Node, request: Request, draft: ValidatedJobCreate | Wh
         try:
             await _admit_creates(node, request, [draft.command])
         except QuotaExceeded as error:
-            return error
+            return without_frames(error)
     return draft
 
 

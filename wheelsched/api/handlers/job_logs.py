@@ -19,6 +19,7 @@ from wheelsched.core.schemas.attempts import AttemptLog, JobLogs, LogLine, LogLi
 from wheelsched.core.schemas.base import given
 from wheelsched.core.schemas.problem import invalid, refusal
 from wheelsched.core.schemas.strict_json import shown
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.model.commands import AppendLog
 from wheelsched.model.job_logs import AttemptLogRow
 from wheelsched.node import Node
@@ -67,7 +68,7 @@ async def store_many(node: Node, tenant: str, logs: Mapping[int, AppendLog]) -> 
             commands = [replace(command, is_over_quota=True) for command in commands]
         replies = await node.propose_many(commands)
     except (Unavailable, OutcomeUnknown) as error:
-        return dict.fromkeys(logs, error)
+        return dict.fromkeys(logs, without_frames(error))
     return {index: refusal(reply) for index, reply in zip(logs, replies, strict=True) if reply.refusal in AGAIN}
 
 

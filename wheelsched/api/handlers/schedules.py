@@ -56,6 +56,7 @@ from wheelsched.core.schemas.schedules import (
     ZonesInfo,
 )
 from wheelsched.core.schemas.strict_json import encode
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.cron import parse
 from wheelsched.model.schedules import Definition
 from wheelsched.node import Node
@@ -192,7 +193,7 @@ def _item(body: bytes) -> Item | WheelschedError:
         model = strict_json.decode_part(ScheduleCreate, body)
         check_name(model.name, "/name", "schedule")
     except WheelschedError as error:
-        return error
+        return without_frames(error)
     return model.name, body
 
 

@@ -11,6 +11,7 @@ import msgspec
 
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_BYTES_MAX
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.model.command_traits import may_be_due
 from wheelsched.model.commands import (
     AnyCommand,
@@ -109,7 +110,7 @@ async def propose_each(replicas: Proposer, commands: Sequence[tuple[int, AnyComm
             batch = replicas.propose_many([commands[position] for position in positions], urgent=urgent)
         except Unavailable as error:  # rejected before it reached the log
             for position in positions:
-                outcomes[position] = error
+                outcomes[position] = without_frames(error)
         else:
             waiting.append((positions, batch))
     results = await asyncio.gather(*(batch.future for _, batch in waiting), return_exceptions=True)

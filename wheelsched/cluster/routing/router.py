@@ -24,6 +24,7 @@ from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, LeaderGossip
 from wheelsched.cluster.routing.rpc import Rpc, RpcServer
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.model.command_traits import FORMAT_GATED, NEW_WORK, format_error, is_safe_to_repeat
 from wheelsched.model.commands import AnyCommand, BackfillSchedule, DiscardJob, PutSchedule, Reply, StartManualRun
 from wheelsched.model.keys import META_GROUP
@@ -224,7 +225,7 @@ class LeaderRouter(RpcServer):
                     # An earlier attempt may have taken effect, so its unknown outcome takes precedence over this rejection.
                     raise unknown or error from None
             except OutcomeUnknown as error:
-                unknown = error
+                unknown = without_frames(error)
                 if not is_safe or self._should_give_up(until_s):
                     raise
             await _wait_for_leader()

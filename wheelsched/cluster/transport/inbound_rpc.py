@@ -24,6 +24,7 @@ from wheelsched.cluster.transport.frames import (
 from wheelsched.core.errors import PayloadTooLarge, QuotaExceeded, WheelschedError
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.schemas.problem import from_problem
+from wheelsched.core.tracebacks import without_frames
 
 log = structlog.get_logger(__name__)
 
@@ -100,6 +101,7 @@ class InboundRpcs:
             body = await self._handler(self._node, request.method, request.body)
             check_response(request.method, body)
         except WheelschedError as error:
+            without_frames(error)
             errors = tuple(dict(fault) for fault in error.errors)
             quota = error.quota if isinstance(error, QuotaExceeded) else ""
             return RpcResponseStatus.ERROR, encode_body(RpcErrorBody(error.code, error.detail, error.retry_after_s, errors, quota))

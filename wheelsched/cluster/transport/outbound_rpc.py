@@ -46,6 +46,7 @@ class OutboundRpcs:
             raise
         finally:
             peer.pending_requests.pop(number, None)
+            del future, request  # they would form a cycle with an error's traceback, and keep `body` in memory
 
     def on_response(self, peer: PeerTransportState, response: ResponseFrame) -> None:
         """Complete the request that a response belongs to."""

@@ -13,6 +13,7 @@ from wheelsched.cluster.routing.router import Request
 from wheelsched.cluster.routing.rpc import Rpc, RpcServer
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.core.tracebacks import without_frames
 
 # A batch is closed once it has this many bytes, and a larger request is sent by itself.
 BATCH_BYTES_MAX: Final = 1024 * 1024
@@ -87,7 +88,7 @@ class RpcBatcher:
                 if type(error) is Unavailable:  # the peer itself has rejected the batch, so nothing was executed
                     self._single_until_ms[node] = self._clock.mono_ms() + UNSUPPORTED_MS
                 else:
-                    responses = [error] * len(batch)
+                    responses = [without_frames(error)] * len(batch)
         for queued, response in zip(batch, responses, strict=True):
             if not queued.response.done():
                 queued.response.set_result(response)

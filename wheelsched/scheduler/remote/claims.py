@@ -25,6 +25,7 @@ from wheelsched.cluster.routing.router import Request
 from wheelsched.cluster.routing.rpc import RpcServer, split_to_fit
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queues import ClaimWaiter, QueueState
@@ -414,7 +415,7 @@ class RemoteClaims:
         try:
             response = rpc.decode_result(await send(node, rpc.name, rpc.encode((wanted,)), LATE_CLAIM_MS))
         except RPC_ERRORS as error:
-            return error
+            return without_frames(error)
         for name, hint in zip(wanted.queues, response.hints, strict=False):
             if (queue := self._queues.get(wanted.tenant, name)) in self.demand.interest:
                 # A summary has the peer's oldest job of any priority. As in `_claim_at`, the peer counts as no older than the jobs that it
