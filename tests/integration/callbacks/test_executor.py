@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import os
 import pkgutil
@@ -330,6 +331,30 @@ async def test_a_frozen_process_is_replaced_and_a_responsive_one_is_not(tmp_path
         assert (checks, watched.restarts) == (responsive_checks + SILENT_CHECKS_MAX, 1)
         watched.stop()
         await running
+
+
+async def test_watching_the_process_does_not_accumulate_futures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wheelsched.services.callbacks.supervisor.CHECK_S", 0.001)
+    checks, is_checked = itertools.count(), asyncio.Event()
+
+    def request_count() -> int:
+        if (count := next(checks)) == 200:
+            is_checked.set()
+        return count
+
+    def count_cancelled() -> int:
+        gc.collect()
+        return sum(type(each) is asyncio.Future and each.cancelled() for each in gc.get_objects())
+
+    async with FakeNode(tmp_path) as node:
+        before = count_cancelled()
+        watched = ExecutorSupervisor(msgspec.to_builtins(settings(node)), lambda: None, request_count)
+        running = asyncio.create_task(watched.run())
+        await is_checked.wait()
+        added = count_cancelled() - before
+        watched.stop()
+        await running
+    assert added < 100
 
 
 async def test_where_nothing_but_the_data_directory_can_be_written_there_is_an_executor_too(

@@ -3,12 +3,12 @@
 import asyncio
 import gc
 import json
+import weakref
 
 import pytest
 
 from tests.harness.serving import serving
 from tests.support.garbage import leaving_no_garbage
-from wheelsched.api.connection import HttpConnection
 
 ITEM, COUNT = "x" * 50_000, 20
 STALE = {"token": "stale", "outcome": "succeeded", "result": ITEM}
@@ -16,15 +16,12 @@ BAD_SCHEDULE = {"name": "not a name", "every_s": 5, "job_template": {"queue": "m
 
 
 async def disconnect(served, wire):
+    """Close the only connection. Return a weak reference to its task, which lives as long as the node's side of it."""
     (task,) = (connection.task for connection in served.server._connections)
     wire.close()
     await asyncio.wait([task])
     await asyncio.sleep(0)
-
-
-def connections_in_memory(served):
-    gc.collect()
-    return [each for each in gc.get_objects() if type(each) is HttpConnection and each._server is served.server]
+    return weakref.ref(task)
 
 
 @pytest.mark.parametrize(
@@ -49,8 +46,8 @@ async def test_a_request_whose_client_has_gone_is_freed():
             wire = await served.wire()
             wire.request("POST", "/v1/queues/mail:claim", body, Content_Type="application/json")
             await served.node.waiting.wait()
-            await disconnect(served, wire)
-        assert not connections_in_memory(served)
+            task = await disconnect(served, wire)
+        assert task() is None
 
 
 async def test_a_rejected_upload_is_freed():
@@ -58,5 +55,6 @@ async def test_a_rejected_upload_is_freed():
         wire = await served.wire()
         wire.request("POST", "/v1/blobs?by_content=maybe", b"data")
         assert (await wire.answer()).status == 400
-        await disconnect(served, wire)
-        assert not connections_in_memory(served)
+        task = await disconnect(served, wire)
+        gc.collect()
+        assert task() is None

@@ -100,12 +100,16 @@ class ExecutorSupervisor:
     async def _wait_or_kill(self, process: asyncio.subprocess.Process) -> int:
         """Wait for the executor process to exit, and return its exit code. Kill it if it stops sending requests to the node."""
         seen, silent_checks = self._request_count(), 0
-        while silent_checks < SILENT_CHECKS_MAX:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_S):
-                    return await process.wait()
-            count = self._request_count()
-            seen, silent_checks = count, silent_checks + 1 if count == seen else 0
+        exited = asyncio.create_task(process.wait())  # only once, because the process keeps the future of each cancelled wait
+        try:
+            while silent_checks < SILENT_CHECKS_MAX:
+                await asyncio.wait([exited], timeout=CHECK_S)
+                if exited.done():
+                    return exited.result()
+                count = self._request_count()
+                seen, silent_checks = count, silent_checks + 1 if count == seen else 0
+        finally:
+            exited.cancel()
         log.error("executor_frozen", pid=process.pid, silent_s=SILENT_CHECKS_MAX * CHECK_S)
         with suppress(ProcessLookupError):
             process.kill()
