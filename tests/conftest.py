@@ -9,6 +9,7 @@ import os
 import platform
 import time
 from collections.abc import Callable, Generator, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from tests.harness.skips import compiled_or_skip
 from tests.harness.virtual_loop import VirtualLoop
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.system_calls import allow_open_files
+from wheelsched.store.disk_space import BALLAST_NAME
 
 pytest_plugins = ["tests.harness.skips", "tests.support.fixtures"]
 
@@ -102,6 +104,19 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("linux") and platform.system() != "Linux":
         pytest.skip("needs Linux")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+    """Delete the ballast of a test's nodes. pytest keeps its temporary directories, and those of the slow tests would take 26 GB."""
+    directory = (getattr(item, "funcargs", None) or {}).get("tmp_path")
+    try:
+        return (yield)
+    finally:
+        for folder, _, names in os.walk(directory) if directory else ():
+            if BALLAST_NAME in names:
+                with suppress(OSError):
+                    os.unlink(os.path.join(folder, BALLAST_NAME))
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
