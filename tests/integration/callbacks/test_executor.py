@@ -333,6 +333,7 @@ async def test_a_frozen_process_is_replaced_and_a_responsive_one_is_not(tmp_path
         await running
 
 
+@pytest.mark.slow
 async def test_watching_the_process_does_not_accumulate_futures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.services.callbacks.supervisor.CHECK_S", 0.001)
     checks, is_checked = itertools.count(), asyncio.Event()
