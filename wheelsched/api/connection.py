@@ -398,7 +398,7 @@ class HttpConnection(BaseProtocol):
             while await self._next():
                 pass
         except asyncio.CancelledError:
-            # The client has gone. The error, if the task kept it, and the requests' bodies would all form cycles with this connection.
+            # The connection has closed. Free its requests now: their bodies refer back to it, and so would a re-raised error's traceback.
             self._message, self._payload = None, EMPTY_PAYLOAD
             self._messages.clear()
         except Exception:

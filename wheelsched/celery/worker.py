@@ -261,7 +261,10 @@ def _mingle_if_possible(sync: Callable[[Any], None], consumer: Any) -> None:
 
 
 def _reply_or_explain(node: Any, reply: Any, **address: Any) -> None:
-    """Reply to a remote control command. If that raised, Celery would subscribe afresh and lose the commands that had arrived since."""
+    """Reply to a remote control command, with an error if the reply is too large.
+
+    This must not raise, because Celery would then subscribe afresh and lose the commands that had arrived in the meantime.
+    """
     try:
         type(node).reply(node, reply, **address)
     except OperationalError as error:

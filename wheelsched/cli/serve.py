@@ -197,7 +197,7 @@ def tune_gc() -> None:
     """Reduce the cost of Python's garbage collector: exempt all existing objects, and collect a hundred times less often.
 
     Frequent collections would find little, because the most common objects (rows, commands and replies) are not tracked (`gc=False`).
-    A cycle through such an object is never freed, so it must not refer to a connection, a generator or an error's traceback.
+    The collector cannot free a cycle through an untracked object, so none may refer to a connection, a generator or an error's traceback.
     """
     gc.collect()
     gc.freeze()
