@@ -13,7 +13,7 @@ import yaml
 from http_calls import wait_until
 
 from tests.formats.fixtures import CLUSTER_GROUPS, RECORDED, set_clock, single_node, three_nodes, unpack
-from tests.formats.story import ADMIN, Caller
+from tests.formats.story import ADMIN, BLOB, Caller
 from wheelsched.core.instants import format_instant
 from wheelsched.model.formats import NEWEST_FORMAT
 
@@ -124,6 +124,11 @@ def check_work_goes_on(api, held):
         assert (job["status"], job["checkpoint"]) == ("DEAD", "charged")
         (log,) = api.ok("GET", f"/v1/jobs/{job['job_id']}/logs")["attempts"]
         assert [line["message"] for line in log["lines"]] == ["before", "after"]
+    if "numbered" in held:
+        assert api.ok("GET", f"/v1/blobs/{api.claim('large')[0]['payload_ref']}").encode() == BLOB
+        for number, kept in ((4, 5), (6, 6)):
+            api.save_checkpoint(held["numbered"], number)
+            assert api.ok("GET", f"/v1/jobs/{held['numbered']['job_id']}")["checkpoint"] == kept
 
 
 def check_fan_outs_go_on(api, parents):
@@ -153,6 +158,8 @@ def check_timers_fired_once(api, held):
         assert api.claim("resting")[0]["payload"] == "waits for the pause to end"
         assert api.claim("debounced")[0]["payload"] == "kept"
         api.run_application("finish")
+    if "numbered" in held:
+        api.run_application("finish", program="application_4.py")
     assert api.claim("hourly")[0]["payload"] == {"n": 1}
     runs = [run["scheduled_for"] for run in api.ok("GET", "/v1/schedules/hourly/runs")["jobs"]]
     assert len(runs) == len(set(runs)) >= 2

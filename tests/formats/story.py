@@ -19,6 +19,8 @@ START: Final = "2027-01-05T09:10:00Z"
 START_MS: Final = 1_799_140_200_000
 ADMIN: Final = "fixture-admin-token-of-no-real-cluster"
 LONG: Final = {"timeout_s": 43_200}
+# A cluster stores it in three pieces, each with different bytes.
+BLOB: Final = b"".join(bytes([number]) * 3_000 for number in range(100))
 
 
 class Caller:
@@ -27,8 +29,8 @@ class Caller:
     def __init__(self, url: str, token: str = ADMIN) -> None:
         self._url, self._token = url, token
 
-    def call(self, method: str, path: str, body: Any = None, key: str = "") -> tuple[int, Any]:
-        headers = {"Authorization": f"Bearer {self._token}"} | ({"Idempotency-Key": key} if key else {})
+    def call(self, method: str, path: str, body: Any = None, key: str = "", headers: dict[str, str] | None = None) -> tuple[int, Any]:
+        headers = {"Authorization": f"Bearer {self._token}"} | ({"Idempotency-Key": key} if key else {}) | (headers or {})
         give_up = time.monotonic() + 60
         while True:
             with Http(self._url) as http:
@@ -57,9 +59,14 @@ class Caller:
     def end(self, job: Any, outcome: str, **fields: Any) -> Any:
         return self.ok("POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": outcome, **fields})
 
-    def run_application(self, stage: str, tree: Path | None = None) -> None:
-        """Run a stage of `application.py` with the SDK in `tree`, or with today's."""
-        command = [sys.executable, "-P", str(Path(__file__).with_name("application.py")), self._url, stage]
+    def save_checkpoint(self, job: Any, number: int) -> None:
+        path = f"/v1/attempts/{job['lease_token']}:checkpoint"
+        status, answer = self.call("POST", path, {"state": number}, headers={"Wheelsched-Checkpoint-Number": str(number)})
+        assert status == 200, answer
+
+    def run_application(self, stage: str, tree: Path | None = None, program: str = "application.py") -> None:
+        """Run a stage of a program in this folder with the SDK in `tree`, or with today's."""
+        command = [sys.executable, "-P", str(Path(__file__).with_name(program)), self._url, stage]
         environment = os.environ | {"PYTHONPATH": str(tree or ROOT), "WHEELSCHED_TOKEN": self._token}
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
         assert done.returncode == 0, done.stderr
@@ -103,6 +110,9 @@ def write_story(api: Caller, format_version: int, tree: Path | None, *, halfway:
     if format_version >= 3:
         _write_format_3(api, held)
         api.run_application("start", tree)
+    if format_version >= 4:
+        _write_format_4(api, held)
+        api.run_application("start", tree, "application_4.py")
     return held
 
 
@@ -207,6 +217,14 @@ def _write_format_3(api: Caller, held: dict[str, Any]) -> None:
     api.create("resting", payload="waits for the pause to end")
     for payload in ("replaced", "kept"):
         api.create("debounced", job_key="document-1", on_conflict="replace", delay_s=3_000, max_delay_s=4_000, payload=payload)
+
+
+def _write_format_4(api: Caller, held: dict[str, Any]) -> None:
+    api.create("large", payload_ref=api.ok("POST", "/v1/blobs", BLOB)["payload_ref"], timeout_s=7 * 86_400)
+    api.ok("PUT", "/v1/queues/hooks", {"retry_on": [404]})
+    api.create("numbered", **LONG)
+    (held["numbered"],) = api.claim("numbered")
+    api.save_checkpoint(held["numbered"], 5)
 
 
 def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 Surface = dict[str, Any]
+SECTIONS = ("names", "commands", "worker_arguments", "json", "settings", "metrics", "routes", "outbox", "django", "chart", "typescript")
 MEMBER = re.compile(
     r"(?P<kind>async )?(?:\((?P<parameters>.*?)\))?(?: -> (?P<returned>[^:=]*))? ?(?:: (?P<held>[^=]*))?(?: = (?P<value>.*))?"
 )
@@ -17,7 +18,7 @@ def breaks(old: Surface, new: Surface) -> list[str]:
     """Compare the sections that `new` has."""
     found = []
     comparisons = {"names": Python(old, new).member, "commands": command, "routes": Http(old, new).route}
-    for section in ("names", "commands", "json", "settings", "metrics", "routes", "outbox", "django", "chart", "typescript"):
+    for section in SECTIONS:
         for name, entry in old.get(section, {}).items() if section in new else ():
             if name not in new[section]:
                 found.append(f"{section}: {name} is gone")

@@ -6,6 +6,7 @@ result of a call, and `Held` names the types in the value of an attribute. Each 
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import dataclasses
 import enum
@@ -14,6 +15,7 @@ import inspect
 import io
 import json
 import os
+import pkgutil
 import re
 import subprocess
 import sys
@@ -30,9 +32,17 @@ import msgspec
 import wheelsched
 from tests.public.deployed import describe_deployed
 from tests.public.typescript import describe_typescript
+from wheelsched.worker.options import add_arguments
 
 FOLDER = Path(__file__).parent
-MODULES = ("client", "worker", "outbox", "testing", "webhooks", "core.errors")
+MODULES = ("client", "worker", "outbox", "testing", "webhooks", "core.errors", "celery")
+# Public names in modules that are otherwise internal.
+SINGLE_NAMES = (
+    *("worker.command.run_worker", "worker.options.add_arguments", "worker.options.WorkerOptions"),
+    *("worker.job.Job", "worker.task.Task", "worker.function.Function", "worker.outcomes.Fatal"),
+)
+# Settings and running workers refer to these by name, so only their paths are public.
+IMPORT_PATHS = ("celery.transport.Transport", "worker.handover")
 PROTOCOLS = {"__call__", "__iter__", "__len__", "__getitem__", "__enter__", "__exit__", "__aenter__", "__aexit__"}
 # The SDK's own classes are described whole. Of any other class, only a record's fields are public.
 SDK = tuple(f"wheelsched.{module}" for module in MODULES)
@@ -46,7 +56,8 @@ def snapshots() -> dict[str, dict[str, Any]]:
 
 def describe() -> dict[str, Any]:
     """Describe everything that a program can depend on, except the TypeScript SDK, which needs Node.js."""
-    return {**describe_python(), "commands": describe_commands(), **describe_running_node(), **describe_deployed()}
+    commands = {"commands": describe_commands(), "worker_arguments": describe_worker_arguments()}
+    return {**describe_python(), **commands, **describe_running_node(), **describe_deployed()}
 
 
 # Python
@@ -62,6 +73,9 @@ def describe_python() -> dict[str, Any]:
         for member in exported(module):
             value = getattr(module, member)
             names[f"{name}.{member}"] = types.member(value) + (f" = {value!r}" if isinstance(value, int | str) else "")
+    for name in (*SINGLE_NAMES, *IMPORT_PATHS):
+        value = pkgutil.resolve_name(f"wheelsched.{name}")
+        names[name] = types.member(value) if name in SINGLE_NAMES else ""
     return {"names": names, "types": dict(sorted(types.found.items()))}
 
 
@@ -207,6 +221,13 @@ def describe_commands() -> dict[str, str]:
         for path, command in found.items()
         if command is not None
     }
+
+
+def describe_worker_arguments() -> dict[str, str]:
+    """Map each flag that `add_arguments` adds to the attribute that receives its value."""
+    parser = argparse.ArgumentParser(add_help=False)
+    add_arguments(parser)
+    return {flag: action.dest for action in parser._actions for flag in action.option_strings}
 
 
 def find_command(path: tuple[str, ...]) -> click.Command | None:
