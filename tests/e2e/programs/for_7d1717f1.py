@@ -53,6 +53,6 @@ parser = argparse.ArgumentParser()
 add_arguments(parser)
 with ThreadPoolExecutor() as threads:
     result = threads.submit(produce)
-    run_worker(app, WorkerOptions.of(vars(parser.parse_args(["--concurrency", "2"]))))
+    run_worker(app, WorkerOptions.of(vars(parser.parse_args(["--slots", "2"]))))
 assert result.result() == "1234 in 2027"
 assert charges == ["4111 1111 1111 1234", False]
