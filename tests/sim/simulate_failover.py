@@ -31,7 +31,7 @@ from tests.sim.simulate import SeedFailed, run_simulation
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.api.server import HttpServer, serve
 from wheelsched.client import AsyncClient, Backoff, ClaimedJob, Completion, Heartbeat
-from wheelsched.client.pooled import PooledTransport
+from wheelsched.client.async_transport import PooledTransport
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.raft import make_configuration

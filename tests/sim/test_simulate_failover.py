@@ -7,7 +7,7 @@ import pytest
 from tests.sim.simulate import SeedFailed
 from tests.sim.simulate_failover import FAULTS, run_seed
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.client.pooled import PooledTransport
+from wheelsched.client.async_transport import PooledTransport
 from wheelsched.cluster.routing.reachability import LeaderReachabilityTracker
 
 

@@ -19,7 +19,7 @@ from kombu.utils.url import parse_url
 from wheelsched.celery.compatibility import UnsupportedFeature, is_in_task
 from wheelsched.client import Backoff, Client
 from wheelsched.client.access import Access
-from wheelsched.client.blocking import BlockingTransport
+from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.transport import Answer, Repeat
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, TIMEOUT_S_LONG, TIMEOUT_S_MAX

@@ -15,7 +15,7 @@ import msgspec
 from wheelsched.cli.errors import UNREACHABLE, USAGE, CommandFailed
 from wheelsched.client import Backoff, Client, Unreachable
 from wheelsched.client.access import Access, AccessOptions
-from wheelsched.client.blocking import BlockingTransport, finished
+from wheelsched.client.blocking_transport import BlockingTransport, finished
 from wheelsched.client.calls import Calls, item_error
 from wheelsched.client.transport import Headers, Request
 from wheelsched.core import exact_json

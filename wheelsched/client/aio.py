@@ -204,7 +204,7 @@ class AsyncClient(EarlierAsyncClient):
         if transport is None:
             # Not before it is needed: a blocking client does without, and aiohttp takes longer to import than a call.
             from wheelsched.client import auto_batch as batching
-            from wheelsched.client.pooled import PooledTransport
+            from wheelsched.client.async_transport import PooledTransport
 
             transport = PooledTransport(
                 urls_of(base_url),

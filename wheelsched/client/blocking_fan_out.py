@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self
 
-from wheelsched.client.blocking import finished
-from wheelsched.client.facade import Blocking
+from wheelsched.client.blocking_methods import Blocking
+from wheelsched.client.blocking_transport import finished
 from wheelsched.client.jobs import FanOut, Jobs, NewJob
 from wheelsched.client.types import Job
 

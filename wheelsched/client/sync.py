@@ -8,14 +8,14 @@ from typing import Any, Self, Unpack
 
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.aio import AsyncClient
-from wheelsched.client.blocking import BlockingTransport
 from wheelsched.client.blocking_fan_out import blocking_fan_out
+from wheelsched.client.blocking_methods import Blocking, blocking, blocking_iterator
+from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.broadcasts import Broadcasts
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.earlier import EarlierClient, EarlierClientOptions
 from wheelsched.client.events import Events, Sinks
-from wheelsched.client.facade import Blocking, blocking, blocking_iterator
 from wheelsched.client.jobs import Jobs
 from wheelsched.client.queues import DeadLetters, Queues
 from wheelsched.client.schedules import Schedules

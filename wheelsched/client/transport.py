@@ -1,6 +1,6 @@
 """Sends a request, retries it, and fails over to other nodes. This is the only module that decides which requests are safe to resend.
 
-Subclasses do the I/O: `pooled.py` uses aiohttp on an event loop, and `blocking.py` uses blocking sockets.
+Subclasses do the I/O: `async_transport.py` uses aiohttp on an event loop, and `blocking_transport.py` uses blocking sockets.
 
 A client with several addresses starts at a random one. It moves to the next when a node is unreachable, returns 503 or 504, or stops
 responding, and when a caller interrupts a request, because the caller's deadline may be shorter than any of the client's.

@@ -8,8 +8,8 @@ import aiohttp
 import msgspec
 
 from wheelsched.client import AsyncClient, Backoff
+from wheelsched.client.async_transport import PooledTransport
 from wheelsched.client.calls import decoded
-from wheelsched.client.pooled import PooledTransport
 from wheelsched.client.transport import Repeat
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.executor import CallbackClaimRequest, ClaimedCallback

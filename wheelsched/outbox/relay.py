@@ -16,7 +16,7 @@ import structlog
 
 from wheelsched.client import Client
 from wheelsched.client.blobs import by_reference
-from wheelsched.client.blocking import finished
+from wheelsched.client.blocking_transport import finished
 from wheelsched.client.calls import item_error
 from wheelsched.client.encoding import decode, encode_object
 from wheelsched.client.transport import Backoff

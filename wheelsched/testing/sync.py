@@ -17,8 +17,8 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, Client, Job, NewJob
-from wheelsched.client.blocking import BlockingTransport
-from wheelsched.client.pooled import PooledTransport
+from wheelsched.client.async_transport import PooledTransport
+from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.transport import Headers, Request
 from wheelsched.core.settings import Settings
 from wheelsched.core.urls import URL_VARIABLE, NodeEndpoint

@@ -15,7 +15,7 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched.client import ClaimedJob, NewJob
-from wheelsched.client.blocking import finished
+from wheelsched.client.blocking_transport import finished
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.worker.enqueue_hooks import EnqueueHook, call_hook, changed_labels
 

@@ -12,7 +12,7 @@ import structlog
 
 from wheelsched.client import Backoff
 from wheelsched.client.access import Access
-from wheelsched.client.blocking import BlockingTransport, finished
+from wheelsched.client.blocking_transport import BlockingTransport, finished
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX
 from wheelsched.worker.job import mono_ms

@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 
 from wheelsched.client import AsyncClient, Client, Job, NewJob
 from wheelsched.client.access import AccessOptions
-from wheelsched.client.blocking import finished
+from wheelsched.client.blocking_transport import finished
 from wheelsched.core.errors import IdempotencyKeyReused
 from wheelsched.worker.enqueue_hooks import EnqueueHook
 

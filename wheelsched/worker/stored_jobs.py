@@ -14,7 +14,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, ClaimedJob, Job, NewJob
-from wheelsched.client.blocking import BlockingTransport
+from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound
 from wheelsched.worker.checkpoint_codec import as_payload, encoded_part, payload_or_bytes
 from wheelsched.worker.hooks import GetLoop, Hooks

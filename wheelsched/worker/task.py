@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Unpack, overload
 from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, BlockingFanOut, ClaimedJob, FanOut, JobOptions, NewJob, NewSchedule
-from wheelsched.client.blocking import finished
+from wheelsched.client.blocking_transport import finished
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.jobs import work_of
 from wheelsched.client.transport import urls_of

@@ -22,8 +22,8 @@ import structlog
 from tests.harness.skips import OTHER_PYTHON
 from wheelsched import tracing
 from wheelsched.client import AsyncClient, Client, NewJob, auto_batch, encoding
-from wheelsched.client.blocking import BlockingTransport
-from wheelsched.client.pooled import PooledTransport
+from wheelsched.client.async_transport import PooledTransport
+from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.transport import Request
 from wheelsched.core.placed_keys import PLACE_HEADER, format_place
 from wheelsched.worker import App, Job

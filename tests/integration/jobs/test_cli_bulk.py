@@ -21,7 +21,7 @@ from tests.harness.node import DirectNode, open_test_node
 from tests.support.fake_server import FakeServer, Fault
 from wheelsched.cli.node_client import NodeConnection
 from wheelsched.cli.output import table_lines
-from wheelsched.client.blocking import BlockingTransport
+from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.core.errors import OutcomeUnknown
 
 LINES = ['{"queue":"mail"}'] * 501  # the command sends 500 at once

@@ -15,7 +15,7 @@ from tests.harness.serving import ServedNode, serving
 from tests.support.fake_server import FakeServer, Fault
 from wheelsched import tracing
 from wheelsched.client import AsyncClient, Backoff, Job, auto_batch
-from wheelsched.client.pooled import PooledTransport
+from wheelsched.client.async_transport import PooledTransport
 from wheelsched.client.transport import Request
 from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, OutcomeUnknown, QuotaExceeded, Unavailable
 

@@ -22,7 +22,7 @@ from wheelsched.celery import UnsupportedFeature, compatibility
 from wheelsched.celery.broker import Broker
 from wheelsched.celery.revocation import StoredRevocations
 from wheelsched.client import Client, transport
-from wheelsched.client.blocking import BlockingTransport
+from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.core.errors import OutcomeUnknown
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("celery-transport")]

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from tests.harness.certificates import Authority
 from tests.support.fake_server import FakeServer, Fault
-from wheelsched.client import AsyncClient, Backoff, Client, blocking, pooled, transport
+from wheelsched.client import AsyncClient, Backoff, Client, async_transport, blocking_transport, transport
 from wheelsched.client.access import Access
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.worker.heartbeats import Heartbeats
@@ -72,12 +72,12 @@ def test_a_blocking_request_is_sent_in_one_write(server: FakeServer, monkeypatch
 
 def test_clients_start_at_random_addresses() -> None:
     urls = [f"http://127.0.0.1:{port}" for port in (1, 2, 3)]
-    assert {blocking.BlockingTransport(urls, timeout_s=1, retries=0, backoff=SOON).url for _ in range(200)} == set(urls)
+    assert {blocking_transport.BlockingTransport(urls, timeout_s=1, retries=0, backoff=SOON).url for _ in range(200)} == set(urls)
 
 
 @pytest.mark.usefixtures("in_order")
 def test_a_silent_node_is_left_long_before_the_timeout(server: FakeServer, request_of: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (blocking, pooled):
+    for module in (blocking_transport, async_transport):
         monkeypatch.setattr(module, "QUIET_S", QUIET_S)
         monkeypatch.setattr(module, "PROBE", replace(transport.PROBE, timeout_s=0.5))
     with socket.create_server(("127.0.0.1", 0)) as frozen:  # the kernel accepts connections, and nobody reads them
@@ -106,7 +106,7 @@ def test_a_blocking_client_leaves_a_node_when_it_is_interrupted(server: FakeServ
         Client([f"http://127.0.0.1:{frozen.getsockname()[1]}", server.url], retries=0) as client,
     ):
         with monkeypatch.context() as patch:
-            patch.setattr(blocking._WatchedSocket, "readinto", interrupt)
+            patch.setattr(blocking_transport._WatchedSocket, "readinto", interrupt)
             with pytest.raises(KeyboardInterrupt):
                 client.jobs.create("mail")
         client.jobs.create("mail")
@@ -115,7 +115,7 @@ def test_a_blocking_client_leaves_a_node_when_it_is_interrupted(server: FakeServ
 
 @pytest.mark.slow
 def test_a_long_poll_at_a_live_node_outlasts_its_probes(server: FakeServer, request_of: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (blocking, pooled):
+    for module in (blocking_transport, async_transport):
         monkeypatch.setattr(module, "QUIET_S", QUIET_S)
     assert b'"jobs"' in request_of([server.url, server.url], "POST", "/v1/queues/q:claim", {"max": 1, "wait_s": 1})
     assert server.count(":claim") == 1 and server.count("/livez") >= 1
@@ -129,7 +129,7 @@ def test_heartbeats_move_on_when_items_cannot_reach_their_leader(monkeypatch: py
         asked.append(address.url)
         return 200, {}, b'{"results": [{"status": 200}, {"status": %d}]}' % (503 if len(asked) == 1 else 200)
 
-    monkeypatch.setattr(blocking.BlockingTransport, "exchange", exchange)
+    monkeypatch.setattr(blocking_transport.BlockingTransport, "exchange", exchange)
     first, second = "http://127.0.0.1:1", "http://127.0.0.1:2"
     heartbeats = Heartbeats([first, second], lease_ms=45_000, owner=SimpleNamespace())
     for _ in range(3):

@@ -6,7 +6,7 @@ import functools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
-from wheelsched.client.blocking import finished
+from wheelsched.client.blocking_transport import finished
 
 N = TypeVar("N", covariant=True)
 M = TypeVar("M")
