@@ -28,7 +28,7 @@ SDK = tuple(f"wheelsched.{name}" for name in MODULES)
 # Exported only for earlier releases, or reachable but not for users.
 OMITTED = {"START_MS", "BY_CODE", "from_problem", "body", "Repeat", "Transport", "Calls", "Kind", "Producer", "Signs", "_Told"}
 OMITTED |= {"HandlerTypes", "RetryRules"}
-NOT_CONSTRUCTED = {"wheelsched.worker.task.Task", "wheelsched.worker.job.Job", "wheelsched.worker.function.Function"}
+NOT_CONSTRUCTED = {"wheelsched.worker.tasks.task.Task", "wheelsched.worker.attempt.job.Job", "wheelsched.worker.tasks.function.Function"}
 HEAD = """\
 # Python reference
 

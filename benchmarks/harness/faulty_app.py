@@ -11,7 +11,8 @@ import sys
 import threading
 from contextlib import suppress
 
-from wheelsched.worker import App, Job, attempts
+from wheelsched.worker import App, Job
+from wheelsched.worker.running import attempts
 
 SLOTS = 32
 MEMORY_MB_MAX = 200

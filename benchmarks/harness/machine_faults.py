@@ -15,7 +15,7 @@ from typing import Final
 from benchmarks.harness.common import BenchmarkFailed
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.isolation import interfaces_up
-from wheelsched.worker.system import children
+from wheelsched.worker.host.system import children
 
 SICK_NODE: Final = "n1"
 # The firewall recognises the packets of the sick node, and of its callback process, by this Unix group.

@@ -23,7 +23,7 @@ from pathlib import Path
 from benchmarks.harness import faulty_app
 from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, Node, report, running_node
 from wheelsched.client import Client, NewJob, RetryPolicy
-from wheelsched.worker import system
+from wheelsched.worker.host import system
 
 # If the server notices a timeout before the worker does, the worker learns only that the lease has ended.
 TIMED_OUT = "TimedOut|timed_out|timeout|lease_lost"

@@ -11,7 +11,7 @@ from typing import Final
 
 from tests.drill.record import Event
 from tests.harness.releases import ROOT
-from wheelsched.worker.system import children
+from wheelsched.worker.host.system import children
 
 MIB: Final = 2**20
 # Steady growth from nothing makes the last third's mean 1.67 times that of the middle third.

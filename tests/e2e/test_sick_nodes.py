@@ -9,7 +9,7 @@ import pytest
 from tests.formats.story import Caller
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.releases import release_tree
-from wheelsched.worker.system import children
+from wheelsched.worker.host.system import children
 
 
 @pytest.fixture

@@ -41,7 +41,11 @@ SUBLAYERS = {
     "cron": ("importers", "."),
     "core": ("schemas", "."),
     "django": ("management migrations", "."),
+    "worker": (".", "running", "execution", "tasks", "attempt", "payloads", "host"),
 }
+# Every folder of the worker may import these. `outcomes` cannot move because stored errors name it, and `handover` because a stopping
+# worker imports it by name, possibly after an upgrade.
+WORKER_SHARED = {"worker.outcomes", "worker.handover", "worker.heartbeats", "worker.reporter"}
 # These folders only group the files of one feature. They have no layer of their own, so only the cycle check orders their imports.
 FOLDERS = {("engine", "schedules"), ("cli", "processes")}
 SDK = ("client", "worker", "celery", "django", "outbox")
@@ -133,7 +137,7 @@ def is_allowed(module: str, imported: str) -> bool:
     if package == "testing":
         return True
     if package == other:
-        if subpackage == other_subpackage:
+        if subpackage == other_subpackage or imported in WORKER_SHARED:
             return True
         depth = depths(SUBLAYERS[package])
         return depth[subpackage] < depth[other_subpackage]
@@ -168,6 +172,8 @@ def test_a_package_imports_only_from_lower_layers(package: str) -> None:
         ("store.rocks", "runtime.clock"),
         ("api.app", "client"),
         ("worker", "engine"),
+        ("worker.attempt.job", "worker.tasks.task"),
+        ("worker.running.runner", "worker.app"),
         ("node", "testing"),
         ("node", "cron.importers"),
         ("services.jobs", "_native"),
@@ -272,8 +278,9 @@ def test_no_code_uses_wait_for() -> None:
     assert not found, f"use asyncio.timeout: {found}"
 
 
-def test_no_folder_of_the_api_has_more_than_20_modules() -> None:
-    sizes = {init.parent.name: len(list(init.parent.glob("*.py"))) - 1 for init in (ROOT / "api").rglob("__init__.py")}
+@pytest.mark.parametrize("package", ["api", "worker"])
+def test_no_folder_has_more_than_20_modules(package: str) -> None:
+    sizes = {init.parent.name: len(list(init.parent.glob("*.py"))) - 1 for init in (ROOT / package).rglob("__init__.py")}
     assert max(sizes.values()) <= 20, sizes
 
 

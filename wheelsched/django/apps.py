@@ -7,7 +7,7 @@ from django.db import transaction
 
 from wheelsched.django.conf import read_settings
 from wheelsched.django.outbox import create_on_commit
-from wheelsched.worker import task
+from wheelsched.worker.tasks import task
 
 
 class WheelschedConfig(AppConfig):

@@ -28,7 +28,7 @@ from wheelsched.core.limits import LABEL_VALUE_LENGTH_MAX
 from wheelsched.django.conf import get_client
 from wheelsched.worker import App, Fatal, Job, ResultUnavailable, Retry, Snooze, Stopped
 from wheelsched.worker.outcomes import ArgumentsMismatch, describe, lost_result_reason
-from wheelsched.worker.task import DJANGO_LABEL, NAME_LABEL
+from wheelsched.worker.tasks.task import DJANGO_LABEL, NAME_LABEL
 
 # A project may keep using the package after it has moved to Django 6.
 _API: Final = "django_tasks" if django.VERSION < (6,) or "django_tasks" in settings.INSTALLED_APPS else "django.tasks"

@@ -21,7 +21,7 @@ from wheelsched.django.conf import get_app, get_outbox_databases, read_settings
 from wheelsched.django.connections import allowing_queries, manage_connections
 from wheelsched.django.outbox import get_outbox
 from wheelsched.worker import App, load_app
-from wheelsched.worker.router import members_of
+from wheelsched.worker.tasks.router import members_of
 
 log = structlog.get_logger("wheelsched.worker")
 

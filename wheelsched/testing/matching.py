@@ -7,7 +7,7 @@ from typing import Any
 from wheelsched.client import Job
 from wheelsched.client.encoding import decode_json
 from wheelsched.worker import Task
-from wheelsched.worker.arguments import ArgumentsSchema
+from wheelsched.worker.tasks.arguments import ArgumentsSchema
 
 
 def readable_payload(task: Task[Any] | None, job: Job, raw: bytes) -> Any:

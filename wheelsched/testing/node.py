@@ -30,10 +30,10 @@ from wheelsched.testing.direct import DirectTransport, Gone
 from wheelsched.testing.earlier import EarlierAdvanceOptions, EarlierNodeOptions, EarlierStepOptions, EarlierTestNode, check_options
 from wheelsched.testing.perform import Ended, run_attempt
 from wheelsched.worker import App
-from wheelsched.worker.links import ClientLink
+from wheelsched.worker.attempt.links import ClientLink
 from wheelsched.worker.outcomes import is_failure, without_result
-from wheelsched.worker.queue_settings import sync_settings
-from wheelsched.worker.schedules import SchedulePolicy, sync_schedules
+from wheelsched.worker.tasks.queue_settings import sync_settings
+from wheelsched.worker.tasks.schedules import SchedulePolicy, sync_schedules
 
 START: Final = "2026-01-03T04:05:06.007Z"  # every field of a date differs
 

@@ -16,14 +16,14 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.testing.threads import TestThreads
-from wheelsched.worker.attempts import ABANDON_S, timeout_of
-from wheelsched.worker.function import Function
-from wheelsched.worker.handlers import Coroutines, Starter
-from wheelsched.worker.hooks import Hooks
-from wheelsched.worker.job import Job, Signs, mono_ms
-from wheelsched.worker.links import LocalLink
+from wheelsched.worker.attempt.hooks import Hooks
+from wheelsched.worker.attempt.job import Job, Signs, mono_ms
+from wheelsched.worker.attempt.links import LocalLink
+from wheelsched.worker.execution.handlers import Coroutines, Starter
 from wheelsched.worker.outcomes import Postponement, StopReason, end_of
-from wheelsched.worker.task import Kind, Task, kind_of
+from wheelsched.worker.running.attempts import ABANDON_S, timeout_of
+from wheelsched.worker.tasks.function import Function
+from wheelsched.worker.tasks.task import Kind, Task, kind_of
 
 _LEASE_S: Final = 45
 

@@ -29,7 +29,7 @@ from wheelsched.testing.node import TestNode, work_off
 from wheelsched.testing.perform import Ended
 from wheelsched.testing.threads import LoopThread, run_serving_handlers
 from wheelsched.worker import App, Function, Task
-from wheelsched.worker.task import NAME_LABEL
+from wheelsched.worker.tasks.task import NAME_LABEL
 
 T = TypeVar("T")
 

@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 from wheelsched.worker import Job
-from wheelsched.worker.handlers import Handler, Running, Threads
-from wheelsched.worker.scope import Scope
+from wheelsched.worker.attempt.scope import Scope
+from wheelsched.worker.execution.handlers import Handler, Running, Threads
 
 T = TypeVar("T")
 Call = Callable[[], None]

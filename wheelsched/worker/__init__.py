@@ -28,21 +28,19 @@ a timeout, and as released, which uses no attempt, after a shutdown.
 Each `processes=True` slot has its own subprocess, because a shared pool that loses one process fails all its jobs. The worker has its own
 thread pool, because the threads of `concurrent.futures` keep a process from exiting.
 
-Read `app.py` first, then `task.py` and `runner.py`, which starts and drains the worker. `claims.py` claims jobs from the queues that
-`lanes.py` orders, `attempts.py` runs them, and `reporter.py` reports their outcomes. `leases.py` interprets heartbeats, and `heartbeats.py`
-sends them. `handlers.py` starts coroutines and threads, `pool.py` starts processes, and `hooks.py` wraps them all. For code that does not
-stop, see `scope.py`, `waits.py`, `leftovers.py`, `interrupts.py` and `handover.py`.
+Read `app.py` first, then `tasks/task.py` and `running/runner.py`, which starts and drains the worker. The folders are `running`,
+`execution`, `tasks`, `attempt`, `payloads` and `host`, and each imports only from those after it.
 """
 
 from wheelsched.worker.app import App, load_app
-from wheelsched.worker.current import current_job
-from wheelsched.worker.function import Function
-from wheelsched.worker.job import Job
-from wheelsched.worker.log_capture import JobLogHandler
+from wheelsched.worker.attempt.current import current_job
+from wheelsched.worker.attempt.job import Job
+from wheelsched.worker.attempt.log_capture import JobLogHandler
 from wheelsched.worker.outcomes import Fatal, InvalidPayload, ResultUnavailable, Retry, Snooze, SoftTimeout, Stopped
-from wheelsched.worker.results import Child
-from wheelsched.worker.runner import RestartNeeded, WorkerStatistics
-from wheelsched.worker.task import Task
+from wheelsched.worker.payloads.results import Child
+from wheelsched.worker.running.runner import RestartNeeded, WorkerStatistics
+from wheelsched.worker.tasks.function import Function
+from wheelsched.worker.tasks.task import Task
 
 __all__ = [
     "App",

@@ -27,23 +27,25 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WAIT_S_MAX
-from wheelsched.worker import dead_jobs, handover, system
-from wheelsched.worker.arguments import FunctionTypes
-from wheelsched.worker.default_executor import DefaultExecutor
-from wheelsched.worker.eager import Eager
-from wheelsched.worker.function import Function, default_name, handler_for
-from wheelsched.worker.hooks import Hooks
-from wheelsched.worker.job import Job
-from wheelsched.worker.links import JOB_LOGS, JobLogs
-from wheelsched.worker.loading import LoadableApp, load
-from wheelsched.worker.registration import FunctionOptions, Registration, RetryOn, check_task, read_handler_types
-from wheelsched.worker.router import check_vacant, joined, members_of
-from wheelsched.worker.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
-from wheelsched.worker.schedules import SchedulePolicy
-from wheelsched.worker.settings import Limits, WorkerSettings
-from wheelsched.worker.stored_jobs import StoredJobs
-from wheelsched.worker.task import Kind, Producer, Task, kind_of
-from wheelsched.worker.task_options import checked_task_options
+from wheelsched.worker import handover
+from wheelsched.worker.attempt.hooks import Hooks
+from wheelsched.worker.attempt.job import Job
+from wheelsched.worker.attempt.links import JOB_LOGS, JobLogs
+from wheelsched.worker.execution.eager import Eager
+from wheelsched.worker.execution.loading import LoadableApp, load
+from wheelsched.worker.host import system
+from wheelsched.worker.host.default_executor import DefaultExecutor
+from wheelsched.worker.running.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
+from wheelsched.worker.running.settings import Limits, WorkerSettings
+from wheelsched.worker.tasks import dead_jobs
+from wheelsched.worker.tasks.arguments import FunctionTypes
+from wheelsched.worker.tasks.function import Function, default_name, handler_for
+from wheelsched.worker.tasks.registration import FunctionOptions, Registration, RetryOn, check_task, read_handler_types
+from wheelsched.worker.tasks.router import check_vacant, joined, members_of
+from wheelsched.worker.tasks.schedules import SchedulePolicy
+from wheelsched.worker.tasks.stored_jobs import StoredJobs
+from wheelsched.worker.tasks.task import Kind, Producer, Task, kind_of
+from wheelsched.worker.tasks.task_options import checked_task_options
 
 log = structlog.get_logger("wheelsched.worker")
 

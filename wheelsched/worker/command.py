@@ -22,15 +22,17 @@ from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.urls import URL_VARIABLE
 from wheelsched.outbox import Outbox, Relay
-from wheelsched.worker import init_process, logs, reloader
+from wheelsched.worker import reloader
 from wheelsched.worker.app import App, _access_with, load_app
-from wheelsched.worker.current import dedicated_to_jobs
+from wheelsched.worker.attempt import logs
+from wheelsched.worker.attempt.current import dedicated_to_jobs
 from wheelsched.worker.handover import Command
+from wheelsched.worker.host import init_process
 from wheelsched.worker.monitor import Watchdog, serving
 from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
-from wheelsched.worker.queue_settings import sync_settings
-from wheelsched.worker.schedules import SchedulePolicy, Synced, sync_schedules
-from wheelsched.worker.settings import WorkerSettings
+from wheelsched.worker.running.settings import WorkerSettings
+from wheelsched.worker.tasks.queue_settings import sync_settings
+from wheelsched.worker.tasks.schedules import SchedulePolicy, Synced, sync_schedules
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from typing import IO, Any, Final, NoReturn
 
 from wheelsched.client import Client
 from wheelsched.core.errors import StaleLease, WheelschedError
-from wheelsched.worker import system
+from wheelsched.worker.host import system
 
 # The leases of jobs that are handed over are extended by at least this much, because no heartbeats follow.
 LEASE_S: Final = 30.0

@@ -15,7 +15,7 @@ from wheelsched.client.access import Access
 from wheelsched.client.blocking_transport import BlockingTransport, finished
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX
-from wheelsched.worker.job import mono_ms
+from wheelsched.worker.attempt.job import mono_ms
 from wheelsched.worker.leases import LeaseBook
 
 log = structlog.get_logger("wheelsched.worker")

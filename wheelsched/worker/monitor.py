@@ -16,8 +16,8 @@ from typing import Any, Final, Self
 
 import structlog
 
-from wheelsched.worker import system
 from wheelsched.worker.app import App
+from wheelsched.worker.host import system
 from wheelsched.worker.options import UsageError
 
 log = structlog.get_logger("wheelsched.worker")

@@ -27,7 +27,7 @@ from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.transport import Request
 from wheelsched.core.placed_keys import PLACE_HEADER, format_place
 from wheelsched.worker import App, Job
-from wheelsched.worker.attempts import Attempts
+from wheelsched.worker.running.attempts import Attempts
 
 URL: Final = "http://127.0.0.1:9"  # never called
 JOBS: Final = 800

@@ -20,8 +20,8 @@ from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.model import events as feed
 from wheelsched.model import keys
 from wheelsched.worker.outcomes import ResultUnavailable
-from wheelsched.worker.results import upstream_result
-from wheelsched.worker.schema import Schema
+from wheelsched.worker.payloads.results import upstream_result
+from wheelsched.worker.payloads.schema import Schema
 
 BILLING = {
     "rollup": {},

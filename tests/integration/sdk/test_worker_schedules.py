@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 from wheelsched.client import AsyncClient
 from wheelsched.testing import open_test_node
 from wheelsched.worker import App
-from wheelsched.worker.schedules import APP_LABEL, SchedulePolicy, keep_schedules, sync_schedules
+from wheelsched.worker.tasks.schedules import APP_LABEL, SchedulePolicy, keep_schedules, sync_schedules
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -49,7 +49,7 @@ async def test_only_an_apps_own_schedules_are_orphans() -> None:
 
 
 async def test_a_worker_restores_what_another_version_stored_but_not_a_manual_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.worker.schedules.CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr("wheelsched.worker.tasks.schedules.CHECK_INTERVAL_S", 0.01)
     old, new = {"cron": "0 1 * * *"}, {"cron": "0 2 * * *"}
     async with open_test_node() as node, asyncio.timeout(60):
         client = node.client
@@ -101,8 +101,8 @@ async def test_the_deploy_step_stores_prunes_and_exits(tmp_path: Path) -> None:
 
 async def start_worker(client: AsyncClient, monkeypatch: pytest.MonkeyPatch, tasks: list[Any]) -> list[dict[str, Any]]:
     """Do what a starting worker does about its schedules, and return its warnings."""
-    monkeypatch.setattr("wheelsched.worker.schedules.CHECK_INTERVAL_S", 0)
-    monkeypatch.setattr("wheelsched.worker.schedules.restore", AsyncMock(side_effect=InterruptedError))
+    monkeypatch.setattr("wheelsched.worker.tasks.schedules.CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("wheelsched.worker.tasks.schedules.restore", AsyncMock(side_effect=InterruptedError))
     with capture_logs() as logs, pytest.raises(InterruptedError):
         await keep_schedules(client, tasks, SHOP)
     return [line for line in logs if line["log_level"] == "warning"]

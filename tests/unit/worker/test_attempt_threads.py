@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from wheelsched.worker import logs, scope
+from wheelsched.worker.attempt import logs, scope
 
 pytestmark = pytest.mark.blocking_allowed
 

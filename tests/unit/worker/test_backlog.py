@@ -15,7 +15,7 @@ from tests.unit.worker.test_worker import WAIT_S, app_of
 from wheelsched.client import AsyncClient, NewJob
 from wheelsched.core.errors import Unavailable
 from wheelsched.worker import Job, RestartNeeded
-from wheelsched.worker.claims import ClaimLoops
+from wheelsched.worker.running.claims import ClaimLoops
 
 pytestmark = pytest.mark.blocking_allowed
 

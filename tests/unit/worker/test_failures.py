@@ -62,7 +62,7 @@ async def logged(
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.worker.failures.STATUS_WAIT_S", 60.0)
+    monkeypatch.setattr("wheelsched.worker.attempt.failures.STATUS_WAIT_S", 60.0)
 
 
 @pytest.mark.slow

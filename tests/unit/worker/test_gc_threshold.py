@@ -7,8 +7,8 @@ import gc
 import pytest
 
 from wheelsched.worker import App
-from wheelsched.worker.gc_threshold import raised_gc_threshold
-from wheelsched.worker.runner import Runner
+from wheelsched.worker.host.gc_threshold import raised_gc_threshold
+from wheelsched.worker.running.runner import Runner
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ from tests.support import worker_tasks
 from tests.support.fake_server import FakeServer
 from tests.unit.worker.test_worker import WAIT_S, app_of, running
 from wheelsched.worker import App, Fatal, Job
-from wheelsched.worker.task import Kind
+from wheelsched.worker.tasks.task import Kind
 
 pytestmark = pytest.mark.blocking_allowed
 

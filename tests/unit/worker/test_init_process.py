@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.fake_server import FakeServer
 from tests.unit.worker.test_stopping import until
-from wheelsched.worker import system
+from wheelsched.worker.host import system
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 
@@ -64,7 +64,7 @@ def orphan(job):
 def test_a_handler_that_native_code_has_installed_is_left_alone():
     code = """
 import asyncio, ctypes, signal
-from wheelsched.worker import interrupts
+from wheelsched.worker.execution import interrupts
 libc = ctypes.CDLL(None)
 libc.signal(signal.SIGURG, libc.getpid)
 with interrupts.watching(asyncio.new_event_loop(), lambda: None):

@@ -13,7 +13,7 @@ from tests.support.fake_server import FakeServer, Fault
 from tests.unit.worker.test_worker import app_of, running, wait
 from wheelsched.core.errors import Forbidden, InvalidRequest, Unavailable
 from wheelsched.worker import Job
-from wheelsched.worker.lanes import Claimer, Lane
+from wheelsched.worker.running.lanes import Claimer, Lane
 
 pytestmark = pytest.mark.blocking_allowed
 

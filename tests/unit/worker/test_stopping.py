@@ -26,8 +26,12 @@ from tests.support import unruly_tasks, worker_tasks
 from tests.support.fake_server import FakeJob, FakeServer
 from tests.unit.worker.test_hooks import worker_command
 from tests.unit.worker.test_worker import WAIT_S, Run, app_of, running, wait
-from wheelsched.worker import App, Job, RestartNeeded, attempts, leftovers, pool, runner, scope, system
-from wheelsched.worker.default_executor import DefaultExecutor
+from wheelsched.worker import App, Job, RestartNeeded
+from wheelsched.worker.attempt import scope
+from wheelsched.worker.execution import leftovers, pool
+from wheelsched.worker.host import system
+from wheelsched.worker.host.default_executor import DefaultExecutor
+from wheelsched.worker.running import attempts, runner
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -335,7 +339,9 @@ HEADER = f"""
 import asyncio, os, pathlib, sys, time
 sys.path.append({str(Path(__file__).parents[3])!r})
 from tests.support import unruly_tasks
-from wheelsched.worker import App, attempts, interrupts, runner
+from wheelsched.worker import App
+from wheelsched.worker.running import attempts, runner
+from wheelsched.worker.execution import interrupts
 runner.STOP_S, attempts.ABANDON_S, interrupts.BLOCKED_S = 0.2, 0.2, 0.2
 
 def tick(job):

@@ -24,13 +24,13 @@ from wheelsched.client import Backoff, Completed, Completion
 from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.limits import ERROR_BYTES_MAX
 from wheelsched.worker import App, Fatal, Job, Retry, Snooze, load_app
-from wheelsched.worker import runner as runner_module
-from wheelsched.worker.attempts import Attempts
-from wheelsched.worker.claims import ClaimLoops
-from wheelsched.worker.lanes import lanes_of
 from wheelsched.worker.outcomes import describe
 from wheelsched.worker.reporter import Reporter
-from wheelsched.worker.task import Kind, Task
+from wheelsched.worker.running import runner as runner_module
+from wheelsched.worker.running.attempts import Attempts
+from wheelsched.worker.running.claims import ClaimLoops
+from wheelsched.worker.running.lanes import lanes_of
+from wheelsched.worker.tasks.task import Kind, Task
 
 pytestmark = pytest.mark.blocking_allowed
 

@@ -1,0 +1,309 @@
+"""An application's hooks: code that runs when a process starts and stops, and around each attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextvars
+import inspect
+import pickle
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
+
+import structlog
+from msgspec import Raw
+from msgspec.structs import replace
+
+from wheelsched.client import ClaimedJob, NewJob
+from wheelsched.worker.attempt import scope
+from wheelsched.worker.attempt.job import Job, Signs
+from wheelsched.worker.attempt.scope import contain, contained
+from wheelsched.worker.outcomes import Stopped
+from wheelsched.worker.payloads.checkpoint_codec import CheckpointCodec, as_payload, encoded_part, payload_or_bytes
+from wheelsched.worker.payloads.enqueue_hooks import EnqueueHook
+
+log = structlog.get_logger("wheelsched.worker")
+
+Hook = Callable[..., Any]
+HookKind = Literal["on_start", "on_stop", "around"]
+# Returns the event loop on which synchronous code runs its coroutines. A pool process starts one only when it is first needed.
+GetLoop = Callable[[], asyncio.AbstractEventLoop]
+
+_KINDS: Final[tuple[HookKind, ...]] = ("on_start", "on_stop", "around")
+
+
+@dataclass(frozen=True, slots=True)
+class HookReference:
+    """Identifies a hook to a pool process. `pickled` is None for a hook that cannot be pickled, such as a closure."""
+
+    kind: HookKind
+    name: str
+    pickled: bytes | None
+
+
+@dataclass(slots=True)
+class Hooks:
+    """The hooks of one application, in the order of registration."""
+
+    on_start: list[Hook] = field(default_factory=list)
+    on_stop: list[Hook] = field(default_factory=list)
+    around: list[Hook] = field(default_factory=list)
+    on_enqueue: list[EnqueueHook] = field(default_factory=list)
+    # The ids of the `around` hooks that are known to call `job.replace_payload`.
+    _decoder_ids: set[int] = field(default_factory=set)
+    # Surrounds the synchronous part of each start and stop hook in the worker. A framework may replace it.
+    lifecycle_context: Callable[[], AbstractContextManager[None]] = nullcontext
+
+    def add(self, kind: HookKind, hook: Hook) -> None:
+        """Register a hook. Raise TypeError if it cannot be called the way that hooks of its kind are."""
+        if not callable(hook):
+            raise TypeError(f"the {kind} hook {hook!r} is not callable")
+        if (kind == "around") != (_is(inspect.isgeneratorfunction, hook) or _is(inspect.isasyncgenfunction, hook)):
+            wanted = "must be a generator function that yields once" if kind == "around" else "must not yield; use on_start and on_stop"
+            raise TypeError(f"the {kind} hook {_name_of(hook)} {wanted}")
+        arguments = (None,) if kind == "around" else ()
+        try:
+            inspect.signature(hook, follow_wrapped=False).bind(*arguments)
+        except ValueError:  # Some built-in functions have no signature.
+            pass
+        except TypeError as error:
+            wanted = "one argument, the job" if arguments else "no arguments"
+            raise TypeError(f"the {kind} hook {_name_of(hook)} must take {wanted}: {error}") from None
+        self._append(kind, hook)
+
+    def _append(self, kind: HookKind, hook: Hook) -> None:
+        getattr(self, kind).append(hook)
+        if kind == "around" and _mentions_replace_payload(hook):
+            self._decoder_ids.add(id(hook))
+
+    async def start(self) -> None:
+        """Run the start hooks in the worker. An exception propagates, and the remaining hooks do not run."""
+        for hook in self.on_start:
+            await resolve(self._call_lifecycle_hook(hook))
+
+    async def stop(self) -> None:
+        """Run the stop hooks in the worker, in reverse order. An exception is logged, and the remaining hooks still run."""
+        for hook in reversed(self.on_stop):
+            with _logging_failure(hook):
+                await resolve(self._call_lifecycle_hook(hook))
+
+    def _call_lifecycle_hook(self, hook: Hook) -> Any:
+        with self.lifecycle_context():
+            return hook()
+
+    def start_blocking(self, get_loop: GetLoop) -> None:
+        """Run the start hooks in a pool process."""
+        for hook in self.on_start:
+            resolve_blocking(hook(), get_loop)
+
+    def stop_blocking(self, get_loop: GetLoop) -> None:
+        """Run the stop hooks in a pool process."""
+        for hook in reversed(self.on_stop):
+            with _logging_failure(hook):
+                resolve_blocking(hook(), get_loop)
+
+    async def call(self, handler: Callable[[Job], Any], job: Job) -> Any:
+        """Run an `async def` handler inside the around hooks, all in the current task."""
+        result = None  # It stays so if a hook suppresses the handler's exception.
+        payloads = [job._claimed.payload_raw]
+        async with AsyncExitStack() as stack:
+            for hook in self.around:
+                manager = _manager_of(hook(job))
+                if isinstance(manager, AbstractAsyncContextManager):
+                    await stack.enter_async_context(manager)
+                else:
+                    stack.enter_context(manager)
+                self._note_decoder(hook, job, payloads)
+            loop = asyncio.get_running_loop()
+            if (encoded := self._add_codec(job, lambda: loop, is_payload_decoded=len(payloads) > 1)) is not None:
+                job._resume_from(await self.decoding(is_certain=True).decode(*as_payload(job._claimed, encoded)))
+            result = await resolve(handler(job))
+        return result
+
+    def call_blocking(self, handler: Callable[[Job], Any], job: Job, get_loop: GetLoop) -> Any:
+        """Run a plain function inside the around hooks, in the current thread. Async hooks run on the event loop."""
+        result = None
+        payloads = [job._claimed.payload_raw]
+        with ExitStack() as stack:
+            for hook in self.around:
+                manager = _manager_of(hook(job))
+                stack.enter_context(_bridge(manager, get_loop()) if isinstance(manager, AbstractAsyncContextManager) else manager)
+                self._note_decoder(hook, job, payloads)
+            if (encoded := self._add_codec(job, get_loop, is_payload_decoded=len(payloads) > 1)) is not None:
+                job._resume_from(self.decoding(is_certain=True).decode_blocking(*as_payload(job._claimed, encoded), get_loop))
+            result = resolve_blocking(handler(job), get_loop)
+        return result
+
+    def decoding(self, *, is_certain: bool = False) -> Hooks:
+        """Return only the `around` hooks that replace payloads. If none is known but one `is_certain` to exist, return all of them."""
+        decoders = [hook for hook in self.around if id(hook) in self._decoder_ids]
+        return Hooks(around=self.around if is_certain and not decoders else decoders)
+
+    async def decode(self, claimed: ClaimedJob, raw: bytes) -> bytes:
+        """Return the payload that a handler would get if the job `claimed` had the payload `raw`."""
+        await self.call(lambda _: None, job := _stand_in(claimed, raw))
+        return job.payload_raw
+
+    def decode_blocking(self, claimed: ClaimedJob, raw: bytes, get_loop: GetLoop) -> bytes:
+        """Return the payload that a handler would get, like `decode`, in a thread."""
+        contextvars.copy_context().run(self.call_blocking, lambda _: None, job := _stand_in(claimed, raw), get_loop)
+        return job.payload_raw
+
+    def _note_decoder(self, hook: Hook, job: Job, payloads: list[Raw]) -> None:
+        """If `hook` has just replaced the last of the job's `payloads`, remember the hook and append the new payload."""
+        if job._claimed.payload_raw is not payloads[-1]:
+            payloads.append(job._claimed.payload_raw)
+            self._decoder_ids.add(id(hook))
+
+    def _add_codec(self, job: Job, get_loop: GetLoop, *, is_payload_decoded: bool) -> bytes | None:
+        """Make the job encode its checkpoints if the app encodes payloads. Return the stored checkpoint if it is encoded."""
+        if not self.around:
+            return None
+        stored = bytes(job._claimed.checkpoint_raw)
+        encoded = None if encoded_part(stored) is None else stored
+        if self.on_enqueue and (self._decoder_ids or encoded is not None):
+            claimed, decoding = job._claimed, self.decoding(is_certain=True)
+            job._codec = CheckpointCodec(
+                self.on_enqueue,
+                lambda: NewJob(claimed.queue, payload_or_bytes(bytes(claimed.payload_raw)), labels=dict(job.labels), job_key=job.job_key),
+                lambda raw: decoding.decode(*as_payload(claimed, raw)),
+                lambda raw: decoding.decode_blocking(*as_payload(claimed, raw), get_loop),
+                is_payload_decoded=is_payload_decoded,
+            )
+        return encoded
+
+    def references(self) -> list[HookReference]:
+        """Return what a pool process needs to find the same hooks."""
+        return [HookReference(kind, _name_of(hook), _pickle(hook)) for kind in _KINDS for hook in getattr(self, kind)]
+
+    def matching(self, references: list[HookReference]) -> Hooks:
+        """In a pool process, return the worker's hooks. Raise LookupError if one of them is not available here.
+
+        A hook that the import of the application has registered is preferred to a pickled copy, which for a bound method would act on a
+        copy of its object.
+        """
+        found = Hooks(on_enqueue=self.on_enqueue)
+        unused = [(kind, hook) for kind in _KINDS for hook in getattr(self, kind)]
+        for reference in references:
+            keys = [(kind, _name_of(hook)) for kind, hook in unused]
+            if (reference.kind, reference.name) in keys:
+                _, hook = unused.pop(keys.index((reference.kind, reference.name)))
+            elif reference.pickled is not None:
+                hook = pickle.loads(reference.pickled)
+            else:
+                raise LookupError(
+                    f"a pool process cannot import the {reference.kind} hook {reference.name}; define it at the top level of a module"
+                )
+            found._append(reference.kind, hook)
+        return found
+
+
+async def resolve(result: Any) -> Any:
+    """Await `result` until it is a plain value. A decorator may return the coroutine of the function that it wraps."""
+    while result is not None and inspect.isawaitable(result):
+        result = await result
+    return result
+
+
+def resolve_blocking(result: Any, get_loop: GetLoop) -> Any:
+    """Return `result`. If it is awaitable, run it on the event loop first, and block until it has finished."""
+    return _submit(_interruptible(result), get_loop()).result() if inspect.isawaitable(result) else result
+
+
+async def _interruptible(awaitable: Awaitable[Any]) -> Any:
+    """Await the coroutine that a handler in a thread has returned. Stopping the handler cancels it."""
+    task = asyncio.current_task()
+    if (attempt := scope.current()) is None or task is None:
+        return await resolve(awaitable)
+    attempt.main_task = task
+    if attempt.is_interrupted:
+        task.cancel()
+    try:
+        return await resolve(awaitable)
+    except asyncio.CancelledError as cancelled:
+        raise Stopped from cancelled
+    finally:
+        attempt.main_task = None
+
+
+def _submit(awaitable: Awaitable[Any], loop: asyncio.AbstractEventLoop) -> concurrent.futures.Future[Any]:
+    return asyncio.run_coroutine_threadsafe(contained(resolve(awaitable)), loop)
+
+
+@contextmanager
+def _bridge(manager: AbstractAsyncContextManager[Any], loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Enter an async context manager from a thread. It runs in one task, and the thread sees the context variables that it sets."""
+    entered: concurrent.futures.Future[Any] = concurrent.futures.Future()
+    ended: concurrent.futures.Future[BaseException | None] = concurrent.futures.Future()
+    ended.set_running_or_notify_cancel()
+
+    async def hold() -> None:
+        async with manager:
+            entered.set_result(contextvars.copy_context())
+            if (error := await asyncio.wrap_future(ended)) is not None:
+                raise error
+
+    held = _submit(hold(), loop)
+    held.add_done_callback(lambda _: None if entered.done() else entered.set_result(None))
+    if (context := entered.result()) is None:
+        held.result()
+    for variable, value in context.items():
+        variable.set(value)
+    try:
+        yield
+    except BaseException as error:
+        ended.set_result(contain(error))
+    else:
+        ended.set_result(None)
+    held.result()
+
+
+def _stand_in(claimed: ClaimedJob, payload: bytes) -> Job:
+    return Job(replace(claimed, payload_raw=Raw(payload), payload_ref=None, checkpoint_raw=Raw(b"null")), Signs(None, lambda _: None))
+
+
+def _mentions_replace_payload(hook: Hook) -> bool:
+    """Return whether a hook's own code replaces payloads. Watching it run is not enough, because it may skip a job that has no payload."""
+    function = inspect.unwrap(getattr(hook, "func", hook))  # functools.partial
+    code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
+    return code is not None and Job.replace_payload.__name__ in code.co_names
+
+
+def _manager_of(generator: Any) -> Any:
+    return (asynccontextmanager if inspect.isasyncgen(generator) else contextmanager)(lambda: generator)()
+
+
+@contextmanager
+def _logging_failure(hook: Hook) -> Iterator[None]:
+    try:
+        yield
+    except (Exception, SystemExit):
+        log.exception("stop_hook_failed", hook=_name_of(hook))
+
+
+def _is(test: Callable[[Any], bool], hook: Hook) -> bool:
+    return test(hook) or test(inspect.unwrap(hook)) or test(type(hook).__call__)
+
+
+def _name_of(hook: Hook) -> str:
+    named = getattr(hook, "func", hook)  # functools.partial
+    named = named if hasattr(named, "__qualname__") else type(named)
+    # multiprocessing imports the main module under another name.
+    return f"{named.__module__}.{named.__qualname__}".replace("__mp_main__", "__main__")
+
+
+def _pickle(hook: Hook) -> bytes | None:
+    try:
+        return pickle.dumps(hook)
+    except Exception:
+        return None

@@ -1,0 +1,638 @@
+"""The `Job` that a handler receives, and the signals that tell it to stop."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import inspect
+import multiprocessing.pool
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, get_args, overload
+from zoneinfo import ZoneInfo
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from wheelsched import client
+from wheelsched.client import Children, ClaimedJob, DataInterval
+from wheelsched.client.encoding import encode_json
+from wheelsched.core.limits import PAGE_MAX, PROGRESS_BYTES_MAX
+from wheelsched.core.schemas.enums import LogLevelName
+from wheelsched.worker.attempt.checkpoints import Checkpoints
+from wheelsched.worker.host.waits import PROGRAMS
+from wheelsched.worker.outcomes import SoftTimeout, Stopped
+from wheelsched.worker.payloads.checkpoint_codec import CheckpointCodec, encoded_part
+from wheelsched.worker.payloads.producer import Call, Producer
+from wheelsched.worker.payloads.results import Child, as_child, encode_step_result, step_result, upstream_result
+from wheelsched.worker.payloads.schema import Schema
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    from wheelsched.worker.attempt.job_log import JobLog
+
+    P_co = TypeVar("P_co", covariant=True, default=Any)
+else:  # Before Python 3.13, a type variable cannot have a default at run time.
+    from typing import TypeVar
+
+    P_co = TypeVar("P_co", covariant=True)
+
+T = TypeVar("T")
+
+_OWNABLE: Final = (asyncio.Future, concurrent.futures.Future, threading.Thread, multiprocessing.pool.Pool, *PROGRAMS)
+_OWNING: Final = threading.Lock()
+_CREATING_CHECKPOINTS: Final = threading.Lock()
+_LOG_LEVELS: Final = get_args(LogLevelName)
+
+# Counts suspend, where the system can say so: a lease does not wait for a laptop lid.
+_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def mono_ms() -> int:
+    """Milliseconds since an arbitrary start; the same for all processes of a machine."""
+    return time.clock_gettime_ns(_CLOCK) // 1_000_000
+
+
+class Link(Protocol):
+    """A job's way to its node. Any thread may use it."""
+
+    def send(self, job: Job, checkpoint: bytes | None) -> concurrent.futures.Future[None]:
+        """Start to store a checkpoint, or with None to acknowledge the attempt. The future raises `Stopped` if the handler must stop."""
+        ...
+
+    def would_deadlock(self) -> bool:
+        """Return whether the calling thread is the one that has to complete such a future."""
+        ...
+
+    def log(self, job: Job, level: str, message: str) -> None: ...
+
+
+class Signs:
+    """What the worker tells a handler. Written from the loop and the heartbeat thread, read anywhere; each turns true once."""
+
+    __slots__ = (
+        "cancel_requested",
+        "deadline_ms",
+        "had_soft_timeout",
+        "is_acknowledged",
+        "lease_lost",
+        "link",
+        "log",
+        "on_progress",
+        "on_unsaved",
+        "owned",
+        "shutting_down",
+        "soft_deadline_ms",
+        "unsaved",
+    )
+
+    def __init__(
+        self, deadline_ms: int | None = None, on_progress: Callable[[bytes], None] | None = None, link: Link | None = None
+    ) -> None:
+        self.link = link
+        self.log: JobLog | None = None
+        self.is_acknowledged = False
+        self.cancel_requested = False
+        self.lease_lost = False
+        self.shutting_down = False
+        self.deadline_ms = deadline_ms
+        self.on_progress = on_progress
+        self.soft_deadline_ms: int | None = None
+        self.had_soft_timeout = False
+        # What the handler has passed to `Job.own`.
+        self.owned: list[Any] | None = None
+        # The steps that have run but whose results could not be saved, and None if the latest `save_checkpoint` has failed.
+        self.unsaved: set[str | None] = set()
+        self.on_unsaved: Callable[[frozenset[str | None]], object] | None = None
+
+    @contextmanager
+    def saving(self, step: str | None) -> Iterator[None]:
+        """Note whether the block, which saves a step or with None the whole state, fails. An interruption does not stop the save."""
+        try:
+            yield
+        except (Stopped, SoftTimeout):
+            raise
+        except Exception:
+            self._note_saved(step, is_saved=False)
+            raise
+        if step in self.unsaved:
+            self._note_saved(step, is_saved=True)
+
+    def _note_saved(self, step: str | None, *, is_saved: bool) -> None:
+        (self.unsaved.discard if is_saved else self.unsaved.add)(step)
+        if self.on_unsaved is not None:
+            self.on_unsaved(frozenset(self.unsaved))
+
+    def is_stopping(self) -> bool:
+        is_late = self.deadline_ms is not None and self.deadline_ms <= mono_ms()
+        return self.cancel_requested or self.lease_lost or self.shutting_down or is_late
+
+    def take_soft_timeout(self) -> bool:
+        """Clear the soft deadline, and return whether there was one. `SoftTimeout` is raised only once, so that the cleanup can finish."""
+        deadline_ms, self.soft_deadline_ms = self.soft_deadline_ms, None
+        self.had_soft_timeout |= deadline_ms is not None
+        return deadline_ms is not None
+
+    def is_past_soft_deadline(self) -> bool:
+        """Return whether the soft timeout has passed, even if the handler has not noticed."""
+        return self.had_soft_timeout or (self.soft_deadline_ms is not None and self.soft_deadline_ms <= mono_ms())
+
+
+class _Told:
+    """The answer of `Job.progress`: nothing to wait for, whether awaited or not."""
+
+    def __await__(self) -> Generator[None, None, None]:
+        return
+        yield
+
+
+class Job(Generic[P_co]):
+    """One attempt of a job, as passed to a handler.
+
+    Annotate the handler's parameter as `Job[Reminder]` to have the payload checked and converted to that type. A job whose payload does not
+    match becomes DEAD without the handler being called.
+
+    A handler with `processes=True` receives a copy. Its `cancel_requested` and `lease_lost` stay False, because the process is killed
+    instead.
+    """
+
+    __slots__ = ("_checkpoints", "_claimed", "_codec", "_payload", "_producer", "_signs", "_state", "_time_zone")
+
+    def __init__(self, claimed: ClaimedJob, signs: Signs) -> None:
+        self._claimed = claimed
+        self._signs = signs
+        self._payload: tuple[Any, ...] = ()  # the decoded payload, once it is needed
+        self._producer: Producer | None = None
+        self._checkpoints: Checkpoints | None = None
+        self._codec: CheckpointCodec | None = None
+        self._time_zone: str | None = None
+        self._state: SimpleNamespace | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return (_copy, (self._claimed, self._signs.deadline_ms, self._signs.soft_deadline_ms))
+
+    def __repr__(self) -> str:
+        return f"<Job {self.job_id} of {self.queue}, attempt {self.attempt}>"
+
+    @property
+    def payload(self) -> P_co:
+        """The payload, as the type that the handler declares, or else as plain JSON values. Integers of any size are exact."""
+        if not self._payload:
+            self._payload = (self._claimed.payload,)
+        payload: P_co = self._payload[0]
+        return payload
+
+    def replace_payload(self, payload: Any) -> None:
+        """In an `@app.around` hook, give the handler another `payload`, such as a decrypted one. Bytes are taken as encoded JSON.
+
+        The stored job does not change. A hook that calls this is also given encoded checkpoints, and dead jobs for `on_dead`.
+        """
+        self._claimed, self._payload = replace(self._claimed, payload_raw=Raw(encode_json(payload))), ()
+
+    @property
+    def state(self) -> SimpleNamespace:
+        """A namespace for this attempt alone, in which an `@app.around` hook can leave objects for the handler."""
+        if self._state is None:
+            self._state = SimpleNamespace()
+        return self._state
+
+    @property
+    def payload_raw(self) -> bytes:
+        """The payload as the bytes that were sent. Use this for a blob that is not JSON."""
+        return bytes(self._claimed.payload_raw)
+
+    @property
+    def payload_ref(self) -> str | None:
+        """The reference of the blob that holds the payload, or None for an inline payload."""
+        return self._claimed.payload_ref
+
+    @property
+    def job_id(self) -> str:
+        """The job's id."""
+        return self._claimed.job_id
+
+    @property
+    def queue(self) -> str:
+        """The name of the job's queue."""
+        return self._claimed.queue
+
+    @property
+    def attempt(self) -> int:
+        """The number of this attempt, starting at 1."""
+        return self._claimed.attempt
+
+    @property
+    def redelivered(self) -> bool:
+        """True if a worker has received this job before, even in an attempt that was released and did not count."""
+        return self._claimed.redelivered
+
+    @property
+    def max_attempts(self) -> int | None:
+        """How many attempts the job's retry policy allows."""
+        return self._claimed.max_attempts
+
+    @property
+    def idempotency_key(self) -> str:
+        """A key that is the same on every attempt of one run. Pass it to other services, such as a payment provider, to avoid duplicates.
+
+        This is not the `idempotency_key` that was passed when the job was created.
+        """
+        return self._claimed.idempotency_key
+
+    @property
+    def fencing_token(self) -> int:
+        """A number that increases with every claim of the job. A database can use it to reject writes from an earlier attempt."""
+        return self._claimed.fencing_token
+
+    @property
+    def lease_token(self) -> str:
+        """The token that identifies this attempt's lease in the HTTP API."""
+        return self._claimed.lease_token
+
+    @property
+    def labels(self) -> Mapping[str, str]:
+        """The labels that the job was created with."""
+        return self._claimed.labels
+
+    @property
+    def run_at(self) -> datetime | None:
+        """The due time that was requested."""
+        return self._claimed.run_at
+
+    @property
+    def fire_at(self) -> datetime | None:
+        """When the job actually became due, after applying any window or jitter."""
+        return self._claimed.fire_at
+
+    @property
+    def schedule(self) -> str | None:
+        """The name of the schedule that created the job, or None."""
+        return self._claimed.schedule
+
+    @property
+    def scheduled_for(self) -> datetime | None:
+        """The scheduled time that this run is for, in UTC. None for a one-off job or a manual run, unlike `scheduled_time`."""
+        return self._claimed.scheduled_for
+
+    def scheduled_time(self, time_zone: str | None = None) -> datetime:
+        """Return the local time that this run is for: `scheduled_for`, or for a manual run or a one-off job, its `run_at`.
+
+        Args:
+            time_zone: An IANA name. The default is the zone of the task's own schedule, or else UTC.
+        """
+        at, zone = self.scheduled_for or self.run_at or self.fire_at or datetime.now(UTC), time_zone or self._time_zone
+        return at.astimezone(UTC if zone is None else ZoneInfo(zone))
+
+    @property
+    def data_interval(self) -> DataInterval | None:
+        """The period that this run should process: from the previous run's scheduled time up to its own.
+
+        A manual run has one only if it was given one.
+        """
+        return self._claimed.data_interval
+
+    @property
+    def trigger(self) -> str | None:
+        """Why the schedule created this run: `on_time`, `catch_up`, `manual` or `backfill`. None for a one-off job."""
+        return self._claimed.trigger
+
+    @property
+    def scheduled_local(self) -> str | None:
+        """The run's local time, such as `2026-03-08T02:30`, if a DST transition skipped that time. Otherwise None."""
+        return self._claimed.scheduled_local
+
+    @property
+    def flow_run(self) -> str | None:
+        """The `job_id` of the flow if this job is one of its tasks. Otherwise None."""
+        return self._claimed.flow_run
+
+    @property
+    def flow_task(self) -> str | None:
+        """The task's name if this job is part of a flow. Otherwise None."""
+        return self._claimed.flow_task
+
+    @property
+    def job_key(self) -> str | None:
+        """The key that the job was created with, or None."""
+        return self._claimed.job_key
+
+    @property
+    def parent(self) -> str | None:
+        """The id of the job's parent, or None. Pass it as `parent` when you create a job, and the parent waits for that job too."""
+        return self._claimed.parent
+
+    @property
+    def children(self) -> Children | None:
+        """How many children the job has, by status, or None if it is not a parent."""
+        return self._claimed.children
+
+    @property
+    def traceparent(self) -> str | None:
+        """The W3C trace context of the request that created the job, or None."""
+        return self._claimed.traceparent
+
+    @property
+    def remaining_s(self) -> float | None:
+        """Seconds until the attempt times out, never below 0. None if it has no timeout."""
+        if self._signs.deadline_ms is None:
+            return None
+        return max(0, self._signs.deadline_ms - mono_ms()) / 1000
+
+    @property
+    def deadline(self) -> datetime | None:
+        """When the attempt times out, by this machine's clock. None if it has no timeout."""
+        remaining_s = self.remaining_s
+        return None if remaining_s is None else datetime.fromtimestamp(time.time() + remaining_s, UTC)
+
+    @property
+    def cancel_requested(self) -> bool:
+        """True if the job has been cancelled. Return to report success anyway, or raise to confirm the cancellation.
+
+        An `async def` handler also receives `CancelledError`.
+        """
+        return self._signs.cancel_requested
+
+    @property
+    def lease_lost(self) -> bool:
+        """True if the lease has been lost and another worker may have the job. Stop, because this attempt will not be reported."""
+        return self._signs.lease_lost
+
+    @property
+    def timed_out(self) -> bool:
+        """True if the attempt has exceeded its timeout."""
+        return self.remaining_s == 0
+
+    @property
+    def should_stop(self) -> bool:
+        """True after a cancellation, a lost lease, a timeout, or the end of the worker's shutdown grace period."""
+        return self._signs.is_stopping()
+
+    def raise_if_stopped(self) -> None:
+        """Raise `Stopped` if `should_stop` is True. Threads cannot be interrupted, so a plain `def` handler should call this regularly.
+
+        The first call after the task's `soft_timeout_s` raises `SoftTimeout`.
+        """
+        if self.should_stop:
+            raise Stopped
+        if (soft_ms := self._signs.soft_deadline_ms) is not None and soft_ms <= mono_ms() and self._signs.take_soft_timeout():
+            raise SoftTimeout
+
+    def own(self, work: T) -> T:
+        """Make `work` end with this attempt, however the attempt ends, and return it. Do not pass anything that other jobs share.
+
+        A task or future is cancelled. A program or a `multiprocessing` pool is terminated with its descendants. A thread cannot be
+        stopped. The attempt keeps its slot and its lease until all of them have ended, or until it is abandoned.
+
+        Args:
+            work: An asyncio task, future or subprocess, a `subprocess.Popen`, a `concurrent.futures.Future`, a `threading.Thread`, or a
+                `multiprocessing` process or pool.
+        """
+        if not isinstance(work, _OWNABLE):
+            raise TypeError(f"job.own needs a task, future, thread, process or pool, not {type(work).__name__}")
+        with _OWNING:
+            if self._signs.owned is None:
+                self._signs.owned = []
+            self._signs.owned.append(work)
+        return work
+
+    def progress(self, value: Any) -> _Told:
+        """Report `value`, any JSON of up to 4 KiB, as the attempt's progress. This never blocks, and awaiting it is optional.
+
+        The latest value is sent within half a second. Raises ValueError or TypeError if the value is too large or is not JSON.
+        """
+        raw = encode_json(value)
+        if len(raw) > PROGRESS_BYTES_MAX:
+            raise ValueError(f"progress has {len(raw)} bytes; the limit is {PROGRESS_BYTES_MAX}")
+        if self._signs.on_progress is None:
+            raise RuntimeError("a copy of a job cannot report progress; call progress on the job that the handler received")
+        self._signs.on_progress(raw)
+        return _Told()
+
+    def log(self, message: str, *, level: LogLevelName = "info") -> None:
+        """Add a line to the job's log as it is. It bypasses `logging`, so nothing masks it. Records of `logging` are added without this.
+
+        Args:
+            message: The text. If it is longer than 8 KiB, its middle is cut out.
+            level: `debug`, `info`, `warning`, `error` or `critical`.
+        """
+        if level not in _LOG_LEVELS:
+            raise ValueError(f"unknown level {level!r}; expected one of {', '.join(_LOG_LEVELS)}")
+        if self._signs.link is not None:
+            self._signs.link.log(self, level, str(message))
+
+    def acknowledge(self) -> Coroutine[Any, Any, None]:
+        """Keep the job from running again if this attempt is cut short. Await this before work that must not be repeated.
+
+        Afterwards a crash, a hard or soft timeout or a shutdown makes the job DEAD with the error type `worker_lost`. The handler's own
+        exceptions are still retried. Raises `Stopped` if the lease is lost or the job has been cancelled.
+        """
+        self._require_loop("acknowledge")
+        return _wait(self._send(None))
+
+    def acknowledge_blocking(self) -> None:
+        """Keep the job from running again if this attempt is cut short, like `acknowledge`, in a plain function."""
+        self._require_thread("acknowledge")
+        self._send(None).result()
+
+    @property
+    def checkpoint(self) -> Any:
+        """What this or an earlier attempt has last saved with `save_checkpoint` or `step`, or None."""
+        return self._own_checkpoints().value()
+
+    def save_checkpoint(self, state: Any) -> Coroutine[Any, Any, None]:
+        """Durably store `state`, any JSON up to the payload limit, as the `checkpoint` of this and later attempts. Await the result.
+
+        It replaces the whole checkpoint, including any steps. Raises `Stopped` if the lease is lost.
+        """
+        self._require_loop("save_checkpoint")
+        checkpoints, codec = self._own_checkpoints(), self._codec
+        with self._signs.saving(None):
+            raw = encode_json(state)
+            saving = checkpoints.save(raw, self._send) if codec is None else None
+
+        async def wait() -> None:
+            with self._signs.saving(None):
+                if codec is not None:
+                    await codec.prepare()
+                await _wait(saving or checkpoints.save(raw, self._send))
+
+        return wait()
+
+    def save_checkpoint_blocking(self, state: Any) -> None:
+        """Durably store `state`, like `save_checkpoint`, in a plain function."""
+        self._require_thread("save_checkpoint")
+        checkpoints = self._own_checkpoints()
+        with self._signs.saving(None):
+            if self._codec is not None:
+                self._codec.prepare_blocking()
+            checkpoints.save(state, self._send).result()
+
+    @overload
+    def step(self, name: str, function: Callable[[], Any | Awaitable[Any]]) -> Coroutine[Any, Any, Any]: ...
+    @overload
+    def step(self, name: str, function: Callable[[], T | Awaitable[T]], kind: type[T]) -> Coroutine[Any, Any, T]: ...
+    def step(self, name: str, function: Callable[[], Any | Awaitable[Any]], kind: Any = Any) -> Coroutine[Any, Any, Any]:
+        """Call `function` and save its result in the checkpoint, unless an earlier attempt has done so. Await this to get the result.
+
+        The result always makes the trip through JSON, so that every attempt sees the same. A step runs again if the worker dies
+        before it is saved. Instead of starting a step, this raises `Stopped` if `should_stop` is True. If the result cannot be saved, this
+        raises, and a failure of the attempt then makes the job DEAD, because a retry would call `function` again.
+
+        Args:
+            name: Identifies the step in every attempt. Using it twice in one attempt raises ValueError.
+            function: Takes no arguments, and may return an awaitable. All results together must fit the payload limit.
+            kind: The type to convert the result to, or else raise `ResultUnavailable`. The default is plain JSON values.
+        """
+        self._require_loop("step")
+        return self._step(name, function, Schema(kind, is_nested=True))
+
+    async def _step(self, name: str, function: Callable[[], Any], schema: Schema) -> Any:
+        checkpoints = self._own_checkpoints()
+        with checkpoints.step(name) as results:
+            if name in results:
+                return step_result(name, encode_json(results[name]), schema)
+            if self._codec is not None:
+                await self._codec.prepare()
+            self.raise_if_stopped()
+            returned = function()
+            if inspect.isawaitable(returned):
+                returned = await returned
+            with self._signs.saving(name):
+                await _wait(checkpoints.save_step(name, result := encode_step_result(returned, schema), self._send))
+            return step_result(name, result, schema)
+
+    @overload
+    def step_blocking(self, name: str, function: Callable[[], Any]) -> Any: ...
+    @overload
+    def step_blocking(self, name: str, function: Callable[[], T], kind: type[T]) -> T: ...
+    def step_blocking(self, name: str, function: Callable[[], Any], kind: Any = Any) -> Any:
+        """Call `function` unless the step `name` is already saved, and return its result as a `kind`, like `step`, in a plain function."""
+        self._require_thread("step")
+        checkpoints, schema = self._own_checkpoints(), Schema(kind, is_nested=True)
+        with checkpoints.step(name) as results:
+            if name in results:
+                return step_result(name, encode_json(results[name]), schema)
+            if self._codec is not None:
+                self._codec.prepare_blocking()
+            self.raise_if_stopped()
+            returned = function()
+            with self._signs.saving(name):
+                checkpoints.save_step(name, result := encode_step_result(returned, schema), self._send).result()
+            return step_result(name, result, schema)
+
+    def _own_checkpoints(self) -> Checkpoints:
+        with _CREATING_CHECKPOINTS:
+            if self._checkpoints is None:
+                if encoded_part(stored := bytes(self._claimed.checkpoint_raw)) is not None:
+                    raise RuntimeError(f"the checkpoint of {self.job_id} is encoded, and no around hook of this worker has decoded it")
+                self._checkpoints = Checkpoints(stored)
+            return self._checkpoints
+
+    def _resume_from(self, decoded: bytes) -> None:
+        """Use the checkpoint that the hooks have decoded, unless they have left it as it is stored."""
+        if decoded != encoded_part(bytes(self._claimed.checkpoint_raw)):
+            self._checkpoints = Checkpoints(decoded)
+
+    def _send(self, checkpoint: bytes | None) -> concurrent.futures.Future[None]:
+        if self._signs.link is None:
+            raise RuntimeError("a copy of a job cannot reach the node; use the job that the handler received")
+        if checkpoint is not None and self._codec is not None:
+            checkpoint = self._codec.encode(checkpoint)
+        return self._signs.link.send(self, checkpoint)
+
+    def _require_loop(self, method: str) -> None:
+        """Fail a plain function that calls the async form. It would otherwise go on without having waited for anything."""
+        if asyncio._get_running_loop() is None:
+            raise RuntimeError(f"job.{method} must be awaited; in a plain function, call job.{method}_blocking")
+
+    def _require_thread(self, method: str) -> None:
+        if self._signs.link is not None and self._signs.link.would_deadlock():
+            raise RuntimeError(f"job.{method}_blocking would deadlock the event loop; await job.{method}, or call it in a thread")
+
+    @overload
+    async def upstream(self, task: str) -> Any: ...
+    @overload
+    async def upstream(self, task: str, kind: type[T]) -> T: ...
+    async def upstream(self, task: str, kind: Any = Any) -> Any:
+        """Return the result of another task of this job's flow, or None if that task has no result.
+
+        Raises `NotFound` for an unknown task, `ResultUnavailable` if the result was not stored, has been deleted or is not a `kind`, and
+        RuntimeError if the job is not part of a flow.
+
+        Args:
+            task: The task's name in the flow.
+            kind: The type to convert the result to. The default is plain JSON values.
+        """
+        producer, call = self._upstream(task, kind)
+        return await producer.call(call)
+
+    @overload
+    def upstream_blocking(self, task: str) -> Any: ...
+    @overload
+    def upstream_blocking(self, task: str, kind: type[T]) -> T: ...
+    def upstream_blocking(self, task: str, kind: Any = Any) -> Any:
+        """Return the result of the flow's `task` as a `kind`, like `upstream`, in a plain function."""
+        producer, call = self._upstream(task, kind)
+        return producer.call_blocking("upstream", call)
+
+    @overload
+    def iterate_children(self, *, status: str | None = None, queue: str | None = None) -> AsyncIterator[client.Job]: ...
+    @overload
+    def iterate_children(self, kind: type[T], *, status: str | None = None, queue: str | None = None) -> AsyncIterator[Child[T]]: ...
+    async def iterate_children(self, kind: Any = Any, *, status: str | None = None, queue: str | None = None) -> AsyncIterator[client.Job]:
+        """Iterate over this parent's children in order of creation, with their `result` and `last_error`.
+
+        Args:
+            kind: The type to convert each `result` to. The default is plain JSON values.
+            status: Only children with this status, such as `DEAD`.
+            queue: Only children in this queue. A token that is restricted to some queues must pass it.
+        """
+        page, schema = None, None if kind is Any else Schema(kind)
+        while page is None or page.next_cursor is not None:
+            producer, call = self._next_children(status, queue, page)
+            page = await producer.call(call)
+            for child in page.items:
+                yield as_child(child, schema)
+
+    @overload
+    def iterate_children_blocking(self, *, status: str | None = None, queue: str | None = None) -> Iterator[client.Job]: ...
+    @overload
+    def iterate_children_blocking(self, kind: type[T], *, status: str | None = None, queue: str | None = None) -> Iterator[Child[T]]: ...
+    def iterate_children_blocking(self, kind: Any = Any, *, status: str | None = None, queue: str | None = None) -> Iterator[client.Job]:
+        """Iterate over the children with this `status` and `queue`, and results of this `kind`, like `iterate_children`, in a thread."""
+        page, schema = None, None if kind is Any else Schema(kind)
+        while page is None or page.next_cursor is not None:
+            producer, call = self._next_children(status, queue, page)
+            page = producer.call_blocking("iterate_children", call)
+            yield from (as_child(child, schema) for child in page.items)
+
+    def _next_children(
+        self, status: str | None, queue: str | None, previous: client.Page[client.Job] | None
+    ) -> tuple[Producer, Call[client.Page[client.Job]]]:
+        if self.children is None or self._producer is None:
+            raise RuntimeError(f"{self.job_id} is not running as a parent, so it has no children")
+        cursor = None if previous is None else previous.next_cursor
+        return self._producer, lambda sdk: sdk.jobs.list(
+            parent=self.job_id, status=status, queue=queue, limit=PAGE_MAX, cursor=cursor, lease_token=self.lease_token
+        )
+
+    def _upstream(self, task: str, kind: Any) -> tuple[Producer, Call[Any]]:
+        if (flow_run := self.flow_run) is None or self._producer is None:
+            raise RuntimeError(f"{self.job_id} is not running as a task of a flow, so it has no upstream task {task!r}")
+        schema = Schema(kind)
+        return self._producer, lambda client: upstream_result(client, flow_run, task, schema, self.lease_token)
+
+
+async def _wait(future: concurrent.futures.Future[None]) -> None:
+    await asyncio.wrap_future(future)
+
+
+def _copy(claimed: ClaimedJob, deadline_ms: int | None, soft_deadline_ms: int | None = None) -> Job:
+    signs = Signs(deadline_ms)
+    signs.soft_deadline_ms = soft_deadline_ms
+    return Job(claimed, signs)

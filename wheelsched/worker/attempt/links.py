@@ -1,0 +1,123 @@
+"""Carries a handler's acknowledgement, checkpoints and log to the node. `pool_process.py` has the link of a pool process."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import threading
+import time
+from collections.abc import Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Final, Literal, get_args
+
+from wheelsched.client import AsyncClient, Heartbeat, LogLine
+from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
+from wheelsched.core.job_logs import fitted
+from wheelsched.worker.attempt.job import Job, Signs
+from wheelsched.worker.attempt.job_log import JobLog
+from wheelsched.worker.attempt.log_capture import capture_logging
+from wheelsched.worker.outcomes import Stopped
+
+# Which attempts send their log.
+JobLogs = Literal["failed", "always", "never"]
+JOB_LOGS: Final[tuple[str, ...]] = get_args(JobLogs)
+
+# How long an acknowledgement or a checkpoint is retried. That outlasts a failover, but not a cluster that lacks the format for it.
+RETRY_FOR_S: Final = 60.0
+RETRY_INTERVAL_S: Final = 0.25
+LOG_INTERVAL_S: Final = 1.0
+# Full logs of this many attempts fit into the 1 MiB that proxies commonly allow.
+_LOGS_PER_REQUEST: Final = 10
+
+
+class LocalLink:
+    """The link of a job that has no node, as in eager mode. Every request succeeds, and the log stays in memory."""
+
+    def __init__(self, job_logs: JobLogs = "never") -> None:
+        self.job_logs = job_logs
+        self._creating = threading.RLock()
+        if job_logs != "never":
+            capture_logging()
+
+    def send(self, job: Job, checkpoint: bytes | None) -> Future[None]:
+        job._signs.is_acknowledged |= checkpoint is None
+        done: Future[None] = Future()
+        done.set_result(None)
+        return done
+
+    def would_deadlock(self) -> bool:
+        return False
+
+    def log(self, job: Job, level: str, message: str) -> None:
+        if self.job_logs == "never":
+            return
+        with self._creating:
+            log = job._signs.log = job._signs.log or JobLog()
+        log.add(time.time_ns() // 1_000_000, level, fitted(message))
+
+    def final_log(self, signs: Signs, *, has_failed: bool) -> tuple[LogLine, ...]:
+        """Return the lines to send with the end of an attempt."""
+        return signs.log.unsent() if signs.log is not None and (has_failed or self.job_logs == "always") else ()
+
+
+class ClientLink(LocalLink):
+    """Sends requests through a client. Create it on that client's event loop."""
+
+    def __init__(self, client: AsyncClient, job_logs: JobLogs) -> None:
+        super().__init__(job_logs)
+        self._client = client
+        self._loop = asyncio.get_running_loop()
+        self._thread_id = threading.get_ident()
+        self._latest: dict[str, asyncio.Task[object] | None] = {}  # the newest unfinished request, by lease token
+        self._numbers = itertools.count(1)  # shared by all attempts, because their numbers only have to grow
+
+    def send(self, job: Job, checkpoint: bytes | None) -> Future[None]:
+        return asyncio.run_coroutine_threadsafe(self._send_in_order(job, checkpoint), self._loop)
+
+    def would_deadlock(self) -> bool:
+        return threading.get_ident() == self._thread_id
+
+    async def _send_in_order(self, job: Job, checkpoint: bytes | None) -> None:
+        """Wait for the attempt's previous request first, so that an older checkpoint never replaces a newer one."""
+        token, own = job.lease_token, asyncio.current_task()
+        previous, self._latest[token] = self._latest.get(token), own
+        try:
+            if previous is not None:
+                await asyncio.wait((previous,))
+            await self._send(token, job._signs, checkpoint)
+        finally:
+            if self._latest.get(token) is own:
+                del self._latest[token]
+
+    async def _send(self, token: str, signs: Signs, checkpoint: bytes | None) -> None:
+        until_s, number, client = self._loop.time() + RETRY_FOR_S, next(self._numbers), self._client
+        while not signs.lease_lost:
+            try:
+                response = await (client.acknowledge(token) if checkpoint is None else client.checkpoint(token, checkpoint, number=number))
+            except StaleLease:
+                signs.lease_lost = True
+            except (Unavailable, OutcomeUnknown):
+                if self._loop.time() >= until_s:
+                    raise
+                await asyncio.sleep(RETRY_INTERVAL_S)
+            else:
+                signs.is_acknowledged |= checkpoint is None
+                signs.cancel_requested |= response.cancel_requested
+                if checkpoint is None and response.cancel_requested:
+                    break
+                return
+        raise Stopped
+
+    async def send_logs(self, attempts: Sequence[tuple[str, JobLog]]) -> None:
+        """Send the new lines of these (lease token, log) pairs. Lines that do not arrive are kept for the next time.
+
+        They travel in heartbeats of their own, so that a large log cannot delay those that keep the leases.
+        """
+        for first in range(0, len(attempts), _LOGS_PER_REQUEST):
+            sending = [(log, Heartbeat(token, log=lines)) for token, log in attempts[first:][:_LOGS_PER_REQUEST] if (lines := log.unsent())]
+            with suppress(WheelschedError):
+                results = await self._client.heartbeat_many(heartbeat for _, heartbeat in sending)
+                for (log, heartbeat), result in zip(sending, results, strict=True):
+                    if not isinstance(result, WheelschedError):
+                        log.mark_sent(heartbeat.log[-1].number or 0)

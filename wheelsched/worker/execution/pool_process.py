@@ -1,0 +1,305 @@
+"""What runs in a pool process, and the messages that it exchanges with the worker: pickles, each after its length."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import multiprocessing
+import os
+import pickle
+import queue
+import signal
+import socket
+import struct
+import sys
+import threading
+import time
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache, partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from wheelsched import tracing
+from wheelsched.client.access import AccessOptions
+from wheelsched.core.job_logs import fitted
+from wheelsched.worker.attempt import log_capture, logs, soft_timeout
+from wheelsched.worker.attempt.current import dedicated_to_jobs
+from wheelsched.worker.attempt.failures import with_origin
+from wheelsched.worker.attempt.hooks import HookReference, Hooks
+from wheelsched.worker.attempt.job import Job
+from wheelsched.worker.attempt.retry_rules import without_repeating
+from wheelsched.worker.attempt.scope import POOL_JOB, Scope, contain
+from wheelsched.worker.execution.loading import LoadableApp, load
+from wheelsched.worker.host import system
+from wheelsched.worker.outcomes import Fatal, Postponement, Retry, Snooze, Stopped, UnstorableResult, failed, lost_result_reason, succeeded
+from wheelsched.worker.tasks.task import Task
+
+HEADER: Final = struct.Struct("!Q")
+_PARENT_INTERVAL_S: Final = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """The first message to a process. `application` is the worker's `MODULE:APP`, if that is known."""
+
+    application: str | None
+    hooks: list[HookReference]
+    base_urls: tuple[str, ...]
+    access: AccessOptions = field(repr=False)
+    job_logs: str = "never"
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One attempt to run. The handler is pickled separately, so that a failure to import it is the attempt's error."""
+
+    handler: bytes
+    job: Job
+    traceparent: str | None
+    exports_traces: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    value: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Logged:
+    level: str
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class Unsaved:
+    """The job's `Signs.unsaved`. The worker needs it to prevent a retry if this process is killed."""
+
+    steps: frozenset[str | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A checkpoint to store, or None to acknowledge the attempt. The worker responds with `Finished`."""
+
+    checkpoint: bytes | None
+
+
+@dataclass(frozen=True, slots=True)
+class Finished:
+    """The response to `Setup`, `Call` or `Request`.
+
+    Many exceptions cannot be unpickled and many results cannot be pickled, so both are first reduced to what the server would get.
+    """
+
+    result: Any = None
+    error: BaseException | None = None
+    memory_mb: float = 0.0
+
+
+def frame(message: object) -> bytes:
+    body = pickle.dumps(message)
+    return HEADER.pack(len(body)) + body
+
+
+class _Connection:
+    def __init__(self, connected: socket.socket) -> None:
+        connected.setblocking(True)
+        connected.set_inheritable(False)
+        self._socket = connected
+        self._reader = connected.makefile("rb")
+        self._sending = threading.Lock()
+        self._running: Job | None = None
+        self._pid = os.getpid()
+
+    def receive(self) -> Any:
+        """Return the next message, or None once the worker has no more."""
+        with suppress(OSError):
+            message = self._read()
+            self._running = message.job if isinstance(message, Call) else None
+            return message
+        return None
+
+    def _read(self) -> Any:
+        header = self._reader.read(HEADER.size)
+        return pickle.loads(self._reader.read(HEADER.unpack(header)[0])) if len(header) == HEADER.size else None
+
+    def exchange(self, job: Job, message: Logged | Unsaved | Request) -> None:
+        """Send a message for the running job. Wait for the response to a `Request`, and raise its error."""
+        with self._sending:
+            if self._running is not job:
+                raise Stopped
+            self._socket.sendall(frame(message))
+            response = self._read() if isinstance(message, Request) else Finished()
+        if response is None:
+            raise Stopped
+        if response.error is not None:
+            raise response.error
+
+    def send_progress(self, job: Job, value: bytes) -> None:
+        if os.getpid() == self._pid:
+            with self._sending:
+                if self._running is job:  # A thread that an earlier handler left behind must not report for this one.
+                    self._socket.sendall(frame(Progress(value)))
+
+    def finish(self, finished: Finished) -> None:
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(Exception):  # Flush now, because a later job may get this process killed.
+                stream.flush()
+        with self._sending, suppress(OSError):
+            self._running = None
+            self._socket.sendall(frame(finished))
+
+
+class _WorkerLink:
+    """Passes a handler's requests and log to the worker. A thread does that, because a soft timeout could interrupt half a message."""
+
+    def __init__(self, connection: _Connection, *, keeps_logs: bool) -> None:
+        self._connection = connection
+        self._keeps_logs = keeps_logs
+        self._messages: queue.SimpleQueue[tuple[Job, Logged | Unsaved | Request, Future[None]]] = queue.SimpleQueue()
+        self._pid = os.getpid()
+        self._thread = threading.Thread(target=self._run, name="wheelsched link", daemon=True)
+        self._thread.start()
+        if keeps_logs:
+            log_capture.capture_logging()
+
+    def send(self, job: Job, checkpoint: bytes | None) -> Future[None]:
+        if os.getpid() != self._pid:
+            raise RuntimeError("a forked process cannot reach the node; use the job in the handler's own process")
+        return self._submit(job, Request(checkpoint))
+
+    def would_deadlock(self) -> bool:
+        return False
+
+    def log(self, job: Job, level: str, message: str) -> None:
+        if self._keeps_logs and os.getpid() == self._pid and threading.current_thread() is not self._thread:
+            # Waiting bounds the memory, and the last lines before a crash are not lost.
+            self._submit(job, Logged(level, fitted(message))).exception()
+
+    def send_unsaved(self, job: Job, steps: frozenset[str | None]) -> None:
+        if os.getpid() == self._pid:
+            self._submit(job, Unsaved(steps)).exception()
+
+    def _submit(self, job: Job, message: Logged | Unsaved | Request) -> Future[None]:
+        future: Future[None] = Future()
+        future.set_running_or_notify_cancel()
+        self._messages.put((job, message, future))
+        return future
+
+    def _run(self) -> None:
+        while True:
+            self._exchange(*self._messages.get())
+
+    def _exchange(self, job: Job, message: Logged | Unsaved | Request, future: Future[None]) -> None:
+        try:
+            self._connection.exchange(job, message)
+        except Exception as error:
+            future.set_exception(error)
+        else:
+            job._signs.is_acknowledged |= isinstance(message, Request) and message.checkpoint is None
+            future.set_result(None)
+
+
+def main(connected: socket.socket) -> None:
+    """Load the application, then run handlers until the worker closes the connection."""
+    os.setsid()
+    threading.Thread(target=_exit_with_parent, name="wheelsched parent watch", daemon=True).start()
+    connection = _Connection(connected)
+    # A service manager may signal every process of the worker, but the worker decides when this one stops.
+    with system.handling_shutdown_signals(lambda _number, _frame: None), dedicated_to_jobs():
+        if (setup := connection.receive()) is None:
+            return
+        try:
+            hooks = _start(setup)
+        except BaseException as error:
+            connection.finish(Finished(error=with_origin(Retry(None, failed("", contain(error)).error), error)))
+            return
+        connection.finish(Finished())
+        link = _WorkerLink(connection, keeps_logs=setup.job_logs != "never")
+        while (call := connection.receive()) is not None:
+            job = call.job
+            job._signs.link = link
+            job._signs.on_progress = lambda value, job=job: connection.send_progress(job, value)
+            job._signs.on_unsaved = partial(link.send_unsaved, job)
+            result, raised = contextvars.copy_context().run(_run, call, hooks)
+            connection.finish(Finished(result, raised, system.memory_mb()))
+        hooks.stop_blocking(_event_loop)
+    # Python waits for child processes before it exits.
+    for child in multiprocessing.active_children():
+        child.terminate()
+
+
+def _start(setup: Setup) -> Hooks:
+    logs.before_import()
+    registered = Hooks()
+    if setup.application is not None:
+        try:
+            app = load(setup.application, LoadableApp)
+        except ValueError:
+            # A script may create its app under `if __name__ == "__main__"`, which does not run here.
+            if not setup.application.startswith("__main__:"):
+                raise
+        else:
+            registered = app._hooks
+            app._producer.turn_to(setup.base_urls, setup.access)  # the worker's options may override the app's own
+    hooks = registered.matching(setup.hooks)
+    logs.after_import()
+    hooks.start_blocking(_event_loop)
+    return hooks
+
+
+def _run(call: Call, hooks: Hooks) -> tuple[Any, BaseException | None]:
+    job = call.job
+    if call.exports_traces and not tracing.is_exporting():
+        tracing.start_export("wheelsched-worker")
+    logs.bind(job)
+    POOL_JOB.set(job)
+    raised: BaseException | None = None
+    handler: Any = None
+    try:
+        with system.forks_exit(), tracing.continuing(call.traceparent):
+            handler = pickle.loads(call.handler)
+            with soft_timeout.in_main_thread(job._signs):
+                result = hooks.call_blocking(handler, job, _event_loop)
+            end = succeeded(job.lease_token, result)
+    except Stopped:
+        return None, Stopped()
+    except BaseException as error:
+        raised = contain(error)
+        end = without_repeating(failed(job.lease_token, raised), job, raised)
+        if isinstance(handler, Task) and not handler._retry.retries(raised, job):  # the worker does not get the exception's class
+            end = replace(end, outcome="fatal_failure")
+    finally:
+        if job._signs.owned:
+            Scope(job).end_blocking()
+    match end.outcome:
+        case "succeeded":
+            return (end.result if (reason := lost_result_reason(end.error)) is None else UnstorableResult(reason)), None
+        case "retryable_failure" if isinstance(end, Postponement):
+            return None, Snooze(end.retry_after_s or 0, count=False)
+        case "fatal_failure":
+            return None, with_origin(Fatal(end.error or ""), raised)
+        case _:
+            return None, with_origin(Retry(end.retry_after_s, end.error), raised)
+
+
+@cache
+def _event_loop() -> asyncio.AbstractEventLoop:
+    """Return this process's loop for async hooks. It has its own thread, so a handler is still free to call `asyncio.run`."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="wheelsched event loop", daemon=True).start()
+    return loop
+
+
+def _exit_with_parent() -> None:
+    """Kill this process and its descendants once the worker is gone, because another worker will soon have the job."""
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+    # The parent's sentinel alone would not do: a child that the worker has forked keeps it open.
+    while os.getppid() == parent.pid and parent.is_alive():
+        time.sleep(_PARENT_INTERVAL_S)
+    system.send_signal((process for process in system.process_tree([os.getpid()]) if process.pid != os.getpid()), signal.SIGKILL)
+    os.killpg(0, signal.SIGKILL)

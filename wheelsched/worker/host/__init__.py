@@ -1,0 +1,1 @@
+"""What the worker needs from the operating system and the interpreter."""

@@ -1,0 +1,1 @@
+"""How payloads, results and checkpoints are checked, converted and sent."""

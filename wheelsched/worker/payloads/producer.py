@@ -1,0 +1,110 @@
+"""`Producer`: the client through which an app's tasks and jobs send their requests."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Protocol, TypeAlias, TypeVar
+
+from wheelsched.client import AsyncClient, Client, Job, NewJob
+from wheelsched.client.access import AccessOptions
+from wheelsched.client.blocking_transport import finished
+from wheelsched.core.errors import IdempotencyKeyReused
+from wheelsched.worker.payloads.enqueue_hooks import EnqueueHook
+
+T = TypeVar("T")
+
+# One or more requests, written once for both kinds of client. It must await nothing but the client's methods.
+Call: TypeAlias = Callable[[AsyncClient], Coroutine[Any, Any, T]]
+
+
+class PayloadReader(Protocol):
+    """Reads stored payloads through an app's hooks. `StoredJobs` describes the methods."""
+
+    async def original_of(self, client: AsyncClient, new: NewJob, error: IdempotencyKeyReused) -> Job | None: ...
+
+    def payload_blocking(self, job: Job, raw: bytes) -> bytes: ...
+
+
+class Producer:
+    """Sends requests from synchronous and asynchronous code alike.
+
+    By default it uses blocking sockets, in a thread if the caller is async, so it belongs to no event loop and need not be closed.
+
+    Attributes:
+        on_enqueue: The hooks that may change each new job, in order.
+        eager: In eager mode, a function that returns a stand-in for the client. Its argument says whether the caller is synchronous.
+    """
+
+    def __init__(
+        self, base_urls: Sequence[str], access: AccessOptions, on_enqueue: Sequence[EnqueueHook] = (), reader: PayloadReader | None = None
+    ) -> None:
+        self.turn_to(base_urls, access)
+        self._given: tuple[AsyncClient, asyncio.AbstractEventLoop] | None = None
+        self._thread_id = 0
+        self.on_enqueue = on_enqueue
+        self.reader = reader
+        self.eager: Callable[[bool], AsyncClient] | None = None
+
+    async def create(self, client: AsyncClient, new: NewJob) -> Job:
+        """Create a job that has passed the hooks. A repeat with the same idempotency key returns the first job, however it is encoded."""
+        try:
+            return await client.jobs.create(**{name: getattr(new, name) for name in NewJob.__struct_fields__})
+        except IdempotencyKeyReused as error:
+            if (original := await self.original_of(client, new, error)) is None:
+                raise
+            return original
+
+    async def original_of(self, client: AsyncClient, new: NewJob, error: IdempotencyKeyReused) -> Job | None:
+        """Return the job that `new` repeats, if it was rejected only because the hooks have encoded its payload differently."""
+        return None if self.reader is None else await self.reader.original_of(client, new, error)
+
+    def turn_to(self, base_urls: Sequence[str], access: AccessOptions) -> None:
+        """Send later requests to these nodes."""
+        self._base_urls, self._access = base_urls, access
+        self._client = Client(base_urls, **access)
+
+    @contextmanager
+    def using(self, client: AsyncClient) -> Iterator[None]:
+        """Send requests through `client`, which belongs to the running event loop, for the duration of the block."""
+        before, self._given = self._given, (client, asyncio.get_running_loop())
+        self._thread_id = threading.get_ident()
+        try:
+            yield
+        finally:
+            self._given = before
+
+    async def call(self, call: Call[T]) -> T:
+        """Run a call that ends soon."""
+        if self.eager is not None:
+            return await call(self.eager(False))
+        if self._given is not None and self._given[1] is asyncio.get_running_loop():
+            return await call(self._given[0])
+        return await asyncio.to_thread(self.call_blocking, "call", call)
+
+    async def call_long(self, call: Call[T]) -> T:
+        """Run a call that may wait for a long time. It holds no thread, which would starve other calls and could not be cancelled."""
+        if self.eager is not None:
+            return await call(self.eager(False))
+        if self._given is None:
+            async with AsyncClient(self._base_urls, **self._access) as client:
+                return await call(client)
+        client, loop = self._given
+        if loop is asyncio.get_running_loop():
+            return await call(client)
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(client), loop))
+
+    def call_blocking(self, method: str, call: Call[T], *, blocking_method: str | None = None) -> T:
+        """Run a call in synchronous code. `method` and `blocking_method` name its two forms for the error message."""
+        if self.eager is not None:
+            return finished(call(self.eager(True)))
+        if self._given is None:
+            return finished(call(self._client._noun))
+        client, loop = self._given
+        if threading.get_ident() == self._thread_id:
+            raise RuntimeError(
+                f"{blocking_method or method + '_blocking'} would deadlock the event loop; await `{method}`, or call it in a thread"
+            )
+        return asyncio.run_coroutine_threadsafe(call(client), loop).result()

@@ -1,0 +1,526 @@
+"""Runs a worker's attempts, from the start of a handler to the server's response to its outcome.
+
+An attempt has no task besides its handler's. One loop, `Attempts.run`, collects the handlers that have ended and reports them. Only an
+attempt that was stopped, or whose job is released, gets a task to wind it up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Coroutine, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from contextvars import Context
+from functools import partial
+from typing import Any, Final
+
+import structlog
+from msgspec.structs import replace
+
+from wheelsched import tracing
+from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
+from wheelsched.client.access import Access
+from wheelsched.client.blobs import holding
+from wheelsched.client.durations import seconds
+from wheelsched.core.errors import StaleLease, WheelschedError
+from wheelsched.worker.attempt import logs
+from wheelsched.worker.attempt.failures import FailureLog
+from wheelsched.worker.attempt.job import Job, Signs, mono_ms
+from wheelsched.worker.attempt.links import LOG_INTERVAL_S, ClientLink
+from wheelsched.worker.attempt.retry_rules import for_unsaved_step, without_repeating
+from wheelsched.worker.execution.handlers import Running, Starter
+from wheelsched.worker.execution.leftovers import Leftovers
+from wheelsched.worker.heartbeats import Heartbeats
+from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, end_of, is_failure, timed_out
+from wheelsched.worker.reporter import Answer, Reporter
+from wheelsched.worker.running.lanes import Lane
+from wheelsched.worker.running.settings import WorkerSettings
+from wheelsched.worker.tasks.task import SERVER_TIMEOUT_S, Kind, Task
+
+log = structlog.get_logger("wheelsched.worker")
+
+# How long a handler may run on after its attempt has timed out or lost its lease. Then its slot is given to another job.
+ABANDON_S: Final = 10.0
+# Reports without a response beyond this many, or the slots if they are more, hold up claims: the server is behind.
+REPORTS_PENDING_MAX: Final = 100
+# How much sooner than the worker the server may time an attempt out.
+TIMEOUT_LEAD_MS: Final = 1_000
+
+# The delay of a snooze that asks for none. Without one, releasing an acknowledged attempt would make its job DEAD.
+_SNOOZE_S_MIN: Final = 0.001
+
+_COUNTER_BY_OUTCOME: Final = {
+    "succeeded": "succeeded",
+    "retryable_failure": "retryable_failures",
+    "fatal_failure": "fatal_failures",
+    "cancelled": "cancelled",
+}
+
+
+def timeout_of(claimed: ClaimedJob, task: Task[Any]) -> float | None:
+    """Return an attempt's time limit: the job's own, or the task's if the job has only the server's default."""
+    if claimed.timeout_s is None or task.timeout_s is None:
+        return task.timeout_s if claimed.timeout_s is None else claimed.timeout_s
+    return min(claimed.timeout_s, task.timeout_s) if claimed.timeout_s == SERVER_TIMEOUT_S else claimed.timeout_s
+
+
+class _Attempt:
+    """One attempt. `future` is done when its handler is, and `context` has its log fields and its span."""
+
+    # Most attempts never change these.
+    reason: StopReason | None = None
+    span: ExitStack | None = None
+    timeout_timer: asyncio.TimerHandle | None = None
+    abandon_timer: asyncio.TimerHandle | None = None
+    wind_up_wait: asyncio.Future[None] | None = None
+    # If present, the handler starts only once a heartbeat has set this.
+    confirmed: asyncio.Event | None = None
+    is_abandoned = False
+    is_ending = False
+    has_ended = False
+    # Set when the handler starts.
+    running: Running
+    future: asyncio.Future[Any]
+
+    def __init__(self, claimed: ClaimedJob, task: Task[Any], lane: Lane, timeout_s: float | None, signs: Signs, context: Context) -> None:
+        self.claimed = claimed
+        self.task = task
+        self.lane = lane
+        self.timeout_s = timeout_s
+        self.signs = signs
+        self.job: Job = Job(claimed, signs)
+        self.context = context
+
+    def stop_reason(self, now_ms: int) -> StopReason | None:
+        """Return why the handler may have ended early. It sees the signs before the loop does, which it may have been blocking."""
+        signs = self.signs
+        if signs.lease_lost:
+            return StopReason.LOST
+        if self.reason is not None:
+            return self.reason
+        if signs.cancel_requested:
+            return StopReason.CANCEL
+        if signs.deadline_ms is not None and signs.deadline_ms <= now_ms:
+            return StopReason.TIMEOUT
+        return StopReason.SHUTDOWN if signs.shutting_down else None
+
+    def timeout_error(self) -> dict[str, str] | None:
+        """Return the error of a timeout if that can explain why the server has ended this attempt. The server's clock starts earlier."""
+        deadline_ms, timeout_s = self.signs.deadline_ms, self.timeout_s
+        if deadline_ms is None or timeout_s is None or deadline_ms - mono_ms() > min(TIMEOUT_LEAD_MS, timeout_s * 1000 / 4):
+            return None
+        return timed_out(timeout_s)
+
+    def facts(self) -> dict[str, Any]:
+        return {"job_id": self.claimed.job_id, "queue": self.claimed.queue, "attempt": self.claimed.attempt}
+
+
+class Attempts:
+    """The attempts of one worker. Create it on the worker's loop, and keep `run` going while there are any.
+
+    Attributes:
+        idle: Set while no attempt occupies a slot.
+        unreleased: The leases of jobs whose code was still running at the end. They may be released only when this process is gone.
+    """
+
+    def __init__(
+        self,
+        settings: WorkerSettings,
+        client: AsyncClient,
+        tasks: Mapping[str, Task[Any]],
+        starters: Mapping[Kind, Starter],
+        lanes: Sequence[Lane],
+        counts: Counter[str],
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._client = client
+        self._starters = starters
+        self._lanes = lanes
+        self._counts = counts
+        self._lease_ms = max(1, round(settings.lease_s * 1000))
+        self._wait_ms = round(settings.wait_s * 1000)
+        self.tasks = tasks
+        self.reports_pending_max = max(REPORTS_PENDING_MAX, settings.slots)
+        self.heartbeats = Heartbeats(settings.base_urls, lease_ms=self._lease_ms, owner=self, access=Access(**settings.access))
+        self.reporter = Reporter(client.complete_many, self)
+        self._link = ClientLink(client, settings.job_logs)
+        self.failures = FailureLog(client)
+        self.leftovers = Leftovers()
+        self.unreleased: list[str] = []
+        self.running_count = 0
+        self.idle = asyncio.Event()
+        self.idle.set()
+        # From the claim until the outcome has been reported. The heartbeat thread reads it too.
+        self._by_token: dict[str, _Attempt] = {}
+        # For `run` to look at: attempts that have just started, and those whose handlers have ended or been abandoned.
+        self._changed: list[_Attempt] = []
+        self._has_changed = asyncio.Event()
+        self._winding_up = asyncio.TaskGroup()
+        self._log = log
+
+    # Starting
+
+    def start(self, jobs: Sequence[ClaimedJob], lane: Lane, *, asked_at_ms: int) -> None:
+        """Start the handlers for the jobs of a claim that was sent at `asked_at_ms`."""
+        now_ms, report_progress, attempts = mono_ms(), self.heartbeats.report_progress, {}
+        for claimed, context in zip(jobs, logs.contexts_for(jobs), strict=True):
+            task = self.tasks[claimed.queue]._for_job(claimed)
+            timeout_s = timeout_of(claimed, task)
+            deadline_ms = None if timeout_s is None else now_ms + round(timeout_s * 1000)
+            signs = Signs(deadline_ms, partial(report_progress, claimed.lease_token), self._link)
+            if task.soft_timeout_s is not None:
+                signs.soft_deadline_ms = now_ms + round(task.soft_timeout_s * 1000)
+            attempts[claimed.lease_token] = _Attempt(claimed, task, lane, timeout_s, signs, context)
+        if now_ms - asked_at_ms > 2 * self._lease_ms // 3:
+            # The lease may be over already, and the job may be running elsewhere.
+            for attempt in attempts.values():
+                attempt.confirmed = asyncio.Event()
+        self._by_token.update(attempts)
+        # The lease counts from some instant between request and response. If the response took long to arrive, nobody knows how much is
+        # gone, so the first heartbeat goes out at once and says whether the lease is still ours.
+        expires_at_ms = min(now_ms, asked_at_ms + self._wait_ms) + self._lease_ms
+        self.heartbeats.add(attempts, expires_at_ms=expires_at_ms, soon=now_ms - asked_at_ms > self._lease_ms // 3)
+        lane.running += len(attempts)
+        self.running_count += len(attempts)
+        self.idle.clear()
+        # structlog looks up its configuration on each use of `log`, which costs many times more than a debug message that is dropped.
+        self._log = log.bind()
+        is_traced = tracing.is_on()
+        for attempt in attempts.values():
+            attempt.context.run(self._begin, attempt, is_traced)
+        self._changed += attempts.values()
+        self._has_changed.set()
+
+    def _begin(self, attempt: _Attempt, is_traced: bool) -> None:
+        if is_traced:
+            attempt.span = ExitStack()
+            attempt.span.enter_context(tracing.processing(attempt.claimed))
+        is_ready = attempt.claimed.payload_ref is None and attempt.confirmed is None
+        attempt.running = self._start_handler(attempt) if is_ready else self._prepare_and_start(attempt)
+        attempt.future = attempt.running.future
+
+    def _prepare_and_start(self, attempt: _Attempt) -> Running:
+        """Confirm the lease and fetch the blob first. Both are part of the attempt, so they can fail or be stopped like the handler."""
+
+        async def both() -> Any:
+            if attempt.confirmed is not None:
+                await attempt.confirmed.wait()
+            if attempt.claimed.payload_ref is not None:
+                attempt.job = Job(holding(attempt.claimed, await self._client.get_blob(attempt.claimed.payload_ref)), attempt.signs)
+            attempt.running = self._start_handler(attempt)
+            return await attempt.running.future
+
+        task = self._loop.create_task(both(), name=f"start of {attempt.claimed.job_id}")
+        return Running(task, task.cancel)
+
+    def _start_handler(self, attempt: _Attempt) -> Running:
+        try:
+            return self._starters[attempt.task.kind].start(attempt.task, attempt.job)
+        except Exception as error:  # no thread to be had: this attempt fails, and not the worker with all its others
+            failed = self._loop.create_future()
+            failed.set_exception(error)
+            return Running(failed, lambda: None)
+
+    # Ending
+
+    async def run(self) -> None:
+        """End attempts as their handlers do, until cancelled. That cancels the handlers that are still running."""
+        try:
+            async with self._winding_up:
+                while True:
+                    await self._has_changed.wait()
+                    self._has_changed.clear()
+                    self._look_at_changed()
+        finally:
+            for attempt in self._at_work():
+                attempt.running.scope.kill_programs()
+                attempt.future.cancel()
+                self._mark_ended(attempt)
+                if attempt.span is not None and not attempt.is_ending:
+                    attempt.context.run(attempt.span.close)
+
+    async def stream_logs(self) -> None:
+        """If the worker sends every log, keep sending the new lines of running attempts until cancelled."""
+        while self._link.job_logs == "always":
+            await asyncio.sleep(LOG_INTERVAL_S)
+            logs = [(attempt.claimed.lease_token, attempt.signs.log) for attempt in self._at_work() if not attempt.signs.lease_lost]
+            await self._link.send_logs([(token, lines) for token, lines in logs if lines is not None])
+
+    def _look_at_changed(self) -> None:
+        changed, self._changed, now_ms = self._changed, [], mono_ms()
+        for attempt in changed:
+            if attempt.is_ending:
+                continue
+            if attempt.future.done() or attempt.is_abandoned:
+                attempt.is_ending = True
+                attempt.context.run(self._end, attempt, now_ms)
+                continue
+            # A handler that finished in its first step has needed neither a callback nor a timer.
+            attempt.future.add_done_callback(partial(self._note_change, attempt), context=attempt.context)
+            if (deadline_ms := attempt.signs.deadline_ms) is not None:
+                left_s = (deadline_ms - now_ms) / 1000
+                attempt.timeout_timer = self._loop.call_later(
+                    left_s, self._ask_to_stop, attempt, StopReason.TIMEOUT, context=attempt.context
+                )
+
+    def _note_change(self, attempt: _Attempt, _future: object = None) -> None:
+        self._changed.append(attempt)
+        self._has_changed.set()
+
+    def _end(self, attempt: _Attempt, now_ms: int) -> None:
+        """Report the outcome of a handler that has ended by itself, or start a task for whatever takes longer."""
+        if attempt.stop_reason(now_ms) is not None or attempt.signs.owned:
+            self._finish_later(attempt, self._wind_up(attempt))
+            return
+        self._mark_ended(attempt)
+        attempt.running.scope.close()
+        end = end_of(attempt.claimed.lease_token, attempt.future, None, timeout_s=attempt.timeout_s)
+        if type(end) is Completion:
+            self._report(attempt, attempt.future, end)
+            self._free(attempt)
+            # The attempt is kept until it is reported. What it no longer needs should not stay for the garbage collector to scan.
+            del attempt.job, attempt.running, attempt.future, attempt.context
+        else:
+            self._finish_later(attempt, self._settle(attempt, attempt.future, end, is_left=False))
+
+    def _finish_later(self, attempt: _Attempt, finishing: Coroutine[Any, Any, None]) -> None:
+        task = self._winding_up.create_task(finishing, name=f"attempt {attempt.claimed.job_id}")
+        task.add_done_callback(lambda _: self._free(attempt), context=attempt.context)
+
+    def _mark_ended(self, attempt: _Attempt) -> None:
+        attempt.has_ended = True
+        if attempt.timeout_timer is not None:
+            attempt.timeout_timer.cancel()
+        if attempt.abandon_timer is not None:
+            attempt.abandon_timer.cancel()
+
+    def _free(self, attempt: _Attempt) -> None:
+        if attempt.span is not None:
+            attempt.span.close()
+        attempt.lane.running -= 1
+        attempt.lane.freed.set()
+        self.running_count -= 1
+        if not self.running_count:
+            self.idle.set()
+
+    async def _wind_up(self, attempt: _Attempt) -> None:
+        """Stop what the attempt still owns, wait for that until the attempt is abandoned, and then settle the attempt."""
+        future, scope = attempt.future, attempt.running.scope
+        if future.done() and scope.is_active() and not attempt.is_abandoned:
+            scope.stop()
+            self._abandon_later(attempt)
+            attempt.wind_up_wait = asyncio.ensure_future(scope.wait_inactive())
+            try:
+                await asyncio.wait((attempt.wind_up_wait,))
+            finally:
+                attempt.wind_up_wait.cancel()
+        self._mark_ended(attempt)
+        if is_left := not future.done() or scope.is_active():
+            future = self._abandon(attempt)
+            self.leftovers.add_abandoned(scope)
+        scope.close()
+        end = end_of(attempt.claimed.lease_token, future, attempt.stop_reason(mono_ms()), timeout_s=attempt.timeout_s)
+        await self._settle(attempt, future, end, is_left=is_left)
+
+    def _abandon(self, attempt: _Attempt) -> asyncio.Future[Any]:
+        """Give up on code that does not stop, and log where it is. Return a finished future that stands for the handler's."""
+        handler, scope = attempt.future, attempt.running.scope
+        why = StopReason.TIMEOUT if attempt.job.timed_out else attempt.stop_reason(mono_ms())
+        log.warning("handler_abandoned", **attempt.facts(), reason=why and why.value, stack=scope.stacks())
+        scope.stop()
+        scope.kill_programs()
+        if handler.done():
+            return handler
+        # A thread goes on all the same, and must not report to a loop that may be closed by then.
+        handler.cancel()
+        handler.add_done_callback(lambda _: handler.cancelled() or handler.exception())
+        stopped = self._loop.create_future()
+        stopped.set_exception(Stopped())
+        return stopped
+
+    async def _settle(self, attempt: _Attempt, future: asyncio.Future[Any], end: Completion | GiveBack | None, *, is_left: bool) -> None:
+        claimed = attempt.claimed
+        if isinstance(end, Postponement):
+            end = without_repeating(end, attempt.job, future.exception())
+        elif end is GiveBack.RELEASE:
+            end = for_unsaved_step(Completion(claimed.lease_token, "retryable_failure"), attempt.job) or end
+        if isinstance(end, Postponement) and await self._postpone(attempt, end):
+            tracing.processed("released")
+            self.forget(claimed.lease_token)
+            return
+        if isinstance(end, Completion):
+            self._report(attempt, future, end)
+            return
+        if end is None:
+            self.failures.on_lost(claimed, future, attempt.timeout_error(), is_cancelled=attempt.signs.cancel_requested)
+        else:
+            self.failures.on_ended(claimed, future, end)
+        tracing.processed("lease_lost" if end is None else "released")
+        # The job of an acknowledged attempt dies with its release. A node takes the log of an attempt that it has just timed out.
+        has_failed = (end is None or attempt.signs.is_acknowledged) and not attempt.signs.cancel_requested
+        if attempt.signs.log is not None and self._link.final_log(attempt.signs, has_failed=has_failed):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOG_INTERVAL_S * 2):
+                    await self._link.send_logs([(claimed.lease_token, attempt.signs.log)])
+        if end is GiveBack.RELEASE and is_left:
+            self.unreleased.append(claimed.lease_token)
+            return
+        if end is GiveBack.RELEASE:
+            await self.release(claimed)
+        self.forget(claimed.lease_token)
+
+    def _report(self, attempt: _Attempt, future: asyncio.Future[Any], end: Completion) -> None:
+        if end.outcome != "succeeded":
+            end = attempt.task._retry.apply(end, attempt.claimed, attempt.job, None if future.cancelled() else future.exception())
+            self.failures.on_ended(attempt.claimed, future, end)
+        if attempt.span is not None:
+            tracing.processed(end.outcome, end.error)
+        if attempt.signs.log is not None:
+            end = replace(end, log=self._link.final_log(attempt.signs, has_failed=is_failure(end)))
+        self.reporter.submit(end)
+
+    async def _postpone(self, attempt: _Attempt, end: Postponement) -> bool:
+        """Snooze the job without using an attempt. Return False if the snooze must be reported as an ordinary one instead."""
+        claimed, signs = attempt.claimed, attempt.signs
+        delay_s = max(seconds(end.retry_after_s or 0), _SNOOZE_S_MIN) if signs.is_acknowledged else end.retry_after_s
+        if signs.log is not None and self._link.job_logs == "always":
+            await self._link.send_logs([(claimed.lease_token, signs.log)])
+        try:
+            await self._client.release(claimed.lease_token, delay_s=delay_s)
+        except StaleLease:
+            return True
+        except WheelschedError as error:
+            log.warning("release_failed", job_id=claimed.job_id, attempt=claimed.attempt, error=str(error))
+            return False
+        self._counts["released"] += 1
+        return True
+
+    async def release(self, claimed: ClaimedJob) -> None:
+        """Return a job to its queue without using an attempt."""
+        try:
+            await self._client.release(claimed.lease_token)
+        except StaleLease:
+            return
+        except WheelschedError as error:
+            log.warning("release_failed", job_id=claimed.job_id, attempt=claimed.attempt, error=str(error))
+            return
+        self._counts["released"] += 1
+        log.info("job_released", job_id=claimed.job_id, queue=claimed.queue, attempt=claimed.attempt)
+
+    def forget(self, token: str) -> None:
+        """Stop extending a lease."""
+        self.heartbeats.remove(token)
+        self._by_token.pop(token, None)
+
+    # Stopping handlers
+
+    def _at_work(self) -> list[_Attempt]:
+        # A signal handler may call this while `start` is under way.
+        return [attempt for attempt in self._by_token.values() if not attempt.has_ended and hasattr(attempt, "future")]
+
+    def signal_shutdown(self) -> None:
+        """Make `should_stop` true for every handler. This is safe in a signal handler."""
+        for attempt in self._by_token.values():
+            if not attempt.has_ended:
+                attempt.signs.shutting_down = True
+
+    def stop_all(self) -> None:
+        """Stop every handler, because the grace period is over."""
+        self.signal_shutdown()
+        for attempt in self._at_work():
+            self._ask_to_stop(attempt, StopReason.SHUTDOWN)
+
+    def abandon_all(self) -> None:
+        """Stop waiting for the handlers that are still running."""
+        for attempt in self._at_work():
+            self._stop_waiting(attempt)
+
+    def kill_programs(self) -> None:
+        """Kill the programs that running handlers own or are waiting for."""
+        for attempt in self._at_work():
+            attempt.running.scope.kill_programs()
+
+    def _ask_to_stop(self, attempt: _Attempt, reason: StopReason) -> None:
+        """The first reason stops a handler; a later one is shown to it, but does not break into its cleanup. Shutdown insists."""
+        if attempt.has_ended:
+            return
+        first = attempt.reason is None
+        if first:
+            attempt.reason = reason
+            log.info("handler_stopped", job_id=attempt.claimed.job_id, attempt=attempt.claimed.attempt, reason=reason.value)
+        if reason in (StopReason.TIMEOUT, StopReason.LOST):
+            # After a cancellation alone the attempt is still this worker's, and a success would count.
+            self._abandon_later(attempt)
+        if first or reason is StopReason.SHUTDOWN:
+            attempt.running.stop()
+
+    def _abandon_later(self, attempt: _Attempt) -> None:
+        if attempt.abandon_timer is None:
+            attempt.abandon_timer = self._loop.call_later(ABANDON_S, self._stop_waiting, attempt)
+
+    def _stop_waiting(self, attempt: _Attempt) -> None:
+        if not attempt.is_abandoned:
+            self._counts["abandoned"] += 1
+            attempt.is_abandoned = True
+            self._note_change(attempt)
+            if attempt.wind_up_wait is not None:
+                attempt.wind_up_wait.cancel()
+
+    # Heartbeats: called on their thread
+
+    def on_lease_lost(self, token: str, why: str) -> None:
+        if (attempt := self._by_token.get(token)) is None:
+            return
+        # The sign is set here and now: a handler that blocks the loop sees it before its result counts.
+        attempt.signs.lease_lost = True
+        self._tell_loop(attempt, StopReason.LOST, why)
+
+    def on_cancel_requested(self, token: str) -> None:
+        if (attempt := self._by_token.get(token)) is not None:
+            attempt.signs.cancel_requested = True
+            self._tell_loop(attempt, StopReason.CANCEL, "")
+
+    def on_lease_confirmed(self, token: str) -> None:
+        if (attempt := self._by_token.get(token)) is not None and attempt.confirmed is not None:
+            with suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(attempt.confirmed.set)
+
+    def _tell_loop(self, attempt: _Attempt, reason: StopReason, why: str) -> None:
+        with suppress(RuntimeError):  # the loop is closed: the run is over
+            self._loop.call_soon_threadsafe(self._on_sign, attempt, reason, why)
+
+    def _on_sign(self, attempt: _Attempt, reason: StopReason, why: str) -> None:
+        if reason is StopReason.LOST and not attempt.has_ended:
+            self._counts["lost"] += 1
+            if attempt.timeout_error() is None:
+                log.warning("lease_lost", job_id=attempt.claimed.job_id, attempt=attempt.claimed.attempt, why=why)
+        self._ask_to_stop(attempt, reason)
+
+    # Reports
+
+    def is_held(self, token: str) -> bool:
+        return self.heartbeats.is_held(token)
+
+    def on_reported(self, completion: Completion, answer: Answer | None) -> None:
+        attempt = self._by_token.pop(completion.token)
+        claimed, outcome = attempt.claimed, completion.outcome
+        self.heartbeats.remove(completion.token)
+        if self.reporter.pending + 1 >= self.reports_pending_max:
+            for lane in self._lanes:
+                lane.freed.set()  # they may have waited for the reports
+        if outcome != "succeeded" or completion.error is not None or type(answer) is not Completed:
+            self.failures.on_reported(claimed, completion, answer)
+        if answer is None:
+            self._counts["stale" if attempt.signs.lease_lost else "unreported"] += 1
+            log.warning("outcome_unreported", **attempt.facts(), outcome=outcome)
+        elif isinstance(answer, WheelschedError):
+            self._counts["stale" if isinstance(answer, StaleLease) else "unreported"] += 1
+            may_be_timeout = outcome == "retryable_failure" or (outcome == "fatal_failure" and attempt.signs.is_acknowledged)
+            if not (isinstance(answer, StaleLease) and may_be_timeout and attempt.timeout_error()):
+                log.warning("outcome_refused", **attempt.facts(), outcome=outcome, code=answer.code, error=answer.detail)
+        else:
+            self._counts[_COUNTER_BY_OUTCOME[outcome]] += 1
+            level = self._log.debug if outcome == "succeeded" else self._log.info
+            level(
+                "attempt_ended", job_id=claimed.job_id, queue=claimed.queue, attempt=claimed.attempt, outcome=outcome, status=answer.status
+            )

@@ -1,0 +1,1 @@
+"""What an app declares: tasks and functions, with their options, schedules and queue settings."""

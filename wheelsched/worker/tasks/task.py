@@ -1,0 +1,375 @@
+"""`Task`: a queue and its handler. The worker runs it, and producers use it to enqueue jobs."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any, Final, Generic, Unpack, overload
+
+from msgspec.structs import replace
+
+from wheelsched.client import AsyncClient, BlockingFanOut, ClaimedJob, FanOut, JobOptions, NewJob, NewSchedule
+from wheelsched.client.blocking_transport import finished
+from wheelsched.client.durations import Seconds, seconds
+from wheelsched.client.jobs import work_of
+from wheelsched.client.transport import urls_of
+from wheelsched.core.errors import JobFinished, NotFound
+from wheelsched.worker.attempt.job import Job
+from wheelsched.worker.attempt.retry_rules import OWN_POLICY_LABEL, RetryRules, attempts_of
+from wheelsched.worker.outcomes import ArgumentsMismatch, Fatal, InvalidPayload
+from wheelsched.worker.payloads.enqueue_hooks import NAME_LABEL, PreparedJob, apply_hooks, prepared
+from wheelsched.worker.payloads.producer import Call, Producer
+from wheelsched.worker.payloads.results import result_of
+from wheelsched.worker.tasks.signature import HandlerTypes
+from wheelsched.worker.tasks.task_fan_out import TaskFanOut
+from wheelsched.worker.tasks.task_options import check_names
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    from wheelsched import client
+
+    P = TypeVar("P", default=Any)
+else:  # Before Python 3.13, a type variable cannot have a default at run time.
+    from typing import TypeVar
+
+    P = TypeVar("P")
+
+R = TypeVar("R")
+T = TypeVar("T")
+
+__all__ = ["NAME_LABEL", "Kind", "Producer", "Task", "kind_of", "title_of"]
+
+# Marks the jobs of Django's Tasks API. They share one handler without a name, although each has a `task` label.
+DJANGO_LABEL: Final = "django.task"
+_NO_PAYLOAD: Final[Any] = None
+# The timeout that the server gives to a job that was created without one.
+SERVER_TIMEOUT_S: Final = 3600
+_MESSAGE_LENGTH_MAX: Final = 1_000
+# `wheelsched.django` sets these when Django starts. They take a `NewJob` or a function, and the database's alias as `using`.
+add_to_transaction: Callable[..., None] | None = None
+call_on_commit: Callable[..., None] | None = None
+_FROM_CELERY: Final = {"delay": "create_blocking(payload)", "apply_async": "create_blocking(payload, delay_s=...)"}
+
+
+class Kind(Enum):
+    """Where a handler runs."""
+
+    COROUTINE = "coroutine"
+    THREAD = "thread"
+    PROCESS = "process"
+
+
+def kind_of(handler: Callable[[Job], Any], *, processes: bool) -> Kind:
+    """Raises ValueError for what cannot run in a process of its own."""
+    is_coroutine = inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(getattr(handler, "__call__", None))  # noqa: B004
+    if is_coroutine and processes:
+        raise ValueError(f"{handler!r} is a coroutine function; processes=True requires a plain function")
+    if processes and "<" in getattr(handler, "__qualname__", ""):  # <locals>, <lambda>
+        raise ValueError(f"{handler!r} cannot be imported by name; processes=True requires a top-level function")
+    if processes:
+        return Kind.PROCESS
+    return Kind.COROUTINE if is_coroutine else Kind.THREAD
+
+
+class Task(Generic[R, P]):
+    """A handler registered with `@app.task`. Use it to enqueue jobs for that handler, or call it with a `Job` like the original function.
+
+    In annotations, write `Task[R]` or `Task[R, P]`, where `R` is what calling the handler returns and `P` is the payload's type. Each
+    coroutine method has a twin for synchronous code, whose name ends in `_blocking`.
+
+    Attributes:
+        queue: The queue that it handles.
+        other_queues: Further queues on which it is served.
+        name: Its name among the handlers of that queue, or None.
+        handler: The original function.
+        timeout_s: The time limit for each attempt of a job that has none of its own.
+        soft_timeout_s: When `SoftTimeout` is raised in the handler, or None.
+        reserved_slots: How many slots only this queue may use.
+        ignore_result: Whether the handler's return value is discarded.
+        options: The default options for jobs created through this task.
+        queue_settings: The settings that a starting worker stores for the queue.
+        schedule: The schedule that is stored when the worker starts, or None.
+    """
+
+    def __init__(
+        self,
+        queue: str,
+        handler: Callable[[Job[P]], R],
+        kind: Kind,
+        *,
+        name: str | None = None,
+        timeout_s: float | None = None,
+        soft_timeout_s: float | None = None,
+        reserved_slots: int = 0,
+        ignore_result: bool = False,
+        options: Mapping[str, Any] | None = None,
+        queue_settings: Mapping[str, Any] | None = None,
+        schedule: NewSchedule | None = None,
+        producer: Producer | None = None,
+        types: HandlerTypes | None = None,
+        retry_rules: RetryRules | None = None,
+        other_queues: Sequence[str] = (),
+    ) -> None:
+        self.queue = queue
+        self.other_queues = tuple(other_queues)
+        self.name = name
+        self.handler = handler
+        self.kind = kind
+        self.timeout_s = timeout_s
+        self.soft_timeout_s = soft_timeout_s
+        self.reserved_slots = reserved_slots
+        self.ignore_result = ignore_result
+        self.options = dict(options or {})
+        self.queue_settings = dict(queue_settings or {})
+        self.schedule = schedule
+        self._time_zone = None if schedule is None else schedule.time_zone
+        self._title = title_of(queue, name)
+        self._shares_queue = name is not None
+        self._producer = producer or Producer(urls_of(None), {})
+        self._types = types or HandlerTypes(self._title, handler)
+        self._retry = retry_rules or RetryRules()
+        functools.update_wrapper(self, handler, updated=())
+
+    if not TYPE_CHECKING:
+
+        def __class_getitem__(cls, arguments):
+            return super().__class_getitem__(arguments if isinstance(arguments, tuple) else (arguments, Any))
+
+        def __getattr__(self, name):
+            hint = f"; use {_FROM_CELERY[name]}, or register the function with @app.function" if name in _FROM_CELERY else ""
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
+
+    def __call__(self, job: Job[Any]) -> R:
+        if isinstance(job, Job):  # a unit test may pass a stand-in
+            self._bind(job)
+        try:
+            result = self.handler(job)
+        except AttributeError as error:
+            if error.obj is job and type(job) is not Job:
+                error.add_note(f"task {self._title!r} takes a Job; to call it with ordinary arguments, register it with @app.function")
+            raise
+        return _discard(result) if self.ignore_result else result
+
+    def _bind(self, job: Job[Any]) -> None:
+        """Give the job this task's client, and convert its payload. Raise `Fatal` if the payload has the wrong type."""
+        job._producer, job._time_zone = self._producer, self._time_zone
+        if self._retry.policy and (max_attempts := self._retry.max_attempts_of(job._claimed)) != job.max_attempts:
+            job._claimed = replace(job._claimed, max_attempts=max_attempts)
+        if (schema := self._types.payload) is not None:
+            try:
+                job._payload = (schema.decode(job.payload_raw),)
+            except ArgumentsMismatch as error:
+                raise ArgumentsMismatch(self._mismatch(error)) from None
+            except ValueError as error:
+                raise Fatal({"type": "InvalidPayload", "message": self._mismatch(error)}) from None
+
+    def __repr__(self) -> str:
+        return f"<Task {self._title}: {self.handler!r}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle by name for a pool process. The function's name refers to this task, so pickle cannot find the function itself."""
+        reference = f"{getattr(self.handler, '__module__', '')}:{getattr(self.handler, '__qualname__', '')}"
+        source: Any = self.handler
+        with suppress(ImportError, AttributeError, ValueError):
+            if isinstance(found := _resolve_task(reference), Task) and found.handler is self.handler:
+                source = reference
+        return _unpickle, (source, self.queue, self.name, self.kind, self.ignore_result, self._retry), {"_time_zone": self._time_zone}
+
+    def _members(self) -> tuple[Task[Any], ...]:
+        """Return the tasks that handle this queue's jobs. Only a `Router` has several."""
+        return (self,)
+
+    def _for_job(self, claimed: ClaimedJob) -> Task[Any]:
+        """Return the task that handles this job of the queue."""
+        return self
+
+    def new(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> NewJob:
+        """Return an unsent `NewJob` for this task with the given `payload`, for `client.jobs.create_many` or an outbox.
+
+        Options override those given to `@app.task`, and `queue` chooses one of its `other_queues`. The app's `on_enqueue` hooks run last.
+        Raises `InvalidPayload` if the payload would not reach the handler unchanged as its declared type, and TypeError for an unknown
+        option.
+        """
+        if queue is not None and queue != self.queue and queue not in self.other_queues:
+            raise ValueError(f"task {self._title!r} is not served on queue {queue!r}; add that to its other_queues")
+        check_names(self._title, options, JobOptions.__annotations__)
+        # A flow has no attempts. Each of its steps gets the retry policy and timeout of the task that handles it.
+        not_inherited = ("retry", "timeout_s") if options.get("tasks") else ()
+        merged: dict[str, Any] = {**{name: value for name, value in self.options.items() if name not in not_inherited}, **options}
+        if seconds(options.get("timeout_s")) == SERVER_TIMEOUT_S and (self.timeout_s or SERVER_TIMEOUT_S) < SERVER_TIMEOUT_S:
+            # The worker would take this value for the server's default, and apply the task's shorter timeout.
+            merged["timeout_s"] = SERVER_TIMEOUT_S + 0.001
+        is_elsewhere = payload is None and (merged.get("payload_ref") or merged.get("tasks"))
+        if (schema := self._types.payload) is not None and not is_elsewhere:
+            try:
+                payload = schema.prepare(payload)
+            except (TypeError, ValueError) as error:
+                raise InvalidPayload(self._mismatch(error)) from None
+        new = self._labelled(PreparedJob(queue or self.queue, payload, **merged))
+        return prepared(apply_hooks(self._producer.on_enqueue, new, self._labelled), self)
+
+    def _labelled(self, new: NewJob) -> NewJob:
+        """Return the job with the labels that the worker needs."""
+        needed = {} if self.name is None else {NAME_LABEL: self.name}
+        if new.retry is not None and new.retry is not self.options.get("retry"):
+            attempts = attempts_of(work_of({"retry": new.retry})["retry"])
+            if self._retry.could_replace(attempts):
+                needed[OWN_POLICY_LABEL] = "own"
+        return replace(new, labels={**(new.labels or {}), **needed}) if needed else new
+
+    def _mismatch(self, error: Exception) -> str:
+        assert self._types.payload is not None
+        return f"task {self._title!r}: the payload is not a valid {self._types.payload.name}: {error}"[:_MESSAGE_LENGTH_MAX]
+
+    async def create(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> client.Job:
+        """Enqueue a job for this task with the given `payload`, like `client.jobs.create`.
+
+        `queue` and the options are as for `new`. If this call is cancelled, the job may still have been created.
+        """
+        return await self._producer.call(self._creating(self.new(payload, queue=queue, **options)))
+
+    def create_blocking(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> client.Job:
+        """Enqueue a job with the given `payload` and `queue`, like `create`, and block until it is stored."""
+        return self._producer.call_blocking("create", self._creating(self.new(payload, queue=queue, **options)))
+
+    def create_on_commit(
+        self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, using: str | None = None, **options: Unpack[JobOptions]
+    ) -> None:
+        """In a Django project, enqueue a job with the given `payload` and `queue` if and only if the current transaction commits.
+
+        The job is written to the outbox of the database with the alias `using`, which defaults to `default`.
+        """
+        if add_to_transaction is None or call_on_commit is None:
+            raise RuntimeError("create_on_commit needs wheelsched.django in INSTALLED_APPS; without Django, use wheelsched.outbox")
+        new = self.new(payload, queue=queue, **options)
+        if (eager := self._producer.eager) is None:
+            add_to_transaction(new, using=using)
+        else:
+            call_on_commit(lambda: finished(self._creating(new)(eager(True))), using=using)
+
+    def fan_out(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> FanOut:
+        """Return an `async with` block that enqueues a job for this task as a parent, like `client.jobs.fan_out`.
+
+        The job runs with the given `payload` once the children that the block adds have finished. `queue` and the options are as for `new`.
+        """
+        return TaskFanOut(self.new(payload, queue=queue, **options), self._producer, is_blocking=False)
+
+    def fan_out_blocking(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> BlockingFanOut:
+        """Return a `with` block that enqueues a parent with the given `payload` and `queue`, like `fan_out`, in synchronous code."""
+        return BlockingFanOut(TaskFanOut(self.new(payload, queue=queue, **options), self._producer, is_blocking=True))
+
+    def _creating(self, new: NewJob) -> Call[client.Job]:
+        return lambda client: self._producer.create(client, new)
+
+    async def find(self, *, job_key: str) -> list[client.Job]:
+        """Return this task's unfinished jobs that have the given `job_key`, in order of `fire_at`. This needs the `read` scope."""
+        return await self._producer.call(lambda client: self._find(client, job_key))
+
+    def find_blocking(self, *, job_key: str) -> list[client.Job]:
+        """Return this task's unfinished jobs that have the given `job_key`, like `find`, in synchronous code."""
+        return self._producer.call_blocking("find", lambda client: self._find(client, job_key))
+
+    async def _find(self, client: AsyncClient, job_key: str) -> list[client.Job]:
+        key, queues = self._checked_key(job_key), (self.queue, *self.other_queues)
+        jobs = [job for queue in queues async for job in client.jobs.iterate(queue=queue, job_key=key)]
+        if self._shares_queue or self.other_queues:
+            jobs = [job for job in jobs if job.labels.get(NAME_LABEL) == self.name]
+        return sorted(jobs, key=lambda job: job.fire_at)
+
+    async def cancel(self, *, job_key: str) -> int:
+        """Cancel this task's unfinished jobs that have the given `job_key`, and return how many there were, which may be 0.
+
+        This needs the `produce` scope, and also `read` if the queue has named handlers.
+        """
+        return await self._producer.call(lambda client: self._cancel(client, job_key))
+
+    def cancel_blocking(self, *, job_key: str) -> int:
+        """Cancel this task's unfinished jobs that have the given `job_key`, like `cancel`, in synchronous code."""
+        return self._producer.call_blocking("cancel", lambda client: self._cancel(client, job_key))
+
+    async def _cancel(self, client: AsyncClient, job_key: str) -> int:
+        if not self._shares_queue and not self.other_queues:
+            return await client.jobs.cancel_by_key(self.queue, self._checked_key(job_key))
+        # Other handlers' jobs may have the same key, and a bulk cancellation that filters by label needs the `operate` scope.
+        count = 0
+        for job in await self._find(client, job_key):
+            with suppress(JobFinished, NotFound):
+                await client.jobs.cancel(job.job_id)
+                count += 1
+        return count
+
+    def _checked_key(self, job_key: str) -> str:
+        # The client omits a filter that is None, and would then select every job of the queue.
+        if not isinstance(job_key, str):
+            raise TypeError(f"task {self._title!r}: job_key must be a string, not {type(job_key).__name__}")
+        return job_key
+
+    @overload
+    async def wait(self: Task[Coroutine[Any, Any, T], Any], job: client.Job | str, *, timeout_s: Seconds | None = None) -> T: ...
+    @overload
+    async def wait(self, job: client.Job | str, *, timeout_s: Seconds | None = None) -> R: ...
+    async def wait(self, job: client.Job | str, *, timeout_s: Seconds | None = None) -> Any:
+        """Wait until a job has succeeded, and return its result as the type that the handler declares. This needs the `read` scope.
+
+        Raises `JobFailed` if the job finishes in any other way, TimeoutError if it is still unfinished after `timeout_s`, and
+        `ResultUnavailable` if its result was not stored or has another type. A timeout does not cancel the job.
+
+        Args:
+            job: The job, or its id.
+            timeout_s: How long to wait. The default is no limit.
+        """
+        return await self._producer.call_long(self._waiting(job, timeout_s))
+
+    @overload
+    def wait_blocking(self: Task[Coroutine[Any, Any, T], Any], job: client.Job | str, *, timeout_s: Seconds | None = None) -> T: ...
+    @overload
+    def wait_blocking(self, job: client.Job | str, *, timeout_s: Seconds | None = None) -> R: ...
+    def wait_blocking(self, job: client.Job | str, *, timeout_s: Seconds | None = None) -> Any:
+        """Wait up to `timeout_s` for `job` to succeed and return its result, like `wait`, in synchronous code."""
+        return self._producer.call_blocking("wait", self._waiting(job, timeout_s))
+
+    def _waiting(self, job: client.Job | str, timeout_s: Seconds | None) -> Call[Any]:
+        schema = None if self.ignore_result else self._types.result
+
+        async def wait(client: AsyncClient) -> Any:
+            done = await client.jobs.wait(job, timeout_s=timeout_s)
+            return None if schema is None else result_of(done, schema)
+
+        return wait
+
+
+def title_of(queue: str, name: str | None) -> str:
+    """Return how messages and schedules refer to a task."""
+    return queue if name is None else f"{queue}.{name}"
+
+
+def _discard(result: Any) -> Any:
+    async def finish(awaitable: Awaitable[Any]) -> Any:
+        return _discard(await awaitable)
+
+    if inspect.isawaitable(result):
+        return finish(result)
+    # A generator is kept, so that the worker notices that its body has not run.
+    return result if inspect.isgenerator(result) or inspect.isasyncgen(result) else None
+
+
+def _resolve_task(reference: str) -> Any:
+    """Return the object with this name, or its task if it is a `Function`."""
+    found = resolve_name(reference)
+    return found if isinstance(found, Task) else getattr(found, "task", found)
+
+
+def _unpickle(source: Any, queue: str, name: str | None, kind: Kind, ignore_result: bool, retry_rules: RetryRules) -> Task[Any]:
+    fields: dict[str, Any] = {"name": name, "ignore_result": ignore_result, "retry_rules": retry_rules}
+    if not isinstance(source, str):
+        return Task(queue, source, kind, **fields)
+    found: Task[Any] = _resolve_task(source)
+    if (found.queue, found.name) == (queue, name):
+        return found
+    # One function handles several queues, and its name refers to only one of its tasks.
+    return Task(queue, found.handler, kind, producer=found._producer, types=found._types, **fields)
