@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import os
 import random
+import select
+import signal
+import socket
 import subprocess
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from operator import attrgetter
 from pathlib import Path
@@ -23,6 +29,7 @@ from http_calls import wait_until
 from psycopg.rows import dict_row
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
+from structlog.testing import capture_logs
 
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.links import free_ports
@@ -31,8 +38,11 @@ from tests.harness.process import MakeNode, NodeProcess, size, without_main
 from tests.harness.relay import run_relay
 from wheelsched.client import Client, NewJob
 from wheelsched.core.errors import Forbidden, QuotaExceeded, Unavailable, WheelschedError
-from wheelsched.outbox import Outbox, Relay
+from wheelsched.engine.quotas import count_due
+from wheelsched.outbox import Outbox, Relay, deadlines
+from wheelsched.outbox.psycopg import CREATE_TABLE
 from wheelsched.outbox.storage import PendingRow
+from wheelsched.testing import SyncTestNode
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
 
@@ -394,3 +404,132 @@ def test_with_nodes_and_relays_killed_each_committed_row_makes_exactly_one_job(t
     print(f"{len(committed)} committed, {attempted - len(committed)} rolled back, {scalar(url, SENT_AGAIN)} sent again after a kill")
     assert 0 < len(committed) < attempted
     assert jobs == Counter(committed)
+
+
+@contextmanager
+def frozen_backends(url: str) -> Iterator[None]:
+    """Stop the server's processes for all other connections to this database, each between two transactions."""
+    others = "SELECT pid, state FROM pg_stat_activity WHERE datname = current_database() AND usename = 'tests' AND pid <> pg_backend_pid()"
+    with psycopg.connect(url, autocommit=True) as connection:
+        while True:
+            with ExitStack() as resume:
+                for pid, _ in connection.execute(others).fetchall():
+                    with suppress(ProcessLookupError):
+                        os.kill(pid, signal.SIGSTOP)
+                        resume.callback(os.kill, pid, signal.SIGCONT)
+                if {state for _, state in connection.execute(others)} == {"idle"}:
+                    yield
+                    return
+
+
+@contextmanager
+def database_proxy(postgres: PostgresServer, url: str) -> Iterator[tuple[str, list[bytes]]]:
+    """Yield a proxy's URL and a list. Once a message contains the list's text, the connections that are open stay silent for good."""
+    triggers: list[bytes] = []
+    peers: dict[socket.socket, socket.socket] = {}
+    stopping = Event()
+
+    def forward() -> None:
+        while not stopping.is_set():
+            for ready in select.select([listener, *peers], [], [], 0.05)[0][:1]:
+                if ready is listener:
+                    near, far = sockets.enter_context(listener.accept()[0]), sockets.enter_context(socket.socket(socket.AF_UNIX))
+                    far.connect(f"{postgres.directory}/.s.PGSQL.5432")
+                    peers.update({near: far, far: near})
+                elif not (data := ready.recv(65_536)):
+                    peers.pop(peers.pop(ready)).close()
+                elif triggers and triggers[0] in data:
+                    triggers.clear()
+                    peers.clear()
+                else:
+                    peers[ready].sendall(data)
+
+    with ExitStack() as sockets, socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as thread:
+        thread.submit(forward)
+        try:
+            yield f"{url.partition('?')[0]}?host=127.0.0.1&port={listener.getsockname()[1]}", triggers
+        finally:
+            stopping.set()
+
+
+def test_a_relay_warns_and_reconnects_if_its_backend_is_frozen(
+    url: str, outbox: Outbox, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deadlines, "TRANSACTION_S_MAX", 1)
+    commit(url, outbox, NewJob("ship", 1))
+    with capture_logs() as events, Relay(outbox, client, lease_s=1).running():
+        wait_until(lambda: scalar(url, "SELECT count(*) FROM wheelsched_outbox") == 0, timeout_s=60)
+        with frozen_backends(url):
+            commit(url, outbox, NewJob("ship", 2))
+            wait_until(lambda: payloads(client) == [1, 2], timeout_s=60)
+    assert any(event["event"] == "outbox_relay_failed" and "did not respond" in event["error"] for event in events)
+
+
+@pytest.mark.parametrize(
+    ("library", "statement", "timeout_s"),
+    [
+        ("psycopg", b"DELETE", 1),
+        ("sqlalchemy", b"FOR UPDATE", 1),
+        pytest.param("sqlalchemy", b"SET leased", 20, marks=pytest.mark.soak),  # The rows are locked, and the timeouts are the real ones.
+    ],
+)
+def test_a_relay_loses_no_row_behind_a_proxy_that_goes_silent(
+    postgres: PostgresServer, url: str, client: Client, monkeypatch: pytest.MonkeyPatch, library: str, statement: bytes, timeout_s: int
+) -> None:
+    monkeypatch.setattr(deadlines, "TRANSACTION_S_MAX", timeout_s)
+    monkeypatch.setattr(deadlines, "ABANDONED_MAX", 4)
+    with database_proxy(postgres, url) as (proxied, triggers):
+        engine = sa.create_engine(proxied.replace("postgresql:", "postgresql+psycopg:"), pool_pre_ping=True)
+        idle = [engine.raw_connection() for _ in range(5)]
+        drivers = [connection.driver_connection for connection in idle]
+        for connection in idle:
+            connection.close()
+        outbox = Outbox(proxied if library == "psycopg" else engine)
+        outbox.create_table()
+        commit(url, outbox, *(NewJob("ship", number) for number in range(5)))
+        triggers.append(statement)
+        with capture_logs() as events, Relay(outbox, client, lease_s=timeout_s / 2).running():
+            wait_until(lambda: scalar(url, "SELECT count(*) FROM wheelsched_outbox") == 0, timeout_s=60, every_s=0.2)
+        engine.dispose()
+    wait_until(lambda: "wheelsched database" not in [thread.name for thread in threading.enumerate()], timeout_s=60)
+    for driver in drivers:
+        driver.close()
+    assert payloads(client) == [0, 1, 2, 3, 4] and "outbox_relay_failed" in [event["event"] for event in events]
+
+
+def test_creating_the_table_again_does_not_wait_for_an_open_transaction(url: str, outbox: Outbox) -> None:
+    with ThreadPoolExecutor(1) as thread, psycopg.connect(url) as connection:
+        outbox.add(connection, NewJob("ship"))
+        assert thread.submit(outbox.create_table).exception(40) is None
+
+
+def test_processes_can_create_the_table_at_the_same_time(url: str, outbox: Outbox) -> None:
+    scalar(url, "SELECT 1; DROP TABLE wheelsched_outbox")
+    with ThreadPoolExecutor(3) as threads, psycopg.connect(url) as winner:
+        winner.execute(CREATE_TABLE.format(table=outbox.table, name=outbox.table))
+        losers = [threads.submit(outbox.create_table) for _ in range(3)]
+        wait_until(lambda: scalar(url, "SELECT count(*) FROM pg_locks WHERE NOT granted") == 3, timeout_s=60)
+    assert [loser.exception() for loser in losers] == [None] * 3
+
+
+def test_a_backlog_waits_for_the_next_minute_unless_its_own_minute_is_full(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wheelsched.engine.jobs.count_due", lambda context, tenant, at_ms, *_, **__: count_due(context, tenant, at_ms, 11))
+    outbox = Outbox(url)
+    outbox.create_table()
+    with SyncTestNode(start="2027-01-01T00:00:00Z", settings={"cluster": {"group_count": 1}}) as node:
+        node.client.tenants.put("default", max_due_per_minute=20_000)
+        commit(url, outbox, *(NewJob("ship", number, delay_s=number % 2) for number in range(20)), *[NewJob("later", delay_s=3600)] * 12)
+        with pytest.raises(QuotaExceeded):
+            Relay(outbox, node.client).flush()
+        node.client.advance_clock(by_s=60)
+        Relay(outbox, node.client).flush()
+        assert payloads(node.client) == list(range(20)) and ["later" in row.body for row in outbox.rejected()] == [True]
+
+
+def test_a_child_is_relayed_to_an_open_parent_with_one_warning(url: str, client: Client) -> None:
+    outbox = Outbox(url)
+    outbox.create_table()
+    with capture_logs() as events, client.jobs.fan_out("report") as parent:
+        commit(url, outbox, NewJob("ship"), *[NewJob("pages", parent=parent.job_id)] * 2)
+        assert Relay(outbox, client).flush() == 3
+    assert [(event["event"], event["queue"]) for event in events] == [("outbox_child_may_be_late", "pages")]

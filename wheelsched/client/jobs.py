@@ -24,6 +24,7 @@ from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, header_value, path_segment
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
 from wheelsched.client.key_conflicts import KeyConflicts, task_in
+from wheelsched.client.quotas import stays_full
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page
 from wheelsched.core.attempt_headers import LEASE_HEADER
@@ -438,8 +439,8 @@ class FanOut:
         """Return whether `error` is a quota that may have room for `child` before the parent must be closed."""
         if not isinstance(error, QuotaExceeded) or time.monotonic() >= self._close_by_s:
             return False
-        # A child with a fixed time would ask for the same full minute again.
-        return error.quota in ("max_pending", "creates_per_s") or (error.quota == "max_due_per_minute" and child.run_at is None)
+        is_short_lived = error.quota in ("max_pending", "creates_per_s", "max_due_per_minute")
+        return is_short_lived and not stays_full(error, has_fixed_time=child.run_at is not None)
 
     async def _wait_for_room(self, error: WheelschedError, tries: int) -> None:
         if tries == 1:

@@ -6,14 +6,17 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from wheelsched.client import NewJob
+from wheelsched.outbox.deadlines import warn_if_slow
 from wheelsched.outbox.rows import build_row
-from wheelsched.outbox.storage import DEFAULT_TABLE, NewRow, RejectedRow, Storage, TableRef
+from wheelsched.outbox.storage import DEFAULT_TABLE, NewRow, RejectedRow, Rows, Storage, TableRef
 
 if TYPE_CHECKING:
     from sqlalchemy import MetaData, Table
+
+T = TypeVar("T")
 
 # PostgreSQL allows 63 characters in a name, and the index adds 13 to the table's.
 _TABLE_NAME: Final = re.compile(r"[a-z_][a-z0-9_]{0,49}")
@@ -62,7 +65,7 @@ class Outbox:
     def create_table(self) -> None:
         """Create the table unless it exists. This blocks, even with an asynchronous engine."""
         with closing(self._storage):
-            self._storage.create_table()
+            warn_if_slow(self.table, self._storage.create_table)
 
     def define_table(self, metadata: MetaData) -> Table:
         """Add the table to a SQLAlchemy `metadata` and return it, so that Alembic and `create_all` manage it with your own tables.
@@ -78,12 +81,15 @@ class Outbox:
     def rejected(self, *, limit: int = 100) -> list[RejectedRow]:
         """Return up to `limit` rows that the server rejected, oldest first."""
         with closing(self._storage):
-            return self._storage.transact(lambda rows: rows.list_rejected(limit))
+            return self._transact(lambda rows: rows.list_rejected(limit))
 
     def retry_rejected(self, ids: Sequence[int] | None = None) -> int:
         """Let the relay try the rejected rows with these `ids` again, or all of them. Return how many rows that is."""
         with closing(self._storage):
-            return self._storage.transact(lambda rows: rows.clear_errors(ids))
+            return self._transact(lambda rows: rows.clear_errors(ids))
+
+    def _transact(self, work: Callable[[Rows], T]) -> T:
+        return warn_if_slow(self.table, lambda: self._storage.transact(work))
 
     def _build_rows(self, jobs: Sequence[NewJob]) -> list[NewRow]:
         now = self._now()

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
 import psycopg
+from psycopg import errors
 from psycopg.conninfo import conninfo_to_dict
 
 from wheelsched.outbox.storage import (
@@ -42,6 +43,10 @@ CREATE TABLE IF NOT EXISTS {table} (
 );
 CREATE INDEX IF NOT EXISTS "{name}_order" ON {table} (ordering_key, id);
 """
+_FIND_RELATIONS: Final = (
+    "SELECT relname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace "
+    "WHERE nspname = coalesce(%s, current_schema()) AND relname IN (%s, %s)"
+)
 
 
 def insert(connection: Any, table: TableRef, rows: Sequence[NewRow]) -> None:
@@ -89,8 +94,19 @@ class PsycopgStorage(Storage):
         return self._with_cursor(lambda cursor: work(_Rows(cursor, self._table)))
 
     def create_table(self) -> None:
-        statement = CREATE_TABLE.format(table=_quoted(self._table), name=self._table.name)
-        self._with_cursor(lambda cursor: cursor.execute(statement, (), prepare=False))
+        try:
+            self._with_cursor(self._create_missing)
+        except (errors.UniqueViolation, errors.DuplicateTable, errors.DuplicateObject):  # Another process was faster.
+            self._with_cursor(self._create_missing)
+
+    def _create_missing(self, cursor: psycopg.Cursor[Any]) -> None:
+        """Look before creating anything, because even `CREATE INDEX IF NOT EXISTS` blocks inserts while it waits for its lock."""
+        name = self._table.name
+        found = cursor.execute(_FIND_RELATIONS, (self._table.schema, name, f"{name}_order"), prepare=False).fetchall()
+        if len(found) < 2:
+            # Whoever loses the race for a new table must fail before it reaches the index.
+            statement = CREATE_TABLE if found else CREATE_TABLE.replace("TABLE IF NOT EXISTS", "TABLE")
+            cursor.execute(statement.format(table=_quoted(self._table), name=name), (), prepare=False)
 
     def close(self) -> None:
         if (connection := vars(self._local).pop("connection", None)) is not None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from itertools import takewhile
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 import structlog
@@ -19,20 +19,34 @@ from wheelsched.client.blobs import by_reference
 from wheelsched.client.blocking_transport import finished
 from wheelsched.client.calls import item_error
 from wheelsched.client.encoding import decode, encode_object
+from wheelsched.client.quotas import stays_full
 from wheelsched.client.transport import Backoff
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, QuotaExceeded, Unauthenticated, WheelschedError
+from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import BATCH_ITEMS_MAX, ERROR_BYTES_MAX
+from wheelsched.outbox import deadlines
 from wheelsched.outbox.outbox import Outbox
 from wheelsched.outbox.scans import KeyedScan, Scan, UnkeyedScan
 from wheelsched.outbox.storage import LEASE_COLUMN, Lease, ListedRow, PendingRow, Rows
 
 log = structlog.get_logger("wheelsched.outbox")
 
+T = TypeVar("T")
+
 _BACKOFF: Final = Backoff(initial_s=0.5, cap_s=5.0)
 # Rows that are still leased when a process exits are sent again, so there is no need to wait for a stuck request.
 _STOP_S_MAX: Final = 5.0
 _LEASE_S_MAX: Final = 300
+_STALLED_S: Final = 30.0
 _REQUESTED_AT: Final = "requested_at"
+
+
+class _Transact(Protocol):
+    def __call__(self, work: Callable[[Rows], T]) -> T: ...
+
+
+class _Timed(msgspec.Struct):
+    run_at: str | None = None
 
 
 class _Accepted(msgspec.Struct):
@@ -66,6 +80,7 @@ class Relay:
         poll_s: How long to wait after finding the table empty.
         batch_size: How many rows to send in one request, from 1 to 1,000.
         lease_s: How long other relays leave the rows of a batch alone, up to 300 seconds. If this relay dies, they wait that long.
+            Above 20, it is also how long `run` waits for a transaction.
     """
 
     def __init__(
@@ -81,7 +96,9 @@ class Relay:
             raise ValueError(f"poll_s must be above 0, not {poll_s:g}")
         if not 0 < lease_s <= _LEASE_S_MAX:
             raise ValueError(f"lease_s must be above 0 and at most {_LEASE_S_MAX}, not {lease_s:g}")
-        self._storage, self._table = outbox._storage, outbox.table
+        self._outbox, self._table = outbox, outbox.table
+        self._database: deadlines.DatabaseThread | None = None
+        self._progress_due_s = time.monotonic()
         self._calls = (client or Client())._noun._calls
         self._poll_s, self._batch_size, self._lease_s = poll_s, batch_size, lease_s
         self._has_leases: bool | None = None  # whether the table has the lease column; None until it has been looked at
@@ -92,26 +109,39 @@ class Relay:
 
         Raises the error if the database or the server is unavailable. The remaining rows stay in the table.
         """
-        with closing(self._storage):
-            return self._flush()
+        with closing(self._outbox._storage):
+            return self._flush(self._outbox._transact)
 
     def run(self) -> None:
         """Relay rows until `stop` is called. Errors of the database or the server are logged and retried with backoff."""
         failures, rng = 0, Random()
         log.info("outbox_relay_started", table=self._table)
-        with closing(self._storage):
+        self._database = deadlines.DatabaseThread(self._outbox._storage, max(deadlines.TRANSACTION_S_MAX, self._lease_s))
+        with closing(self._database) as database:
             while not self._stopping.is_set():
                 try:
-                    self._flush()
+                    self._flush(database.transact)
                 except Exception as error:
                     failures += 1
                     if self._has_leases:
                         self._has_leases = None  # look again, because a migration may have been reverted
                     log.warning("outbox_relay_failed", table=self._table, error=f"{type(error).__name__}: {error}")
-                    self._stopping.wait(_BACKOFF.wait_s(failures, rng, retry_after_s=getattr(error, "retry_after_s", None)))
+                    wait_s = _BACKOFF.wait_s(failures, rng, retry_after_s=getattr(error, "retry_after_s", None))
+                    is_working = isinstance(error, QuotaExceeded)
                 else:
-                    failures = 0
-                    self._stopping.wait(self._poll_s)
+                    failures, wait_s, is_working = 0, self._poll_s, True
+                if is_working:
+                    self._progress_due_s = time.monotonic() + wait_s
+                self._stopping.wait(wait_s)
+
+    def _readiness_problem(self) -> str | None:
+        """Return why the running relay counts as stalled. An empty table and a wait for a quota are no reasons."""
+        stalled_s = time.monotonic() - self._progress_due_s
+        return f"the relay of {self._table} has made no progress for {stalled_s:.0f} s" if stalled_s >= _STALLED_S else None
+
+    def _liveness_problem(self) -> str | None:
+        """Return why the running relay needs a new process."""
+        return f"the relay of {self._table} has too many blocked connections" if self._database and self._database.is_exhausted else None
 
     def stop(self) -> None:
         """Make `run` return after its current batch. It is safe to call from any thread."""
@@ -129,18 +159,20 @@ class Relay:
             self.stop()
             thread.join(_STOP_S_MAX)
 
-    def _flush(self) -> int:
+    def _flush(self, transact: _Transact) -> int:
         """Relay batches until the table holds only rows that other relays have leased, or that have failed for the moment."""
         if self._has_leases is None:
-            self._has_leases = LEASE_COLUMN in self._storage.transact(lambda rows: rows.column_names())
+            self._has_leases = LEASE_COLUMN in transact(lambda rows: rows.column_names())
             if not self._has_leases:
                 log.info("outbox_table_outdated", table=self._table, remedy=f"add the column {LEASE_COLUMN} bigint; in Django, run migrate")
         scans = (UnkeyedScan(self._batch_size), KeyedScan(self._batch_size))
         created, error = 0, None
         while not self._stopping.is_set() and not all(scan.is_idle for scan in scans):
-            for scan, page in zip(scans, self._read_pages(scans), strict=True):
-                batch = self._relay_page(scan, page)
+            for scan, page in zip(scans, self._read_pages(transact, scans), strict=True):
+                batch = self._relay_page(transact, scan, page)
                 created, error = created + len(batch.created), batch.error or error
+                if batch.created or batch.rejected or isinstance(batch.error, QuotaExceeded):
+                    self._progress_due_s = time.monotonic()
                 scan.advance(page, has_sent=bool(batch.created or batch.rejected or batch.failed), failed=batch.failed)
             if error is not None and all(scan.is_caught_up for scan in scans):
                 break  # the backlog is gone, so it is time to back off and return to the failed rows
@@ -148,22 +180,22 @@ class Relay:
             raise error
         return created
 
-    def _read_pages(self, scans: Sequence[Scan]) -> list[list[ListedRow]]:
+    def _read_pages(self, transact: _Transact, scans: Sequence[Scan]) -> list[list[ListedRow]]:
         columns = [name for name in ListedRow._fields if self._has_leases or name != LEASE_COLUMN]
-        return self._storage.transact(lambda rows: [scan.read_page(rows, columns) for scan in scans])
+        return transact(lambda rows: [scan.read_page(rows, columns) for scan in scans])
 
-    def _relay_page(self, scan: Scan, page: Sequence[ListedRow]) -> _Batch:
+    def _relay_page(self, transact: _Transact, scan: Scan, page: Sequence[ListedRow]) -> _Batch:
         """Lease rows of `page` in one transaction, send them with none open, and delete them in another."""
         batch, now_us = _Batch(), time.time_ns() // 1_000
         wanted = Lease(now_us, now_us + int(self._lease_s * 1e6), now_us + 2 * _LEASE_S_MAX * 1_000_000)
         if not (chosen := scan.choose(page, wanted)):
             return batch
         lease = wanted if self._has_leases else None
-        if chains := self._storage.transact(lambda rows: _take(rows, chosen, lease)):
+        if chains := transact(lambda rows: _take(rows, chosen, lease)):
             try:
                 self._send_chains(chains, batch)
             finally:
-                self._storage.transact(lambda rows: _settle(rows, chains, batch, lease))
+                transact(lambda rows: _settle(rows, chains, batch, lease))
                 for row, error in batch.rejected:
                     log.error("outbox_row_rejected", table=self._table, row_id=row.id, code=error.code, error=error.detail)
         return batch
@@ -178,7 +210,7 @@ class Relay:
             for (row, *rest), error in zip(chains, self._send([chain[0] for chain in chains]), strict=True):
                 if error is None:
                     batch.created.append(row)
-                elif _is_permanent(error):
+                elif _is_permanent(error, row, self._outbox._now().timestamp()):
                     batch.rejected.append((row, error))
                 else:
                     batch.failed.append(row)
@@ -243,7 +275,9 @@ def _encode_item(row: PendingRow, without: str) -> bytes:
     return encode_object({**members, "idempotency_key": row.idempotency_key})
 
 
-def _is_permanent(error: WheelschedError) -> bool:
+def _is_permanent(error: WheelschedError, row: PendingRow, now_s: float) -> bool:
     if isinstance(error, QuotaExceeded):
-        return error.quota == "max_due_per_minute"  # that minute stays full
+        # A row's delay is stored as a time. Once that has passed, the job counts as having none.
+        run_at = decode(row.body.encode(), _Timed).run_at
+        return stays_full(error, has_fixed_time=run_at is not None and parse_instant(run_at) / 1000 > now_s + 60)
     return 400 <= error.status < 500 and not isinstance(error, Unauthenticated)

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import sqlalchemy as sa
@@ -102,7 +103,15 @@ class _EngineStorage(Storage):
         return self._with_connection(run)
 
     def create_table(self) -> None:
-        self._with_connection(lambda connection: _definition(self._table).create(connection, checkfirst=True))
+        create = partial(_definition(self._table).create, checkfirst=True)
+        try:
+            self._with_connection(create)
+        except sa.exc.DBAPIError:  # Another process may have created the table since the check. Any other error is raised again.
+            self._with_connection(create)
+
+    def drop_idle_connections(self) -> None:
+        if self._engine.name != "sqlite" and not self._engine.dialect.is_async:
+            self._engine.dispose(close=False)  # Closing a silent connection could block.
 
     def close(self) -> None:
         """Do nothing, because each transaction returns its connection to the engine's pool."""

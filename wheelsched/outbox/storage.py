@@ -15,10 +15,11 @@ LEASE_COLUMN: Final = "leased_until_us"
 # How many rows one INSERT holds. Old versions of SQLite allow 999 parameters.
 INSERT_ROWS_MAX: Final = 200
 # Starts each of the relay's transactions on PostgreSQL. The statistics of an outbox are nearly always stale, and would make the planner
-# read and sort the whole backlog. The timeout frees the row locks of a relay whose machine vanishes in the middle of a transaction.
+# read and sort the whole backlog. The first timeout frees the row locks of a relay that vanishes in the middle of a transaction. The second
+# ends a wait for a migration's lock before the relay would abandon its connection.
 TUNE_POSTGRESQL: Final = (
     "SELECT set_config('enable_sort', 'off', true), set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true), "
-    "set_config('idle_in_transaction_session_timeout', '1min', true)"
+    "set_config('idle_in_transaction_session_timeout', '30s', true), set_config('lock_timeout', '15s', true)"
 )
 
 
@@ -140,6 +141,9 @@ class Storage(ABC):
     @abstractmethod
     def close(self) -> None:
         """Close the connection that `transact` keeps for the calling thread, if any."""
+
+    def drop_idle_connections(self) -> None:  # noqa: B027
+        """Forget the pooled connections that another thread would get, because they may lead to the same silent server."""
 
 
 def split_inserts(rows: Sequence[NewRow]) -> list[Sequence[NewRow]]:
