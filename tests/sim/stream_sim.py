@@ -18,7 +18,7 @@ from tests.sim.scale_sim import Client, Executor, Load, OwnKeyClient, Tenant, Te
 from wheelsched.client import Completion
 from wheelsched.core.errors import BY_CODE
 from wheelsched.executor.held_reports import HeldReports
-from wheelsched.worker.reporter import Reporter
+from wheelsched.leasing.reporter import Reporter
 
 RATE: Final = 1_087  # three nodes' share of a billion jobs a day on 32 nodes
 # The most that the stream may cost at `RATE`, on three nodes with 16 groups.

@@ -8,7 +8,7 @@ from typing import Final
 
 from wheelsched.client import Completion
 from wheelsched.core.beat import beat_at_or_after
-from wheelsched.worker.reporter import LINGER_S
+from wheelsched.leasing.reporter import LINGER_S
 
 # How long before a beat the outcomes are submitted. It covers the reporter's own delay and the way to the node.
 _LEAD_MS: Final = round(LINGER_S * 1000) + 3

@@ -26,7 +26,7 @@ from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, 
 from wheelsched.executor.sender import CallbackSender, HttpRequestProgress
 from wheelsched.executor.sink_batches import send_batches
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
-from wheelsched.worker.reporter import Answer, Reporter
+from wheelsched.leasing.reporter import Answer, Reporter
 
 log = structlog.get_logger("wheelsched.executor")
 

@@ -19,7 +19,7 @@ from tests.support.fake_server import FakeServer, Fault
 from wheelsched.client import AsyncClient, Backoff, Client, async_transport, blocking_transport, transport
 from wheelsched.client.access import Access
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
-from wheelsched.worker.heartbeats import Heartbeats
+from wheelsched.leasing.heartbeats import Heartbeats
 
 SOON = Backoff(initial_s=0.001, cap_s=0.002)
 QUIET_S = 0.05

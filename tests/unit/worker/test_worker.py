@@ -25,7 +25,7 @@ from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.limits import ERROR_BYTES_MAX
 from wheelsched.worker import App, Fatal, Job, Retry, Snooze, load_app
 from wheelsched.worker.outcomes import describe
-from wheelsched.worker.reporter import Reporter
+from wheelsched.leasing.reporter import Reporter
 from wheelsched.worker.running import runner as runner_module
 from wheelsched.worker.running.attempts import Attempts
 from wheelsched.worker.running.claims import ClaimLoops
@@ -289,7 +289,7 @@ def test_each_job_of_a_batch_has_its_own_outcome(server: FakeServer) -> None:
 
 
 def test_a_busy_worker_reports_with_its_next_claim(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.worker.reporter.LINGER_S", 3_600)  # so that none goes by itself
+    monkeypatch.setattr("wheelsched.leasing.reporter.LINGER_S", 3_600)  # so that none goes by itself
     app = app_of(server, slots=1)
     jobs = [server.add("mail") for _ in range(3)]
 

@@ -30,9 +30,9 @@ from wheelsched.worker.attempt.links import LOG_INTERVAL_S, ClientLink
 from wheelsched.worker.attempt.retry_rules import for_unsaved_step, without_repeating
 from wheelsched.worker.execution.handlers import Running, Starter
 from wheelsched.worker.execution.leftovers import Leftovers
-from wheelsched.worker.heartbeats import Heartbeats
+from wheelsched.leasing.heartbeats import Heartbeats
 from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, end_of, is_failure, timed_out
-from wheelsched.worker.reporter import Answer, Reporter
+from wheelsched.leasing.reporter import Answer, Reporter
 from wheelsched.worker.running.lanes import Lane
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.tasks.task import SERVER_TIMEOUT_S, Kind, Task

@@ -16,7 +16,7 @@ from wheelsched.client.blocking_transport import BlockingTransport, finished
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX
 from wheelsched.worker.attempt.job import mono_ms
-from wheelsched.worker.leases import LeaseBook
+from wheelsched.leasing.lease import LeaseBook
 
 log = structlog.get_logger("wheelsched.worker")
 

@@ -7,7 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from wheelsched.worker.leases import LeaseBook
+from wheelsched.leasing.lease import LeaseBook
 
 
 def book_of(*tokens: str) -> LeaseBook:
