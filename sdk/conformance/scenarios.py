@@ -15,7 +15,7 @@ from sdk.conformance.proxy import RETRY_AFTER_S, Effect
 from sdk.conformance.rules import Rule, RuleBroken, require
 from sdk.conformance.trial import Timing, Trial
 from wheelsched.core.errors import JobFinished, StaleLease
-from wheelsched.worker.outcomes import RESULT_REFUSED
+from wheelsched.leasing.report import RESULT_REFUSED
 
 Play = Callable[[Trial], Awaitable[None]]
 

@@ -11,6 +11,7 @@ OWN = (
     "celery",
     "client",
     "django",
+    "leasing",
     "logformat",
     "outbox",
     "testing/__init__",

@@ -45,10 +45,10 @@ SUBLAYERS = {
 }
 # Every folder of the worker may import these. `outcomes` cannot move because stored errors name it, and `handover` because a stopping
 # worker imports it by name, possibly after an upgrade.
-WORKER_SHARED = {"worker.outcomes", "worker.handover", "worker.heartbeats", "worker.reporter"}
+WORKER_SHARED = {"worker.outcomes", "worker.handover"}
 # These folders only group the files of one feature. They have no layer of their own, so only the cycle check orders their imports.
 FOLDERS = {("engine", "schedules"), ("cli", "processes")}
-SDK = ("client", "worker", "celery", "django", "outbox")
+SDK = ("client", "leasing", "worker", "celery", "django", "outbox")
 # Leaves import nothing from wheelsched. Each is listed with the packages that may import it.
 LEAVES = {
     "_native": {"cli", "api", "scheduler", "cluster", "runtime", "engine"},
@@ -59,11 +59,12 @@ LEAVES = {
 # The packages beside the server, and what each may import apart from leaves. Of the server, only `cli` may import them.
 BESIDE = {
     "client": {"core"},
-    "celery": {"client", "core"},
+    "leasing": {"client", "core"},
+    "celery": {"client", "core", "leasing"},
     "outbox": {"client", "core"},
-    "worker": {"client", "core", "outbox"},
+    "worker": {"client", "core", "leasing", "outbox"},
     "django": {"client", "core", "outbox", "worker"},
-    "executor": {"client", "core", "runtime", "worker"},
+    "executor": {"client", "core", "leasing", "runtime"},
 }
 # Only these packages may import the two converters, which are not needed to serve jobs.
 RESTRICTED = {"cron.importers": {"cli"}, "services.format0": {"node", "services"}}
@@ -174,6 +175,8 @@ def test_a_package_imports_only_from_lower_layers(package: str) -> None:
         ("worker", "engine"),
         ("worker.attempt.job", "worker.tasks.task"),
         ("worker.running.runner", "worker.app"),
+        ("executor", "worker"),
+        ("leasing", "worker"),
         ("node", "testing"),
         ("node", "cron.importers"),
         ("services.jobs", "_native"),
@@ -229,7 +232,7 @@ def test_a_package_that_is_used_in_parts_imports_nothing_in_its_init(package: st
     assert not imports_of(package)
 
 
-@pytest.mark.parametrize("package", PURE)
+@pytest.mark.parametrize("package", [*PURE, "leasing.lease", "leasing.report"])
 def test_pure_packages_use_no_io_clock_or_randomness(package: str) -> None:
     assert modules_in(package)
     assert not [f"{module}:{line}: {what}" for module in modules_in(package) for line, what in impurities(tree_of(module))]

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from wheelsched import tracing
 from wheelsched.client import AsyncClient, Backoff, Completion, Heartbeat
-from wheelsched.core.errors import InvalidRequest, NotFound, StaleLease, WheelschedError
+from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMessage
@@ -25,8 +25,9 @@ from wheelsched.executor.node_client import UndecodableCallbackJob, claim_callba
 from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, CallbackTransportFailure, end_of
 from wheelsched.executor.sender import CallbackSender, HttpRequestProgress
 from wheelsched.executor.sink_batches import send_batches
-from wheelsched.runtime.error_boundary import LogAndSuppressErrors
+from wheelsched.leasing.lease import LeaseState, is_lost, judge_renewal, renewal_interval_ms
 from wheelsched.leasing.reporter import Answer, Reporter
+from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 
 log = structlog.get_logger("wheelsched.executor")
 
@@ -54,7 +55,7 @@ class _InFlightCallback:
     """A callback in flight. `task` is None once the request has finished and its outcome is being reported."""
 
     job: ClaimedCallback
-    lease_s: float
+    renewal_interval_s: float
     beat_at_s: float
     progress: HttpRequestProgress
     task: asyncio.Task[None] | None = None
@@ -141,8 +142,8 @@ class Executor:
         return ()
 
     def _begin(self, job: ClaimedCallback, work: asyncio.TaskGroup) -> None:
-        lease_s = self._lease_s(job)
-        call = _InFlightCallback(job, lease_s, time.monotonic() + min(lease_s / 3, _FIRST_BEAT_S), HttpRequestProgress(job.tenant))
+        interval_s = renewal_interval_ms(int(self._lease_s(job) * 1000)) / 1000
+        call = _InFlightCallback(job, interval_s, time.monotonic() + min(interval_s, _FIRST_BEAT_S), HttpRequestProgress(job.tenant))
         self._calls[job.lease_token] = call
         call.task = work.create_task(self._work_on(call), name=f"call {job.job_id}")
 
@@ -190,17 +191,16 @@ class Executor:
 
     async def _beat(self, calls: list[_InFlightCallback], now_s: float) -> None:
         beats = [Heartbeat(call.job.lease_token, progress=call.is_connected) for call in calls]
-        answers = await self._client.heartbeat_many(beats)
-        for call, answer in zip(calls, answers, strict=True):
-            if isinstance(answer, StaleLease | NotFound):
+        for call, renewal in zip(calls, map(judge_renewal, await self._client.heartbeat_many(beats)), strict=True):
+            if renewal.state is LeaseState.LOST:
                 # The node has ended this attempt and reused its slot, so nobody needs the response.
                 if call.task is not None:
                     call.task.cancel()
                     call.task = None
                     self._forget(call.job.lease_token)
-            elif not isinstance(answer, WheelschedError):
-                call.beat_at_s = now_s + min(call.lease_s / 3, _FIRST_BEAT_S if call.is_connected is False else _BEAT_INTERVAL_S_MAX)
-                if answer.cancel_requested and call.cancel_at_s is None:
+            elif renewal.state is LeaseState.RENEWED:
+                call.beat_at_s = now_s + min(call.renewal_interval_s, _FIRST_BEAT_S if call.is_connected is False else _BEAT_INTERVAL_S_MAX)
+                if renewal.cancel_requested and call.cancel_at_s is None:
                     call.cancel_at_s = now_s + CANCEL_GRACE_S
 
     # Reports
@@ -214,13 +214,13 @@ class Executor:
     def is_held(self, token: str) -> bool:
         """Return False, meaning that the executor cannot be sure that it still holds the lease of `token`.
 
-        The SDK's `Reporter`, which sends outcomes to the node, calls this to decide whether to keep retrying an unacknowledged report.
+        The `Reporter`, which sends outcomes to the node, calls this to decide whether to keep retrying an unacknowledged report.
         False makes it give up after a while, and the lease then expires by itself.
         """
         return False
 
     def on_reported(self, completion: Completion, answer: Answer | None) -> None:
-        if isinstance(answer, WheelschedError) and not isinstance(answer, StaleLease | NotFound):
+        if isinstance(answer, WheelschedError) and not is_lost(answer):
             log.warning("outcome_refused", outcome=completion.outcome, code=answer.code, error=answer.detail)
         self._forget(completion.token)
 
@@ -253,7 +253,7 @@ class Executor:
             try:
                 await self._client.release(job.lease_token)
             except WheelschedError as error:
-                if not isinstance(error, StaleLease):
+                if not is_lost(error):
                     log.warning("release_failed", job_id=job.job_id, error=str(error))
 
     async def _wait_calls(self, bound_s: float) -> None:

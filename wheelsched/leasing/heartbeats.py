@@ -1,4 +1,4 @@
-"""The thread that keeps leases: its own connections, its own pace, nothing shared with the event loop but a lock."""
+"""The thread that renews a worker's leases. It has its own connections, so a handler that blocks the event loop does not stop it."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from wheelsched.client.access import Access
 from wheelsched.client.blocking_transport import BlockingTransport, finished
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX
-from wheelsched.worker.attempt.job import mono_ms
-from wheelsched.leasing.lease import LeaseBook
+from wheelsched.leasing.clock import mono_ms
+from wheelsched.leasing.lease import LeaseBook, LeaseState, judge_item, renewal_interval_ms
 
 log = structlog.get_logger("wheelsched.worker")
 
-# News are worth a heartbeat of their own, but not one for every line a handler writes.
+# New progress gets a heartbeat of its own, but at most this often.
 PROGRESS_INTERVAL_MS: Final = 500
-# How many heartbeats fit into an interval when they fail: 3 s apart for a lease of 45 s.
-REPETITIONS: Final = 5
+# A failed heartbeat is retried this many times in each interval, which is every 3 s for a lease of 45 s.
+_RETRIES_PER_INTERVAL: Final = 5
 _TIMEOUT_S_MIN: Final = 0.2
-# Nothing in a heartbeat but its news can be too large or not as it should be; a proxy may allow less than the server.
-_NEWS_REFUSED: Final = (400, 413)
-# Another node may reach the leader that this one does not.
+# Only its progress can make a heartbeat invalid or too large. A proxy's limit may be lower than the server's.
+_PROGRESS_REJECTED: Final = (400, 413)
+# After these, another node may still be able to reach the leader.
 _LEADER_NOT_REACHED: Final = (503, 504)
 
 
 class HeartbeatOwner(Protocol):
-    """Who hears what became of a lease; called on the heartbeat thread, without its lock."""
+    """Receives changes to leases. Its methods are called on the heartbeat thread, without the lock."""
 
     def on_lease_lost(self, token: str, why: str) -> None: ...
 
@@ -42,31 +42,31 @@ class HeartbeatOwner(Protocol):
         """Called after the first successful heartbeat for a lease."""
 
 
-class _Beat(msgspec.Struct):
+class _HeartbeatResult(msgspec.Struct):
     status: int
     cancel_requested: bool = False
 
 
-class _Beats(msgspec.Struct):
-    results: list[_Beat]
+class _HeartbeatResults(msgspec.Struct):
+    results: list[_HeartbeatResult]
 
 
-class _AtOnce(Backoff, frozen=True):
-    """No wait, also where a node asks for one: the lease would not last so long, and another node may answer."""
+class _NoBackoff(Backoff, frozen=True):
+    """Ignores a node's request to wait, because the lease could expire meanwhile and another node may respond."""
 
     def wait_s(self, tries: int, rng: object, *, retry_after_s: float | None = None) -> float:
         return 0.0
 
 
 class Heartbeats:
-    """Extends every lease of the worker in one call each `lease_ms` / 3, until it is removed or lost."""
+    """Renews all of a worker's leases together, until each is removed or lost."""
 
     def __init__(self, base_urls: Sequence[str], *, lease_ms: int, owner: HeartbeatOwner, access: Access | None = None) -> None:
         assert lease_ms > 0
-        # Twice in the time there is, for a connection that was closed while idle, or a node that went: the next one is asked then.
-        self._transport = BlockingTransport(base_urls, timeout_s=lease_ms / 1000, retries=1, backoff=_AtOnce(), access=access)
+        # The one retry covers a connection that was closed while idle, and goes to the next node if this one is down.
+        self._transport = BlockingTransport(base_urls, timeout_s=lease_ms / 1000, retries=1, backoff=_NoBackoff(), access=access)
         self._lease_ms = lease_ms
-        self._interval_ms = max(1, lease_ms // 3)
+        self._interval_ms = renewal_interval_ms(lease_ms)
         self._owner = owner
         self._book = LeaseBook()
         self._lock = threading.RLock()
@@ -74,7 +74,7 @@ class Heartbeats:
         # When the thread will next look at the leases without being woken.
         self._wakes_at_ms = math.inf
         self._beat_at_ms = 0
-        self._beaten_at_ms = 0
+        self._last_beat_at_ms = 0
         self._stopped = False
         self._thread = threading.Thread(target=self._run, name="wheelsched heartbeats", daemon=True)
         self.sent = 0
@@ -84,26 +84,26 @@ class Heartbeats:
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread; leases still held are left to run out. Returns at once: a call under way may take its timeout."""
+        """Tell the thread to end after its current request, without waiting for it. The remaining leases will expire."""
         with self._wake:
             self._stopped = True
             self._wake.notify()
 
-    def add(self, tokens: Iterable[str], *, expires_at_ms: int, soon: bool = False) -> None:
-        """Keep these leases. With `soon`, extend them at once, because nobody knows how much of them is gone."""
+    def add(self, tokens: Iterable[str], *, expires_at_ms: int, claim_age_ms: int = 0) -> None:
+        """Start renewing the leases of a claim. If it was sent more than an interval ago, they may be that old, and are renewed now."""
         now_ms = mono_ms()
         with self._wake:
             if not len(self._book):
                 self._beat_at_ms = now_ms + self._interval_ms
             for token in tokens:
                 self._book.add(token, lease_ms=self._lease_ms, expires_at_ms=expires_at_ms)
-            if soon:
+            if claim_age_ms > self._interval_ms:
                 self._beat_at_ms = now_ms
             if min(self._beat_at_ms, expires_at_ms) < self._wakes_at_ms:
                 self._wake.notify()
 
     def remove(self, token: str) -> None:
-        with self._lock:  # several times cheaper than entering the condition
+        with self._lock:  # This is several times cheaper than entering the condition.
             self._book.remove(token)
 
     def is_held(self, token: str) -> bool:
@@ -113,7 +113,7 @@ class Heartbeats:
     def report_progress(self, token: str, progress: bytes) -> None:
         with self._wake:
             if self._book.set_progress(token, progress):
-                self._beat_at_ms = min(self._beat_at_ms, self._beaten_at_ms + PROGRESS_INTERVAL_MS)
+                self._beat_at_ms = min(self._beat_at_ms, self._last_beat_at_ms + PROGRESS_INTERVAL_MS)
                 self._wake.notify()
 
     def _run(self) -> None:
@@ -121,12 +121,12 @@ class Heartbeats:
             for first in range(0, len(beats), BATCH_ITEMS_MAX):
                 try:
                     self._beat(beats[first : first + BATCH_ITEMS_MAX])
-                except Exception:  # whatever it was, be it a log that nobody reads any more: without this thread every lease is lost
+                except Exception:  # Even logging can fail, and without this thread every lease would be lost.
                     self._on_missed()
         finished(self._transport.close())
 
     def _wait_beats(self) -> list[tuple[str, bytes | None]] | None:
-        """What to say when the next heartbeat is due; None when the thread is to end. Reports leases that run out."""
+        """Wait until heartbeats are due and return them, or return None after `stop`. Report the leases that expire meanwhile."""
         while True:
             with self._wake:
                 if self._stopped:
@@ -135,7 +135,7 @@ class Heartbeats:
                 expired = self._book.take_expired(now_ms)
                 if not expired:
                     if len(self._book) and self._beat_at_ms <= now_ms:
-                        self._beaten_at_ms, self._beat_at_ms = now_ms, now_ms + self._interval_ms
+                        self._last_beat_at_ms, self._beat_at_ms = now_ms, now_ms + self._interval_ms
                         return self._book.beats()
                     wait_s = self._wait_s(now_ms)
                     self._wakes_at_ms = math.inf if wait_s is None else now_ms + wait_s * 1000
@@ -151,12 +151,12 @@ class Heartbeats:
         sent_at_ms = mono_ms()
         try:
             call = self._transport.call("POST", "/v1/attempts:heartbeat", body=_body(beats), timeout_s=self._timeout_s(sent_at_ms))
-            answer = finished(call)
-            results = msgspec.json.decode(answer.body, type=_Beats).results
+            response = finished(call)
+            results = msgspec.json.decode(response.body, type=_HeartbeatResults).results
             if len(results) != len(beats):
                 raise ValueError(f"the server returned {len(results)} results for {len(beats)} heartbeats")
         except (WheelschedError, ValueError, msgspec.DecodeError) as error:
-            if isinstance(error, WheelschedError) and error.status in _NEWS_REFUSED:
+            if isinstance(error, WheelschedError) and error.status in _PROGRESS_REJECTED:
                 self._drop_progress(token for token, _progress in beats)
             self._on_missed()
             log.warning("heartbeat_failed", leases=len(beats), error=str(error) or type(error).__name__)
@@ -164,31 +164,32 @@ class Heartbeats:
         self.sent += 1
         missed = False
         for (token, progress), result in zip(beats, results, strict=True):
-            if result.status == 200:
+            state = judge_item(result.status)
+            if state is LeaseState.RENEWED:
                 self._on_extended(token, sent_at_ms, progress, result)
-            elif result.status in (404, 409):  # the job is gone, or another's
+            elif state is LeaseState.LOST:
                 self._on_stale(token)
-            else:  # 503, 504: the lease is as it was
+            else:
                 missed = True
-                if result.status in _NEWS_REFUSED:
+                if result.status in _PROGRESS_REJECTED:
                     self._drop_progress((token,))
         if any(result.status in _LEADER_NOT_REACHED for result in results):
-            self._transport.leave(answer.url)
+            self._transport.leave(response.url)
         if missed:
             self._on_missed()
 
-    def _on_extended(self, token: str, sent_at_ms: int, progress: bytes | None, result: _Beat) -> None:
+    def _on_extended(self, token: str, sent_at_ms: int, progress: bytes | None, result: _HeartbeatResult) -> None:
         with self._wake:
-            news = self._book.on_extended(token, sent_at_ms=sent_at_ms, progress=progress, cancel_requested=result.cancel_requested)
-            is_first = self._book.take_confirmation(token)
-        if news:
+            is_first = self._book.is_new(token)
+            is_cancelled = self._book.on_extended(token, sent_at_ms=sent_at_ms, progress=progress, cancel_requested=result.cancel_requested)
+        if is_cancelled:
             self._owner.on_cancel_requested(token)
         if is_first:
             self._owner.on_lease_confirmed(token)
 
     def _on_stale(self, token: str) -> None:
         with self._wake:
-            was_held = self._book.on_stale(token)
+            was_held = self._book.remove(token)
         if was_held:
             self._owner.on_lease_lost(token, "stale")
 
@@ -197,14 +198,14 @@ class Heartbeats:
             self._book.drop_progress(tokens)
 
     def _on_missed(self) -> None:
-        """Ask again soon: what a lease has left is often less than the interval, and always more than a node needs to come back."""
+        """Retry soon, because a lease may have less than an interval left."""
         self.missed += 1
         with self._wake:
-            again_ms = max(PROGRESS_INTERVAL_MS, self._interval_ms // REPETITIONS)
-            self._beat_at_ms = min(self._beat_at_ms, mono_ms() + again_ms)
+            retry_ms = max(PROGRESS_INTERVAL_MS, self._interval_ms // _RETRIES_PER_INTERVAL)
+            self._beat_at_ms = min(self._beat_at_ms, mono_ms() + retry_ms)
 
     def _timeout_s(self, now_ms: int) -> float:
-        """For each of two tries. The next heartbeat has to find its turn, and a lease that runs out meanwhile has to be noticed."""
+        """Return the timeout for each of two tries, so that both end before the next heartbeat and the next expiry."""
         with self._wake:
             expiry_ms = self._book.next_expiry_ms()
         bound_ms = self._interval_ms if expiry_ms is None else min(self._interval_ms, expiry_ms - now_ms)

@@ -17,10 +17,12 @@ from wheelsched.api.codec.job_history import archive_line
 from wheelsched.client import AsyncClient, ClaimedJob, Completion
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import format_instant as instant_of
-from wheelsched.core.errors import PayloadTooLarge, StaleLease
+from wheelsched.core.errors import WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_S_MAX
 from wheelsched.core.settings import Settings
+from wheelsched.leasing.lease import is_lost
+from wheelsched.leasing.report import OutcomeReport, Resend, judge_report
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
 from wheelsched.store.memory import MemoryStore
@@ -31,7 +33,7 @@ from wheelsched.testing.earlier import EarlierAdvanceOptions, EarlierNodeOptions
 from wheelsched.testing.perform import Ended, run_attempt
 from wheelsched.worker import App
 from wheelsched.worker.attempt.links import ClientLink
-from wheelsched.worker.outcomes import is_failure, without_result
+from wheelsched.worker.outcomes import is_failure
 from wheelsched.worker.tasks.queue_settings import sync_settings
 from wheelsched.worker.tasks.schedules import SchedulePolicy, sync_schedules
 
@@ -306,15 +308,25 @@ async def _work_on(client: AsyncClient, app: App, claimed: ClaimedJob) -> Ended:
         if not end.uses_attempt:
             await client.release(token, delay_s=end.retry_after_s or (0.001 if end.job._signs.is_acknowledged else None))
             return replace(end, status=(await client.jobs.get(claimed.job_id)).status)
-        try:
-            done = await client.complete(token, end.outcome, error=end.error, result=end.result, retry_after_s=end.retry_after_s)
-        except PayloadTooLarge as error:
-            end = replace(end, result=None, error=without_result(token, f"the server rejected the outcome: {error.detail}").error)
-            done = await client.complete(token, end.outcome, error=end.error)
-    except StaleLease:
+        return await _report(client, token, end)
+    except WheelschedError as error:
+        if not is_lost(error):
+            raise
         # The handler moved the clock past its own timeout.
         return replace(end, status=(await client.jobs.get(claimed.job_id)).status)
-    return replace(end, status=done.status)
+
+
+async def _report(client: AsyncClient, token: str, end: Ended) -> Ended:
+    """Report an outcome as a worker does, but raise where a worker would wait for the node."""
+    report = OutcomeReport(Completion(token, end.outcome, end.error, end.result, end.retry_after_s))
+    while True:
+        sent = report.completion
+        try:
+            done = await client.complete(token, sent.outcome, error=sent.error, result=sent.result, retry_after_s=sent.retry_after_s)
+            return replace(end, result=sent.result, error=sent.error, status=done.status)
+        except WheelschedError as error:
+            if judge_report(report, error) is not Resend.NOW:
+                raise
 
 
 def settings_of(given: Mapping[str, Mapping[str, Any]] | None = None) -> Settings:

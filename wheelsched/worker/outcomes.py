@@ -6,7 +6,7 @@ import os
 import traceback
 from asyncio import CancelledError, Future
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
@@ -16,12 +16,12 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.client.values import to_plain
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
+from wheelsched.leasing.report import RESULT_REFUSED, without_result
 
 # Of the 4 KiB the server keeps of an error; the traceback gets what is left.
 _MESSAGE_LENGTH_MAX: Final = 1_000
 _TRACEBACK_FRAMES_MAX: Final = 20
 _SDK_FOLDER: Final = os.path.dirname(__file__) + os.sep
-RESULT_REFUSED: Final = "ResultRefused"
 
 
 class Retry(Exception):
@@ -214,21 +214,9 @@ def encode_result(result: Any) -> bytes:
         return encode_json(to_plain(result))  # a set as a list and nested bytes as base64, which a return annotation converts back
 
 
-def without_result(token: str, reason: str) -> Completion:
-    """Return a success whose result cannot be stored. A failure would invite a redrive, which would repeat the finished work."""
-    return Completion(token, "succeeded", error={"type": RESULT_REFUSED, "message": _clean(reason, _MESSAGE_LENGTH_MAX)})
-
-
 def lost_result_reason(error: Any) -> str | None:
     """Return why a job that succeeded with this `error` has no result, or None if the error does not say so."""
     return str(error.get("message")) if isinstance(error, Mapping) and error.get("type") == RESULT_REFUSED else None
-
-
-def reduced(completion: Completion, message: str) -> Completion:
-    """Return the same outcome without the result or error that the server rejected."""
-    if completion.outcome == "succeeded":
-        return without_result(completion.token, message)
-    return replace(completion, error={"type": "ErrorRefused", "message": message[:_MESSAGE_LENGTH_MAX]}, retry_after_s=None)
 
 
 def failed(token: str, error: BaseException) -> Completion:

@@ -1,4 +1,4 @@
-"""What a worker may believe about its leases, with the time as an argument; and the thread that asks, against a model of it."""
+"""The rules for holding a lease."""
 
 from __future__ import annotations
 
@@ -7,7 +7,62 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from wheelsched.leasing.lease import LeaseBook
+from wheelsched.client import RunningAttempt
+from wheelsched.core.errors import BY_CODE, NotFound, StaleLease, WheelschedError
+from wheelsched.leasing.lease import HeldLease, LeaseBook, LeaseState, Renewal, judge_item, judge_renewal, needs_confirmation
+
+RENEWED, FAILING, LOST = Renewal(LeaseState.RENEWED), Renewal(LeaseState.FAILING), Renewal(LeaseState.LOST)
+CANCELLED = Renewal(LeaseState.RENEWED, cancel_requested=True)
+
+
+def test_only_two_errors_end_a_lease() -> None:
+    judged = {kind: judge_renewal(kind.__new__(kind)) for kind in BY_CODE.values()}
+    assert judged == dict.fromkeys(judged, FAILING) | {StaleLease: LOST, NotFound: LOST}
+
+
+def test_a_404_from_a_proxy_does_not_end_a_lease() -> None:
+    error = WheelschedError("no such route")
+    vars(error)["status"] = 404
+    assert judge_renewal(error) == FAILING
+
+
+@pytest.mark.parametrize("expected", [RENEWED, CANCELLED])
+def test_a_success_passes_on_a_cancellation(expected: Renewal) -> None:
+    assert judge_renewal(RunningAttempt(job_id="j", cancel_requested=expected.cancel_requested)) == expected
+
+
+@pytest.mark.parametrize(("status", "expected"), [(200, RENEWED), (400, FAILING), (404, LOST), (409, LOST), (500, FAILING), (503, FAILING)])
+def test_the_status_of_a_batch_item_gives_the_state(status: int, expected: Renewal) -> None:
+    assert judge_item(status) is expected.state
+
+
+def test_a_claim_needs_confirmation_after_two_thirds_of_its_lease() -> None:
+    assert [needs_confirmation(age_ms, 300) for age_ms in (0, 200, 201, 900)] == [False, False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("heartbeats", "now_ms", "expected"),
+    [
+        ({}, 99, "is_held may_start"),
+        ({}, 100, "is_held may_start is_renewal_due"),
+        ({}, 300, "is_renewal_due"),
+        ({100: RENEWED}, 199, "is_held may_start"),
+        ({100: RENEWED}, 399, "is_held may_start is_renewal_due"),
+        ({100: RENEWED}, 400, "is_renewal_due"),
+        ({100: FAILING}, 299, "is_held may_start is_renewal_due"),
+        ({100: FAILING}, 300, "is_renewal_due has_lapsed"),
+        ({100: FAILING, 900: RENEWED}, 901, "is_held may_start"),
+        ({100: CANCELLED}, 101, "is_held"),
+        ({100: CANCELLED, 200: RENEWED}, 201, "is_held"),
+        ({100: LOST}, 101, "has_lapsed"),
+        ({100: LOST, 99: RENEWED}, 101, "has_lapsed"),
+    ],
+)
+def test_a_lease_follows_its_heartbeats(heartbeats: dict[int, Renewal], now_ms: int, expected: str) -> None:
+    lease = HeldLease("a", lease_ms=300, expires_at_ms=300)
+    for sent_at_ms, renewal in heartbeats.items():
+        lease.on_renewal(renewal, sent_at_ms)
+    assert [name for name in ("is_held", "may_start", "is_renewal_due", "has_lapsed") if getattr(lease, name)(now_ms)] == expected.split()
 
 
 def book_of(*tokens: str) -> LeaseBook:
@@ -46,22 +101,22 @@ def test_progress_is_sent_until_it_has_arrived_and_the_last_counts() -> None:
     assert not book.set_progress("gone", b"1")
 
 
-def test_a_cancel_request_is_news_once() -> None:
+def test_a_cancel_request_is_reported_once() -> None:
     book = book_of("a")
     assert book.on_extended("a", sent_at_ms=1, progress=None, cancel_requested=True)
     assert not book.on_extended("a", sent_at_ms=2, progress=None, cancel_requested=True)
 
 
-def test_what_is_no_longer_held_is_lost_once() -> None:
+def test_a_lease_is_lost_only_once() -> None:
     book = book_of("a")
-    assert book.on_stale("a")
-    assert not book.on_stale("a")
+    assert book.remove("a")
+    assert not book.remove("a")
     assert book.take_expired(10**9) == []
     book.remove("a")
 
 
 class LeaseMachine(RuleBasedStateMachine):
-    """Against {token: end}, the obvious."""
+    """Compares the book with a dictionary of each token's expiry."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -91,7 +146,6 @@ class LeaseMachine(RuleBasedStateMachine):
 
     @invariant()
     def agrees(self) -> None:
-        self.book.check()
         assert sorted(token for token, _ in self.book.beats()) == sorted(self.model)
         assert all(self.book.is_held(token, self.now_ms) for token in self.model)
         assert self.book.next_expiry_ms() == min(self.model.values(), default=None)

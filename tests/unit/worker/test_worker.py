@@ -23,9 +23,9 @@ from tests.support.fake_server import FakeServer, Fault
 from wheelsched.client import Backoff, Completed, Completion
 from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.limits import ERROR_BYTES_MAX
+from wheelsched.leasing.reporter import Reporter
 from wheelsched.worker import App, Fatal, Job, Retry, Snooze, load_app
 from wheelsched.worker.outcomes import describe
-from wheelsched.leasing.reporter import Reporter
 from wheelsched.worker.running import runner as runner_module
 from wheelsched.worker.running.attempts import Attempts
 from wheelsched.worker.running.claims import ClaimLoops

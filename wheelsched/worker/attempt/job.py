@@ -23,6 +23,7 @@ from wheelsched.client import Children, ClaimedJob, DataInterval
 from wheelsched.client.encoding import encode_json
 from wheelsched.core.limits import PAGE_MAX, PROGRESS_BYTES_MAX
 from wheelsched.core.schemas.enums import LogLevelName
+from wheelsched.leasing.clock import mono_ms as mono_ms
 from wheelsched.worker.attempt.checkpoints import Checkpoints
 from wheelsched.worker.host.waits import PROGRAMS
 from wheelsched.worker.outcomes import SoftTimeout, Stopped
@@ -48,14 +49,6 @@ _OWNABLE: Final = (asyncio.Future, concurrent.futures.Future, threading.Thread, 
 _OWNING: Final = threading.Lock()
 _CREATING_CHECKPOINTS: Final = threading.Lock()
 _LOG_LEVELS: Final = get_args(LogLevelName)
-
-# Counts suspend, where the system can say so: a lease does not wait for a laptop lid.
-_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
-
-def mono_ms() -> int:
-    """Milliseconds since an arbitrary start; the same for all processes of a machine."""
-    return time.clock_gettime_ns(_CLOCK) // 1_000_000
 
 
 class Link(Protocol):

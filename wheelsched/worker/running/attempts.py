@@ -23,6 +23,9 @@ from wheelsched.client.access import Access
 from wheelsched.client.blobs import holding
 from wheelsched.client.durations import seconds
 from wheelsched.core.errors import StaleLease, WheelschedError
+from wheelsched.leasing.heartbeats import Heartbeats
+from wheelsched.leasing.lease import needs_confirmation
+from wheelsched.leasing.reporter import Answer, Reporter
 from wheelsched.worker.attempt import logs
 from wheelsched.worker.attempt.failures import FailureLog
 from wheelsched.worker.attempt.job import Job, Signs, mono_ms
@@ -30,9 +33,7 @@ from wheelsched.worker.attempt.links import LOG_INTERVAL_S, ClientLink
 from wheelsched.worker.attempt.retry_rules import for_unsaved_step, without_repeating
 from wheelsched.worker.execution.handlers import Running, Starter
 from wheelsched.worker.execution.leftovers import Leftovers
-from wheelsched.leasing.heartbeats import Heartbeats
 from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, end_of, is_failure, timed_out
-from wheelsched.leasing.reporter import Answer, Reporter
 from wheelsched.worker.running.lanes import Lane
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.tasks.task import SERVER_TIMEOUT_S, Kind, Task
@@ -171,15 +172,14 @@ class Attempts:
             if task.soft_timeout_s is not None:
                 signs.soft_deadline_ms = now_ms + round(task.soft_timeout_s * 1000)
             attempts[claimed.lease_token] = _Attempt(claimed, task, lane, timeout_s, signs, context)
-        if now_ms - asked_at_ms > 2 * self._lease_ms // 3:
-            # The lease may be over already, and the job may be running elsewhere.
+        if needs_confirmation(now_ms - asked_at_ms, self._lease_ms):
             for attempt in attempts.values():
                 attempt.confirmed = asyncio.Event()
         self._by_token.update(attempts)
         # The lease counts from some instant between request and response. If the response took long to arrive, nobody knows how much is
         # gone, so the first heartbeat goes out at once and says whether the lease is still ours.
         expires_at_ms = min(now_ms, asked_at_ms + self._wait_ms) + self._lease_ms
-        self.heartbeats.add(attempts, expires_at_ms=expires_at_ms, soon=now_ms - asked_at_ms > self._lease_ms // 3)
+        self.heartbeats.add(attempts, expires_at_ms=expires_at_ms, claim_age_ms=now_ms - asked_at_ms)
         lane.running += len(attempts)
         self.running_count += len(attempts)
         self.idle.clear()
