@@ -59,6 +59,7 @@ from wheelsched.model.states import LANES, Status, TimingLane
 from wheelsched.model.tenants import SYSTEM, tenant_key
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
+from wheelsched.runtime.wakeup import InterruptibleSleep
 from wheelsched.scheduler.bulk_job_changes import Tracker
 from wheelsched.scheduler.callbacks.callback_queue import CallbackJobDispatcher
 from wheelsched.scheduler.claims import claim_on_fire
@@ -68,6 +69,7 @@ from wheelsched.scheduler.firing.fire_loop import FireLoop
 from wheelsched.scheduler.firing.timer_loader import TimerLoader
 from wheelsched.scheduler.job_changes import Ready
 from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget
+from wheelsched.scheduler.limits.restore_hold import RestoreHold
 from wheelsched.scheduler.log_entry_budget import LogEntryWorkBudget
 from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
 from wheelsched.scheduler.parking.job_key_concurrency import JobKeyBacklogParker, JobKeyIndexReader
@@ -148,21 +150,28 @@ class Dispatcher:
         self._clock = clock
         self._metrics = metrics
         self._group_count = group_count
-        # A cluster can be restored on hold. Until it is released, no job fires, is claimed, expires or is purged; everything else works.
-        self.on_hold = False
+        hold = self._hold = RestoreHold()
+        fire_wakeup = InterruptibleSleep(clock)
         self.led: list[int] = []  # the led groups, ascending; the components share this list, so change it in place
         self._led_terms: dict[int, int] = {}  # the Raft term of each group in `led`
-        self.queues = QueueRegistry(clock, settings.ready_queue_max, self._last_start_ms, lambda tenant: self.callbacks.wants(tenant))
+        self.queues = QueueRegistry(clock, settings.ready_queue_max, self._last_start_ms, lambda tenant: self.callbacks.wants(tenant), hold)
         self.timers = Timers(group_count, clock.wall_ms(), settings.occurrence_lead_s)
         self.entry_budget = LogEntryWorkBudget(store, replicas.job_cache, self.timers.flows)
         self._suspended: LeaseDeadlineStash[Lease] = LeaseDeadlineStash(clock, replicas.term_of, group_count)
         self.beat = NodeBeat(clock, 0 if isinstance(clock, VirtualClock) else settings.beat_ms)
         self.budget = FlexibleBudget(
-            clock, weight_of, lambda: self.firing.wakeup.wake(), lambda: self.claims.announce_burst(), self.beat.usual_precise_count
+            clock, weight_of, fire_wakeup.wake, lambda: self.claims.announce_burst(), self.beat.usual_precise_count
         )
         self.expiries = ExpiryQueue(replicas, group_count)
         self.leases = LeaseTracker(
-            clock, rng, self.expiries, self.budget, self._suspended, is_lapsed=self._is_lapsed, is_virtual=isinstance(clock, VirtualClock)
+            clock,
+            rng,
+            self.expiries,
+            self.budget,
+            self._suspended,
+            hold=hold,
+            is_lapsed=self._is_lapsed,
+            is_virtual=isinstance(clock, VirtualClock),
         )
         replicas.watch_grace(self._on_grace)
         self.key_rates = JobKeyRateTimers(clock, self._unpark)
@@ -191,7 +200,7 @@ class Dispatcher:
             watermark_ms=replicas.watermark_ms,
             on_ready=self._ready,
             on_rebuilt=self._on_rebuilt,
-            on_timers=lambda: self.firing.wakeup.wake(),
+            on_timers=fire_wakeup.wake,
             on_callback=self.callbacks.any_seen.set,
             on_lease=self._on_lease_loaded,
             parks=partial(self._large_keys.parks, is_loading=True),
@@ -205,6 +214,7 @@ class Dispatcher:
             clock,
             self.timers,
             self.timetable,
+            hold=hold,
             group_of_schedule=self.group_of_schedule,
             is_automatic=not isinstance(clock, VirtualClock),
         )
@@ -212,6 +222,8 @@ class Dispatcher:
             clock,
             self.timers,
             replicas,
+            hold=hold,
+            wakeup=fire_wakeup,
             on_swept=self._on_swept,
             on_ready=self._on_fired,
             on_step_back=self._reload,
@@ -222,7 +234,7 @@ class Dispatcher:
             has_start_deadline_before=self.leases.has_start_deadline_before,
         )
         self.ahead = EarlyOccurrenceJobCreator(
-            replicas, clock, self.timers.upcoming, self.timetable, is_automatic=not isinstance(clock, VirtualClock)
+            replicas, clock, self.timers.upcoming, self.timetable, hold=hold, is_automatic=not isinstance(clock, VirtualClock)
         )
         self.audit = MemoryConsistencyCheck(
             store,
@@ -347,17 +359,20 @@ class Dispatcher:
             tenant, name = key[3:].split(b"\0")
             self._set_settings(self.queues.ensure(tenant.decode(), name.decode()), decode_queue(row))
 
-    def _refresh_hold(self) -> None:
-        """Read whether the cluster is on hold, and pause or resume the components if that has changed.
+    @property
+    def on_hold(self) -> bool:
+        return self._hold.is_on
 
-        A cluster can be restored from a backup *on hold*. Until it is released, no job fires, is claimed, expires or is purged.
-        """
+    @on_hold.setter
+    def on_hold(self, is_on: bool) -> None:
+        self._hold.is_on = is_on
+
+    def _refresh_hold(self) -> None:
+        """Read whether the cluster is on hold, and pause or resume the components if that has changed."""
         was_on_hold, self.on_hold = self.on_hold, self._store.get(keys.META, keys.HOLD_KEY) is not None
         if was_on_hold == self.on_hold:
             return
         self._replicas.fires_along = not self.on_hold
-        for part in (self.firing, self.occurrences, self.ahead, self.leases, self.purger):
-            part.on_hold = self.on_hold
         if self.on_hold:
             self.claims.close()
             for group in self.led:

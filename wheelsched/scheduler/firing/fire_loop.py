@@ -21,6 +21,7 @@ from wheelsched.runtime.pacer import Share
 from wheelsched.runtime.precise_timer import alarm
 from wheelsched.runtime.wakeup import InterruptibleSleep
 from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget
+from wheelsched.scheduler.limits.restore_hold import RestoreHold
 from wheelsched.scheduler.schedules.occurrences import OUTAGE_MS, OccurrenceLoop
 from wheelsched.scheduler.timers.beat import NodeBeat
 from wheelsched.scheduler.timers.wheels import DueTimers, OverflowTimerRecord, Timers
@@ -49,6 +50,7 @@ class FireLoop:
     Most jobs fire when the watermark passes them. A *held* job fires only if a `Fire` command lists its id.
 
     Args:
+        wakeup: The sleep between two sweeps, which other components interrupt.
         on_swept: Called with the due timers just before their `Fire` is proposed.
         on_ready: Called with (group, lane, packed records) of jobs that have become QUEUED.
         on_step_back: Awaited when the wall clock was set back. It must reload the timing wheels.
@@ -66,6 +68,8 @@ class FireLoop:
         timers: Timers,
         replicas: MultiRaft,
         *,
+        hold: RestoreHold,
+        wakeup: InterruptibleSleep,
         on_swept: Callable[[Sequence[DueTimers]], None],
         on_ready: Callable[[int, int, bytes], None],
         on_step_back: Callable[[], Awaitable[None]],
@@ -94,8 +98,8 @@ class FireLoop:
         self._flows: dict[int, deque[OverflowTimerRecord]] = {}  # by group: due flows, which are fired a few at a time
         self._lock = asyncio.Lock()
         self._next_ms = 0
-        self.on_hold = False
-        self.wakeup = InterruptibleSleep(clock)
+        self._hold = hold
+        self.wakeup = wakeup
         self._inflight: InflightProposals[list[OverflowTimerRecord]] = InflightProposals(
             replicas, on_late=self.wakeup.wake
         )  # the context is the held jobs that the proposal names
@@ -158,7 +162,7 @@ class FireLoop:
 
     def lag_ms(self) -> int:
         """Return how far firing is behind the clock: the age of the oldest due timer that is still in a wheel."""
-        deadline_ms = None if self.on_hold else self._timers.next_deadline_ms(self._budget.fire_delay_ms)
+        deadline_ms = None if self._hold.is_on else self._timers.next_deadline_ms(self._budget.fire_delay_ms)
         return 0 if deadline_ms is None else max(self._clock.wall_ms() - deadline_ms, 0)
 
     @property
@@ -174,7 +178,7 @@ class FireLoop:
             self._hold_again()
             now_ms = self._clock.wall_ms()
             self.swept_at_mono_ms = self._clock.mono_ms()
-            if self.on_hold:
+            if self._hold.is_on:
                 self._swept_ms = now_ms
                 return False
             # NTP slewing never makes the clock go backwards, so if the wheel's hand is even 1 ms ahead, the clock was set back. A sweep
@@ -264,7 +268,7 @@ class FireLoop:
 
     def _next_sweep_ms(self) -> int | None:
         """Return the wall time of the next sweep, or None if no timer needs one."""
-        due_ms = None if self.on_hold else self._timers.next_deadline_ms(self._budget.fire_delay_ms)
+        due_ms = None if self._hold.is_on else self._timers.next_deadline_ms(self._budget.fire_delay_ms)
         if due_ms is None:
             return None
         sweep_ms = self._beat.sweep_time_ms(due_ms)

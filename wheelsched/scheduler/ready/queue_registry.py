@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from wheelsched.core.clock import Clock
 from wheelsched.scheduler.limits.queue_limits import LimitSharingHook, StartLimits, TenantConcurrencyLimit
+from wheelsched.scheduler.limits.restore_hold import RestoreHold
 from wheelsched.scheduler.ready.queue_stats import TenantActivityHistory
 from wheelsched.scheduler.ready.queues import QueueState
 
@@ -14,13 +15,19 @@ from wheelsched.scheduler.ready.queues import QueueState
 class QueueRegistry:
     """All queues that this node has seen, indexed by tenant and name, and by queue number.
 
-    `last_start_ms` and `wants_callbacks` are passed on to every `QueueState`.
+    `last_start_ms` and `wants_callbacks` are passed on to every `QueueState`. `hold` applies to all the queues.
     """
 
     def __init__(
-        self, clock: Clock, ready_max: int, last_start_ms: Callable[[QueueState], int], wants_callbacks: Callable[[str], bool]
+        self,
+        clock: Clock,
+        ready_max: int,
+        last_start_ms: Callable[[QueueState], int],
+        wants_callbacks: Callable[[str], bool],
+        hold: RestoreHold,
     ) -> None:
         self._clock = clock
+        self.hold = hold
         self._last_start_ms = last_start_ms
         self._ready_max = ready_max
         self._by_name: dict[tuple[str, str], QueueState] = {}

@@ -21,6 +21,7 @@ from wheelsched.model.states import Outcome, Status
 from wheelsched.runtime.pacer import pace
 from wheelsched.runtime.wakeup import InterruptibleSleep
 from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget
+from wheelsched.scheduler.limits.restore_hold import RestoreHold
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.running.expiries import ExpiryQueue
 from wheelsched.scheduler.running.lease_deadline_stash import LeaseDeadlineStash
@@ -78,6 +79,7 @@ class LeaseTracker:
         budget: FlexibleBudget,
         suspended: LeaseDeadlineStash[Lease],
         *,
+        hold: RestoreHold,
         is_lapsed: Callable[[bytes], bool] = lambda _job_id: False,
         is_virtual: bool = False,
     ) -> None:
@@ -95,7 +97,7 @@ class LeaseTracker:
         self._heap: list[tuple[int, bytes, int]] = []  # (mono ms, job id, fencing), possibly outdated
         self._unstarted: dict[bytes, tuple[int, bytes, str]] = {}  # by job id: the live entry of `_starts`
         self._starts: list[tuple[int, bytes, str]] = []  # heap of (start deadline in wall ms, job id, tenant), possibly outdated
-        self.on_hold = False
+        self._hold = hold
         self.wakeup = InterruptibleSleep(clock)
 
     def __len__(self) -> int:
@@ -289,7 +291,7 @@ class LeaseTracker:
 
     def run_once(self) -> int:
         """Queue an `ExpireAttempt` for overdue leases and start deadlines, at most `EXPIRIES_MAX` of each. Return their number."""
-        if self.on_hold:
+        if self._hold.is_on:
             return 0
         now_ms = self._clock.mono_ms()
         count = 0
@@ -326,9 +328,9 @@ class LeaseTracker:
     async def run(self) -> None:
         while True:
             planned = self._clock.mono_ms() + IDLE_MS
-            if not self.on_hold and (next_ms := self._next_ms()) is not None:
+            if not self._hold.is_on and (next_ms := self._next_ms()) is not None:
                 planned = min(planned, next_ms)
-            if not self.on_hold and (start_ms := self._next_start_ms()) is not None:
+            if not self._hold.is_on and (start_ms := self._next_start_ms()) is not None:
                 planned = min(planned, self._clock.mono_ms() + max(start_ms + 1 - self._clock.wall_ms(), 0))
             await self.wakeup.wait_until(planned)
             if self._clock.mono_ms() - planned > STALL_MS:

@@ -17,6 +17,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.engine.schedules import may_decide_ahead
 from wheelsched.model.commands import CreateOccurrenceJobEarly
 from wheelsched.runtime.pacer import pace, paced_writes
+from wheelsched.scheduler.limits.restore_hold import RestoreHold
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.schedules.occurrences import SLICE
 from wheelsched.scheduler.timers.upcoming_occurrences import OccurrenceBucketKey, UpcomingOccurrenceIndex
@@ -37,7 +38,14 @@ class EarlyOccurrenceJobCreator:
     """
 
     def __init__(
-        self, replicas: MultiRaft, clock: Clock, upcoming: UpcomingOccurrenceIndex, timetable: OccurrenceCalculator, *, is_automatic: bool
+        self,
+        replicas: MultiRaft,
+        clock: Clock,
+        upcoming: UpcomingOccurrenceIndex,
+        timetable: OccurrenceCalculator,
+        *,
+        hold: RestoreHold,
+        is_automatic: bool,
     ) -> None:
         self._replicas = replicas
         self._clock = clock
@@ -48,7 +56,7 @@ class EarlyOccurrenceJobCreator:
         self._crowded_s: set[int] = set()  # a second stays crowded while its occurrences are being decided
         self._slices: deque[OccurrenceBucketKey] = deque()  # one item for each planned slice, earliest first
         self._planned_mono_ms = 0
-        self.on_hold = False
+        self._hold = hold
 
     async def run(self) -> None:
         while self._is_automatic:
@@ -86,7 +94,7 @@ class EarlyOccurrenceJobCreator:
             if second.due_s in self._crowded_s and second.group not in self._inflight and self._is_upgraded(second.group)
             for start in range(0, count, SLICE)
         ]
-        self._slices = deque(() if self.on_hold else (second for _, _, second in sorted(turns)))
+        self._slices = deque(() if self._hold.is_on else (second for _, _, second in sorted(turns)))
 
     def _is_upgraded(self, group: int) -> bool:
         return self._replicas.group_state(group).format >= 2

@@ -28,6 +28,7 @@ from wheelsched.model.commands import AnyCommand, Cancel
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import Course, Definition, Overlap
 from wheelsched.runtime.wakeup import InterruptibleSleep
+from wheelsched.scheduler.limits.restore_hold import RestoreHold
 from wheelsched.scheduler.schedules.due_occurrences import DueOccurrences
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.timers.wheels import OverflowTimerRecord, Timers
@@ -78,6 +79,7 @@ class OccurrenceLoop:
         timers: Timers,
         timetable: OccurrenceCalculator,
         *,
+        hold: RestoreHold,
         group_of_schedule: Callable[[str, str], int],
         is_automatic: bool,
     ) -> None:
@@ -98,7 +100,7 @@ class OccurrenceLoop:
         self._wakeup = InterruptibleSleep(clock)
         self._lock = asyncio.Lock()
         self._inflight: InflightProposals[list[_DueOccurrence]] = InflightProposals(replicas, on_late=self._wakeup.wake)
-        self.on_hold = False
+        self._hold = hold
         self._began_mono_ms = 0
         self._began_ms: dict[int, int] = {}  # by group: when firing began; earlier occurrences were missed
 
@@ -110,7 +112,7 @@ class OccurrenceLoop:
         """
         self._began_ms[group] = self._clock.wall_ms()
         self._began_mono_ms = self._clock.mono_ms()
-        if not self.on_hold:
+        if not self._hold.is_on:
             self._resume_cancels(group)
 
     def _resume_cancels(self, group: int) -> None:
@@ -173,14 +175,14 @@ class OccurrenceLoop:
         while True:
             await self._wakeup.wait_until(self._clock.mono_ms() + IDLE_MS)
             if self._is_automatic:
-                while self._waits and not self.on_hold:
+                while self._waits and not self._hold.is_on:
                     if not await self._slice(SATURATED_PATIENCE_S if self._replicas.is_saturated() else PATIENCE_S):
                         break  # only groups with a proposal in flight are left; a reply wakes the loop
                     await asyncio.sleep(0)
 
     async def run_once(self) -> bool:
         """Decide whether to run or skip up to `SLICE` due occurrences. Return False if none is pending or the cluster is on hold."""
-        if not self._waits or self.on_hold:
+        if not self._waits or self._hold.is_on:
             return False
         await self._slice(None)
         return True
@@ -202,7 +204,7 @@ class OccurrenceLoop:
             began_ms = self._began_ms.get(group)
             if began_ms is None or found is None or found[0].paused or found[1].next_at_ms == -1 or found[1].next_fire_at_ms > now_ms:
                 return
-            if self.on_hold:
+            if self._hold.is_on:
                 raise Unavailable(
                     f"schedule {name} has an occurrence due and cannot be changed while the cluster is on hold; "
                     "release it with `wheelsched cluster release`",

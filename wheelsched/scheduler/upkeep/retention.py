@@ -81,7 +81,7 @@ class JobPurger:
         self._clock = clock
         self._led = led
         self._interval_ms = int(interval_s * 1000)
-        self.on_hold = False
+        self._hold = queues.hold
         self._next_ms = 0
         self._swept_ms: int | None = None  # when the previous sweep began
         self._next_scans: dict[QueueState, _NextPurgeScan] = {}
@@ -109,7 +109,7 @@ class JobPurger:
         """Purge the expired jobs of all queues if the purge interval has passed, and return how many were removed."""
         async with self._lock:
             now_ms = self._clock.wall_ms()
-            if self.on_hold or not self._is_time(now_ms):
+            if self._hold.is_on or not self._is_time(now_ms):
                 return 0
             self._next_ms = now_ms + self._interval_ms
             return await self._sweep(now_ms)
@@ -275,7 +275,7 @@ class JobPurger:
         if group in self._inflight:
             return 0
         async with paced_writes():
-            if self.on_hold:
+            if self._hold.is_on:
                 return 0
             self._inflight.propose(group, [command], None)
             await self._inflight.wait(PATIENCE_S)
