@@ -77,6 +77,18 @@ class Neighbour:
         await self._wait_none("due", from_ms=due_ms + 2_000)
         return self._elapsed(f"to expire {count:,} jobs, from when they were due")
 
+    async def open_parents(self, count: int) -> WorkTime:
+        """SIZE parents are never closed, and expire at once."""
+        expiry_ms = self._time_after_preparing(count, per_s=2_000)
+        await self._fill(count, now_ms(), lambda _: {"wait_for_children": True, "close_within_s": max((expiry_ms - now_ms()) / 1000, 1)})
+        await self._begin(expiry_ms)
+
+        async def are_dead() -> bool:
+            return bool(sum((await self._load.must("GET", "/v1/queues/q", NEIGHBOUR, None))["depth"]["DEAD"].values()) >= count)
+
+        await until(are_dead, every_s=0.25)
+        return self._elapsed(f"to expire {count:,} parents")
+
     async def lost_workers(self, count: int) -> WorkTime:
         """A fleet of workers dies, and SIZE leases expire at once."""
         await self._fill(count, now_ms())

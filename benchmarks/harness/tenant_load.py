@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 
 from benchmarks.harness.client import Claimed, Connection, decode_claims, instant, instant_ms, now_ms
 from benchmarks.harness.common import BenchmarkFailed
+from benchmarks.harness.https_hosts import DOMAIN, HttpsHosts
 from tests.harness.cluster_process import ClusterProcesses
 from wheelsched.runtime.system_calls import allow_open_files
 
@@ -42,6 +43,9 @@ class TenantLoad:
         self.started_at_ms: dict[tuple[int, str], float] = {}  # by the job's number and `fire_at`
         self._idle: list[tuple[float, Connection]] = []
         self._receivers: dict[int, asyncio.Server] = {}
+        self._urls: dict[int, str] = {}
+        self._name_server: asyncio.BaseTransport | None = None
+        self.connection_count = 0  # how many the receivers have accepted
         self._workers: list[asyncio.Task[None]] = []
 
     @property
@@ -75,7 +79,7 @@ class TenantLoad:
         if kind == FLEXIBLE:
             job["timing"] = {"class": "flexible", "window_s": 1}
         if is_callback:
-            job["target"] = {"type": "http", "url": f"http://127.0.0.1:{self._receivers[tenant].sockets[0].getsockname()[1]}/due"}
+            job["target"] = {"type": "http", "url": self._urls[tenant]}
         return job
 
     def job(self, tenant: int, kind: str, due_ms: float, *, is_callback: bool = False, queue: str = "q") -> dict[str, Any]:
@@ -120,7 +124,17 @@ class TenantLoad:
         """Start the tenant's callback host, and return its port."""
         server = await asyncio.get_running_loop().create_server(lambda: _Receiver(self, delay_s), "127.0.0.1", 0, backlog=4_096)
         self._receivers[tenant] = server
-        return int(server.sockets[0].getsockname()[1])
+        port = int(server.sockets[0].getsockname()[1])
+        self._urls[tenant] = f"http://127.0.0.1:{port}/due"
+        return port
+
+    async def add_https_receivers(self, tenants: Sequence[int], hosts: HttpsHosts, idle_s: float | None = None) -> None:
+        """Give each tenant a callback host with its own name. With `idle_s`, the hosts close connections that are idle for that long."""
+        self._name_server = await hosts.serve_names()
+        server = self._receivers[tenants[0]] = await asyncio.get_running_loop().create_server(
+            lambda: _Receiver(self, RECEIVER_DELAY_S, idle_s), "127.0.0.1", 0, backlog=4_096, ssl=hosts.tls
+        )
+        self._urls |= {tenant: f"https://t{tenant}.{DOMAIN}:{server.sockets[0].getsockname()[1]}/due" for tenant in tenants}
 
     def add_worker(self, tenant: int, queue: str = "q", *, after_s: float = 0) -> None:
         self._workers.append(asyncio.create_task(self._work(tenant, queue, after_s)))
@@ -155,18 +169,30 @@ class TenantLoad:
             connection.close()
         for receiver in self._receivers.values():
             receiver.close()
+        if self._name_server is not None:
+            self._name_server.close()
 
 
 class _Receiver(asyncio.Protocol):
     """One connection to a callback host, which responds to each request after `delay_s`."""
 
-    def __init__(self, load: TenantLoad, delay_s: float) -> None:
+    def __init__(self, load: TenantLoad, delay_s: float, idle_s: float | None = None) -> None:
         self._load, self._delay_s, self._data = load, delay_s, b""
+        self._idle_s = idle_s
+        self._idle_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
+        self._load.connection_count += 1
+        self._begin_idling()
+
+    def _begin_idling(self) -> None:
+        if self._idle_s is not None:
+            self._idle_timer = asyncio.get_running_loop().call_later(self._idle_s, self._transport.close)
 
     def data_received(self, data: bytes) -> None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         self._data += data
         if self._data.endswith(b"}") and (found := _CALLBACK.search(self._data)):
             self._data = b""
@@ -176,6 +202,7 @@ class _Receiver(asyncio.Protocol):
     def _respond(self) -> None:
         if not self._transport.is_closing():
             self._transport.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+            self._begin_idling()
 
 
 @asynccontextmanager

@@ -65,6 +65,7 @@ NEIGHBOURS: Final = (
     Case("schedules", 20_000),
     Case("hung_hosts", 200),
     Case("deadlines", 100_000),
+    Case("open_parents", 60_000),
     Case("lost_workers", 50_000),
     Case("bulk_import", 8),
     Case("big_payloads", 8),

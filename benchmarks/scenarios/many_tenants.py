@@ -1,10 +1,11 @@
 """Thousands of tenants: `python -m benchmarks.scenarios.many_tenants PART [--nodes 1 3] [--commit COMMIT] [--check]`.
 
 `burst`     1,500 precise and 18,500 flexible jobs are due in the same second. Compare their lateness and cost for 1,000 tenants with the
-            same burst for one tenant, and with the precise jobs alone.
+            same burst for one tenant, and with the precise jobs alone. The main kind is `https`, with one host name for each tenant
+            and cold connections; `callbacks` use plain HTTP. With `--beside`, compare only the main burst with another version's.
 `idle`      Compare the CPU time of idle nodes with 9,000 queues, each with a waiting worker, with that for 10 queues.
-`target`    One node's share of the target load: 3,000 tenants, 300,000 schedules, and nine callbacks for each worker's job. Once a minute,
-            20,000 of the schedules are due at once. Find the highest rate of steady creates at which precise p99 stays under a second.
+`target`    One node's share of the target load: 3,000 tenants, 300,000 schedules, and nine HTTPS callbacks for each worker's job. Once a
+            minute, 20,000 of the schedules are due at once. Find the highest rate of steady creates with precise p99 under a second.
 
 Each measurement starts new nodes. `--scale 0.1` tries a part at a tenth of its size.
 """
@@ -17,14 +18,15 @@ import math
 import random
 import sys
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from benchmarks.harness.client import instant, now_ms, run_loop, sleep_until
-from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, percentile, process_cpu_s, report
+from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, percentile, process_cpu_s, report, temporary_directory
+from benchmarks.harness.https_hosts import HttpsHosts
 from benchmarks.harness.served import built_tree, served_cluster
 from benchmarks.harness.tenant_load import FLEXIBLE, PRECISE, RECEIVER_DELAY_S, SETTINGS, TenantLoad, for_each, open_load
 from tests.harness.cluster_process import ClusterProcesses
@@ -32,6 +34,7 @@ from tests.harness.cluster_process import ClusterProcesses
 T = TypeVar("T")
 
 PARTS: Final = ("burst", "idle", "target")
+KINDS: Final = ("https", "workers", "callbacks")
 PRECISE_JOBS, BURST_JOBS = 1_500, 20_000
 TARGET_RATES: Final = (50, 100, 200, 400, 800, 1_600, 3_200)
 PERIOD_MS: Final = 60_000
@@ -45,6 +48,9 @@ class Setup:
     nodes: int
     tree: Path
     scale: float
+    hosts: HttpsHosts | None = None
+    idle_s: float | None = None
+    slack: float = 1.0
 
     def scaled(self, count: int) -> int:
         return max(round(count * self.scale), 1)
@@ -54,15 +60,24 @@ class Setup:
             async with open_load(cluster, tenant_count) as load:
                 return await measure(cluster, load)
 
-        with served_cluster(self.nodes, self.tree, balanced=False, settings=SETTINGS) as cluster:
+        prepare = (lambda _: None) if self.hosts is None else self.hosts.trust
+        with served_cluster(self.nodes, self.tree, balanced=False, settings=SETTINGS, prepare=prepare) as cluster:
             return run_loop(with_load(cluster))
 
 
-def cpu_s(cluster: ClusterProcesses) -> float:
-    """Return the CPU time of all nodes and of their executors."""
+def server_pids(cluster: ClusterProcesses) -> list[int]:
+    """Return the process ids of all nodes and of their executors."""
     nodes = [node.pid for node in cluster.nodes.values()]
     executors = [int(child) for pid in nodes for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
-    return sum(map(process_cpu_s, nodes + executors))
+    return nodes + executors
+
+
+def cpu_s(cluster: ClusterProcesses) -> float:
+    return sum(map(process_cpu_s, server_pids(cluster)))
+
+
+def total_rss_mib(cluster: ClusterProcesses) -> float:
+    return sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in server_pids(cluster)) / 256
 
 
 def largest_rss_mib(cluster: ClusterProcesses) -> float:
@@ -84,45 +99,80 @@ async def create_steadily(load: TenantLoad, rate: float, seconds: float, create:
     return sum(await asyncio.gather(*sent))
 
 
+class BurstResult(NamedTuple):
+    p99_ms: float  # of the precise jobs
+    cpu_us: float  # per job
+    rss_mib: float
+    connection_count: int
+
+
+async def measure_burst(cluster: ClusterProcesses, load: TenantLoad, *, setup: Setup, tenants: int, jobs: int, kind: str) -> BurstResult:
+    precise_count, earlier_count, is_callback = setup.scaled(PRECISE_JOBS), load.started_count, kind != "workers"
+    if kind == "https":
+        assert setup.hosts is not None
+        await load.add_https_receivers(range(tenants), setup.hosts, setup.idle_s)
+    elif is_callback and not earlier_count:
+        await for_each(range(tenants), load.add_receiver)
+    # The CPU time includes the work that the nodes do ahead.
+    quiet_ms, ahead_ms = (10_000, 10_000) if kind == "https" else (3_000, 500)
+    due_ms = (
+        math.ceil(now_ms() / 1000 + 4 + setup.slack * setup.nodes * (0.15 * jobs + tenants * (2 + jobs / 5_000)) / 1000) * 1000 + quiet_ms
+    )
+
+    async def create(batch: tuple[int, range]) -> None:
+        tenant, numbers = batch
+        items = [load.job(tenant, PRECISE if n < precise_count else FLEXIBLE, due_ms, is_callback=is_callback) for n in numbers]
+        await load.must("POST", "/v1/jobs:batch", tenant, {"jobs": items})
+
+    of_tenant = [range(tenant, jobs, tenants) for tenant in range(tenants)]
+    await for_each(
+        [(n.start, n[first : first + 500]) for n in of_tenant for first in range(0, len(n), 500)], create, 16 if tenants > 1 else 4
+    )
+    if now_ms() > due_ms - quiet_ms:
+        raise BenchmarkFailed("creating the jobs took too long; use an idle machine, or raise --slack")
+    for number in range(0 if is_callback else max(tenants, 8)):
+        load.add_worker(number % tenants, after_s=random.random() * (due_ms - now_ms() - 1_500) / 1000)
+    await sleep_until(due_ms - ahead_ms)
+    before_s = cpu_s(cluster)
+    await load.wait_started(earlier_count + jobs)
+    await asyncio.sleep(RECEIVER_DELAY_S + 0.4)  # the last completions count too
+    late_ms = load.take_lateness()[PRECISE]
+    if min(late_ms) < 0:
+        raise BenchmarkFailed(f"a job started {-min(late_ms):.1f} ms early")
+    return BurstResult(percentile(late_ms, 0.99), (cpu_s(cluster) - before_s) * 1e6 / jobs, total_rss_mib(cluster), load.connection_count)
+
+
+def burst_beside(setup: Setup, kinds: list[str], rounds: int, other: Path) -> list[Figure]:
+    """Run the burst of many tenants on this version and on the one in `other` by turns, and compare the medians."""
+    tenants, figures = setup.scaled(1_000), []
+    for kind in kinds:
+        measure = partial(measure_burst, setup=setup, tenants=tenants, jobs=setup.scaled(BURST_JOBS), kind=kind)
+        results = [replace(setup, tree=tree).run(tenants, measure) for tree in (setup.tree, other) * rounds]
+        rows = (("precise p99", "ms"), ("CPU per job", "us"), ("memory of nodes and executors", "MiB"), ("connections opened", ""))
+        for (name, unit), values in zip(rows, zip(*results, strict=True), strict=True):
+            if any(values):
+                for label, runs in ((name, values[::2]), (f"{name}, the other version", values[1::2])):
+                    figures.append(Figure(f"{kind}: {label}", median(runs), unit, note=" ".join(f"{value:.0f}" for value in runs)))
+                figures.append(Figure(f"{kind}: {name}, ratio", figures[-2].value / figures[-1].value, "x"))
+    return figures
+
+
 def burst(setup: Setup, kinds: list[str], rounds: int) -> list[Figure]:
-    precise_count, tenants = setup.scaled(PRECISE_JOBS), setup.scaled(1_000)
-
-    async def measure(cluster: ClusterProcesses, load: TenantLoad, *, tenants: int, jobs: int, is_callback: bool) -> tuple[float, float]:
-        """Return precise p99 in milliseconds, and the CPU time per job in microseconds."""
-        due_ms, earlier_count = now_ms() + 7_000 + setup.nodes * (0.15 * jobs + tenants * (2 + jobs / 5_000)), load.started_count
-        if is_callback and not earlier_count:
-            await for_each(range(tenants), load.add_receiver)
-
-        async def create(batch: tuple[int, range]) -> None:
-            tenant, numbers = batch
-            items = [load.job(tenant, PRECISE if n < precise_count else FLEXIBLE, due_ms, is_callback=is_callback) for n in numbers]
-            await load.must("POST", "/v1/jobs:batch", tenant, {"jobs": items})
-
-        of_tenant = [range(tenant, jobs, tenants) for tenant in range(tenants)]
-        await for_each([(n.start, n[first : first + 500]) for n in of_tenant for first in range(0, len(n), 500)], create, 4)
-        if now_ms() > due_ms - 3_000:
-            raise BenchmarkFailed("creating the jobs took too long; use an idle machine")
-        for number in range(0 if is_callback else max(tenants, 8)):
-            load.add_worker(number % tenants, after_s=random.random() * (due_ms - now_ms() - 1_500) / 1000)
-        await sleep_until(due_ms - 300)
-        before_s = cpu_s(cluster)
-        await load.wait_started(earlier_count + jobs)
-        await asyncio.sleep(RECEIVER_DELAY_S + 0.4)  # the last completions count too
-        return percentile(load.take_lateness()[PRECISE], 0.99), (cpu_s(cluster) - before_s) * 1e6 / jobs
+    precise_count, tenants, measure = setup.scaled(PRECISE_JOBS), setup.scaled(1_000), partial(measure_burst, setup=setup)
 
     async def measure_known_host(cluster: ClusterProcesses, load: TenantLoad) -> float:
         """Return precise p99 of one tenant's callbacks to a host that has already handled as many."""
-        await measure(cluster, load, tenants=1, jobs=precise_count, is_callback=True)
-        return (await measure(cluster, load, tenants=1, jobs=setup.scaled(BURST_JOBS), is_callback=True))[0]
+        await measure(cluster, load, tenants=1, jobs=precise_count, kind="callbacks")
+        return (await measure(cluster, load, tenants=1, jobs=setup.scaled(BURST_JOBS), kind="callbacks")).p99_ms
 
     figures, cpu_of_one = [], {}
     for kind in kinds:
-        *taken, (one_ms, cpu_of_one[kind]) = (
-            setup.run(count, partial(measure, tenants=count, jobs=jobs, is_callback=kind == "callbacks"))
+        *taken, (one_ms, cpu_of_one[kind], _, _) = (
+            setup.run(count, partial(measure, tenants=count, jobs=jobs, kind=kind))
             for count, jobs in (*((tenants, precise_count), (tenants, setup.scaled(BURST_JOBS))) * rounds, (1, setup.scaled(BURST_JOBS)))
         )
-        alone, many = [p99_ms for p99_ms, _ in taken[::2]], [p99_ms for p99_ms, _ in taken[1::2]]
-        alone_ms, many_ms, many_us = median(alone), median(many), median(cpu_us for _, cpu_us in taken[1::2])
+        alone, many = [result.p99_ms for result in taken[::2]], [result.p99_ms for result in taken[1::2]]
+        alone_ms, many_ms, many_us = median(alone), median(many), median(result.cpu_us for result in taken[1::2])
         figures += [
             Figure(f"{kind}: precise p99, one tenant", one_ms, "ms"),
             Figure(f"{kind}: precise p99, {tenants:,} tenants", many_ms, "ms", note=" ".join(f"{ms:.0f}" for ms in many)),
@@ -134,7 +184,7 @@ def burst(setup: Setup, kinds: list[str], rounds: int) -> list[Figure]:
         ]
     if "callbacks" in kinds:
         figures.append(Figure("callbacks: precise p99, one tenant with a known host", setup.run(1, measure_known_host), "ms"))
-    if len(cpu_of_one) == 2:
+    if {"callbacks", "workers"} <= cpu_of_one.keys():
         ratio = cpu_of_one["callbacks"] / cpu_of_one["workers"]
         figures.append(Figure("CPU per callback, to that per worker's job", ratio, "x", 3 if setup.nodes == 1 else None))
     return figures
@@ -177,7 +227,8 @@ def target(setup: Setup, rates: list[int]) -> list[Figure]:
         return tenant % 10 > 0
 
     async def measure(cluster: ClusterProcesses, load: TenantLoad) -> list[Figure]:
-        await for_each(filter(is_callback, range(tenants)), load.add_receiver)
+        assert setup.hosts is not None
+        await load.add_https_receivers([*filter(is_callback, range(tenants))], setup.hosts, setup.idle_s)
 
         async def add_schedules(numbers: range, timing: Callable[[int], dict[str, object]]) -> None:
             async def add(tenant: int) -> None:
@@ -217,28 +268,42 @@ def target(setup: Setup, rates: list[int]) -> list[Figure]:
                 break
             best = rate
         highest = Figure("highest rate with precise p99 under a second", best, "creates/s")
-        return [*figures, highest, Figure("memory of the largest node", largest_rss_mib(cluster), "MiB")]
+        total = Figure("memory of nodes and executors", total_rss_mib(cluster), "MiB")
+        return [*figures, highest, total, Figure("memory of the largest node", largest_rss_mib(cluster), "MiB")]
 
     later_ms = now_ms() + 7_200_000
     return setup.run(tenants, measure)
+
+
+def tree_of(version: str) -> Path:
+    """Return the source tree of a commit, or the folder itself if `version` is the path of a built checkout."""
+    return Path(version).resolve() if Path(version, "wheelsched").is_dir() else built_tree(version)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=PARTS)
     parser.add_argument("--nodes", type=int, nargs="+", default=[1], help="the sizes of cluster to measure")
-    parser.add_argument("--kinds", nargs="+", choices=("workers", "callbacks"), default=["workers", "callbacks"], help="for burst")
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS, help="for burst")
     parser.add_argument("--rounds", type=int, default=3, help="for burst: report the median of this many runs with many tenants")
     parser.add_argument("--rates", type=int, nargs="+", default=TARGET_RATES, help="for target: the creates a second to try, a minute each")
-    parser.add_argument("--commit", help="run the nodes of this commit instead of the working tree")
+    parser.add_argument("--commit", help="run the nodes of this commit or built checkout instead of the working tree")
+    parser.add_argument("--beside", metavar="COMMIT", help="for burst: compare with this commit or built checkout")
+    parser.add_argument("--idle-s", type=float, help="HTTPS receivers close a connection that has been idle for this long")
+    parser.add_argument("--slack", type=float, default=1.0, help="for burst: multiply the time allowed for creating the jobs")
     parser.add_argument("--scale", type=float, default=1.0, help="multiply the numbers of tenants, queues, schedules and jobs")
     parser.add_argument("--check", action="store_true", help="exit with 1 if a goal is missed")
     arguments = parser.parse_args()
-    tree = built_tree(arguments.commit) if arguments.commit else ROOT
+    tree = tree_of(arguments.commit) if arguments.commit else ROOT
     bursts = partial(burst, kinds=arguments.kinds, rounds=arguments.rounds)
+    if arguments.beside:
+        bursts = partial(burst_beside, kinds=arguments.kinds, rounds=arguments.rounds, other=tree_of(arguments.beside))
     part = {"burst": bursts, "idle": idle, "target": partial(target, rates=arguments.rates)}[arguments.part]
-    setups = [Setup(nodes, tree, arguments.scale) for nodes in arguments.nodes]
-    return max(report(f"{arguments.part}, {setup.nodes} node(s)", part(setup), check=arguments.check) for setup in setups)
+    needs_hosts = arguments.part == "target" or (arguments.part == "burst" and "https" in arguments.kinds)
+    with temporary_directory() as folder:
+        hosts = HttpsHosts(folder) if needs_hosts else None
+        setups = [Setup(nodes, tree, arguments.scale, hosts, arguments.idle_s, arguments.slack) for nodes in arguments.nodes]
+        return max(report(f"{arguments.part}, {setup.nodes} node(s)", part(setup), check=arguments.check) for setup in setups)
 
 
 if __name__ == "__main__":

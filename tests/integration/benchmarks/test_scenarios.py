@@ -124,11 +124,12 @@ RUNS = [
     Run(
         "many_tenants burst --scale 0.01 --rounds 1",
         measured(
-            *(f"{kind}: {row}, 10 tenants" for kind in ("workers", "callbacks") for row in ("precise p99", "CPU per job")),
+            *(f"{kind}: {row}, 10 tenants" for kind in ("https", "workers", "callbacks") for row in ("precise p99", "CPU per job")),
             "callbacks: precise p99, one tenant with a known host",
         ),
         soak=True,
     ),
+    Run("many_tenants burst --scale 0.01 --rounds 1 --kinds https --beside .", measured("https: precise p99, ratio"), soak=True),
     Run("many_tenants idle --scale 0.01", measured("idle CPU of a node, 90 queues", "memory, 90 queues"), soak=True),
     Run(
         "many_tenants target --scale 0.01 --rates 10",
