@@ -17,6 +17,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 Addresses = tuple[tuple[int, str], ...]  # family and numeric address, in the order to try them
@@ -46,6 +47,7 @@ class DnsResolver:
         self._threads = threads
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix="names")
         self._running: dict[str, int] = {}
+        self._free_count = threads
         # The names waiting for a thread, by tenant. Tenants are served round-robin, and a name is queued only once.
         self._queues: OrderedDict[str, deque[str]] = OrderedDict()
         self._asked: dict[tuple[str, str], asyncio.Future[Addresses]] = {}
@@ -74,12 +76,18 @@ class DnsResolver:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _begin(self) -> None:
-        """Start one queued lookup for each tenant that is below its share of threads."""
-        for tenant in [*self._queues]:
+        """Start one queued lookup for each tenant that is below its share of threads.
+
+        Each tenant that is visited has a thread or gets one, so this visits no more tenants than there are threads.
+        """
+        for tenant in [*islice(self._queues, len(self._running) + self._free_count)] if self._free_count else ():
+            if not self._free_count:
+                return
             running = self._running.get(tenant, 0)
             line = self._queues[tenant]
-            if running * (1 if (tenant, line[0]) in self._known else 2) >= self._threads - sum(self._running.values()):
+            if running * (1 if (tenant, line[0]) in self._known else 2) >= self._free_count:
                 continue
+            self._free_count -= 1
             self._running[tenant] = running + 1
             host = line.popleft()
             if line:
@@ -91,6 +99,7 @@ class DnsResolver:
 
     def _on_found(self, key: tuple[str, str], future: asyncio.Future[Any]) -> None:
         tenant = key[0]
+        self._free_count += 1
         self._running[tenant] -= 1
         if not self._running[tenant]:
             del self._running[tenant]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import ssl
 import time
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
@@ -18,6 +19,7 @@ from typing import Final
 import structlog
 
 from wheelsched.core.limits import NAME_PATTERN
+from wheelsched.core.text_files import STRAY_BYTE, TextFileReadError, decode
 
 log = structlog.get_logger("wheelsched.executor")
 
@@ -150,8 +152,11 @@ def _context(folder: Path, client: bytes | None, authority: bytes | None) -> ssl
 def _value(path: Path) -> str | None:
     """Return a secret file's contents, or None if it is unreadable or not a valid header value."""
     try:
-        text = (_content(path, VALUE_BYTES_MAX + 3) or b"").decode()
-    except (OSError, UnicodeDecodeError):
+        # UTF-32 takes four bytes for a character. This reads enough to tell that a value is too long in any encoding.
+        text = decode(data := _content(path, 4 * (VALUE_BYTES_MAX + 4)) or b"")
+    except (OSError, TextFileReadError):
+        return None
+    if STRAY_BYTE.search(text) or (b"\0" in data and not data.startswith((BOM_UTF16_LE, BOM_UTF16_BE))):  # never guess an encoding
         return None
     text = text.removesuffix("\n").removesuffix("\r")
     return text if len(text.encode()) <= VALUE_BYTES_MAX and not any(letter < " " or letter == "\x7f" for letter in text) else None

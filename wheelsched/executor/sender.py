@@ -292,7 +292,7 @@ class CallbackSender:
         `host` supplies the values of secret headers. It is None if the connection is not encrypted, and a secret header then raises
         `CallbackSecretError`.
         """
-        headers = CIMultiDict({"User-Agent": self._agent})
+        headers = CIMultiDict({"User-Agent": self._agent, "Accept-Encoding": "identity"})  # responses are never decompressed
         if job.target.method not in METHODS_WITHOUT_BODY:
             headers["Content-Type"] = _default_content_type(job)
         for name, value in job.target.headers.items():

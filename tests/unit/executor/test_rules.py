@@ -7,12 +7,15 @@ import json
 import threading
 from collections.abc import AsyncIterator
 from ipaddress import IPv4Address, ip_address, ip_network
+from pathlib import Path
 
 import pytest
 
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
+from wheelsched.core.tokens import secret_of, tokens_of
 from wheelsched.executor.address_policy import may_be_called, networks
 from wheelsched.executor.dns import Addresses, DnsResolver
+from wheelsched.executor.host_secrets import VALUE_BYTES_MAX, CallbackHostSecretCache
 from wheelsched.executor.outcomes import KEPT_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, end_of, retry_after
 
 REFUSED_V4 = [
@@ -237,3 +240,30 @@ async def test_one_lookup_answers_all_who_ask_and_for_a_while(hanging: HangingNa
     other = asyncio.ensure_future(hanging.names.addresses("b", "shop"))
     hanging.gates[await hanging.begun.get()].set()
     await other
+
+
+async def test_a_lookup_costs_the_same_however_many_tenants_are_waiting() -> None:
+    class Tenant(str):
+        __slots__ = ()
+        visit_count = 0
+
+        def __hash__(self) -> int:
+            Tenant.visit_count += 1
+            return super().__hash__()
+
+    names = DnsResolver(lambda _: ((2, "127.0.0.1"),), threads=4)
+    await asyncio.gather(*(names.addresses(Tenant(number), "a.example") for number in range(300)))
+    names.close()
+    assert Tenant.visit_count < 300 * 50
+
+
+@pytest.mark.parametrize("line_end", ["", "\n", "\r\n"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_secret_has_the_same_value_however_an_editor_saved_it(tmp_path: Path, encoding: str, line_end: str) -> None:
+    values = {"short": "x" * 32, "longest": "x" * VALUE_BYTES_MAX}
+    (folder := tmp_path / "tenant" / "a.example").mkdir(parents=True)
+    for name, value in (values | {"too-long": "x" * (VALUE_BYTES_MAX + 1)}).items():
+        (folder / name).write_bytes((value + line_end).encode(encoding))
+    assert CallbackHostSecretCache(str(tmp_path)).get("tenant", "a.example").values == values
+    content = (folder / "short").read_bytes()
+    assert tokens_of(content) == (secret_of(content).decode(),) == (values["short"],)

@@ -355,7 +355,7 @@ async def test_a_compressed_body_stays_as_it_is(caller: CallbackSender) -> None:
     async with Receiver([answer(200, gzip.compress(bytes(10**6)), Content_Encoding="gzip")]) as receiver:
         came = await caller.call(a_callback(receiver.url))
     assert isinstance(came, CallbackHttpResponse) and gzip.decompress(came.body) == bytes(10**6)
-    assert "Accept-Encoding" not in receiver.received[0].headers
+    assert receiver.received[0].headers["Accept-Encoding"] == "identity"
 
 
 async def test_http_1_0_and_a_body_until_the_end_of_the_connection_are_good(caller: CallbackSender) -> None:
@@ -900,3 +900,17 @@ async def test_no_call_is_made_with_an_aiohttp_that_lacks_a_private_name(monkeyp
     monkeypatch.delattr(name)
     with pytest.raises(RuntimeError, match=f"has changed {name.rpartition('.')[2]};"):
         await a_caller().__aenter__()
+
+
+async def test_a_job_may_ask_for_a_content_coding(caller: CallbackSender) -> None:
+    async with Receiver() as receiver:
+        await caller.call(a_callback(receiver.url, headers={"accept-encoding": "gzip"}))
+    assert [value for name, value in receiver.received[0].headers.items() if name.lower() == "accept-encoding"] == ["gzip"]
+
+
+@pytest.mark.slow
+async def test_certificates_and_keys_may_have_a_byte_order_mark_and_crlf(tmp_path: Path, folder: Path, certificates: Path) -> None:
+    for name, parts in {"ca.pem": ["ca.pem"], "client.pem": ["client.pem", "client.key"]}.items():
+        (folder / name).write_text("".join((certificates / part).read_text() for part in parts), "utf-8-sig", newline="\r\n")
+    async with a_caller(hosts=CallbackHostSecretCache(str(tmp_path))) as caller, Receiver(tls=tls_of(certificates, asks=True)) as receiver:
+        assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded"
