@@ -20,7 +20,7 @@ from wheelsched.core.ids import PARTITION_COUNT, group_of, schedule_partition
 from wheelsched.core.settings import SchedulerSettings
 from wheelsched.cron import ZoneData
 from wheelsched.model import keys
-from wheelsched.model.commands import AnyCommand
+from wheelsched.model.commands import AnyCommand, Fire
 from wheelsched.model.effects import (
     Effect,
     JobsChanged,
@@ -228,6 +228,7 @@ class Dispatcher:
             on_ready=self._on_fired,
             on_step_back=self._reload,
             on_named=self._hold_again,
+            on_paced=self._fire_paced,
             occurrences=self.occurrences,
             budget=self.budget,
             beat=self.beat,
@@ -541,6 +542,10 @@ class Dispatcher:
 
     def _on_fired(self, group: int, lane: int, records: bytes) -> None:
         self._ready(group, lane, records, is_fired=True)
+
+    def _fire_paced(self, group: int, details: OverflowTimerRecord) -> None:
+        command = Fire(0, [(details.job_id, details.version)])
+        self.expiries.add_command(group, details.queue.tenant, command, 1 + details.width, partial(self._hold_again, group, [details]))
 
     def _hold_again(self, group: int, named: Sequence[OverflowTimerRecord]) -> None:
         """Set new timers for the jobs that a `Fire` command was meant to fire by id but did not, so that a later `Fire` tries again.

@@ -6,10 +6,13 @@ import pytest
 
 from tests.harness.calling import OK, open_calling
 from tests.harness.cluster import open_test_cluster
+from tests.harness.http import call
 from tests.harness.node import open_test_node
+from tests.harness.socket_cluster import cluster_of, in_memory
 from wheelsched.api.context.fair_queue import FairRequestQueue
 from wheelsched.client import NewJob
-from wheelsched.model.commands import ExpireAttempt
+from wheelsched.core.ids import format_job_id
+from wheelsched.model.commands import ExpireAttempt, Fire
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.scheduler.parking.job_key_concurrency import JobKeyConcurrencyLimit
 
@@ -147,3 +150,36 @@ async def test_a_large_body_takes_as_much_of_its_tenants_share_as_many_small_job
         monkeypatch.setattr(FairRequestQueue, "try_take", lambda queue, tenant, size: sizes.append(size) or try_take(queue, tenant, size))
         await node.client.jobs.create_many([NewJob("q", "x" * 60_000)] * 10)
         assert sum(sizes) > 250
+
+
+@virtual
+@pytest.mark.parametrize(
+    "job",
+    [{"wait_for_children": True, "close_within_s": 5}, {"tasks": {"a": {}}, "delay_s": 4, "timing": {"class": "flexible", "window_s": 1}}],
+    ids=["unclosed parents", "flexible flows"],
+)
+async def test_timers_that_start_no_precise_job_keep_one_small_batch_in_the_log(monkeypatch, job):
+    in_memory(monkeypatch)
+    async with cluster_of("n1") as cluster:
+        await asyncio.sleep(2)
+        node, fired, batches, backlogs = cluster.nodes["n1"], [], [], []
+        created = await call(node, "POST", "/v1/jobs:batch", {"jobs": [{"queue": "q", **job}] * 500})
+        sync, propose_many = node.store.sync, node.replicas.propose_many
+
+        async def slow_sync():
+            await asyncio.sleep(0.2)
+            await sync()
+
+        def record(commands, **options):
+            named = [format_job_id(job_id) for _, command in commands if type(command) is Fire for job_id, _ in command.held]
+            fired.extend(named)
+            batches.append((len(named) * (1 + len(job.get("tasks", ()))), proposal := propose_many(commands, **options)))
+            backlogs.append(sum(job_count for job_count, batch in batches if not batch.future.done()))
+            return proposal
+
+        monkeypatch.setattr(node.store, "sync", slow_sync)
+        monkeypatch.setattr(node.replicas, "propose_many", record)
+        await asyncio.sleep(12)
+        assert len(fired) == len(set(fired)) == len(created["results"])
+        assert max(backlogs) <= 100
+        assert (await call(node, "GET", f"/v1/jobs/{fired[-1]}"))["status"] == ("RUNNING" if "tasks" in job else "DEAD")

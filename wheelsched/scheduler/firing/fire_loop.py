@@ -56,6 +56,7 @@ class FireLoop:
         on_step_back: Awaited when the wall clock was set back. It must reload the timing wheels.
         on_named: Called with the held jobs that a completed `Fire` listed. It must set new timers for any that did not fire. That
             happens if the `Fire` has a timestamp before the job's due time.
+        on_paced: Receives each due held job whose timer starts no precise job, with its group. It must have the job fired.
         occurrences: Receives the due occurrences of schedules.
         budget: Says how long flexible jobs may wait to be fired.
         beat: Says when a busy node sweeps its wheels.
@@ -74,6 +75,7 @@ class FireLoop:
         on_ready: Callable[[int, int, bytes], None],
         on_step_back: Callable[[], Awaitable[None]],
         on_named: Callable[[int, Sequence[OverflowTimerRecord]], None],
+        on_paced: Callable[[int, OverflowTimerRecord], None],
         occurrences: OccurrenceLoop,
         budget: FlexibleBudget,
         beat: NodeBeat,
@@ -86,6 +88,7 @@ class FireLoop:
         self._on_ready = on_ready
         self._on_step_back = on_step_back
         self._on_named = on_named
+        self._on_paced = on_paced
         self._occurrences = occurrences
         self._budget = budget
         self._beat = beat
@@ -198,7 +201,9 @@ class FireLoop:
                 if due.occurrences:
                     self._occurrences.add(due.group, due.lane, due.occurrences)
                 for details in due.held:
-                    if details.width:
+                    if details.is_paced and not isinstance(self._clock, VirtualClock):
+                        self._on_paced(due.group, details)
+                    elif details.width:
                         self._flows.setdefault(due.group, deque()).append(details)
                     else:
                         self._unnamed.setdefault(due.group, []).append(details)

@@ -1,20 +1,30 @@
-"""Proposes the expiries of leases and start deadlines in small batches, because a hundred thousand of them can run out together."""
+"""Proposes the commands of timers that start no precise job in small, paced batches, because a hundred thousand can run out together.
+
+These are the expiries of leases, start deadlines and unclosed parents, and the flexible jobs that must be fired by id.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from wheelsched.cluster.replication import Proposer
 from wheelsched.cluster.replication.inflight_proposals import InflightProposals
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import group_of
-from wheelsched.model.commands import ExpireAttempt
+from wheelsched.model.commands import AnyCommand, ExpireAttempt
 from wheelsched.runtime.pacer import WRITE_PATIENCE_S, paced_writes
 
 BATCH_MAX: Final = 100
+
+
+class _Expiry(NamedTuple):
+    command: AnyCommand
+    job_count: int
+    on_done: Callable[[], None] | None
 
 
 class ExpiryQueue:
@@ -23,12 +33,18 @@ class ExpiryQueue:
     def __init__(self, replicas: Proposer, group_count: int) -> None:
         self._replicas = replicas
         self._group_count = group_count
-        self._waiting: dict[int, dict[str, deque[ExpireAttempt]]] = {}  # by group and tenant
+        self._waiting: dict[int, dict[str, deque[_Expiry]]] = {}  # by group and tenant
         self._has_work = asyncio.Event()
-        self._inflight: InflightProposals[None] = InflightProposals(replicas, on_late=self._has_work.set)
+        self._inflight: InflightProposals[list[_Expiry]] = InflightProposals(replicas, on_late=self._has_work.set)
 
     def add(self, tenant: str, command: ExpireAttempt) -> None:
-        self._waiting.setdefault(group_of(command.job_id, self._group_count), {}).setdefault(tenant, deque()).append(command)
+        self.add_command(group_of(command.job_id, self._group_count), tenant, command)
+
+    def add_command(
+        self, group: int, tenant: str, command: AnyCommand, job_count: int = 1, on_done: Callable[[], None] | None = None
+    ) -> None:
+        """Queue a command that changes `job_count` jobs. `run` calls `on_done` once the command has been applied or has failed."""
+        self._waiting.setdefault(group, {}).setdefault(tenant, deque()).append(_Expiry(command, job_count, on_done))
         self._has_work.set()
 
     def forget(self, group: int) -> None:
@@ -39,31 +55,39 @@ class ExpiryQueue:
     async def run(self) -> None:
         while await self._has_work.wait():
             async with paced_writes():
-                self._inflight.take_completed()
+                self._collect()
                 room = BATCH_MAX
                 for group in list(self._waiting):
-                    if room and group not in self._inflight and (commands := self._take(group, room)):
-                        room -= len(commands)
-                        self._inflight.propose(group, commands, None)
-                if room:
+                    if room > 0 and group not in self._inflight and (batch := self._take(group, room)):
+                        room -= sum([expiry.job_count for expiry in batch])
+                        self._inflight.propose(group, [expiry.command for expiry in batch], batch)
+                if room > 0:
                     self._has_work.clear()
                 await self._inflight.wait(WRITE_PATIENCE_S)
+                self._collect()
+
+    def _collect(self) -> None:
+        for _, batch, _ in self._inflight.take_completed():
+            for expiry in batch:
+                if expiry.on_done is not None:
+                    expiry.on_done()
 
     def propose_all(self) -> None:
         """Propose every waiting expiry now, as a virtual clock must before it moves on."""
         while self._waiting:
             group = next(iter(self._waiting))
             with suppress(Unavailable):
-                self._replicas.propose_many([(group, command) for command in self._take(group, BATCH_MAX)], own=True)
+                self._replicas.propose_many([(group, expiry.command) for expiry in self._take(group, BATCH_MAX)], own=True)
 
-    def _take(self, group: int, count: int) -> list[ExpireAttempt]:
+    def _take(self, group: int, count: int) -> list[_Expiry]:
         by_tenant = self._waiting.pop(group, {})
-        commands: list[ExpireAttempt] = []
-        while by_tenant and len(commands) < count:
+        batch: list[_Expiry] = []
+        while by_tenant and count > 0:
             line = by_tenant.pop(tenant := next(iter(by_tenant)))
-            commands.append(line.popleft())
+            batch.append(line.popleft())
+            count -= batch[-1].job_count
             if line:
                 by_tenant[tenant] = line
         if by_tenant:
             self._waiting[group] = by_tenant
-        return commands
+        return batch

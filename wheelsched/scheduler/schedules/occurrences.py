@@ -27,6 +27,8 @@ from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import Course, Definition, Overlap
+from wheelsched.model.states import TimingLane
+from wheelsched.runtime.pacer import pace
 from wheelsched.runtime.wakeup import InterruptibleSleep
 from wheelsched.scheduler.limits.restore_hold import RestoreHold
 from wheelsched.scheduler.schedules.due_occurrences import DueOccurrences
@@ -179,6 +181,8 @@ class OccurrenceLoop:
                     if not await self._slice(SATURATED_PATIENCE_S if self._replicas.is_saturated() else PATIENCE_S):
                         break  # only groups with a proposal in flight are left; a reply wakes the loop
                     await asyncio.sleep(0)
+                    if self._swept[TimingLane.FLEXIBLE] and not self._swept[TimingLane.PRECISE]:
+                        await pace()
 
     async def run_once(self) -> bool:
         """Decide whether to run or skip up to `SLICE` due occurrences. Return False if none is pending or the cluster is on hold."""

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from wheelsched.model.fan_out import is_closed_parent
+from wheelsched.model.fan_out import is_closed_parent, is_open_parent
 from wheelsched.model.flows import is_parked_flow, is_running_flow
 from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, TIMER_BYTES, JobState, due_at_ms, timer_flags
 from wheelsched.model.schedules import ScheduleRunPhase
@@ -51,6 +51,12 @@ class OverflowTimerRecord(NamedTuple):
     retry: bool
     serial: int
     width: int = 0  # for a flow, how many tasks start when it fires
+    is_paced: bool = True  # whether its `Fire` waits for the pacer
+
+
+def starts_precise_job(state: JobState) -> bool:
+    """Return whether a waiting job's timer starts a precise job. Every other timer yields to those that do."""
+    return not state.lane and not (state.held and is_open_parent(state))
 
 
 class DueTimers(NamedTuple):
@@ -156,7 +162,17 @@ class Timers:
             self._forget_details(group, state.serial)
             retry = kind == KIND_RETRY
             width = 0 if run is None else run.flow_width
-            details = OverflowTimerRecord(state.job_id, state.version, state.fire_at_ms, state.priority, queue, retry, state.serial, width)
+            details = OverflowTimerRecord(
+                state.job_id,
+                state.version,
+                state.fire_at_ms,
+                state.priority,
+                queue,
+                retry,
+                state.serial,
+                width,
+                not starts_precise_job(state),
+            )
             if run is not None and run.phase == _NEXT:
                 self._next[group][state.serial] = details
                 self.upcoming.add(group, state)
@@ -180,7 +196,7 @@ class Timers:
         self._wheels[(_FLEXIBLE if lane else _PRECISE) * self._group_count + group].add_batch(records)
 
     def _wheel_of(self, group: int, state: JobState) -> TimingWheel:
-        rank = _FLEXIBLE if state.lane else _RETRIES if state.status == Status.RETRYING else _PRECISE
+        rank = _FLEXIBLE if not starts_precise_job(state) else _RETRIES if state.status == Status.RETRYING else _PRECISE
         return self._wheels[rank * self._group_count + group]
 
     def cancel(self, group: int, state: JobState) -> None:
@@ -292,7 +308,7 @@ class Timers:
             details = table.get(serial)
             if details is None or details.version != version:
                 continue  # a stale record
-            if not details.width:  # a due flow may wait for a later `Fire`, and stays listed until then
+            if flags & 7 != KIND_HELD or not (details.width or details.is_paced):  # those may wait for a later `Fire`, and stay listed
                 self._forget_details(group, serial)
             if flags & 7 == KIND_HELD:
                 held.append(details)
