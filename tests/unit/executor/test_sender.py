@@ -154,6 +154,7 @@ async def test_a_receiver_gets_the_payload_as_it_came_signed_and_with_its_header
     assert (call.idempotency_key, call.attempt, call.fencing_token) == (job.idempotency_key, 3, 7)
     assert call.deadline is not None and before_s + 9.99 < call.deadline.timestamp() < time.time() + 10.01
     assert {name: value for name, value in headers.items() if not name.startswith("webhook-") and name != "Wheelsched-Deadline"} == {
+        "Accept-Encoding": "identity",
         "Host": f"127.0.0.1:{receiver.port}",
         "content-type": "text/json",
         "user-agent": "shop",
