@@ -26,6 +26,7 @@ from wheelsched.client.blocking_fan_out import BlockingFanOut
 from wheelsched.client.broadcasts import Broadcast, BroadcastPage
 from wheelsched.client.calls import BatchFailed
 from wheelsched.client.cluster import PromotedGroup, Promotion
+from wheelsched.client.codec import Codec, CodecError
 from wheelsched.client.events import FeedEvent, Sink
 from wheelsched.client.insight import BulkResult, DeadLetterGroup, DeadLetterSummary, History, JobMatches, Overview, Trouble, Waiting
 from wheelsched.client.jobs import FanOut, JobFailed, JobOptions, NewJob, RetryPolicy
@@ -85,6 +86,8 @@ __all__ = [
     "Children",
     "ClaimedJob",
     "Client",
+    "Codec",
+    "CodecError",
     "Completed",
     "Completion",
     "DataInterval",

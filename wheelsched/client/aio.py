@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 
 import msgspec
 from msgspec import UNSET
+from msgspec.structs import asdict, replace
 
 from wheelsched.client import blobs
 from wheelsched.client.access import Access, AccessOptions
@@ -17,6 +18,7 @@ from wheelsched.client.broadcasts import Broadcasts
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error
 from wheelsched.client.cluster import Promotion
+from wheelsched.client.codec import MARK, Codec, checked_codec, is_envelope, seal, unseal, unseal_or_keep
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.earlier import EarlierAsyncClient, also_dataclass
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
@@ -28,7 +30,7 @@ from wheelsched.client.schedules import Schedules
 from wheelsched.client.tasks import Tasks
 from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Repeat, Transport, urls_of
-from wheelsched.client.types import ClaimedJob, Completed, Forecast, Lease, LogLine, RunningAttempt, ZonesReloaded
+from wheelsched.client.types import ClaimedJob, Completed, Forecast, Lease, LogLine, RunningAttempt, UndecodedJob, ZonesReloaded
 from wheelsched.client.workers import Workers
 from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
@@ -144,7 +146,21 @@ class _Ended(msgspec.Struct):
         return Completed(job_id=self.job_id, status=self.job_status, next_attempt_at=self.next_attempt_at)
 
 
-def _encode_completions(completions: Iterable[Completion]) -> list[bytes]:
+def _sealed(completion: Completion, codec: Codec | None) -> Completion:
+    return (
+        completion
+        if codec is None or completion.result is None
+        else replace(completion, result=seal(codec, encode_json(completion.result)))
+    )
+
+
+def _marked_if_undecoded(job: ClaimedJob) -> ClaimedJob:
+    return UndecodedJob(**asdict(job)) if is_envelope(job.payload_raw) or is_envelope(job.checkpoint_raw) else job
+
+
+def _encode_completions(completions: Iterable[Completion], codec: Codec | None = None) -> list[bytes]:
+    if codec is not None:
+        completions = [_sealed(each, codec) for each in completions]
     return [
         b'{"token":%b,"outcome":"succeeded"}' % _encode_token(each.token)
         if each.outcome == "succeeded" and each.result is None and each.error is None and each.retry_after_s is None and not each.log
@@ -182,7 +198,8 @@ class AsyncClient(EarlierAsyncClient):
         auto_batch: Send the `jobs.create` calls that tasks make in the same iteration of the event loop as one request. Each call keeps
             its own result, and none waits for others to join it.
         connections_max: The size of the connection pool.
-        transport: A custom transport. It replaces every argument except `auto_idempotency`.
+        transport: A custom transport. It replaces every argument except `auto_idempotency` and `codec`.
+        codec: Encodes the payloads, results and checkpoints that the client sends, and decodes those that it receives.
     """
 
     cursor: str | None = None  # see `follow`
@@ -198,6 +215,7 @@ class AsyncClient(EarlierAsyncClient):
         auto_batch: bool = True,
         connections_max: int = 100,
         transport: Transport | None = None,
+        codec: Codec | None = None,
         **access: Unpack[AccessOptions],
     ) -> None:
         batcher_of: Callable[[Calls], AutoBatcher] | None = None
@@ -216,7 +234,7 @@ class AsyncClient(EarlierAsyncClient):
             )
             batcher_of = batching.AutoBatcher if auto_batch else None
         self._transport = transport
-        self._calls = Calls(transport, auto_idempotency=auto_idempotency)
+        self._calls = Calls(transport, auto_idempotency=auto_idempotency, codec=checked_codec(codec))
         self.jobs = Jobs(self._calls, None if batcher_of is None else batcher_of(self._calls))
         self.create, self.clear, self.task_result = self.jobs.create, self.jobs.clear, self.jobs.task_result
         self.events = Events(self._calls)
@@ -232,6 +250,15 @@ class AsyncClient(EarlierAsyncClient):
         self.audit = Audit(self._calls)
         self.tasks = Tasks(self._calls)
         self.workers = Workers(self._calls)
+
+    def _with_codec(self, codec: Codec | None) -> AsyncClient:
+        """Return a client that shares this one's connections and uses `codec`, or this client if there is none."""
+        if codec is None or codec is self._calls.codec:
+            return self
+        client = AsyncClient(transport=self._transport, auto_idempotency=self._calls._auto_idempotency, codec=codec)
+        if (batcher := self.jobs._batcher) is not None:
+            client.jobs._batcher = type(batcher)(client._calls)
+        return client
 
     async def __aenter__(self) -> Self:
         return self
@@ -255,6 +282,8 @@ class AsyncClient(EarlierAsyncClient):
         repeat: Repeat | None = None,
     ) -> bytes:
         """Send any API request and return the response body. Use this for endpoints that have no method, such as `/v1/cluster`.
+
+        The client's codec does not apply.
 
         Args:
             method: The HTTP method.
@@ -283,11 +312,11 @@ class AsyncClient(EarlierAsyncClient):
 
         Attach the blob to a job or schedule within 24 hours. A cluster without `blobs.url` raises `PayloadTooLarge` above 4 MiB.
         """
-        return await blobs.upload(self._calls, data)
+        return await blobs.upload(self._calls, seal(self._calls.codec, data))
 
     async def get_blob(self, payload_ref: str) -> bytes:
         """Download the blob that `payload_ref` identifies. Raises `NotFound` if it does not exist."""
-        return await self.request("GET", "/v1/blobs/" + path_segment(payload_ref), timeout_s=self._calls.long_s)
+        return unseal(self._calls.codec, await blobs.download(self._calls, payload_ref))
 
     # What a worker calls
 
@@ -345,7 +374,7 @@ class AsyncClient(EarlierAsyncClient):
             fetch_blobs: Also download payloads that are blobs. If a download fails, that job's `payload` raises LookupError.
             slots: The most jobs that the named worker runs at once, which the list of workers shows.
         """
-        ends = msgspec.Raw(b"[%b]" % b",".join(_encode_completions(completions)))
+        ends = msgspec.Raw(b"[%b]" % b",".join(_encode_completions(completions, self._calls.codec)))
         answer = await self._claim(queues, jobs_max, wait_s, slots, given(lease_s=lease_s, worker=worker, completions=ends))
         return tuple(batch_values(answer, _Ended, len(completions))), await self._claimed(answer, fetch_blobs)
 
@@ -361,20 +390,26 @@ class AsyncClient(EarlierAsyncClient):
             path, body["queues"] = "/v1/claims", [*queues]
         timeout_s = seconds(wait_s) + self._transport.timeout_s
         headers = None if slots is None else {WORKER_SLOTS_HEADER: str(slots)}
-        answer = await self._transport.call(
+        answer = await self._calls.transport.call(
             "POST", path, body=encode_object(body), headers=headers, repeat=Repeat.REFUSED, timeout_s=timeout_s, is_claim=True
         )
         return answer.body
 
     async def _claimed(self, answer: bytes, fetch_blobs: bool) -> tuple[ClaimedJob, ...]:
         jobs = decoded(answer, _Claimed).jobs
+        if MARK in answer:
+            jobs = tuple(map(_marked_if_undecoded, jobs))
         return tuple([await self._with_blob(job, job.payload_ref) if job.payload_ref else job for job in jobs]) if fetch_blobs else jobs
 
     async def _with_blob(self, job: ClaimedJob, payload_ref: str) -> ClaimedJob:
         try:
-            return blobs.holding(job, await self.get_blob(payload_ref))
+            return await self._fetch_blob(job, payload_ref)
         except WheelschedError:
             return job
+
+    async def _fetch_blob(self, job: ClaimedJob, payload_ref: str) -> ClaimedJob:
+        stored = await blobs.download(self._calls, payload_ref)
+        return _marked_if_undecoded(blobs.holding(job, unseal_or_keep(self._calls.codec, stored, is_json=False)))
 
     async def heartbeat(self, token: str, *, lease_s: Seconds | None = None, progress: Any = UNSET, log: Sequence[LogLine] = ()) -> Lease:
         """Extend a lease. Raises `StaleLease` if it has been lost; stop working then, because another worker may have the job.
@@ -419,7 +454,8 @@ class AsyncClient(EarlierAsyncClient):
             number: A positive integer that grows with each checkpoint of the attempt. Without it, a request that was delayed can
                 replace a later checkpoint.
         """
-        body, headers = b'{"state":%b}' % encode_json(state), None if number is None else {CHECKPOINT_NUMBER_HEADER: f"{number:d}"}
+        body = b'{"state":%b}' % seal(self._calls.codec, encode_json(state))
+        headers = None if number is None else {CHECKPOINT_NUMBER_HEADER: f"{number:d}"}
         return await self._calls.ask("POST", _attempt_path(token) + ":checkpoint", RunningAttempt, body=body, headers=headers)
 
     async def complete(
@@ -442,13 +478,13 @@ class AsyncClient(EarlierAsyncClient):
             retry_after_s: For a retryable failure, seconds until the next attempt. The default is the job's backoff.
             log: Lines to add to the attempt's log.
         """
-        body = Completion(token, outcome, error, result, retry_after_s, log).body()
+        body = _sealed(Completion(token, outcome, error, result, retry_after_s, log), self._calls.codec).body()
         del body["token"]
         return await self._calls.ask("POST", _attempt_path(token) + ":complete", Completed, body=encode_object(body))
 
     async def complete_many(self, completions: Iterable[Completion]) -> tuple[Completed | WheelschedError, ...]:
         """Report `completions` in requests of up to 1,000. Return a `Completed` or an error for each, in order."""
-        return await self._attempts_batch("complete", "completions", _encode_completions(completions), _Ended)
+        return await self._attempts_batch("complete", "completions", _encode_completions(completions, self._calls.codec), _Ended)
 
     async def _attempts_batch(
         self, verb: str, member: str, items: Sequence[bytes], kind: type[Valued[R]]

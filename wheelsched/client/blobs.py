@@ -10,7 +10,8 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from wheelsched.client.calls import Calls, decoded
-from wheelsched.client.encoding import encode_json, encode_object
+from wheelsched.client.codec import Codec, unseal_or_keep
+from wheelsched.client.encoding import encode_json, encode_object, path_segment
 from wheelsched.client.types import ClaimedJob, Job
 from wheelsched.core.errors import NotFound, PayloadTooLarge
 from wheelsched.core.limits import BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT
@@ -33,6 +34,11 @@ async def upload(calls: Calls, data: bytes, *, by_content: bool = False) -> str:
         "POST", "/v1/blobs", _Uploaded, query=query, body=data, headers={"Content-Type": _OCTETS}, timeout_s=calls.long_s
     )
     return made.payload_ref
+
+
+async def download(calls: Calls, payload_ref: str) -> bytes:
+    """Return a blob as it is stored."""
+    return (await calls.raw_transport.call("GET", "/v1/blobs/" + path_segment(payload_ref), timeout_s=calls.long_s)).body
 
 
 async def by_reference(calls: Calls, body: bytes) -> bytes:
@@ -58,6 +64,8 @@ def holding(job: J, blob: bytes) -> J:
     return replace(job, payload_raw=Raw(blob))
 
 
-def as_sent(job: Job, payload: Any) -> Job:
+def as_sent(job: Job, payload: Any, codec: Codec | None = None) -> Job:
     """The answer to a call, with the payload that went as a blob. A job that was kept has a payload of its own."""
-    return job if job.payload_ref is None or payload is None or job.conflict else holding(job, encode_json(payload))
+    if job.payload_ref is None or payload is None or job.conflict:
+        return job
+    return holding(job, unseal_or_keep(codec, encode_json(payload)))

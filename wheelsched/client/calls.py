@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, cast
 
 import msgspec
 
+from wheelsched.client.codec import Codec, unseal_response
 from wheelsched.client.durations import in_seconds
 from wheelsched.client.encoding import decode, header_value
 from wheelsched.client.places import rejects_placed_key
-from wheelsched.client.transport import Repeat, Transport, after_unknown, is_repeatable
+from wheelsched.client.transport import Answer, Repeat, Transport, after_unknown, is_repeatable
 from wheelsched.core.errors import OutcomeUnknown, WheelschedError
 from wheelsched.core.limits import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, IDEMPOTENCY_KEY_LENGTH_MAX
 from wheelsched.core.placed_keys import new_key
@@ -47,11 +48,30 @@ class Valued(Protocol[R_co]):
     def value(self) -> R_co | WheelschedError: ...
 
 
+class _DecodingTransport:
+    """Stands in for a transport, and passes every response through a codec."""
+
+    def __init__(self, transport: Transport, codec: Codec) -> None:
+        self._transport, self._codec = transport, codec
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+    async def call(self, method: str, path: str, **options: Any) -> Answer:
+        answer = await self._transport.call(method, path, **options)
+        try:
+            return msgspec.structs.replace(answer, body=unseal_response(self._codec, answer.body))
+        except msgspec.DecodeError:  # The caller reports an invalid response.
+            return answer
+
+
 class Calls:
     """Sends requests through a transport and decodes the responses. `long_s` is the timeout for slow requests, such as batches."""
 
-    def __init__(self, transport: Transport, *, auto_idempotency: bool) -> None:
-        self.transport = transport
+    def __init__(self, transport: Transport, *, auto_idempotency: bool, codec: Codec | None = None) -> None:
+        self.codec = codec
+        self.raw_transport = transport  # returns values as they are stored
+        self.transport = transport if codec is None else cast(Transport, _DecodingTransport(transport, codec))
         self._auto_idempotency = auto_idempotency
 
     @property

@@ -79,6 +79,14 @@ async def create_in_batches(calls: Calls, bodies: Sequence[bytes], given: Sequen
     return results
 
 
+async def create_as_item(calls: Calls, key: str | None, tail: bytes, body: bytes) -> Job:
+    """Create one job as the only item of a batch, where a key keeps its quotes. Raise its error."""
+    (result,) = await _send(calls, [body], [key], tail)
+    if isinstance(result, WheelschedError):
+        raise result
+    return result
+
+
 async def _send(calls: Calls, bodies: Sequence[bytes], keys: Sequence[str | None], tail: bytes) -> list[Job | WheelschedError]:
     repeat = Repeat.REFUSED if None in keys else Repeat.ALWAYS
     return await calls.send_batch("/v1/jobs:batch", "jobs", batch_items(bodies, keys), CreateResult, tail=tail, repeat=repeat)

@@ -16,20 +16,31 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypedDict, Unpack
 import msgspec
 
 from wheelsched import tracing
+from wheelsched.client import quotas
 from wheelsched.client.blobs import as_sent, by_reference, holding
 from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, paging
-from wheelsched.client.creating import create_alone, create_in_batches
+from wheelsched.client.codec import MARK, Codec, seal_request, unseal, unseal_or_keep
+from wheelsched.client.codec_repeats import original_job, seal_new_payload
+from wheelsched.client.creating import create_alone, create_as_item, create_in_batches
 from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, header_value, path_segment
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
 from wheelsched.client.key_conflicts import KeyConflicts, task_in
-from wheelsched.client.quotas import stays_full
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page
 from wheelsched.core.attempt_headers import LEASE_HEADER
 from wheelsched.core.error_line import error_line
-from wheelsched.core.errors import InvalidRequest, JobFinished, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
+from wheelsched.core.errors import (
+    IdempotencyKeyReused,
+    InvalidRequest,
+    JobFinished,
+    NotFound,
+    OutcomeUnknown,
+    QuotaExceeded,
+    Unavailable,
+    WheelschedError,
+)
 from wheelsched.core.limits import BATCH_ITEMS_MAX, CLOSE_WITHIN_S_DEFAULT, PAGE_MAX, PAYLOAD_BYTES_DEFAULT
 from wheelsched.core.placed_keys import new_keys
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName, PriorityName
@@ -251,6 +262,11 @@ class NewJob(_TimedWork, frozen=True):
         """Return a copy in which the fields named in `changes` have new values."""
         return msgspec.structs.replace(self, **changes)
 
+    @property
+    def _codec(self) -> Codec | None:
+        """The codec that has already encoded the job's payloads, if a task has made it."""
+        return None
+
     def _options(self) -> dict[str, Any]:
         members = {"queue": self.queue}
         if self.run_at is not None or self.delay_s is not None:
@@ -370,6 +386,7 @@ class FanOut:
         self._parent = parent.replace(wait_for_children=True)
         self._send = send
         self._close_by_s = 0.0
+        self._lend_slot: quotas.SlotLender | None = None
 
     @property
     def job_id(self) -> str:
@@ -377,8 +394,12 @@ class FanOut:
         return self.job.job_id
 
     async def __aenter__(self) -> Self:
-        self.job = await self._create(self._parent)
-        self._close_by_s = time.monotonic() + (seconds(self._parent.close_within_s) or CLOSE_WITHIN_S_DEFAULT)
+        within_s = seconds(self._parent.close_within_s) or CLOSE_WITHIN_S_DEFAULT
+        self._lend_slot = None if quotas.find_slot_lender is None else quotas.find_slot_lender()
+        # In a handler the parent waits too, or the job would use up its attempts while other fan-outs fill the quota.
+        self._close_by_s = 0.0 if self._lend_slot is None else time.monotonic() + within_s
+        self.job = await self._create_when_room(self._parent)
+        self._close_by_s = time.monotonic() + within_s
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -399,15 +420,17 @@ class FanOut:
 
     async def add(self, child: NewJob) -> Job:
         """Create one `child`, given as a `NewJob` or as the result of a task's `new`, and return it. It waits for room like `add_many`."""
-        child = self._as_child(child).replace(parent=self.job_id)
+        return await self._create_when_room(self._as_child(child).replace(parent=self.job_id))
+
+    async def _create_when_room(self, new: NewJob) -> Job:
         tries = count(1)
         while True:
             try:
-                return await self._create(child)
+                return await self._create(new)
             except QuotaExceeded as error:
-                if not self._can_wait(child, error):
+                if not self._can_wait(new, error):
                     raise
-                await self._wait_for_room(error, next(tries))
+                await self._wait_for_room(error, next(tries), [new])
 
     async def add_many(self, children: Iterable[NewJob | Mapping[str, Any]]) -> int:
         """Create any number of `children`, and return how many. They are read and sent 1,000 at a time, so a generator needs little memory.
@@ -431,7 +454,7 @@ class FanOut:
                 return
             if not all(self._can_wait(batch[index], error) for index, error in errors.items()):
                 raise BatchFailed(results)
-            await self._wait_for_room(next(iter(errors.values())), tries)
+            await self._wait_for_room(next(iter(errors.values())), tries, batch)
             for index, result in zip(errors, await self._create_many([batch[index] for index in errors]), strict=True):
                 results[index] = result
 
@@ -440,12 +463,15 @@ class FanOut:
         if not isinstance(error, QuotaExceeded) or time.monotonic() >= self._close_by_s:
             return False
         is_short_lived = error.quota in ("max_pending", "creates_per_s", "max_due_per_minute")
-        return is_short_lived and not stays_full(error, has_fixed_time=child.run_at is not None)
+        return is_short_lived and not quotas.stays_full(error, has_fixed_time=child.run_at is not None)
 
-    async def _wait_for_room(self, error: WheelschedError, tries: int) -> None:
+    async def _wait_for_room(self, error: WheelschedError, tries: int, jobs: Sequence[NewJob]) -> None:
         if tries == 1:
-            log.warning("the fan-out of %s is waiting for room: %s", self.job_id, error.detail)
-        await self._send(lambda jobs: jobs._calls.transport.pause(_ROOM_PAUSE_S * min(tries, 5)))
+            log.warning("the fan-out of %s is waiting for room: %s", jobs[0].parent or jobs[0].queue, error.detail)
+        wait_s = _ROOM_PAUSE_S * min(tries, 5)
+        if self._lend_slot is not None and isinstance(error, QuotaExceeded) and error.quota == "max_pending":
+            self._lend_slot(frozenset(job.queue for job in jobs), wait_s)
+        await self._send(lambda jobs: jobs._calls.transport.pause(wait_s))
 
     def _as_child(self, child: NewJob | Mapping[str, Any]) -> NewJob:
         return child if isinstance(child, NewJob) else NewJob(**child)
@@ -489,17 +515,22 @@ class Jobs:
                 cluster needs the `blobs.url` setting for that.
         """
         new = NewJob(queue, payload, **options)
-        if len(body := new._encode()) > PAYLOAD_BYTES_DEFAULT:
+        codec = self._calls.codec
+        body = whole = new._encode() if codec is None else seal_request(codec, new._encode())
+        if len(body) > PAYLOAD_BYTES_DEFAULT:
             body = await by_reference(self._calls, body)
-        if not tracing.is_on():
-            job = await self._send(new, body, is_traced=False)
-        else:
-            with tracing.creating((queue,)):
-                job = await self._send(new, body, is_traced=tracing.traceparent() is not None)
-                tracing.created(job.job_id)
+        try:
+            if not tracing.is_on():
+                job = await self._send(new, body, is_traced=False)
+            else:
+                with tracing.creating((queue,)):
+                    job = await self._send(new, body, is_traced=tracing.traceparent() is not None)
+                    tracing.created(job.job_id)
+        except IdempotencyKeyReused as error:
+            job = await original_job(self._calls, codec, whole, error, partial(self._send, new, is_traced=False))
         if new.job_key is not None:
             await self._key_conflicts.check([(task_in(new.labels), job)])
-        return as_sent(job, payload)
+        return as_sent(job, payload, codec)
 
     def _send(self, new: NewJob, body: bytes, *, is_traced: bool) -> Awaitable[Job]:
         key = None if new.idempotency_key is None else self._calls.key(new.idempotency_key)
@@ -525,16 +556,26 @@ class Jobs:
         wanted = [job if isinstance(job, NewJob) else NewJob(**job) for job in jobs]
         keys = [None if job.idempotency_key is None else self._calls.key(job.idempotency_key) for job in wanted]
         items = [*map(NewJob._encode, wanted)]
+        if (codec := self._calls.codec) is not None:
+            items = [seal_request(codec, item) for item in items]
+        whole = items
         if has_blobs := max(map(len, items), default=0) > PAYLOAD_BYTES_DEFAULT:
             items = [await by_reference(self._calls, item) for item in items]
         tail = b"" if spread_s is None else b',"spread_s":' + encode_json(seconds(spread_s))
         with tracing.creating((job.queue for job in wanted), count=len(wanted)):
             results = await create_in_batches(self._calls, items, keys, tail)
+        for index, result in enumerate(results) if any(keys) else ():
+            if isinstance(result, IdempotencyKeyReused) and MARK in whole[index]:
+                resend = partial(create_as_item, self._calls, keys[index], tail)
+                try:
+                    results[index] = await original_job(self._calls, wanted[index]._codec or codec, whole[index], result, resend)
+                except WheelschedError as error:
+                    results[index] = error
         if any(map(_job_key_of, wanted)):
             pairs = zip(wanted, results, strict=True)
             await self._key_conflicts.check((task_in(new.labels), job) for new, job in pairs if new.job_key and isinstance(job, Job))
         if has_blobs:
-            results = [as_sent(job, new.payload) if isinstance(job, Job) else job for job, new in zip(results, wanted, strict=True)]
+            results = [as_sent(job, new.payload, codec) if isinstance(job, Job) else job for job, new in zip(results, wanted, strict=True)]
         if not return_errors and not {Job}.issuperset(map(type, results)):
             raise BatchFailed(results)
         return tuple(results)
@@ -567,7 +608,9 @@ class Jobs:
             lease_token: A running attempt's token. With it, the scope `work` can read that job, its children and its flow, but no blob.
         """
         job = await self._calls.ask("GET", _path(job_id), Job, headers=_lease_headers(lease_token))
-        return holding(job, await self.payload(job_id)) if job.payload_ref and fetch_blob else job
+        if not job.payload_ref or not fetch_blob:
+            return job
+        return holding(job, unseal_or_keep(self._calls.codec, await self._stored_payload(job_id), is_json=False))
 
     async def wait(self, job: Job | str, *, timeout_s: Seconds | None = None) -> Job:
         """Wait until a job has succeeded and return it, with its `result`. A payload that is a blob is not downloaded.
@@ -622,7 +665,9 @@ class Jobs:
         body = time_of(members.pop("run_at", None), members.pop("delay_s", None))
         if "payload" in members:
             body["payload"] = msgspec.Raw(encode_json(members.pop("payload")))
-        sent = await by_reference(self._calls, encode_object({**body, **work_of(members)}))
+        sent = await by_reference(
+            self._calls, await seal_new_payload(self._calls, _path(job_id), encode_object({**body, **work_of(members)}))
+        )
         return as_sent(await self._calls.ask("PATCH", _path(job_id), Job, body=sent, **at_version(if_version)), changes.get("payload"))
 
     async def cancel(self, job_id: str) -> Job:
@@ -738,11 +783,14 @@ class Jobs:
 
     async def payload(self, job_id: str) -> bytes:
         """Return the payload of the job `job_id` as the bytes that were sent."""
-        return (await self._calls.transport.call("GET", _path(job_id) + "/payload", timeout_s=self._calls.long_s)).body
+        return unseal(self._calls.codec, await self._stored_payload(job_id))
+
+    async def _stored_payload(self, job_id: str) -> bytes:
+        return (await self._calls.raw_transport.call("GET", _path(job_id) + "/payload", timeout_s=self._calls.long_s)).body
 
     async def result(self, job_id: str) -> bytes:
         """Return the result of the job `job_id` as the bytes that were sent. Raises `NotFound` if it has no result."""
-        return (await self._calls.transport.call("GET", _path(job_id) + "/result")).body
+        return unseal(self._calls.codec, (await self._calls.raw_transport.call("GET", _path(job_id) + "/result")).body)
 
     async def attempts(self, job_id: str) -> tuple[Attempt, ...]:
         """Return the attempts of the job `job_id`, oldest first."""

@@ -12,12 +12,14 @@ from wheelsched import tracing
 from wheelsched.client.blobs import as_sent, by_reference
 from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import BatchFailed, Calls, at_version, decoded, given, item_error, paging
+from wheelsched.client.codec import seal_request
+from wheelsched.client.codec_repeats import keep_unchanged_payloads, original_job, seal_new_payload
 from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.jobs import WORK, Work, WorkOptions, payload_of, time_of, work_of
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Backfilled, Job, Page, Preview, Runs, Schedule
-from wheelsched.core.errors import NotFound, OutcomeUnknown, VersionMismatch, WheelschedError
+from wheelsched.core.errors import IdempotencyKeyReused, NotFound, OutcomeUnknown, VersionMismatch, WheelschedError
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy
 
 
@@ -221,7 +223,7 @@ class Schedules:
             payload: The payload of each run.
             idempotency_key: Repeating a create with the same key and options returns the original schedule. The default is a random key.
         """
-        body = encode_object(NewSchedule(name, queue, payload, **options).body())
+        body = await self._encode(NewSchedule(name, queue, payload, **options))
         return await self._schedule("POST", "/v1/schedules", body=body, **self._calls.once(idempotency_key))
 
     async def put(
@@ -237,7 +239,7 @@ class Schedules:
             payload: The payload of each run.
             if_version: Raise `VersionMismatch` unless the schedule still has this version.
         """
-        body = encode_object(NewSchedule(name, queue, payload, **options).body())
+        body = await self._encode(NewSchedule(name, queue, payload, **options))
         return await self._schedule("PUT", _path(name), body=body, **at_version(if_version))
 
     async def put_many(
@@ -253,7 +255,7 @@ class Schedules:
             return_errors: Put each error in its schedule's place in the result, instead of raising.
         """
         wanted = [schedule if isinstance(schedule, NewSchedule) else NewSchedule(**schedule) for schedule in schedules]
-        items = [await by_reference(self._calls, encode_object(schedule.body())) for schedule in wanted]
+        items = [await by_reference(self._calls, await self._encode(schedule)) for schedule in wanted]
         results = await self._calls.send_many("/v1/schedules:batch", "schedules", items, _Stored)
         if not return_errors and any(isinstance(result, WheelschedError) for result in results):
             raise BatchFailed(results, "schedules")
@@ -274,7 +276,7 @@ class Schedules:
         while True:
             tries += 1
             current = await self._calls.ask("GET", _path(name), _Current)
-            merged = encode_object({**body, **current.changed(nested)})
+            merged = seal_request(self._calls.codec, encode_object({**body, **current.changed(nested)}))
             try:
                 return await self._schedule("PATCH", _path(name), body=merged, **at_version(if_version or current.version))
             except (VersionMismatch, OutcomeUnknown):
@@ -351,9 +353,17 @@ class Schedules:
         body = time_of(run_at, delay_s) | {name: msgspec.Raw(encode_json(value)) for name, value in payload.items()}
         if data_interval is not None:
             body["data_interval"] = {"from": format_instant(data_interval[0]), "to": format_instant(data_interval[1])}
-        sent = await by_reference(self._calls, encode_object(body))
+        whole = await seal_new_payload(self._calls, _path(name), encode_object(body))
+        sent = await by_reference(self._calls, whole)
+
+        async def send(request: bytes) -> Job:
+            return await self._calls.ask("POST", _path(name) + "/runs", Job, body=request, **self._calls.once(idempotency_key))
+
         with tracing.creating((), schedule=name):
-            job = await self._calls.ask("POST", _path(name) + "/runs", Job, body=sent, **self._calls.once(idempotency_key))
+            try:
+                job = await send(sent)
+            except IdempotencyKeyReused as error:
+                job = await original_job(self._calls, self._calls.codec, whole, error, send)
             tracing.created(job.job_id)
         return as_sent(job, payload.get("payload"))
 
@@ -381,6 +391,10 @@ class Schedules:
             cursor: The `next_cursor` of the previous page.
         """
         return await self._calls.ask("GET", _path(name) + "/runs", Runs, query=paging(limit, cursor))
+
+    async def _encode(self, schedule: NewSchedule) -> bytes:
+        body, codec = encode_object(schedule.body()), self._calls.codec
+        return body if codec is None else await keep_unchanged_payloads(self._calls, _path(schedule.name), seal_request(codec, body))
 
     async def _schedule(self, method: str, path: str, **options: Any) -> Schedule:
         if "body" in options:

@@ -13,6 +13,7 @@ from wheelsched.client.blocking_methods import Blocking, blocking, blocking_iter
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.broadcasts import Broadcasts
 from wheelsched.client.callbacks import SigningSecrets, Targets
+from wheelsched.client.codec import Codec
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.earlier import EarlierClient, EarlierClientOptions
 from wheelsched.client.events import Events, Sinks
@@ -165,7 +166,8 @@ class Client(EarlierClient[AsyncClient]):
         backoff: The delay between tries. A `Retry-After` header of up to 30 seconds is also honoured.
         auto_idempotency: Give each create a random idempotency key if it has none, so that a retry cannot create a duplicate. Such jobs are
             kept for at least 14 minutes. If False, a create is retried only if the server accepted nothing.
-        transport: A custom transport. It replaces every argument except `auto_idempotency`.
+        transport: A custom transport. It replaces every argument except `auto_idempotency` and `codec`.
+        codec: Encodes the payloads, results and checkpoints that the client sends, and decodes those that it receives.
     """
 
     def __init__(
@@ -177,13 +179,14 @@ class Client(EarlierClient[AsyncClient]):
         backoff: Backoff | None = None,
         auto_idempotency: bool = True,
         transport: Transport | None = None,
+        codec: Codec | None = None,
         **options: Unpack[_Options],
     ) -> None:
         access: dict[str, Any] = {name: value for name, value in options.items() if name != "connections_max"}
         transport = transport or BlockingTransport(
             urls_of(base_url), timeout_s=seconds(timeout_s), retries=retries, backoff=backoff or Backoff(), access=Access(**access)
         )
-        client = AsyncClient(auto_idempotency=auto_idempotency, transport=transport)
+        client = AsyncClient(auto_idempotency=auto_idempotency, transport=transport, codec=codec)
         super().__init__(client)
         # BEGIN GENERATED attributes: from `AsyncClient`.
         self.jobs = BlockingJobs(client.jobs)

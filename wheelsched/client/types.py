@@ -13,6 +13,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 from msgspec import field
 
+from wheelsched.client.codec import value_of
 from wheelsched.client.encoding import decode_json
 from wheelsched.core.schemas.enums import FINAL
 
@@ -24,7 +25,7 @@ _NULL: Final = msgspec.Raw(b"null")
 def _payload(raw: msgspec.Raw, ref: str | None) -> Any:
     if ref is not None and raw is _NULL:
         raise LookupError(f"the payload is the blob {ref}, which was not downloaded; use client.jobs.get or client.get_blob")
-    return decode_json(raw)
+    return value_of(raw)
 
 
 class _Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,7 +139,7 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
     @property
     def result(self) -> Any:
         """The decoded result, or None if there is none."""
-        return decode_json(self.result_raw)
+        return value_of(self.result_raw)
 
     @property
     def progress(self) -> Any:
@@ -148,7 +149,7 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
     @property
     def checkpoint(self) -> Any:
         """The last checkpoint that an attempt stored, or None."""
-        return decode_json(self.checkpoint_raw)
+        return value_of(self.checkpoint_raw)
 
     @property
     def last_error(self) -> Any:
@@ -341,12 +342,16 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
     @property
     def checkpoint(self) -> Any:
         """The last checkpoint that an attempt stored, or None."""
-        return decode_json(self.checkpoint_raw)
+        return value_of(self.checkpoint_raw)
 
     @property
     def payload(self) -> Any:
         """The decoded payload. Raises LookupError if it is a blob that was not downloaded."""
         return _payload(self.payload_raw, self.payload_ref)
+
+
+class UndecodedJob(ClaimedJob, frozen=True, kw_only=True, gc=False):
+    """A claimed job whose payload or checkpoint the client could not decode, so that no handler may run for it."""
 
 
 class RunningAttempt(_Record, frozen=True, kw_only=True):

@@ -10,12 +10,12 @@ import msgspec
 T = TypeVar("T")
 
 
-class Codec(NamedTuple):
+class TypeCodec(NamedTuple):
     encode: Callable[[Any], Any]
     decode: Callable[[Any], Any] | None
 
 
-_codecs: dict[type, Codec] = {}
+_codecs: dict[type, TypeCodec] = {}
 
 
 def register_type(kind: type[T], encode: Callable[[T], Any], decode: Callable[[Any], T] | None = None) -> None:
@@ -34,10 +34,10 @@ def register_type(kind: type[T], encode: Callable[[T], Any], decode: Callable[[A
         msgspec.inspect.type_info(kind), msgspec.inspect.CustomType
     ):
         raise ValueError(f"{kind.__qualname__} has a built-in JSON encoding, which cannot be replaced")
-    _codecs[kind] = Codec(encode, decode)
+    _codecs[kind] = TypeCodec(encode, decode)
 
 
-def codec_for(kind: type) -> Codec | None:
+def codec_for(kind: type) -> TypeCodec | None:
     """Return the codec that was registered for `kind` or for its nearest base class."""
     return next((_codecs[base] for base in getattr(kind, "__mro__", ()) if base in _codecs), None)
 

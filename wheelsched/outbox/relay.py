@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import takewhile
 from random import Random
 from typing import Any, Final, Protocol, TypeVar
@@ -18,10 +19,13 @@ from wheelsched.client import Client
 from wheelsched.client.blobs import by_reference
 from wheelsched.client.blocking_transport import finished
 from wheelsched.client.calls import item_error
+from wheelsched.client.codec import MARK, seal_request
+from wheelsched.client.codec_repeats import original_job
+from wheelsched.client.creating import create_as_item
 from wheelsched.client.encoding import decode, encode_object
 from wheelsched.client.quotas import stays_full
 from wheelsched.client.transport import Backoff
-from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, QuotaExceeded, Unauthenticated, WheelschedError
+from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, PayloadTooLarge, QuotaExceeded, Unauthenticated, WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import BATCH_ITEMS_MAX, ERROR_BYTES_MAX
 from wheelsched.outbox import deadlines
@@ -76,7 +80,7 @@ class Relay:
 
     Args:
         outbox: The outbox to read.
-        client: The blocking client that creates the jobs. The default is `Client()`.
+        client: The blocking client that creates the jobs. The default is `Client()`. Its codec encodes the rows that are plain.
         poll_s: How long to wait after finding the table empty.
         batch_size: How many rows to send in one request, from 1 to 1,000.
         lease_s: How long other relays leave the rows of a batch alone, up to 300 seconds. If this relay dies, they wait that long.
@@ -231,13 +235,32 @@ class Relay:
 
     def _send_items(self, rows: Sequence[PendingRow], *, without: str = "") -> list[WheelschedError | None]:
         try:
-            items = [finished(by_reference(self._calls, _encode_item(row, without))) for row in rows]
-            return finished(self._calls.send_batch("/v1/jobs:batch", "jobs", items, _Accepted))
+            bodies = [self._seal(_encode_item(row, without)) for row in rows]
+            items = [finished(by_reference(self._calls, body)) for body in bodies]
+            errors = finished(self._calls.send_batch("/v1/jobs:batch", "jobs", items, _Accepted))
+            return [self._unless_repeat(body, error) for body, error in zip(bodies, errors, strict=True)]
         except (InvalidRequest, PayloadTooLarge) as error:
             # One row can spoil a whole request, so find it by bisection.
             if len(rows) == 1:
                 return [error]
             return self._send_items(rows[: len(rows) // 2], without=without) + self._send_items(rows[len(rows) // 2 :], without=without)
+
+    def _seal(self, body: bytes) -> bytes:
+        """Encode the payloads that no task has encoded. If the codec fails, its error is raised and the rows wait."""
+        try:
+            return seal_request(self._calls.codec, body)
+        except (ValueError, msgspec.DecodeError) as error:
+            raise InvalidRequest(str(error)) from error
+
+    def _unless_repeat(self, body: bytes, error: WheelschedError | None) -> WheelschedError | None:
+        """Return a row's error, or None if its job exists already with the same payload in another encoding."""
+        if not isinstance(error, IdempotencyKeyReused) or MARK not in body:
+            return error
+        try:
+            finished(original_job(self._calls, self._calls.codec, body, error, partial(create_as_item, self._calls, None, b"")))
+        except WheelschedError as failure:
+            return failure
+        return None
 
 
 def _take(rows: Rows, chosen: Sequence[Sequence[ListedRow]], lease: Lease | None) -> list[list[PendingRow]]:

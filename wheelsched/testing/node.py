@@ -14,9 +14,10 @@ import msgspec
 
 from wheelsched.api import Api, HttpServer, serve
 from wheelsched.api.codec.job_history import archive_line
-from wheelsched.client import AsyncClient, ClaimedJob, Completion
+from wheelsched.client import AsyncClient, ClaimedJob, CodecError, Completion
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import format_instant as instant_of
+from wheelsched.client.types import UndecodedJob
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_S_MAX
@@ -285,6 +286,7 @@ class TestNode(EarlierTestNode):
 
 async def work_off(client: AsyncClient, app: App, *, schedules: bool, done: int = 0) -> list[Ended]:
     """Claim and run jobs until none is due. `done` jobs have already run since the clock last moved."""
+    client = client._with_codec(app._settings.codec)
     if schedules:
         await sync_settings(client, app.tasks.values())
         await sync_schedules(client, app.tasks.values(), SchedulePolicy(), prune=False)
@@ -297,6 +299,9 @@ async def work_off(client: AsyncClient, app: App, *, schedules: bool, done: int 
 
 async def _work_on(client: AsyncClient, app: App, claimed: ClaimedJob) -> Ended:
     token, job_logs = claimed.lease_token, app._settings.job_logs
+    if type(claimed) is UndecodedJob:
+        await client.release(token)
+        raise CodecError(f"the app cannot decode {claimed.job_id}; give it the codec and the key of that job")
     try:
         end = await run_attempt(app.tasks[claimed.queue], claimed, hooks=app._hooks, link=ClientLink(client, job_logs))
     except asyncio.CancelledError:

@@ -21,7 +21,7 @@ from typing import Any, Final, ParamSpec, TypeVar, Unpack, overload
 
 import structlog
 
-from wheelsched.client import AsyncClient, NewJob, RetryPolicy
+from wheelsched.client import AsyncClient, Codec, NewJob, RetryPolicy
 from wheelsched.client.access import AccessOptions
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.schedules import ScheduleOptions
@@ -86,6 +86,7 @@ class App(LoadableApp):
         time_zone: The time zone of tasks that have a `cron` and no zone of their own. The default is UTC.
         job_logs: Which attempts send what their handler has logged to the node: `failed`, `always` or `never`.
         eager: Run each new job in place, as `running_eagerly` does. This is for test settings.
+        codec: Encodes and decodes the payloads, results and checkpoints of the app's jobs, usually to encrypt them.
     """
 
     def __init__(
@@ -108,6 +109,7 @@ class App(LoadableApp):
         time_zone: str | None = None,
         job_logs: JobLogs = "failed",
         eager: bool = False,
+        codec: Codec | None = None,
         **access: Unpack[AccessOptions],
     ) -> None:
         lease_s, wait_s, grace_s = seconds(lease_s), seconds(wait_s), seconds(grace_s)
@@ -131,6 +133,7 @@ class App(LoadableApp):
             # A call that takes longer than a third of the lease has to be given up while there is time for another.
             timeout_s=max(1.0, min(30.0, lease_s / 3)),
             access=access,
+            codec=codec,
             strict_order=strict_order,
             job_logs=job_logs,
             limits=Limits(
@@ -142,8 +145,8 @@ class App(LoadableApp):
             ),
         )
         self._tasks: dict[str, Task[Any]] = {}
-        self._hooks = Hooks()
-        self._producer = Producer(self._settings.base_urls, access, self._hooks.on_enqueue, StoredJobs(self._hooks))
+        self._hooks = Hooks(has_codec=codec is not None)
+        self._producer = Producer(self._settings.base_urls, access, self._hooks.on_enqueue, StoredJobs(self._hooks), codec)
         self._runner: Runner | None = None
         self._signalled = False
         self._first_signal = (0, 0.0)
@@ -301,7 +304,7 @@ class App(LoadableApp):
 
         Hooks run in the order of registration, in the code that enqueues, after the payload has been checked. If one raises, no job is
         created. They also see the children of a task's fan-out and the payloads of a flow's steps, but not the runs of a schedule or jobs
-        that are created through a client. A hook whose change to the payload an `around` hook undoes also encodes checkpoints.
+        that are created through a client. To encrypt payloads, use the app's `codec`.
         """
         if not callable(hook) or inspect.iscoroutinefunction(hook) or inspect.isgeneratorfunction(hook):
             raise TypeError(f"the on_enqueue hook {hook!r} must be a plain function, because synchronous code enqueues too")

@@ -105,14 +105,16 @@ def _work(app: App, settings: WorkerSettings, options: WorkerOptions, queues: Se
         for outbox in [outbox for name in options.outboxes for outbox in _load_outboxes(name)]:
             urls = settings.base_urls if options.url is None else options.url
             # The client is left open, because a relay that is stuck in a request may outlive this block.
-            stack.enter_context(Relay(outbox, Client(urls, **_access_with(options.access, settings.access))).running())
+            relay = Relay(outbox, Client(urls, codec=settings.codec, **_access_with(options.access, settings.access)))
+            stack.enter_context(relay.running())
+            watchdog.watch_relay(relay)
         say(f"working on {', '.join(queues)}; press Ctrl-C to stop gracefully, twice to force")
         app.run(url=options.url, **options.access)
 
 
 async def _sync(app: App, settings: WorkerSettings, options: WorkerOptions, say: Callable[[str], object]) -> Synced:
     urls = settings.base_urls if options.url is None else urls_of(options.url)
-    async with AsyncClient(urls, **_access_with(options.access, settings.access)) as client:
+    async with AsyncClient(urls, codec=settings.codec, **_access_with(options.access, settings.access)) as client:
         await sync_settings(client, app.tasks.values())
         synced = await sync_schedules(client, app.tasks.values(), settings.schedules, prune=options.schedules == "prune")
     for name in synced.stored:

@@ -16,6 +16,7 @@ from typing import Any, Final, Self
 
 import structlog
 
+from wheelsched.outbox import Relay
 from wheelsched.worker.app import App
 from wheelsched.worker.host import system
 from wheelsched.worker.options import UsageError
@@ -44,6 +45,11 @@ class Watchdog:
         self._claim_errors = 0
         self._claim_failed_at_s: float | None = None
         self._stopped = threading.Event()
+        self._relays: list[Relay] = []
+
+    def watch_relay(self, relay: Relay) -> None:
+        """Make the probes cover a running relay."""
+        self._relays.append(relay)
 
     def __enter__(self) -> Self:
         self._loop_thread_id = threading.get_ident()
@@ -66,18 +72,21 @@ class Watchdog:
 
     def liveness_problem(self) -> str | None:
         """Return why the worker should be restarted. An unreachable server is no such reason, because a restart would not help."""
+        return self._loop_problem() or next(filter(None, map(Relay._liveness_problem, self._relays)), None)
+
+    def _loop_problem(self) -> str | None:
         blocked_s = self.blocked_s
         return f"the event loop has been blocked for {blocked_s:.0f} s" if blocked_s >= self._blocked_after_s else None
 
     def readiness_problem(self) -> str | None:
-        """Return why the worker is not taking jobs."""
+        """Return why the worker is not taking jobs, or not relaying its outbox."""
         if not self.has_started:
             return "the worker is starting"
         failed_at_s = self._claim_failed_at_s
         is_recent = failed_at_s is not None and time.monotonic() - failed_at_s < CLAIMS_HEALTHY_AFTER_S
         if is_recent or self.app.statistics().claim_errors != self._claim_errors:
             return "claims are failing; see claim_failed in the log"
-        return self.liveness_problem()
+        return self.liveness_problem() or next(filter(None, map(Relay._readiness_problem, self._relays)), None)
 
     def _watch(self) -> None:
         while not self._stopped.wait(_TICK_S):
@@ -86,7 +95,7 @@ class Watchdog:
                 self._claim_errors = claim_errors
             if self._pinged_at_s is None:
                 self._ping()
-            elif not self._has_warned and self.liveness_problem():
+            elif not self._has_warned and self._loop_problem():
                 self._has_warned = True
                 frame = sys._current_frames().get(self._loop_thread_id)
                 stack = "".join(traceback.format_stack(frame, _STACK_FRAMES_MAX)) if frame else None

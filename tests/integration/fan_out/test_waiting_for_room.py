@@ -7,6 +7,8 @@ from datetime import timedelta
 
 import pytest
 
+from tests.integration.sdk.test_tasks import working
+from tests.support.sealed import fan_out_through_client
 from wheelsched.client import BatchFailed, NewJob
 from wheelsched.engine.quotas import count_due
 from wheelsched.testing import SyncTestNode, open_test_node
@@ -90,3 +92,26 @@ def test_a_plain_handler_that_waits_for_room_can_be_stopped():
     with SyncTestNode(settings=ONE_GROUP) as node:
         monthly.create_blocking()
         assert type(node.work_off(app)[0].exception) is Stopped
+
+
+@pytest.mark.slow
+@pytest.mark.blocking_allowed
+@pytest.mark.parametrize(("kind", "slots", "count"), [("async", 4, 4), ("thread", 1, 3), ("process", 1, 1)])
+async def test_fan_outs_that_fill_every_slot_and_the_quota_still_finish(monkeypatch, kind, slots, count):
+    monkeypatch.setattr("wheelsched.services.tenants.quotas.COUNT_S", 0)
+    async with open_test_node(settings=ONE_GROUP, serve=True) as node:
+        app, totals = App(node.url, slots=slots, wait_s=0.1), asyncio.Queue()
+        app.task("children")(lambda job: None)
+        summary = app.task("parents")(lambda job: totals.put(job.children.succeeded))
+
+        async def monthly(job):
+            async with summary.fan_out() as parent:
+                for _ in range(3):
+                    await parent.add_many([NewJob("children")] * 50)
+
+        handler = monthly if kind == "async" else fan_out_through_client
+        task = app.task("monthly", processes=kind == "process", retry={"max_attempts": 1})(handler)
+        await node.client.tenants.put("default", max_pending=100)
+        await node.client.jobs.create_many([task.new({"url": node.url, "batch": 50})] * count)
+        async with working(app), asyncio.timeout(120):
+            assert [await totals.get() for _ in range(count)] == [150] * count

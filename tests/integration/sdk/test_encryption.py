@@ -14,9 +14,9 @@ from structlog.testing import capture_logs
 
 from tests.integration.sdk.test_functions import statuses
 from tests.integration.sdk.test_tasks import served, working
-from tests.support import vault
+from tests.support import sealed, vault
 from tests.support.vault import CARD, KEY, decrypt, encrypting
-from wheelsched.client import BatchFailed, NewJob
+from wheelsched.client import BatchFailed, JobFailed, NewJob
 from wheelsched.client.jobs import Jobs
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused
 from wheelsched.testing import SyncTestNode
@@ -422,3 +422,92 @@ def test_a_worker_warns_if_the_encrypting_hook_skips_a_checkpoint(node):
     with capture_logs() as events:
         node.work_off(app)
     assert "checkpoint_not_encoded" in [event["event"] for event in events]
+
+
+def with_tenant_in_payload(app, get_tenant, set_tenant):
+    """Add hooks that carry a tenant in the payload, and reset it after each job. Return the list of payloads that they are entered for."""
+    entered = []
+    app.on_enqueue(lambda job: job.replace(payload={**job.payload, "tenant": get_tenant()}))
+
+    @app.around
+    def enter_tenant(job):
+        entered.append(payload := dict(job.payload))
+        set_tenant(payload.pop("tenant"))
+        job.replace_payload(payload)
+        try:
+            yield
+        finally:
+            set_tenant("public")
+
+    set_tenant("acme")
+    return entered
+
+
+def test_hooks_that_only_add_to_a_payload_run_once_and_leave_checkpoints_alone(node):
+    app, tenants, seen = App(), [], []
+    entered = with_tenant_in_payload(app, lambda: tenants[-1], tenants.append)
+
+    def handle(job):
+        seen.append(job.step_blocking("write", lambda: tenants[-1]))
+        for state in (500, {"tenant": "other"}):
+            job.save_checkpoint_blocking(state)
+            seen.append(node.client.jobs.get(job.job_id).checkpoint)
+
+    app.task("q")(handle).create_blocking({"order": 7})
+    assert (statuses(node, app), seen, entered) == (["SUCCEEDED"], ["acme", 500, {"tenant": "other"}], [{"order": 7}])
+
+
+@pytest.mark.parametrize("kind", ["async", "plain"])
+def test_trying_the_hooks_and_decoding_a_checkpoint_do_not_reset_the_running_jobs_tenant(node, kind):
+    app, tenant, tenants, seen = App(), ContextVar("tenant"), [], []
+    app.around(decrypt)
+    with_tenant_in_payload(app, *((tenant.get, tenant.set) if kind == "async" else (lambda: tenants[-1], tenants.append)))
+    app.on_enqueue(vault.encrypt)
+
+    async def with_await(job):
+        await job.step(str(job.attempt), lambda: seen.append(tenant.get()) or CARD)
+        raise ConnectionError
+
+    def plain(job):
+        job.step_blocking(str(job.attempt), lambda: seen.append(tenants[-1]) or CARD)
+        raise ConnectionError
+
+    app.task("q")(with_await if kind == "async" else plain).create_blocking({})
+    statuses(node, app)
+    assert seen == ["acme"] * 6 and CARD not in stored(node)
+
+
+def test_a_hook_that_encrypts_fields_by_name_still_covers_checkpoints(node):
+    app, seen = App(), []
+
+    def convert(fields, function):
+        return {name: function(value.encode()).decode() if name == "card" else value for name, value in fields.items()}
+
+    app.on_enqueue(lambda job: job.replace(payload={"v1": convert(job.payload, KEY.encrypt)}))
+    app.around(lambda job: (yield job.replace_payload(convert(job.payload["v1"], KEY.decrypt))))
+    app.task("q")(lambda job: seen.append(job.checkpoint) or job.save_checkpoint_blocking({"card": CARD}) or 1 / 0).create_blocking({})
+    statuses(node, app)
+    assert seen[-1] == {"card": CARD} and CARD not in stored(node)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hook", [vault.encrypt, lambda job: vault.encrypt(job)], ids=["importable", "not importable"])
+async def test_the_pool_of_an_app_from_a_factory_stores_no_plain_checkpoint(hook):
+    async with served() as (_, client, app):
+        app.on_enqueue(hook)
+        app.around(decrypt)
+        job = await app.task("q", processes=True, retry={"max_attempts": 1})(sealed.save_and_die).create(CARD)
+        async with working(app):
+            with pytest.raises(JobFailed, match="declined" if hook is vault.encrypt else "cannot import the on_enqueue hook"):
+                await client.jobs.wait(job, timeout_s=120)
+        assert CARD not in str((await client.jobs.get(job.job_id)).checkpoint)
+
+
+def test_a_flows_callback_cannot_inherit_an_encrypted_payload():
+    step, adding = {"target": {"type": "http", "url": "http://127.0.0.1:1/paid"}}, App()
+    task = encrypting(App()).task("q")(lambda job: None)
+    with pytest.raises(ValueError, match="task 'call' is a callback"):
+        task.new(CARD, tasks={"call": step})
+    assert task.new(CARD, tasks={"call": {**step, "payload": 7}}).tasks["call"]["payload"] == 7
+    adding.on_enqueue(lambda job: job.replace(payload=[job.payload, "acme"]))
+    assert adding.task("q")(lambda job: None).new(7, tasks={"call": step}).payload == [7, "acme"]

@@ -24,22 +24,22 @@ import structlog
 from msgspec import Raw
 from msgspec.structs import replace
 
-from wheelsched.client import ClaimedJob, NewJob
+from wheelsched.client import ClaimedJob
 from wheelsched.worker.attempt import scope
 from wheelsched.worker.attempt.job import Job, Signs
 from wheelsched.worker.attempt.scope import contain, contained
 from wheelsched.worker.outcomes import Stopped
-from wheelsched.worker.payloads.checkpoint_codec import CheckpointCodec, as_payload, encoded_part, payload_or_bytes
+from wheelsched.worker.payloads.checkpoint_codec import CheckpointCodec, MissingHook, PayloadDecoders, as_payload, encoded_part
 from wheelsched.worker.payloads.enqueue_hooks import EnqueueHook
 
 log = structlog.get_logger("wheelsched.worker")
 
 Hook = Callable[..., Any]
-HookKind = Literal["on_start", "on_stop", "around"]
+HookKind = Literal["on_start", "on_stop", "around", "on_enqueue"]
 # Returns the event loop on which synchronous code runs its coroutines. A pool process starts one only when it is first needed.
 GetLoop = Callable[[], asyncio.AbstractEventLoop]
 
-_KINDS: Final[tuple[HookKind, ...]] = ("on_start", "on_stop", "around")
+_KINDS: Final[tuple[HookKind, ...]] = ("on_start", "on_stop", "around", "on_enqueue")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,8 +59,9 @@ class Hooks:
     on_stop: list[Hook] = field(default_factory=list)
     around: list[Hook] = field(default_factory=list)
     on_enqueue: list[EnqueueHook] = field(default_factory=list)
-    # The ids of the `around` hooks that are known to call `job.replace_payload`.
-    _decoder_ids: set[int] = field(default_factory=set)
+    # If the app has a codec, its hooks never encode checkpoints.
+    has_codec: bool = False
+    _decoders: PayloadDecoders = field(default_factory=PayloadDecoders)
     # Surrounds the synchronous part of each start and stop hook in the worker. A framework may replace it.
     lifecycle_context: Callable[[], AbstractContextManager[None]] = nullcontext
 
@@ -83,8 +84,8 @@ class Hooks:
 
     def _append(self, kind: HookKind, hook: Hook) -> None:
         getattr(self, kind).append(hook)
-        if kind == "around" and _mentions_replace_payload(hook):
-            self._decoder_ids.add(id(hook))
+        if kind == "around":
+            self._decoders.on_registered(hook)
 
     async def start(self) -> None:
         """Run the start hooks in the worker. An exception propagates, and the remaining hooks do not run."""
@@ -114,77 +115,79 @@ class Hooks:
 
     async def call(self, handler: Callable[[Job], Any], job: Job) -> Any:
         """Run an `async def` handler inside the around hooks, all in the current task."""
-        result = None  # It stays so if a hook suppresses the handler's exception.
-        payloads = [job._claimed.payload_raw]
+        result, stored = None, job._claimed  # The result stays None if a hook suppresses the handler's exception.
         async with AsyncExitStack() as stack:
             for hook in self.around:
-                manager = _manager_of(hook(job))
+                before, manager = job._claimed, _manager_of(hook(job))
                 if isinstance(manager, AbstractAsyncContextManager):
                     await stack.enter_async_context(manager)
                 else:
                     stack.enter_context(manager)
-                self._note_decoder(hook, job, payloads)
+                self._decoders.on_entered(hook, before, job._claimed)
             loop = asyncio.get_running_loop()
-            if (encoded := self._add_codec(job, lambda: loop, is_payload_decoded=len(payloads) > 1)) is not None:
+            if (encoded := self._add_codec(job, stored, lambda: loop)) is not None:
                 job._resume_from(await self.decoding(is_certain=True).decode(*as_payload(job._claimed, encoded)))
             result = await resolve(handler(job))
         return result
 
     def call_blocking(self, handler: Callable[[Job], Any], job: Job, get_loop: GetLoop) -> Any:
         """Run a plain function inside the around hooks, in the current thread. Async hooks run on the event loop."""
-        result = None
-        payloads = [job._claimed.payload_raw]
+        result, stored = None, job._claimed
         with ExitStack() as stack:
-            for hook in self.around:
-                manager = _manager_of(hook(job))
-                stack.enter_context(_bridge(manager, get_loop()) if isinstance(manager, AbstractAsyncContextManager) else manager)
-                self._note_decoder(hook, job, payloads)
-            if (encoded := self._add_codec(job, get_loop, is_payload_decoded=len(payloads) > 1)) is not None:
-                job._resume_from(self.decoding(is_certain=True).decode_blocking(*as_payload(job._claimed, encoded), get_loop))
+            self._enter_blocking(stack, job, get_loop)
+            if (encoded := self._add_codec(job, stored, get_loop, stack)) is not None:
+                job._resume_from(self.decoding(is_certain=True).decode_blocking(*as_payload(job._claimed, encoded), get_loop, stack))
             result = resolve_blocking(handler(job), get_loop)
         return result
 
+    def _enter_blocking(self, stack: ExitStack, job: Job, get_loop: GetLoop) -> None:
+        for hook in self.around:
+            before, manager = job._claimed, _manager_of(hook(job))
+            stack.enter_context(_bridge(manager, get_loop()) if isinstance(manager, AbstractAsyncContextManager) else manager)
+            self._decoders.on_entered(hook, before, job._claimed)
+
     def decoding(self, *, is_certain: bool = False) -> Hooks:
         """Return only the `around` hooks that replace payloads. If none is known but one `is_certain` to exist, return all of them."""
-        decoders = [hook for hook in self.around if id(hook) in self._decoder_ids]
-        return Hooks(around=self.around if is_certain and not decoders else decoders)
+        return Hooks(around=self._decoders.among(self.around, is_certain=is_certain))
 
     async def decode(self, claimed: ClaimedJob, raw: bytes) -> bytes:
-        """Return the payload that a handler would get if the job `claimed` had the payload `raw`."""
-        await self.call(lambda _: None, job := _stand_in(claimed, raw))
+        """Return the payload that a handler would get if the job `claimed` had the payload `raw`. The caller's context is unchanged."""
+        await asyncio.create_task(self.call(lambda _: None, job := _stand_in(claimed, raw)), name=f"decoding for {claimed.job_id}")
         return job.payload_raw
 
-    def decode_blocking(self, claimed: ClaimedJob, raw: bytes, get_loop: GetLoop) -> bytes:
-        """Return the payload that a handler would get, like `decode`, in a thread."""
-        contextvars.copy_context().run(self.call_blocking, lambda _: None, job := _stand_in(claimed, raw), get_loop)
+    def decode_blocking(self, claimed: ClaimedJob, raw: bytes, get_loop: GetLoop, attempt: ExitStack | None = None) -> bytes:
+        """Return the payload that a handler would get, like `decode`, in a thread.
+
+        During an `attempt`, the hooks are left only when that ends, because their clean-up may reset state of the thread or the process.
+        """
+        job, context, entered = _stand_in(claimed, raw), contextvars.copy_context(), ExitStack()
+        with ExitStack() as own:
+            (attempt or own).callback(context.run, entered.close)
+            context.run(self._enter_blocking, entered, job, get_loop)
         return job.payload_raw
 
-    def _note_decoder(self, hook: Hook, job: Job, payloads: list[Raw]) -> None:
-        """If `hook` has just replaced the last of the job's `payloads`, remember the hook and append the new payload."""
-        if job._claimed.payload_raw is not payloads[-1]:
-            payloads.append(job._claimed.payload_raw)
-            self._decoder_ids.add(id(hook))
-
-    def _add_codec(self, job: Job, get_loop: GetLoop, *, is_payload_decoded: bool) -> bytes | None:
-        """Make the job encode its checkpoints if the app encodes payloads. Return the stored checkpoint if it is encoded."""
+    def _add_codec(self, job: Job, stored: ClaimedJob, get_loop: GetLoop, attempt: ExitStack | None = None) -> bytes | None:
+        """Make the job encode its checkpoints if the hooks encode payloads. Return the stored checkpoint if they have encoded it."""
         if not self.around:
             return None
-        stored = bytes(job._claimed.checkpoint_raw)
-        encoded = None if encoded_part(stored) is None else stored
-        if self.on_enqueue and (self._decoder_ids or encoded is not None):
-            claimed, decoding = job._claimed, self.decoding(is_certain=True)
+        checkpoint = bytes(stored.checkpoint_raw)
+        encoded = None if encoded_part(checkpoint) is None else checkpoint
+        if self.on_enqueue and not self.has_codec and (decoding := self.decoding(is_certain=encoded is not None)).around:
+            claimed = job._claimed
             job._codec = CheckpointCodec(
                 self.on_enqueue,
-                lambda: NewJob(claimed.queue, payload_or_bytes(bytes(claimed.payload_raw)), labels=dict(job.labels), job_key=job.job_key),
+                stored,
+                claimed,
                 lambda raw: decoding.decode(*as_payload(claimed, raw)),
-                lambda raw: decoding.decode_blocking(*as_payload(claimed, raw), get_loop),
-                is_payload_decoded=is_payload_decoded,
+                lambda raw: decoding.decode_blocking(*as_payload(claimed, raw), get_loop, attempt),
             )
         return encoded
 
     def references(self) -> list[HookReference]:
         """Return what a pool process needs to find the same hooks."""
-        return [HookReference(kind, _name_of(hook), _pickle(hook)) for kind in _KINDS for hook in getattr(self, kind)]
+        # A pool process needs `on_enqueue` hooks only to encode checkpoints.
+        kinds = [kind for kind in _KINDS if kind != "on_enqueue" or (self.around and not self.has_codec)]
+        return [HookReference(kind, _name_of(hook), pickle_if_possible(hook)) for kind in kinds for hook in getattr(self, kind)]
 
     def matching(self, references: list[HookReference]) -> Hooks:
         """In a pool process, return the worker's hooks. Raise LookupError if one of them is not available here.
@@ -192,12 +195,17 @@ class Hooks:
         A hook that the import of the application has registered is preferred to a pickled copy, which for a bound method would act on a
         copy of its object.
         """
-        found = Hooks(on_enqueue=self.on_enqueue)
+        found = Hooks()
         unused = [(kind, hook) for kind in _KINDS for hook in getattr(self, kind)]
         for reference in references:
             keys = [(kind, _name_of(hook)) for kind, hook in unused]
             if (reference.kind, reference.name) in keys:
                 _, hook = unused.pop(keys.index((reference.kind, reference.name)))
+            elif reference.kind == "on_enqueue":
+                try:
+                    hook = pickle.loads(reference.pickled or b"")
+                except Exception:  # Most jobs do not need it.
+                    hook = MissingHook(reference.name)
             elif reference.pickled is not None:
                 hook = pickle.loads(reference.pickled)
             else:
@@ -272,13 +280,6 @@ def _stand_in(claimed: ClaimedJob, payload: bytes) -> Job:
     return Job(replace(claimed, payload_raw=Raw(payload), payload_ref=None, checkpoint_raw=Raw(b"null")), Signs(None, lambda _: None))
 
 
-def _mentions_replace_payload(hook: Hook) -> bool:
-    """Return whether a hook's own code replaces payloads. Watching it run is not enough, because it may skip a job that has no payload."""
-    function = inspect.unwrap(getattr(hook, "func", hook))  # functools.partial
-    code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
-    return code is not None and Job.replace_payload.__name__ in code.co_names
-
-
 def _manager_of(generator: Any) -> Any:
     return (asynccontextmanager if inspect.isasyncgen(generator) else contextmanager)(lambda: generator)()
 
@@ -302,8 +303,8 @@ def _name_of(hook: Hook) -> str:
     return f"{named.__module__}.{named.__qualname__}".replace("__mp_main__", "__main__")
 
 
-def _pickle(hook: Hook) -> bytes | None:
+def pickle_if_possible(value: object) -> bytes | None:
     try:
-        return pickle.dumps(hook)
+        return pickle.dumps(value)
     except Exception:
         return None

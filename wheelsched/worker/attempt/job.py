@@ -54,6 +54,11 @@ _LOG_LEVELS: Final = get_args(LogLevelName)
 class Link(Protocol):
     """A job's way to its node. Any thread may use it."""
 
+    @property
+    def lend_slot(self) -> Callable[[Job, frozenset[str], float], None] | None:
+        """Tells the worker that the job waits so many seconds for room for children in these queues. None if there are no slots."""
+        ...
+
     def send(self, job: Job, checkpoint: bytes | None) -> concurrent.futures.Future[None]:
         """Start to store a checkpoint, or with None to acknowledge the attempt. The future raises `Stopped` if the handler must stop."""
         ...

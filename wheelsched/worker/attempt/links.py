@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final, Literal, get_args
@@ -21,6 +21,7 @@ from wheelsched.worker.outcomes import Stopped
 
 # Which attempts send their log.
 JobLogs = Literal["failed", "always", "never"]
+LendSlot = Callable[[Job, frozenset[str], float], None]
 JOB_LOGS: Final[tuple[str, ...]] = get_args(JobLogs)
 
 # How long an acknowledgement or a checkpoint is retried. That outlasts a failover, but not a cluster that lacks the format for it.
@@ -33,6 +34,8 @@ _LOGS_PER_REQUEST: Final = 10
 
 class LocalLink:
     """The link of a job that has no node, as in eager mode. Every request succeeds, and the log stays in memory."""
+
+    lend_slot: LendSlot | None = None
 
     def __init__(self, job_logs: JobLogs = "never") -> None:
         self.job_logs = job_logs
@@ -64,8 +67,9 @@ class LocalLink:
 class ClientLink(LocalLink):
     """Sends requests through a client. Create it on that client's event loop."""
 
-    def __init__(self, client: AsyncClient, job_logs: JobLogs) -> None:
+    def __init__(self, client: AsyncClient, job_logs: JobLogs, lend_slot: LendSlot | None = None) -> None:
         super().__init__(job_logs)
+        self.lend_slot = lend_slot
         self._client = client
         self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from wheelsched import client
 from wheelsched.client import Children, ClaimedJob, NewJob
+from wheelsched.client.codec import unseal
 from wheelsched.client.encoding import encode_json
 from wheelsched.core.errors import NotFound
 from wheelsched.worker.attempt.current import CURRENT, local_claim, local_job
@@ -56,7 +57,7 @@ class _EagerClient:
             raise RuntimeError(f"eager mode cannot run this job in queue {queue!r}: it needs a handler, and no flow, callback or blob")
         if new.parent is not None and new.parent not in self._eager.open_parents:
             raise NotFound(f"{new.parent} is not an open parent, and in eager mode a parent runs as soon as it is closed")
-        claimed = local_claim(new)
+        claimed = local_claim(new.replace(payload=unseal(self._eager.tasks[queue]._producer.codec, new.payload_raw)))
         if not new.wait_for_children:
             return await self._finish(claimed)
         self._eager.open_parents[claimed.job_id], self._eager.children[claimed.job_id] = claimed, []

@@ -24,7 +24,18 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.worker.attempt.job import Job, mono_ms
 from wheelsched.worker.execution import pool_process
 from wheelsched.worker.execution.handlers import Handler, Running
-from wheelsched.worker.execution.pool_process import HEADER, Call, Finished, Logged, Progress, Request, Setup, Unsaved, frame
+from wheelsched.worker.execution.pool_process import (
+    HEADER,
+    Call,
+    Finished,
+    Logged,
+    Progress,
+    Request,
+    Setup,
+    Unsaved,
+    WaitingForRoom,
+    frame,
+)
 from wheelsched.worker.host import system
 from wheelsched.worker.outcomes import Snooze, Stopped, WorkerProcessDied
 
@@ -215,7 +226,7 @@ class _Process:
             raise WorkerProcessDied(f"the handler's process {await self._describe_exit()}") from None
         return message
 
-    async def _on_message(self, message: Progress | Logged | Unsaved | Request, job: Job) -> None:
+    async def _on_message(self, message: Progress | Logged | WaitingForRoom | Unsaved | Request, job: Job) -> None:
         signs = job._signs
         if isinstance(message, Request):
             response = Finished()
@@ -229,6 +240,8 @@ class _Process:
             signs.unsaved = set(message.steps)
         elif isinstance(message, Logged) and signs.link is not None:
             signs.link.log(job, message.level, message.message)
+        elif isinstance(message, WaitingForRoom) and signs.link is not None and signs.link.lend_slot is not None:
+            signs.link.lend_slot(job, message.child_queues, message.wait_s)
         elif isinstance(message, Progress) and signs.on_progress is not None:
             signs.on_progress(message.value)
         await asyncio.sleep(0)  # reading a socket that always has data would never yield

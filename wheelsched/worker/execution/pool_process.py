@@ -35,7 +35,7 @@ from wheelsched.worker.attempt.scope import POOL_JOB, Scope, contain
 from wheelsched.worker.execution.loading import LoadableApp, load
 from wheelsched.worker.host import system
 from wheelsched.worker.outcomes import Fatal, Postponement, Retry, Snooze, Stopped, UnstorableResult, failed, lost_result_reason, succeeded
-from wheelsched.worker.tasks.task import Task
+from wheelsched.worker.tasks.task import Producer, Task
 
 HEADER: Final = struct.Struct("!Q")
 _PARENT_INTERVAL_S: Final = 0.5
@@ -50,6 +50,7 @@ class Setup:
     base_urls: tuple[str, ...]
     access: AccessOptions = field(repr=False)
     job_logs: str = "never"
+    pickled_codec: bytes | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +66,12 @@ class Call:
 @dataclass(frozen=True, slots=True)
 class Progress:
     value: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class WaitingForRoom:
+    child_queues: frozenset[str]
+    wait_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +133,7 @@ class _Connection:
         header = self._reader.read(HEADER.size)
         return pickle.loads(self._reader.read(HEADER.unpack(header)[0])) if len(header) == HEADER.size else None
 
-    def exchange(self, job: Job, message: Logged | Unsaved | Request) -> None:
+    def exchange(self, job: Job, message: Logged | WaitingForRoom | Unsaved | Request) -> None:
         """Send a message for the running job. Wait for the response to a `Request`, and raise its error."""
         with self._sending:
             if self._running is not job:
@@ -159,7 +166,7 @@ class _WorkerLink:
     def __init__(self, connection: _Connection, *, keeps_logs: bool) -> None:
         self._connection = connection
         self._keeps_logs = keeps_logs
-        self._messages: queue.SimpleQueue[tuple[Job, Logged | Unsaved | Request, Future[None]]] = queue.SimpleQueue()
+        self._messages: queue.SimpleQueue[tuple[Job, Logged | WaitingForRoom | Unsaved | Request, Future[None]]] = queue.SimpleQueue()
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="wheelsched link", daemon=True)
         self._thread.start()
@@ -179,11 +186,15 @@ class _WorkerLink:
             # Waiting bounds the memory, and the last lines before a crash are not lost.
             self._submit(job, Logged(level, fitted(message))).exception()
 
+    def lend_slot(self, job: Job, child_queues: frozenset[str], wait_s: float) -> None:
+        if os.getpid() == self._pid:
+            self._submit(job, WaitingForRoom(child_queues, wait_s))
+
     def send_unsaved(self, job: Job, steps: frozenset[str | None]) -> None:
         if os.getpid() == self._pid:
             self._submit(job, Unsaved(steps)).exception()
 
-    def _submit(self, job: Job, message: Logged | Unsaved | Request) -> Future[None]:
+    def _submit(self, job: Job, message: Logged | WaitingForRoom | Unsaved | Request) -> Future[None]:
         future: Future[None] = Future()
         future.set_running_or_notify_cancel()
         self._messages.put((job, message, future))
@@ -193,7 +204,7 @@ class _WorkerLink:
         while True:
             self._exchange(*self._messages.get())
 
-    def _exchange(self, job: Job, message: Logged | Unsaved | Request, future: Future[None]) -> None:
+    def _exchange(self, job: Job, message: Logged | WaitingForRoom | Unsaved | Request, future: Future[None]) -> None:
         try:
             self._connection.exchange(job, message)
         except Exception as error:
@@ -245,6 +256,8 @@ def _start(setup: Setup) -> Hooks:
         else:
             registered = app._hooks
             app._producer.turn_to(setup.base_urls, setup.access)  # the worker's options may override the app's own
+    with suppress(Exception):  # Without the codec, reading another job's result raises CodecError.
+        Producer.default_codec = pickle.loads(setup.pickled_codec or b"")
     hooks = registered.matching(setup.hooks)
     logs.after_import()
     hooks.start_blocking(_event_loop)

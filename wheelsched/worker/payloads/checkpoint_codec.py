@@ -1,12 +1,16 @@
-"""Encodes an attempt's checkpoint with the hooks that encode and decode the app's payloads.
+"""Keeps apps working that encrypt payloads with `on_enqueue` and `around` hooks, as releases before `App(codec=...)` taught.
 
-Hooks have many other uses, and some understand only payloads of one shape. So a checkpoint is encoded only by hooks that have restored a
-sample exactly. That trial happens before the attempt's first step, so that a failure does not waste the step's work.
+Such hooks also encrypt checkpoints. Nothing declares them, so this module, and no other, guesses which they are. An app with a codec uses
+it only to read what its hooks have stored. Do not extend it.
+
+Hooks have many other uses, and some understand only payloads of one shape. So hooks that hide a sample encode checkpoints only if they have
+also restored it exactly. That trial happens before the attempt's first step, so that a failure does not waste the step's work.
 """
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -16,6 +20,7 @@ from msgspec.structs import replace
 
 from wheelsched.client import ClaimedJob, NewJob
 from wheelsched.client.blocking_transport import finished
+from wheelsched.client.codec import require_own_payloads
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.worker.payloads.enqueue_hooks import EnqueueHook, call_hook, changed_labels
 
@@ -44,28 +49,86 @@ def as_payload(claimed: ClaimedJob, checkpoint: bytes) -> tuple[ClaimedJob, byte
     return replace(claimed, labels={**claimed.labels, **labels}), encode_json(value)
 
 
+def _mentions_replace_payload(hook: Callable[..., Any]) -> bool:
+    """Return whether a hook's own code replaces payloads. Watching it run is not enough, because it may skip a job that has no payload."""
+    function = inspect.unwrap(getattr(hook, "func", hook))  # functools.partial
+    code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
+    return code is not None and "replace_payload" in code.co_names
+
+
+class PayloadDecoders:
+    """Remembers which of an app's `around` hooks replace payloads."""
+
+    def __init__(self) -> None:
+        self._ids: set[int] = set()
+
+    def on_registered(self, hook: Callable[..., Any]) -> None:
+        if _mentions_replace_payload(hook):
+            self._ids.add(id(hook))
+
+    def on_entered(self, hook: Callable[..., Any], before: ClaimedJob, after: ClaimedJob) -> None:
+        if after.payload_raw is not before.payload_raw:
+            self._ids.add(id(hook))
+
+    def among(self, around: list[Callable[..., Any]], *, is_certain: bool) -> list[Callable[..., Any]]:
+        """Return the hooks that replace payloads. If none is known but one `is_certain` to exist, return all of them."""
+        return [hook for hook in around if id(hook) in self._ids] or (around if is_certain else [])
+
+
+class MissingHook:
+    """Stands in a pool process for one of the worker's `on_enqueue` hooks that it cannot import."""
+
+    def __init__(self, name: str) -> None:
+        self.reason = f"a pool process cannot import the on_enqueue hook {name}; define it at the top level of a module, or use a codec"
+
+    def __call__(self, job: NewJob) -> None:
+        raise LookupError(self.reason)
+
+
+def check_callback_steps(given: NewJob, hooked: NewJob) -> None:
+    """Raise ValueError if hooks have encrypted a flow's payload, and one of its steps would send that to a callback's receiver."""
+    if hooked.tasks and hooked.payload is not given.payload:
+        with suppress(TypeError):  # A hook may be what makes the payload JSON.
+            if (plain := _contents(given.payload_raw)) and plain.isdisjoint(_contents(hooked.payload_raw)):
+                require_own_payloads(hooked.tasks)
+
+
+def _contents(raw: bytes) -> set[str]:
+    """Return the names and scalars in a value, to tell hooks that hide data from those that only add to it."""
+    found, pending = set(), [payload_or_bytes(raw)]
+    while pending:
+        if isinstance(value := pending.pop(), dict):
+            pending += [*value, *value.values()]
+        elif isinstance(value, list):
+            pending += value
+        else:
+            found.add(repr(value))
+    return found
+
+
 class CheckpointCodec:
     """The encoding of one attempt's checkpoints.
 
     Args:
         hooks: The app's `on_enqueue` hooks.
-        job: The running job with its decoded payload. The hooks get a copy that has a checkpoint as its payload.
+        stored: The running job as it was claimed.
+        decoded: That job after the `around` hooks. The `on_enqueue` hooks get a copy that has a checkpoint as its payload.
         decode: Passes an encoded checkpoint through the `around` hooks that replace payloads.
         decode_blocking: Does the same in a thread.
-        is_payload_decoded: Whether a hook has replaced the job's payload, which shows that this worker has its keys.
     """
 
     def __init__(
         self,
         hooks: Sequence[EnqueueHook],
-        job: Callable[[], NewJob],
+        stored: ClaimedJob,
+        decoded: ClaimedJob,
         decode: Callable[[bytes], Awaitable[bytes]],
         decode_blocking: Callable[[bytes], bytes],
-        *,
-        is_payload_decoded: bool,
     ) -> None:
-        self._is_payload_decoded = is_payload_decoded
-        self._hooks, self._job, self._decode, self._decode_blocking = hooks, job, decode, decode_blocking
+        self._is_payload_decoded = decoded.payload_raw is not stored.payload_raw  # which shows that this worker has the job's keys
+        self._stored, self._decoded = stored, decoded
+        self._additions: set[str] | None = None  # what the hooks have added to the sample, if they have hidden none of it
+        self._hooks, self._decode, self._decode_blocking = hooks, decode, decode_blocking
         self._encoders: list[EnqueueHook] | None = None
         self._hidden_label: str | None = None  # the job's label that the hooks do not get
         self._choosing = asyncio.Lock()  # keeps the saves that wait for the trial in order
@@ -90,7 +153,21 @@ class CheckpointCodec:
         assert self._encoders is not None
         if not self._encoders or checkpoint == b"null":
             return checkpoint
-        return self._encode_with(self._encoders, checkpoint, self._hidden_label)
+        if self._additions is None:
+            return self._encode_with(self._encoders, checkpoint, self._hidden_label)
+        # Hooks that leave the sample readable count only where they replace a value, as those do that encrypt fields by name.
+        try:
+            encoded = self._encode_with(self._encoders, checkpoint, self._hidden_label)
+        except _SHAPE_ERRORS:
+            if isinstance(decode_json(checkpoint), dict):  # It has the sample's shape, so a key may be missing.
+                raise
+            return checkpoint
+        before, after = _contents(checkpoint), _contents(encoded)
+        return encoded if before - after and after - before - self._additions else checkpoint
+
+    def _job(self) -> NewJob:
+        job = self._decoded
+        return NewJob(job.queue, payload_or_bytes(bytes(job.payload_raw)), labels=dict(job.labels), job_key=job.job_key)
 
     def _as_job(self, checkpoint: bytes, hidden_label: str | None) -> NewJob:
         job = self._job()
@@ -128,18 +205,28 @@ class CheckpointCodec:
                     hidden_label = name
                     break
         sample = self._encode_with(encoders, _SAMPLE, hidden_label)
+        is_readable = _contents(_SAMPLE) <= _contents(sample)
         with suppress(*_SHAPE_ERRORS):
-            if encoders and decode_json(await decode(sample)) == decode_json(_SAMPLE):
+            if not is_readable and decode_json(await decode(sample)) == decode_json(_SAMPLE):
                 self._hidden_label = hidden_label
                 return encoders
+        was_hidden = not _contents(bytes(self._decoded.payload_raw)) <= _contents(bytes(self._stored.payload_raw))
         for hook, failure in errors:
+            if isinstance(hook, MissingHook):
+                if was_hidden:
+                    raise failure
+                continue
             if not isinstance(failure, _SHAPE_ERRORS):
                 raise failure
             if not self._is_payload_decoded:
                 call_hook(hook, self._job())  # If it fails for the payload too, it may be an encoder that lacks its key.
-        if encoders or errors or self._is_payload_decoded:
+        only_adds = is_readable and bool(encoders)
+        if errors or was_hidden or (not only_adds and (encoders or self._is_payload_decoded)):
             log.warning("checkpoint_not_encoded", reason="the on_enqueue and around hooks do not give every JSON value back unchanged")
-        return []
+        if not only_adds:
+            return []
+        self._hidden_label, self._additions = hidden_label, _contents(sample)
+        return encoders
 
 
 def payload_or_bytes(raw: bytes) -> Any:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from msgspec.structs import asdict, astuple
+from msgspec.structs import asdict, astuple, replace
 
-from wheelsched.client import NewJob
+from wheelsched.client import Codec, NewJob
+from wheelsched.client.codec import seal_work
 
 EnqueueHook = Callable[[NewJob], NewJob | None]
 
@@ -22,6 +23,10 @@ class PreparedJob(NewJob, frozen=True, dict=True):
     def task(self) -> Any:
         """The `Task` that made the job, or None after pickling."""
         return self.__dict__.get("task")
+
+    @property
+    def _codec(self) -> Codec | None:
+        return None if self.task is None else self.task._producer.codec
 
     def replace(self, **changes: Any) -> NewJob:
         return prepared(super().replace(**changes), self.task)
@@ -40,7 +45,9 @@ class PreparedJob(NewJob, frozen=True, dict=True):
 
 
 def prepared(new: NewJob, task: Any) -> PreparedJob:
-    """Mark `new` as made by `task`."""
+    """Mark `new` as made by `task`, and apply the app's codec at once, because any client or outbox may be given the job."""
+    if task is not None and (codec := task._producer.codec) is not None:
+        new = replace(new, **seal_work(codec, {name: getattr(new, name) for name in ("payload", "payload_ref", "target", "tasks")}))
     marked = new if isinstance(new, PreparedJob) else PreparedJob(**asdict(new))
     marked.__dict__["task"] = task
     return marked

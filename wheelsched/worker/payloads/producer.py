@@ -6,9 +6,9 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
 
-from wheelsched.client import AsyncClient, Client, Job, NewJob
+from wheelsched.client import AsyncClient, Client, Codec, Job, NewJob
 from wheelsched.client.access import AccessOptions
 from wheelsched.client.blocking_transport import finished
 from wheelsched.core.errors import IdempotencyKeyReused
@@ -35,12 +35,22 @@ class Producer:
 
     Attributes:
         on_enqueue: The hooks that may change each new job, in order.
+        codec: The app's codec, which every request uses, whichever client sends it.
         eager: In eager mode, a function that returns a stand-in for the client. Its argument says whether the caller is synchronous.
     """
 
+    # In a pool process, the worker's codec, for the tasks of an app that the process cannot import.
+    default_codec: ClassVar[Codec | None] = None
+
     def __init__(
-        self, base_urls: Sequence[str], access: AccessOptions, on_enqueue: Sequence[EnqueueHook] = (), reader: PayloadReader | None = None
+        self,
+        base_urls: Sequence[str],
+        access: AccessOptions,
+        on_enqueue: Sequence[EnqueueHook] = (),
+        reader: PayloadReader | None = None,
+        codec: Codec | None = None,
     ) -> None:
+        self.codec = codec
         self.turn_to(base_urls, access)
         self._given: tuple[AsyncClient, asyncio.AbstractEventLoop] | None = None
         self._thread_id = 0
@@ -64,12 +74,12 @@ class Producer:
     def turn_to(self, base_urls: Sequence[str], access: AccessOptions) -> None:
         """Send later requests to these nodes."""
         self._base_urls, self._access = base_urls, access
-        self._client = Client(base_urls, **access)
+        self._client = Client(base_urls, codec=self.codec, **access)
 
     @contextmanager
     def using(self, client: AsyncClient) -> Iterator[None]:
         """Send requests through `client`, which belongs to the running event loop, for the duration of the block."""
-        before, self._given = self._given, (client, asyncio.get_running_loop())
+        before, self._given = self._given, (client if self.codec is None else client._with_codec(self.codec), asyncio.get_running_loop())
         self._thread_id = threading.get_ident()
         try:
             yield
@@ -89,7 +99,7 @@ class Producer:
         if self.eager is not None:
             return await call(self.eager(False))
         if self._given is None:
-            async with AsyncClient(self._base_urls, **self._access) as client:
+            async with AsyncClient(self._base_urls, codec=self.codec, **self._access) as client:
                 return await call(client)
         client, loop = self._given
         if loop is asyncio.get_running_loop():

@@ -7,6 +7,7 @@ from typing import Any, Generic, TypeVar
 from msgspec.structs import asdict
 
 from wheelsched.client import AsyncClient, Job
+from wheelsched.client.codec import require_decoded
 from wheelsched.client.values import to_plain
 from wheelsched.core.errors import NotFound
 from wheelsched.worker.outcomes import ResultUnavailable, encode_result, lost_result_reason
@@ -58,6 +59,7 @@ def result_of(job: Job, schema: Schema) -> Any:
     """Return the result of a job that has succeeded. Raise `ResultUnavailable` if it was not stored or does not match `schema`."""
     if (reason := lost_result_reason(job.last_error)) is not None:
         raise ResultUnavailable(f"{job.job_id} succeeded, but its result was not stored: {reason}")
+    require_decoded(job.result_raw)
     try:
         return schema.decode(bytes(job.result_raw), reject_ambiguous=True)
     except ValueError as error:

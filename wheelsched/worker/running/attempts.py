@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from wheelsched import tracing
 from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
 from wheelsched.client.access import Access
-from wheelsched.client.blobs import holding
 from wheelsched.client.durations import seconds
+from wheelsched.client.types import UndecodedJob
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.leasing.heartbeats import Heartbeats
 from wheelsched.leasing.lease import needs_confirmation
@@ -34,7 +34,8 @@ from wheelsched.worker.attempt.retry_rules import for_unsaved_step, without_repe
 from wheelsched.worker.execution.handlers import Running, Starter
 from wheelsched.worker.execution.leftovers import Leftovers
 from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, end_of, is_failure, timed_out
-from wheelsched.worker.running.lanes import Lane
+from wheelsched.worker.running.codec_failures import put_off, with_encoded_result
+from wheelsched.worker.running.lanes import Lane, Loan
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.tasks.task import SERVER_TIMEOUT_S, Kind, Task
 
@@ -135,6 +136,7 @@ class Attempts:
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._client = client
+        self._codec = settings.codec
         self._starters = starters
         self._lanes = lanes
         self._counts = counts
@@ -144,7 +146,7 @@ class Attempts:
         self.reports_pending_max = max(REPORTS_PENDING_MAX, settings.slots)
         self.heartbeats = Heartbeats(settings.base_urls, lease_ms=self._lease_ms, owner=self, access=Access(**settings.access))
         self.reporter = Reporter(client.complete_many, self)
-        self._link = ClientLink(client, settings.job_logs)
+        self._link = ClientLink(client, settings.job_logs, self._lend_slot)
         self.failures = FailureLog(client)
         self.leftovers = Leftovers()
         self.unreleased: list[str] = []
@@ -206,7 +208,7 @@ class Attempts:
             if attempt.confirmed is not None:
                 await attempt.confirmed.wait()
             if attempt.claimed.payload_ref is not None:
-                attempt.job = Job(holding(attempt.claimed, await self._client.get_blob(attempt.claimed.payload_ref)), attempt.signs)
+                attempt.job = Job(await self._client._fetch_blob(attempt.claimed, attempt.claimed.payload_ref), attempt.signs)
             attempt.running = self._start_handler(attempt)
             return await attempt.running.future
 
@@ -215,11 +217,18 @@ class Attempts:
 
     def _start_handler(self, attempt: _Attempt) -> Running:
         try:
+            if type(attempt.job._claimed) is UndecodedJob:
+                raise put_off(attempt.claimed)
             return self._starters[attempt.task.kind].start(attempt.task, attempt.job)
         except Exception as error:  # no thread to be had: this attempt fails, and not the worker with all its others
             failed = self._loop.create_future()
             failed.set_exception(error)
             return Running(failed, lambda: None)
+
+    def _lend_slot(self, job: Job, child_queues: frozenset[str], wait_s: float) -> None:
+        """Let other jobs use the slot of a handler that waits for room under a quota. Any thread may call this."""
+        if (attempt := self._by_token.get(job.lease_token)) is not None:
+            self._loop.call_soon_threadsafe(attempt.lane.lend, Loan(job.lease_token, job.queue, child_queues), wait_s)
 
     # Ending
 
@@ -377,7 +386,7 @@ class Attempts:
             tracing.processed(end.outcome, end.error)
         if attempt.signs.log is not None:
             end = replace(end, log=self._link.final_log(attempt.signs, has_failed=is_failure(end)))
-        self.reporter.submit(end)
+        self.reporter.submit(end if self._codec is None else with_encoded_result(end, self._codec))
 
     async def _postpone(self, attempt: _Attempt, end: Postponement) -> bool:
         """Snooze the job without using an attempt. Return False if the snooze must be reported as an ordinary one instead."""

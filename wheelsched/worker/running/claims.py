@@ -28,6 +28,8 @@ EMPTY_ANSWER_MS_MIN: Final = 100
 SLOTS_WARNING_S: Final = 60.0
 # How long a job that was claimed out of turn may wait for a slot.
 SLOT_WAIT_S: Final = 0.5
+# A poll for lent slots must not outlast the loan by much.
+LOAN_POLL_S: Final = 0.5
 # How many more claims a lane may have in flight during a backlog, so that the worker and the server do not wait for each other.
 EXTRA_CLAIMS_MAX: Final = 2
 
@@ -159,10 +161,12 @@ class ClaimLoops:
             slots = min(slots, max(1, settings.limits.max_jobs - self.started_count))
         wanted: dict[str, Any] = {"jobs_max": slots, "lease_s": settings.lease_s, "worker": settings.worker, "fetch_blobs": False}
         wanted["slots"] = settings.slots
+        queues = claimer.queues
         if reports:
-            call = self._reporter.send_along(lambda ends: client.complete_and_claim(ends, claimer.queues, **wanted))
+            call = self._reporter.send_along(lambda ends: client.complete_and_claim(ends, queues, **wanted))
         else:
-            call = client.claim(claimer.queues, wait_s=settings.wait_s if waits else 0, **wanted)
+            wait_s = min(settings.wait_s, LOAN_POLL_S) if claimer.lane.loans else settings.wait_s
+            call = client.claim(queues, wait_s=wait_s if waits else 0, **wanted)
         stalls = self.stalls.count
         try:
             # Jobs in a response that is already on its way would be lost to their leases, so a busy worker waits for that response.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from wheelsched.client import ClaimedJob
 from wheelsched.core.errors import WheelschedError
@@ -16,6 +16,16 @@ CLAIM_QUEUES_MAX: Final = 100
 # For how many seconds claims may be rejected with each status before the worker gives up. A new token may take a while to reach its file,
 # and a proxy may misroute requests during a deploy. Any other error is retried for ever.
 REJECTED_S_MAX: Final = {400: 0.0, 401: 120.0, 403: 10.0, 404: 60.0, 405: 60.0, 415: 60.0}
+# How many slots of a lane can be lent at once. Each waiting handler still has its thread or process.
+LOANS_MAX: Final = 100
+
+
+class Loan(NamedTuple):
+    """The slot of a handler in `queue` that waits for room for its children. Only other jobs can make that room, so they get the slot."""
+
+    lease_token: str
+    queue: str
+    child_queues: frozenset[str]
 
 
 @dataclass(slots=True)
@@ -36,10 +46,27 @@ class Lane:
     extra_claims: int = 0
     freed: asyncio.Event = field(default_factory=asyncio.Event)
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    loans: list[Loan] = field(default_factory=list)
 
     @property
     def free(self) -> int:
-        return self.slots - self.running - self.claiming
+        free = self.slots - self.running - self.claiming
+        if self.loans and self.borrowers():
+            free += min(len({loan.lease_token for loan in self.loans}), LOANS_MAX)
+        return free
+
+    def lend(self, loan: Loan, wait_s: float) -> None:
+        """Leave a handler out of the count of slots for the next `wait_s` seconds."""
+        self.loans.append(loan)
+        asyncio.get_running_loop().call_later(wait_s, self.loans.remove, loan)
+        self.freed.set()
+
+    def borrowers(self) -> set[str]:
+        """Return the queues that may use lent slots, once the lane's own are full. Further fan-outs would only wait as well."""
+        if not self.loans or self.running < self.slots:
+            return set()
+        waiting = {loan.queue for loan in self.loans}.difference(*(loan.child_queues for loan in self.loans))
+        return set(self.queues) - waiting
 
 
 def lanes_of(tasks: Iterable[Task[Any]], slots: int) -> list[Lane]:
@@ -71,7 +98,8 @@ class Claimer:
     @property
     def queues(self) -> list[str]:
         """The queues in the order of preference for the next claim."""
-        return list(self._order)
+        borrowers = self.lane.borrowers()
+        return [queue for queue in self._order if queue in borrowers] or list(self._order)
 
     def on_claimed(self, jobs: Sequence[ClaimedJob]) -> None:
         """Move the queues that have just been served to the back, so that the queues take turns."""

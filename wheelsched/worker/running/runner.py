@@ -15,7 +15,7 @@ import structlog
 from wheelsched.client import AsyncClient, Heartbeat
 from wheelsched.core import distributions
 from wheelsched.core.errors import WheelschedError
-from wheelsched.worker.attempt.hooks import Hooks
+from wheelsched.worker.attempt.hooks import Hooks, pickle_if_possible
 from wheelsched.worker.attempt.job import mono_ms
 from wheelsched.worker.attempt.scope import containing_exits
 from wheelsched.worker.execution.handlers import Coroutines, Starter, Threads
@@ -85,14 +85,23 @@ class Runner:
         self._hooks = hooks
         self._settings = settings
         self._tasks = tasks
-        self._client = AsyncClient(settings.base_urls, timeout_s=settings.timeout_s, retries=2, **settings.access)
+        self._client = AsyncClient(settings.base_urls, timeout_s=settings.timeout_s, retries=2, codec=settings.codec, **settings.access)
         self._dead_jobs = DeadJobs(self._client, tasks, on_dead, hooks)
         tasks = {**tasks, **self._dead_jobs.tasks}
         lanes = lanes_of(tasks.values(), settings.slots)
         self._claimers = [claimer for lane in lanes for claimer in claimers_of(lane, strict_order=settings.strict_order)]
         self._loop = asyncio.get_running_loop()
         self._pool = Processes(
-            cache(lambda: Setup(settings.application, hooks.references(), settings.base_urls, settings.access, settings.job_logs)),
+            cache(
+                lambda: Setup(
+                    settings.application,
+                    hooks.references(),
+                    settings.base_urls,
+                    settings.access,
+                    settings.job_logs,
+                    pickle_if_possible(settings.codec),
+                )
+            ),
             jobs_max=settings.limits.max_jobs_per_process,
             memory_mb_max=settings.limits.max_memory_mb_per_process,
         )

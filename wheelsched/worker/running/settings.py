@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
 
+from wheelsched.client import Codec
 from wheelsched.client.access import AccessOptions
 from wheelsched.worker.attempt.links import JobLogs
 from wheelsched.worker.tasks.schedules import SchedulePolicy
@@ -38,6 +39,7 @@ class WorkerSettings:
     access: AccessOptions = field(repr=False)
     schedules: SchedulePolicy = field(default_factory=SchedulePolicy)
     application: str | None = None
+    codec: Codec | None = None
     strict_order: bool = False
     job_logs: JobLogs = "failed"
     limits: Limits = field(default_factory=Limits)

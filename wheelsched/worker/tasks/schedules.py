@@ -18,7 +18,9 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, Backoff, NewSchedule, Schedule
-from wheelsched.client.encoding import encode_object
+from wheelsched.client.codec import MARK, fields_of
+from wheelsched.client.codec_repeats import is_same_json
+from wheelsched.client.encoding import encode_json, encode_object
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.core.errors import Forbidden, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.limits import LABELS_MAX
@@ -136,12 +138,19 @@ async def restore(client: AsyncClient, declared: Sequence[NewSchedule], replaced
 
 
 def _declared(tasks: Iterable[Task[Any]], app_name: str | None) -> list[NewSchedule]:
-    return [_marked(task.schedule, app_name) for task in tasks if task.schedule is not None]
+    return [
+        _marked(task.schedule, app_name, hides_payloads=task._producer.codec is not None) for task in tasks if task.schedule is not None
+    ]
 
 
-def _marked(schedule: NewSchedule, app_name: str | None) -> NewSchedule:
+def _marked(schedule: NewSchedule, app_name: str | None, *, hides_payloads: bool = False) -> NewSchedule:
     """Return the schedule with our labels, or unchanged if its own labels leave no room for them."""
-    canonical = json.dumps(json.loads(encode_object(schedule.body())), sort_keys=True)
+    definition = json.loads(encode_object(schedule.body()))
+    template = definition["job_template"]
+    for work in (template, *template.get("tasks", {}).values()) if hides_payloads else ():
+        if "payload" in work:
+            work["payload"] = MARK.decode()  # With a digest of the plain text, anyone could test guesses.
+    canonical = json.dumps(definition, sort_keys=True)
     labels = {**(schedule.labels or {}), DEFINITION_LABEL: hashlib.sha256(canonical.encode()).hexdigest()[:16]}
     if app_name is not None:
         labels[APP_LABEL] = app_name
@@ -159,7 +168,7 @@ async def _store(
     for schedule, before in zip(schedules, found, strict=True):
         if isinstance(before, WheelschedError):
             failed.append((schedule, before))
-        elif not (keep_edits and before is not None and _has_definition(before, schedule)):
+        elif not (keep_edits and before is not None and _has_definition(before, schedule) and _has_payloads(client, before, schedule)):
             needed.append((schedule, before))
     results = await client.schedules.put_many([schedule for schedule, _ in needed], return_errors=True)
     for (schedule, before), result in zip(needed, results, strict=True):
@@ -185,6 +194,16 @@ async def _read(client: AsyncClient, name: str) -> Schedule | WheelschedError | 
 def _has_definition(stored: Schedule, declared: NewSchedule) -> bool:
     labels = declared.labels or {}
     return DEFINITION_LABEL in labels and all(stored.labels.get(name) == labels.get(name) for name in (DEFINITION_LABEL, APP_LABEL))
+
+
+def _has_payloads(client: AsyncClient, stored: Schedule, declared: NewSchedule) -> bool:
+    """Return whether the payloads in the code are stored. With a codec, the definition's digest does not cover them."""
+    if client._calls.codec is None:
+        return True
+    steps = fields_of(stored.tasks_raw)
+    pairs = [(step.get("payload"), fields_of(steps.get(name)).get("payload")) for name, step in (declared.tasks or {}).items()]
+    pairs.append((declared.payload, stored.payload_raw))
+    return all(wanted is None or is_same_json(encode_json(wanted), encode_json(found)) for wanted, found in pairs)
 
 
 def _changed_fields(before: Schedule, after: Schedule) -> list[str]:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, ClaimedJob, Job, NewJob
 from wheelsched.client.blocking_transport import BlockingTransport
+from wheelsched.client.codec import unseal_or_keep
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound
 from wheelsched.worker.attempt.hooks import GetLoop, Hooks
 from wheelsched.worker.payloads.checkpoint_codec import as_payload, encoded_part, payload_or_bytes
@@ -61,7 +62,8 @@ class StoredJobs:
 
     async def original_of(self, client: AsyncClient, new: NewJob, error: IdempotencyKeyReused) -> Job | None:
         """Return the job that has the idempotency key of `new`, if `error` is only due to the encoding. Otherwise return None."""
-        if not self._hooks.on_enqueue or not self._hooks.decoding().around or (named := _JOB_ID.match(error.detail)) is None:
+        may_encode = self._hooks.on_enqueue or self._hooks.has_codec  # The stored job may be from before the codec.
+        if not may_encode or not self._hooks.decoding().around or (named := _JOB_ID.match(error.detail)) is None:
             return None
         try:
             job = await client.jobs.get(named[0])
@@ -71,14 +73,15 @@ class StoredJobs:
             return Job(job_id=named[0], queue=new.queue, status="SCHEDULED", fire_at=datetime.now(UTC), parent=new.parent)
         if (job.queue, job.labels.get(NAME_LABEL)) != (new.queue, (new.labels or {}).get(NAME_LABEL)):
             return None
-        if bytes(job.payload_raw) == new.payload_raw and not new.tasks:  # The requests differ in an option.
+        payload = unseal_or_keep(client._calls.codec, new.payload_raw)
+        if bytes(job.payload_raw) == payload and not new.tasks:  # The requests differ in an option.
             return None
         if bytes(job.payload_raw) == b"null" and (await client.queues.get(job.queue)).settings.private:
             return job
-        is_blocking = isinstance(client.jobs._calls.transport, BlockingTransport)
+        is_blocking = isinstance(client._transport, BlockingTransport)
         stored, wanted = [
             self.payload_blocking(each, raw) if is_blocking else await self._payload(each, raw)
-            for each, raw in ((job, bytes(job.payload_raw)), (replace(job, labels=dict(new.labels or {})), new.payload_raw))
+            for each, raw in ((job, bytes(job.payload_raw)), (replace(job, labels=dict(new.labels or {})), payload))
         ]
         return job if payload_or_bytes(stored) == payload_or_bytes(wanted) else None
 

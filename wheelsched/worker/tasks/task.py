@@ -21,6 +21,7 @@ from wheelsched.core.errors import JobFinished, NotFound
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.retry_rules import OWN_POLICY_LABEL, RetryRules, attempts_of
 from wheelsched.worker.outcomes import ArgumentsMismatch, Fatal, InvalidPayload
+from wheelsched.worker.payloads.checkpoint_codec import check_callback_steps
 from wheelsched.worker.payloads.enqueue_hooks import NAME_LABEL, PreparedJob, apply_hooks, prepared
 from wheelsched.worker.payloads.producer import Call, Producer
 from wheelsched.worker.payloads.results import result_of
@@ -130,7 +131,7 @@ class Task(Generic[R, P]):
         self._time_zone = None if schedule is None else schedule.time_zone
         self._title = title_of(queue, name)
         self._shares_queue = name is not None
-        self._producer = producer or Producer(urls_of(None), {})
+        self._producer = producer or Producer(urls_of(None), {}, codec=Producer.default_codec)
         self._types = types or HandlerTypes(self._title, handler)
         self._retry = retry_rules or RetryRules()
         functools.update_wrapper(self, handler, updated=())
@@ -191,7 +192,7 @@ class Task(Generic[R, P]):
     def new(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> NewJob:
         """Return an unsent `NewJob` for this task with the given `payload`, for `client.jobs.create_many` or an outbox.
 
-        Options override those given to `@app.task`, and `queue` chooses one of its `other_queues`. The app's `on_enqueue` hooks run last.
+        Options override those given to `@app.task`, and `queue` chooses one of its `other_queues`. The app's hooks and codec run last.
         Raises `InvalidPayload` if the payload would not reach the handler unchanged as its declared type, and TypeError for an unknown
         option.
         """
@@ -211,7 +212,10 @@ class Task(Generic[R, P]):
             except (TypeError, ValueError) as error:
                 raise InvalidPayload(self._mismatch(error)) from None
         new = self._labelled(PreparedJob(queue or self.queue, payload, **merged))
-        return prepared(apply_hooks(self._producer.on_enqueue, new, self._labelled), self)
+        if hooks := self._producer.on_enqueue:
+            given, new = new, apply_hooks(hooks, new, self._labelled)
+            check_callback_steps(given, new)
+        return prepared(new, self)
 
     def _labelled(self, new: NewJob) -> NewJob:
         """Return the job with the labels that the worker needs."""

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
 
-from wheelsched.client import AsyncClient, FanOut, Job, NewJob
+from wheelsched.client import AsyncClient, FanOut, Job, NewJob, quotas
 from wheelsched.core.errors import IdempotencyKeyReused, WheelschedError
 from wheelsched.worker.attempt.scope import running_job
+from wheelsched.worker.payloads.checkpoint_codec import check_callback_steps
 from wheelsched.worker.payloads.enqueue_hooks import PreparedJob, apply_hooks, name_of_call
 from wheelsched.worker.payloads.producer import Call, Producer
 
@@ -30,6 +31,7 @@ class TaskFanOut(FanOut):
         if isinstance(new, PreparedJob) or new.target or new.payload_ref:
             return new
         hooked = apply_hooks(self._producer.on_enqueue, new)
+        check_callback_steps(new, hooked)
         if hooked.payload is not new.payload and (name := name_of_call(new.payload)):
             return hooked.replace(labels={**name, **(hooked.labels or {})})
         return hooked
@@ -52,7 +54,22 @@ class TaskFanOut(FanOut):
 
         return await self._call(create)
 
-    async def _wait_for_room(self, error: WheelschedError, tries: int) -> None:
+    async def _wait_for_room(self, error: WheelschedError, tries: int, jobs: Sequence[NewJob]) -> None:
         if (job := running_job()) is not None:
             job.raise_if_stopped()  # Nothing else can interrupt a handler in a thread.
-        await super()._wait_for_room(error, tries)
+        await super()._wait_for_room(error, tries, jobs)
+
+
+def _find_slot_lender() -> quotas.SlotLender | None:
+    """Return how to lend the running job's slot. A handler may also fan out through a client of its own."""
+    if (job := running_job()) is None or job._signs.link is None or (lend_slot := job._signs.link.lend_slot) is None:
+        return None
+
+    def lend(child_queues: frozenset[str], wait_s: float) -> None:
+        job.raise_if_stopped()
+        lend_slot(job, child_queues, wait_s)
+
+    return lend
+
+
+quotas.find_slot_lender = _find_slot_lender
