@@ -15,13 +15,13 @@ import pytest
 from aiohttp import test_utils
 from http_calls import wait_until
 from playwright.async_api import expect
-from test_proxies import CONF, nginx_command
 
 from tests.harness.browser import CHROMIUM, User, ask_now, open_browser, open_page
 from tests.harness.callers import ADMIN
 from tests.harness.certificates import Authority
 from tests.harness.identity_provider import IdentityProvider
 from tests.harness.links import free_ports
+from tests.harness.proxies import CONF, nginx_command
 from wheelsched.client import AsyncClient
 from wheelsched.testing import open_test_node
 
@@ -64,11 +64,14 @@ def is_listening(process, port):
 async def site(tmp_path):
     """Yield the proxy's URL, the identity provider, and an admin's client that bypasses the proxy."""
     (tmp_path / "admin").write_text(ADMIN)
-    settings = {"auth": {"mode": "token", "admin_token_file": str(tmp_path / "admin")}, "http": {"behind_proxy": True}}
+    authority = Authority(tmp_path)
+    certificate = authority.issue("node", "DNS:wheelsched", "IP:127.0.0.1")
+    http = {"behind_proxy": True, "tls": {"cert_file": certificate.cert_file, "key_file": certificate.key_file}}
+    settings = {"auth": {"mode": "token", "admin_token_file": str(tmp_path / "admin")}, "http": http}
     provider, (port, auth_port) = IdentityProvider(), free_ports(2)
     async with AsyncExitStack() as stack:
         node = await stack.enter_async_context(open_test_node(serve=True, settings=settings))
-        admin = await stack.enter_async_context(AsyncClient(node.url, token=ADMIN))
+        admin = await stack.enter_async_context(AsyncClient(node.url.replace("http:", "https:"), token=ADMIN, ca_file=authority.ca_file))
         issuer = await stack.enter_async_context(test_utils.TestServer(provider.app))
         operators = await admin.tokens.create("sso-operators", scopes=["read", "operate", "produce"])
         viewers = await admin.tokens.create("sso-viewers", scopes=["read"])
@@ -76,8 +79,9 @@ async def site(tmp_path):
         (tmp_path / "cfg").write_text(configured("oauth2-proxy.cfg", addresses | {"https://login.example.org": str(issuer.make_url(""))}))
         own = {
             r"n\d\.example\.org:8080": node.url.removeprefix("http://"),
+            "/etc/wheelsched/ca.pem": authority.ca_file,
             "listen 443": f"listen 127.0.0.1:{port}",
-            "/etc/wheelsched/proxy.pem": str(Authority(tmp_path).issue("proxy", "IP:127.0.0.1").both_file),
+            "/etc/wheelsched/proxy.pem": str(authority.issue("proxy", "IP:127.0.0.1").both_file),
             "OPERATORS_TOKEN": operators.token,
             "VIEWERS_TOKEN": viewers.token,
         }

@@ -24,6 +24,7 @@ CONTRIBUTING.md says which cluster harness to choose.
 | --- | --- |
 | `process.py`, `cluster_process.py`, `machines.py` | One node; a cluster; machines that each run several node processes. |
 | `links.py` | Proxies that cut or slow the traffic between nodes, and free ports. |
+| `proxies.py` | HAProxy and nginx, with the shipped files. |
 | `hosts.py`, `regions.py` | Linked network namespaces; a cluster that spans them. |
 | `releases.py` | The source trees of earlier releases. |
 | `relay.py` | An outbox relay that a test can kill. |

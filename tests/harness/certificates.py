@@ -28,6 +28,11 @@ class Certificate:
     key_file: str
     both_file: str
 
+    def server_context(self) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(self.both_file)
+        return context
+
 
 class Authority:
     """A certificate authority. `ca_file` is the path of its root certificate."""

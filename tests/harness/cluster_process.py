@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import yaml
 
+from tests.harness.certificates import Authority
 from tests.harness.links import free_ports
 from tests.harness.process import NodeFailed, NodeProcess
 from wheelsched.core.ids import group_of, keyed_job_id
@@ -31,6 +32,9 @@ class ClusterProcesses:
 
     With `proxied`, each node listens on its port in `listen_ports`, and its peers connect to the one in `peer_ports`. The test runs the
     proxies between the two with `links.run_links`.
+
+    With `authority`, the nodes use TLS for clients and peers, so they cannot be `proxied`. With `domain`, their addresses are host
+    names in it, which the caller must make resolve to 127.0.0.1.
     """
 
     def __init__(
@@ -42,11 +46,15 @@ class ClusterProcesses:
         settings: Mapping[str, object] | None = None,
         proxied: bool = False,
         data_dirs: Mapping[str, Path] | None = None,
+        authority: Authority | None = None,
+        domain: str = "",
     ) -> None:
         """`settings` has dotted keys and applies to all nodes. `data_dirs` names any data directories that are not in `folder`."""
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
         self.group_count = group_count
+        self._authority, self._domain = authority, domain
+        self._tls = None if authority is None else authority.client_context()
         self.names = tuple(f"n{number + 1}" for number in range(size))
         ports = free_ports(3 * size)
         self.http_ports = dict(zip(self.names, ports[:size], strict=True))
@@ -78,10 +86,15 @@ class ClusterProcesses:
         document = self._document() | dict(shared or {})
         self.file.write_text(yaml.safe_dump(document, sort_keys=False), encoding="utf-8")
 
+    def host(self, name: str) -> str:
+        return f"{name}.{self._domain}" if self._domain else "127.0.0.1"
+
+    def member(self, name: str) -> dict[str, str]:
+        """Return a node's entry in `cluster.nodes`."""
+        return {"id": name, "http": f"{self.host(name)}:{self.http_ports[name]}", "peer": f"{self.host(name)}:{self.peer_ports[name]}"}
+
     def _document(self) -> dict[str, Any]:
-        nodes = [
-            {"id": name, "http": f"127.0.0.1:{self.http_ports[name]}", "peer": f"127.0.0.1:{self.peer_ports[name]}"} for name in self.names
-        ]
+        nodes = [self.member(name) for name in self.names]
         return {
             "cluster": {
                 "name": "processes",
@@ -97,6 +110,11 @@ class ClusterProcesses:
         settings["node.peer_listen"] = f"127.0.0.1:{self.listen_ports[name]}"
         if data_dir is not None:
             settings["node.data_dir"] = str(data_dir)
+        if self._authority is not None:
+            certificate = self._authority.issue(name, "DNS:wheelsched", f"DNS:{name}", f"DNS:{self.host(name)}", "IP:127.0.0.1")
+            files = {"cert_file": certificate.cert_file, "key_file": certificate.key_file}
+            settings |= {f"http.tls.{key}": file for key, file in files.items()}
+            settings |= {f"cluster.tls.{key}": file for key, file in (files | {"ca_file": self._authority.ca_file}).items()}
         node = NodeProcess(
             data_dir or self.folder / name,
             settings=settings,
@@ -105,7 +123,7 @@ class ClusterProcesses:
         )
         # Keep the output outside the data directory, so that filling or wiping that directory does not affect it.
         node.log_path, node.out_path = self.folder / f"{name}.log", self.folder / f"{name}.out"
-        node.url = f"http://127.0.0.1:{self.http_ports[name]}"
+        node.url = f"{'https' if self._tls else 'http'}://{self.member(name)['http']}"
         return node
 
     def clock_file(self, name: str) -> Path:
@@ -162,8 +180,9 @@ class ClusterProcesses:
 
     def ask(self, name: str, path: str, timeout_s: float = ASK_S_MAX) -> Any:
         """Return the JSON of a successful GET, or else None."""
+        url = self.nodes[name].url.replace(self.host(name), "127.0.0.1")  # so that it works without a name server
         try:
-            with urllib.request.urlopen(self.nodes[name].url + path, timeout=timeout_s) as answer:
+            with urllib.request.urlopen(url + path, timeout=timeout_s, context=self._tls) as answer:
                 return json.loads(answer.read())
         except (urllib.error.URLError, http.client.HTTPException, OSError, ValueError):
             return None

@@ -149,6 +149,8 @@ class Api:
                 request.author = author_of(self.node, request, route.action)
             if route.creates or route.is_poll:
                 self.node.check_admission(new_jobs=route.creates)
+            elif route.lane is not RequestCategory.WORK and route.path.endswith(":heartbeat"):
+                self._reject_if_no_lease_can_be_renewed()
             if name and route.method != "GET" and (_IF_MATCH in headers or _IF_NONE_MATCH in headers):
                 await _check_preconditions(route, request, headers)
             if query and route.long_poll is not None:
@@ -179,6 +181,15 @@ class Api:
         response.headers += self._origins.headers(headers)
         self.counters.of(route_index).add(response.status, time.perf_counter() - began_s)
         return response, request_id
+
+    def _reject_if_no_lease_can_be_renewed(self) -> None:
+        """Reject a heartbeat at once if this node is behind a proxy and cut off from all leaders.
+
+        Its worker cannot avoid this node, and would use up the lease by waiting here. A proxy also overlooks a 503 in a batch's results.
+        """
+        settings, reach = self.node.settings, self.node.leaders.reach
+        if settings.http.behind_proxy and reach.is_cut_off and reach.missed_count > settings.cluster.group_count:
+            raise Unavailable(f"{reach.reason()}; send the heartbeat to another node", retry_after_s=1)
 
     async def _pieces(self, request: Request, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         """Yield the chunks of a streamed body, checking for each that the caller's token is still valid."""
