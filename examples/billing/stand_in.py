@@ -3,6 +3,7 @@
 import asyncio
 import json
 import sqlite3
+import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -39,17 +40,17 @@ class StandIn:
             return [Entry(*row[:3]) for row in db.execute(query)]
 
     @contextmanager
-    def serving(self, *middlewares: Middleware, port: int = 0) -> Iterator[str]:
+    def serving(self, *middlewares: Middleware, port: int = 0, tls: ssl.SSLContext | None = None) -> Iterator[str]:
         """Serve HTTP on loopback from a thread, and yield the URL."""
         server = web.Application(middlewares=middlewares)
         server.add_routes([web.post("/webhooks/{customer}", self._receive_callback), web.post("/{service}", self._provide)])
         runner, loop = web.AppRunner(server, access_log=None), asyncio.new_event_loop()
         loop.run_until_complete(runner.setup())
-        loop.run_until_complete(web.TCPSite(runner, "127.0.0.1", port).start())
+        loop.run_until_complete(web.TCPSite(runner, "127.0.0.1", port, ssl_context=tls).start())
         thread = threading.Thread(target=loop.run_forever, daemon=True)
         thread.start()
         try:
-            yield f"http://127.0.0.1:{runner.addresses[0][1]}"
+            yield f"{'https' if tls else 'http'}://127.0.0.1:{runner.addresses[0][1]}"
         finally:
             asyncio.run_coroutine_threadsafe(runner.cleanup(), loop).result()
             loop.call_soon_threadsafe(loop.stop)

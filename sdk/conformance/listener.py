@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Awaitable, Callable
 
 from aiohttp import web
@@ -15,10 +16,11 @@ class Listener:
         self._runner = web.ServerRunner(self._server, shutdown_timeout=0.1)
         self.url = ""
 
-    async def start(self) -> None:
+    async def start(self, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> None:
+        """Start listening. `host` is the name for 127.0.0.1 that `url` has."""
         await self._runner.setup()
-        await web.TCPSite(self._runner, "127.0.0.1", 0).start()
-        self.url = f"http://127.0.0.1:{self._runner.addresses[0][1]}"
+        await web.TCPSite(self._runner, "127.0.0.1", 0, ssl_context=tls).start()
+        self.url = f"{'https' if tls else 'http'}://{host}:{self._runner.addresses[0][1]}"
 
     async def close(self) -> None:
         """Refuse new connections, and break the open ones without a response."""

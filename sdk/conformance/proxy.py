@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -53,11 +54,12 @@ class _Response:
 class FaultyProxy:
     """Listens on one port for each of `node_urls`. Faults strike in the order in which they were injected."""
 
-    def __init__(self, node_urls: Sequence[str]) -> None:
+    def __init__(self, node_urls: Sequence[str], connector: aiohttp.TCPConnector | None = None) -> None:
         self._listeners = [Listener(partial(self._handle, index)) for index in range(len(node_urls))]
         self._node_urls = node_urls
         self._faults: list[Fault] = []
-        self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(), connector=aiohttp.TCPConnector(force_close=True, limit=0))
+        connector = connector or aiohttp.TCPConnector(force_close=True, limit=0)
+        self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(), connector=connector)
         self.calls: list[Call] = []
         self.adds_unknown_fields = False
         self.resume = asyncio.Event()
@@ -66,9 +68,9 @@ class FaultyProxy:
     def urls(self) -> list[str]:
         return [listener.url for listener in self._listeners]
 
-    async def start(self) -> None:
+    async def start(self, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> None:
         for listener in self._listeners:
-            await listener.start()
+            await listener.start(host, tls)
 
     async def close(self) -> None:
         for listener in self._listeners:

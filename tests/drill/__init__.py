@@ -9,6 +9,7 @@ docs/contributing/correctness.md says how to run it.
 | `record.py`, `faults.py` | The record that all processes append to, and the faults that wait for a handler. |
 | `deployment.py`, `processes.py` | The nodes, the tenants and the application's processes. |
 | `load_balancer.py`, `receivers.py` | What lies between the application and the nodes, and the customers' servers. |
+| `name_servers.py` | The mock name servers, and the mount namespace in which they are used. |
 | `operators.py` | The operator's calls, such as starting a month and redriving dead letters. |
 | `run.py`, `report.py` | One run from start to end, and its table. |
 | `programs/` | The application's processes, which also run on the SDK of an earlier release. |

@@ -14,6 +14,7 @@ import pytest
 
 from tests.drill import report, resources
 from tests.drill.audit import audit
+from tests.drill.name_servers import use_own_name_servers
 from tests.harness.isolation import isolate_network
 from tests.harness.releases import release_tree
 from tests.harness.seeds import fresh_seed
@@ -35,6 +36,10 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", metavar="ACTION", help="play only these functions of actions.py and disasters.py")
     options = parser.parse_args()
     isolate_network(fresh=True)
+    try:
+        use_own_name_servers()
+    except OSError as error:
+        parser.exit(2, f"error: the drill needs Linux's network and mount namespaces: {error}\n")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("the drill was terminated"))  # so that its processes are stopped
     # These are imported only now, because a process that has threads cannot isolate itself.
     from tests.drill.disasters import DISASTERS

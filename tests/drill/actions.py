@@ -27,7 +27,7 @@ from tests.drill.operators import Operator
 from tests.drill.processes import Process
 from tests.drill.record import Event
 from tests.harness.releases import ROOT
-from wheelsched.client import Client, NewJob, RetryPolicy
+from wheelsched.client import NewJob, RetryPolicy
 from wheelsched.core.errors import JobFinished, NotFound, WheelschedError
 from wheelsched.model.formats import NEWEST_FORMAT
 
@@ -550,7 +550,7 @@ def pause_through_a_frozen_node(scene: Scene) -> None:
     node = scene.rng.choice(list(deployment.cluster.nodes.values()))
     node.signal(signal.SIGSTOP)
     try:
-        with Client(node.url, token=deployment.admin_token, tenant="acme", timeout_s=2) as client, suppress(WheelschedError):
+        with deployment.client(node.url, tenant="acme", timeout_s=2) as client, suppress(WheelschedError):
             client.queues.pause(reference)
         with paused(scene, "acme", reference):
             scene.pause(0, 1)
@@ -566,7 +566,7 @@ def keep_the_nodes_busy(scene: Scene) -> None:
     """Keep the nodes on their beat with a third tenant, and delete it."""
     deployment, tenant, per_s, seconds = scene.deployment, scene.operator.new_reference("busy"), 200, 40
     deployment.insist(lambda: deployment.admin.tenants.put(tenant))
-    with Client([node.url for node in deployment.cluster.nodes.values()], token=deployment.admin_token, tenant=tenant) as client:
+    with deployment.client(tenant=tenant) as client:
         for second in range(seconds):
             # The caller's own keys spread the jobs over all groups.
             jobs = [NewJob("unserved", delay_s=1 + number / per_s, idempotency_key=f"{second}-{number}") for number in range(per_s)]

@@ -1,26 +1,33 @@
-"""Everything that runs during a drill: three nodes with tokens and backups, two tenants, and the application's processes."""
+"""Everything that runs during a drill: three nodes, both shipped proxies, two tenants, and the application's processes.
+
+As the manual recommends, the nodes have tokens and backups, and every connection to or from them uses TLS and a host name.
+"""
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
 import sys
 import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from examples.billing import sample, settings
 from examples.billing.payments import limit_callbacks
 from examples.billing.stand_in import StandIn
 from tests.drill import resources
 from tests.drill.load_balancer import running_load_balancer
+from tests.drill.name_servers import ADDRESSES, DOMAIN, running_name_server
 from tests.drill.processes import EXIT_S_MAX, Process, install_sdks
-from tests.drill.receivers import Receiver
+from tests.drill.receivers import RECEIVER_HOST, Receiver
 from tests.drill.record import FOLDER_VARIABLE, Record
+from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.proxies import PROXIES, Proxy
 from tests.harness.releases import ROOT
 from wheelsched.client import Client, RetryPolicy
 from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, Unavailable
@@ -54,17 +61,21 @@ class Deployment:
         self.record = Record(folder)
         self.is_aborted = threading.Event()
         self._sdks: dict[Path, dict[str, str]] = {}
+        self.name_servers = [stack.enter_context(running_name_server(address)) for address in ADDRESSES]  # in the resolver's order
+        (folder / "tls").mkdir()
+        self.authority = Authority(folder / "tls")
         self._start_nodes(tree, stack)
         self.token_ids = {tenant: self._create_tenant(tenant) for tenant in TENANTS}
-        self.stand_in = StandIn(folder / "provider.sqlite3", self.insist(lambda: self.acme.signing_secrets.get("127.0.0.1"))[0].secret)
+        self.stand_in = StandIn(folder / "provider.sqlite3", self.insist(lambda: self.acme.signing_secrets.get(RECEIVER_HOST))[0].secret)
         self._provider_url = stack.enter_context(self.stand_in.serving())
+        tls = self.authority.issue("receiver", f"DNS:{RECEIVER_HOST}").server_context()
         # The first is the customers' server. The others get only callbacks that have one attempt, and each has its own circuit breaker.
-        receivers = [Receiver(self.stand_in, self.record, max_attempts) for max_attempts in (RETRY.max_attempts, 1, 1)]
+        receivers = [Receiver(self.stand_in, self.record, max_attempts, tls) for max_attempts in (RETRY.max_attempts, 1, 1)]
         self.receiver, self.strict_receiver, self.slow_receiver = receivers
         for receiver in receivers:
             receiver.start()
             stack.callback(receiver.stop)
-        self.load_balancer = stack.enter_context(running_load_balancer([node.url for node in self.cluster.nodes.values()], self.record))
+        self._start_proxies(stack)
         settings.DATABASE = str(folder / "billing.sqlite3")
         sample.create_customers(*PRICES, webhooks_url=self.receiver.url)
         self.insist(lambda: limit_callbacks(self.acme))
@@ -78,15 +89,18 @@ class Deployment:
         self.admin_token = "wst_" + os.urandom(32).hex()[:43]
         (self.folder / "admin-token").write_text(self.admin_token)
         (self.folder / "backups").mkdir()
-        self.cluster = ClusterProcesses(self.folder / "cluster", group_count=4)
-        self.cluster.write_file(
-            {
-                "auth": {"mode": "token", "admin_token_file": str(self.folder / "admin-token")},
-                "backups": {"url": (self.folder / "backups").as_uri(), "lag_max_s": 10},
-                "executor": {"allow_networks": ["127.0.0.1/32"]},
-                "store": {"block_cache_mib": 8, "write_buffer_mib": 4} if self._measures_resources else {},
-            }
-        )
+        (trusted := self.folder / "secrets/acme" / RECEIVER_HOST).mkdir(parents=True)
+        shutil.copy(self.authority.ca_file, trusted / "ca.pem")
+        self.cluster = ClusterProcesses(self.folder / "cluster", group_count=4, authority=self.authority, domain=DOMAIN)
+        # The sections to pass to `cluster.write_file` whenever the list of nodes changes.
+        self.node_settings = {
+            "auth": {"mode": "token", "admin_token_file": str(self.folder / "admin-token")},
+            "http": {"behind_proxy": True},
+            "backups": {"url": (self.folder / "backups").as_uri(), "lag_max_s": 10},
+            "executor": {"allow_networks": ["127.0.0.1/32"], "secrets_dir": str(self.folder / "secrets")},
+            "store": {"block_cache_mib": 8, "write_buffer_mib": 4} if self._measures_resources else {},
+        }
+        self.cluster.write_file(self.node_settings)
         stack.callback(self.cluster.kill)
         for node in self.cluster.nodes.values():
             node.release = None if tree == ROOT else tree
@@ -95,18 +109,33 @@ class Deployment:
         self._stack = stack
         self._connect()
 
+    def _start_proxies(self, stack: ExitStack) -> None:
+        self.proxies = [stack.enter_context(Proxy(name, self.folder, self.authority, host=f"{name}.{DOMAIN}")) for name in PROXIES]
+        for proxy in self.proxies:
+            proxy.route_to(self.node_urls)
+        self._first_node_urls = self.node_urls
+        targets = [*(proxy.url for proxy in self.proxies), *self.node_urls]
+        self.load_balancer = stack.enter_context(running_load_balancer(targets, self.record, self.authority))
+
+    @property
+    def node_urls(self) -> list[str]:
+        return [self.cluster.nodes[name].url for name in self.cluster.names]
+
     def move_to(self, names: tuple[str, ...]) -> None:
-        """Send the application and the operator to other nodes."""
-        nodes = self.cluster.nodes
-        self.load_balancer.moved = {nodes[old].url: nodes[new].url for old, new in zip(self.cluster.names, names, strict=True)}
+        """Send the proxies, the application and the operator to these nodes, of which there must be at least three."""
         self.cluster.names = names
+        self.load_balancer.moved = dict(zip(self._first_node_urls, self.node_urls, strict=False))
+        for proxy in self.proxies:
+            proxy.route_to(self.node_urls)
         self._connect()
 
+    def client(self, *urls: str, **options: Any) -> Client:
+        """Return a new client with the admin token, for these nodes or else for all."""
+        return Client(list(urls) or self.node_urls, token=self.admin_token, ca_file=self.authority.ca_file, **options)
+
     def _connect(self) -> None:
-        stack, admin_token = self._stack, self.admin_token
-        urls = [self.cluster.nodes[name].url for name in self.cluster.names]
-        self.admin = stack.enter_context(Client(urls, token=admin_token, timeout_s=10))
-        self.clients = {tenant: stack.enter_context(Client(urls, token=admin_token, tenant=tenant, timeout_s=10)) for tenant in TENANTS}
+        self.admin = self._stack.enter_context(self.client(timeout_s=10))
+        self.clients = {tenant: self._stack.enter_context(self.client(tenant=tenant, timeout_s=10)) for tenant in TENANTS}
         self.acme, self.globex = self.clients.values()
 
     def _create_tenant(self, tenant: str) -> str:
@@ -119,7 +148,9 @@ class Deployment:
         return self.folder / f"{tenant}-token"
 
     def _define_processes(self) -> None:
-        urls = self.load_balancer.urls
+        proxy_urls, urls = self.load_balancer.urls[: len(PROXIES)], self.load_balancer.urls[len(PROXIES) :]
+        # The seed decides which SDK worker is behind which proxy, and which has the nodes' addresses. Celery always has those.
+        routes = [*proxy_urls, ",".join(urls)]
         retry = {"maxAttempts": RETRY.max_attempts, "initialBackoffS": RETRY.initial_backoff_s, "maxBackoffS": RETRY.max_backoff_s}
         shared = {
             FOLDER_VARIABLE: self.folder,
@@ -132,11 +163,12 @@ class Deployment:
             "DRILL_JOB_OPTIONS": json.dumps({"retry": retry, "timeoutS": TIMEOUT_S}),
             "DRILL_BROKER_URL": ";".join(url.replace("http", "wheelsched", 1) for url in urls),
             "DRILL_BROKER_TOKEN_FILE": self.token_file("globex"),
+            "WHEELSCHED_CA_FILE": self.authority.ca_file,
             "C_FORCE_ROOT": 1,
         }
 
-        def define(name: str, tenant: str, first_node: int, *command: str) -> Process:
-            own = {"WHEELSCHED_URL": ",".join(urls[first_node:] + urls[:first_node]), "WHEELSCHED_TOKEN_FILE": self.token_file(tenant)}
+        def define(name: str, tenant: str, route: int, *command: str) -> Process:
+            own = {"WHEELSCHED_URL": routes[(self._seed + route) % len(routes)], "WHEELSCHED_TOKEN_FILE": self.token_file(tenant)}
             return Process(name, command, {name: str(value) for name, value in (shared | own).items()}, self.folder)
 
         python, programs = (sys.executable, "-P", "-m"), "tests.drill.programs"

@@ -15,8 +15,6 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-import yaml
-
 from examples.billing import refunds
 from tests.drill.actions import Scene
 from tests.drill.deployment import PRICES, RETRY, TIMEOUT_S, Deployment, Stuck
@@ -92,13 +90,11 @@ def force_a_promotion(scene: Scene) -> None:
     """Force the promotion of a standby region that is behind."""
     deployment, cluster = scene.deployment, scene.deployment.cluster
     start_work, active = _prepare_work(scene, 1992), cluster.names
-    shared = {name: section for name, section in yaml.safe_load(cluster.file.read_text()).items() if name != "cluster"}
     for name in _STANDBY:
         cluster.add(name).release = cluster.nodes["n1"].release
-    cluster.write_file(shared)
+    cluster.write_file(deployment.node_settings)
     for name in _STANDBY:
-        addresses = {"http": f"127.0.0.1:{cluster.http_ports[name]}", "peer": f"127.0.0.1:{cluster.peer_ports[name]}"}
-        _post(deployment, "/v1/cluster/nodes", {"id": name, "standby": True, **addresses})
+        _post(deployment, "/v1/cluster/nodes", {**cluster.member(name), "standby": True})
         cluster.nodes[name].spawn()
 
     def have_caught_up() -> bool:
@@ -183,7 +179,9 @@ def _release(deployment: Deployment) -> None:
 
 def _command(deployment: Deployment, *arguments: str, may_fail: bool = False) -> bool:
     """Run the command line of the nodes' release, and return whether it succeeded."""
-    environment = os.environ | {"PYTHONPATH": str(deployment.cluster.nodes["n1"].release or ROOT)}
+    node = deployment.cluster.nodes[deployment.cluster.names[0]]
+    environment = os.environ | {"PYTHONPATH": str(node.release or ROOT), "WHEELSCHED_CA_FILE": deployment.authority.ca_file}
+    environment |= {f"WHEELSCHED_{name.upper().replace('.', '__')}": str(file) for name, file in node.settings.items() if ".tls." in name}
     with (deployment.folder / "commands.log").open("a") as log:
         code = subprocess.call([sys.executable, "-P", "-m", "wheelsched.cli", *arguments], env=environment, stdout=log, stderr=log)
     if code and not may_fail:

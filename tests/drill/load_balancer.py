@@ -1,4 +1,4 @@
-"""The proxy between the application and the nodes. It loses, delays and repeats requests, and records what nodes have confirmed."""
+"""The first hop of the application's requests. It loses, delays and repeats requests, and records what nodes have confirmed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from aiohttp import web
 
 from sdk.conformance.calls import Call, Kind, calls_of, json_object
 from sdk.conformance.proxy import Effect, Fault, FaultyProxy, _forwarded, _Response
+from tests.drill.name_servers import DOMAIN
 from tests.drill.record import Record
+from tests.harness.certificates import Authority
 
 
 class Request(NamedTuple):
@@ -29,10 +31,10 @@ class Request(NamedTuple):
 
 
 class LoadBalancer(FaultyProxy):
-    """Has one URL for each node. `writes` holds the latest requests that were not GETs. Any thread may call `deliver`."""
+    """Has one URL for each node or proxy. `writes` holds the latest requests that were not GETs. Any thread may call `deliver`."""
 
-    def __init__(self, node_urls: Sequence[str], record: Record) -> None:
-        super().__init__(node_urls)
+    def __init__(self, node_urls: Sequence[str], record: Record, authority: Authority) -> None:
+        super().__init__(node_urls, aiohttp.TCPConnector(limit=0, ssl=authority.client_context()))
         self.writes: deque[Request] = deque(maxlen=5_000)
         self.moved: dict[str, str] = {}  # the URL of the node that has replaced each original one
         self._record = record
@@ -101,8 +103,10 @@ class LoadBalancer(FaultyProxy):
 
 
 @contextmanager
-def running_load_balancer(node_urls: Sequence[str], record: Record) -> Iterator[LoadBalancer]:
+def running_load_balancer(node_urls: Sequence[str], record: Record, authority: Authority) -> Iterator[LoadBalancer]:
     """Run a load balancer in a thread during the block."""
+    host = f"jobs.{DOMAIN}"
+    tls = authority.issue("load-balancer", f"DNS:{host}").server_context()
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="load balancer", daemon=True)
     thread.start()
@@ -111,8 +115,8 @@ def running_load_balancer(node_urls: Sequence[str], record: Record) -> Iterator[
         return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
 
     async def start() -> LoadBalancer:
-        balancer = LoadBalancer(node_urls, record)
-        await balancer.start()
+        balancer = LoadBalancer(node_urls, record, authority)
+        await balancer.start(host, tls)
         return balancer
 
     balancer = call(start())

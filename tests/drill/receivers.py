@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import datetime
@@ -14,9 +15,11 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from examples.billing.stand_in import StandIn
+from tests.drill.name_servers import DOMAIN
 from tests.drill.record import Record
 from tests.harness.links import free_ports
 
+RECEIVER_HOST: Final = f"customers.{DOMAIN}"
 ERROR: Final = "500"
 BUSY: Final = "429"
 SLOW: Final = "slow"
@@ -29,12 +32,12 @@ CRASH_AFTER_S: Final = 2
 class Receiver:
     """Receives the callbacks of jobs that have `max_attempts`. `fault_for` takes a request's reference, and returns its fault or None."""
 
-    def __init__(self, stand_in: StandIn, record: Record, max_attempts: int) -> None:
+    def __init__(self, stand_in: StandIn, record: Record, max_attempts: int, tls: ssl.SSLContext) -> None:
         self.max_attempts = max_attempts
         self.fault_for: Callable[[str], str | None] = lambda _: None
         (self._port,) = free_ports(1)
-        self.url = f"http://127.0.0.1:{self._port}/webhooks"
-        self._stand_in, self._record = stand_in, record
+        self.url = f"https://{RECEIVER_HOST}:{self._port}/webhooks"
+        self._stand_in, self._record, self._tls = stand_in, record, tls
         self._serving = ExitStack()
         self._used_connections: WeakSet[object] = WeakSet()
 
@@ -43,7 +46,7 @@ class Receiver:
         async def receive(request: web.Request, handler: Handler) -> web.StreamResponse:
             return await self._receive(request, handler)
 
-        self._serving.enter_context(self._stand_in.serving(receive, port=self._port))
+        self._serving.enter_context(self._stand_in.serving(receive, port=self._port, tls=self._tls))
 
     def stop(self) -> None:
         """Finish the open requests, and refuse connections."""
