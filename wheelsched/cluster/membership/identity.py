@@ -57,6 +57,7 @@ class LocalIdentityStore:
         self._store = store
         self._row = row
         self._durable: set[int] = set(row.known)
+        self.listed_incarnations: dict[int, bytes] = {}  # from the member table, which also covers peers that this node has never met
         self.may_found = True  # if False, a node without a cluster can only join one, and helps no other node to found one
         self.replaces_itself = False  # its earlier data was damaged, so it asks the cluster to replace the member that had that data
         self.emptied: set[int] = set()  # the peers that last connected with a different data directory than the recorded one
@@ -183,7 +184,7 @@ class LocalIdentityStore:
 
     def known(self, raft_id: int) -> bytes:
         """Return the id (incarnation) of the first data directory seen for a raft id, or empty bytes if none was seen."""
-        return self.incarnation if raft_id == self.raft_id else self._row.known.get(raft_id, b"")
+        return self.incarnation if raft_id == self.raft_id else self._row.known.get(raft_id, self.listed_incarnations.get(raft_id, b""))
 
     async def admit(self, hello: HandshakeHello) -> str | None:
         """Record a connecting peer's data directory id. Return a reason to reject the peer if that id has changed, or else None.
@@ -200,13 +201,12 @@ class LocalIdentityStore:
         Return a reason to reject the peer if a different id is already recorded, which means that it lost its data. Otherwise return None.
         """
         assert raft_id != self.raft_id
-        first = self._row.known.get(raft_id)
-        if first is None:
-            self._row = msgspec.structs.replace(self._row, known={**self._row.known, raft_id: incarnation})
-            self._write()
-        elif first != incarnation:
+        if self.known(raft_id) not in (b"", incarnation):
             self.emptied.add(raft_id)
             return lost_data(name, recorder=self.name, recorder_is_blank=self.is_blank)
+        if raft_id not in self._row.known:
+            self._row = msgspec.structs.replace(self._row, known={**self._row.known, raft_id: incarnation})
+            self._write()
         self.emptied.discard(raft_id)
         if raft_id not in self._durable:
             # Sync even if a concurrent handshake wrote the record, because nothing may rely on it before it is on disk.

@@ -16,7 +16,7 @@ from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.membership.standby_lag import StandbyLagMonitor
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.routing.rpc import RpcServer
-from wheelsched.cluster.transport.handshake import PromotionPeerDenylist
+from wheelsched.cluster.transport.handshake import KnownMembers, PromotionPeerDenylist
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock
 from wheelsched.core.settings import NodeAddress, NodeSettings, Settings, shared_settings
@@ -171,6 +171,9 @@ def use_members(
     transport.set_fence(identity.era, PromotionPeerDenylist(excluded, is_final=table.era >= identity.era))
     if table.cluster is not None:
         transport.tombstones = table.removed()
+        is_member = any(row.raft_id == identity.raft_id for row in table.live())
+        transport.known_members = KnownMembers(table.version, table.members.keys(), is_member)
+        identity.listed_incarnations = {row.raft_id: row.incarnation for row in table.live() if row.incarnation}
         peers = table.peers(identity.raft_id, {node.id: node.peer for node in nodes})
         transport.set_peers({node: address for node, address in peers.items() if node not in excluded})
         transport.set_awaited([row.raft_id for row in table.live() if row.state == MemberState.JOINING and not row.incarnation])

@@ -174,6 +174,7 @@ class PeerConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        self.opened_at_mono_ms = self._mono_ms()  # the lookup and the connection attempt do not count towards the handshake's deadline
         self._transport.set_write_buffer_limits(high=HIGH_WATER_BYTES)
         # With TLS, this runs only after the TLS handshake has completed, so our own handshake can start.
         if self._on_made is not None:

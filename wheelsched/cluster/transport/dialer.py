@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import TypeVar
 
 import structlog
 
@@ -13,6 +16,7 @@ from wheelsched.cluster.transport.connection_state import PeerConnectionState
 from wheelsched.cluster.transport.frames import FrameError
 from wheelsched.cluster.transport.options import PeerTlsContexts, TransportOptions
 from wheelsched.cluster.transport.peer import PeerTransportState
+from wheelsched.cluster.transport.resolver import PeerHostResolver
 from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot
 from wheelsched.core.clock import Clock, Rng
 
@@ -20,6 +24,8 @@ log = structlog.get_logger(__name__)
 
 # The backoff stops growing after this many attempts for a node that is expected to join, which must be reached before it founds a cluster.
 AWAITED_ATTEMPTS_MAX = 3
+
+T = TypeVar("T")
 
 
 class Dialer:
@@ -50,6 +56,10 @@ class Dialer:
         self._new_connection = new_connection
         self._establish = establish
         self._on_not_connected = on_not_connected
+        self._resolver = PeerHostResolver()
+
+    def close(self) -> None:
+        self._resolver.close()
 
     async def keep_connected(self, peer: PeerTransportState) -> None:
         """Dial the peer, and dial it again whenever the attempt fails or the connection closes. Run until cancelled."""
@@ -101,13 +111,40 @@ class Dialer:
         tls = self._tls()
         if tls is not None and tls.mode == "accept":
             tls = None
+        loop = asyncio.get_running_loop()
         try:
-            async with asyncio.timeout(self._options.connect_ms / 1_000):
-                await asyncio.get_running_loop().create_connection(
-                    lambda: connection, host, port, ssl=tls.caller if tls else None, server_hostname="" if tls else None
+            addresses = await self._resolver.resolve(host)
+            if tls is None:
+                await self._try_each(addresses, lambda address: loop.create_connection(lambda: connection, address, port))
+            else:
+                sock = await self._try_each(addresses, lambda address: _open_socket(address, port))
+                timeout_s = self._options.handshake_ms / 1_000
+                await loop.create_connection(
+                    lambda: connection, sock=sock, ssl=tls.caller, server_hostname="", ssl_handshake_timeout=timeout_s
                 )
         except BaseException:
             # `Transport._on_end` may never run: if cancelled just after `connection_made`, uvloop closes the socket without calling
             # `connection_lost`.
             self._links.pop(connection, None)
             raise
+
+    async def _try_each(self, addresses: Sequence[str], connect: Callable[[str], Awaitable[T]]) -> T:
+        """Connect to the first address that accepts. `connect_ms` covers only this step, and neither the lookup nor a handshake."""
+        async with asyncio.timeout(self._options.connect_ms / 1_000):
+            for address in addresses[:-1]:
+                with suppress(OSError):
+                    return await connect(address)
+            return await connect(addresses[-1])
+
+
+async def _open_socket(address: str, port: int) -> socket.socket:
+    family, kind, protocol, _, target = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)[0]
+    sock = socket.socket(family, kind, protocol)
+    try:
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await asyncio.get_running_loop().sock_connect(sock, target)
+    except BaseException:
+        sock.close()
+        raise
+    return sock

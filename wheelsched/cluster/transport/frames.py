@@ -77,6 +77,7 @@ class HandshakeHello(PeerFrameBody, frozen=True, array_like=True, gc=False):
     `bulk`: the connection is for a snapshot.
     `proof`: proves knowledge of the shared secret. Only `WELCOME` has it.
     `era`: the number of the latest forced promotion (a failover to the standby nodes) that the sender took part in or joined after, or 0.
+    `table_version`: the version of the sender's member table if that lists the sender as a member, or else 0.
     """
 
     magic: Short
@@ -97,6 +98,7 @@ class HandshakeHello(PeerFrameBody, frozen=True, array_like=True, gc=False):
     bulk: bool = False
     proof: bytes = b""
     era: int = 0
+    table_version: int = 0
 
 
 class HandshakeConfirm(PeerFrameBody, frozen=True, array_like=True, gc=False):

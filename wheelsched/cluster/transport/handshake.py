@@ -15,6 +15,9 @@ listener has given its own proof, so the caller can trust a reply that it was re
 A caller that has reached the wrong node still gives its proof if the listener has given one. The listener does so only if one of the two
 must learn that it has been superseded, or that it is expected to join (`is_superseded_by`, `is_invitation`).
 
+A node that was down while the members changed may be called by a member that it has never heard of, and may need it for a majority.
+It treats such a caller as a peer until its own member table has caught up (`is_newer_member`).
+
 Identities, protocol versions, and group and partition counts must be compatible. Any other difference in the cluster-wide settings is only
 a warning on both sides, so that settings can be changed one node at a time.
 """
@@ -76,6 +79,23 @@ class HandshakeIdentity:
 
 
 @dataclass(frozen=True, slots=True)
+class KnownMembers:
+    """What a handshake needs from this node's member table.
+
+    `ids`: every raft id in the table, including those of removed and lost nodes.
+    `includes_self`: the table lists this node, and neither as removed nor as lost.
+    """
+
+    version: int = 0
+    ids: Collection[int] = ()
+    includes_self: bool = False
+
+    def is_behind(self, node: int, table_version: int) -> bool:
+        """Return whether this table is too old to know a node that is a member as of `table_version`."""
+        return table_version > self.version and node not in self.ids
+
+
+@dataclass(frozen=True, slots=True)
 class PromotionPeerDenylist:
     """The nodes that may no longer connect, because the standby nodes took over the cluster without them (a forced promotion).
 
@@ -105,7 +125,7 @@ class PromotionPeerDenylist:
         )
 
 
-def make_hello(identity: HandshakeIdentity, *, expects: int, nonce: bytes, bulk: bool) -> HandshakeHello:
+def make_hello(identity: HandshakeIdentity, *, expects: int, nonce: bytes, bulk: bool, table_version: int = 0) -> HandshakeHello:
     settings = tuple(identity.settings.items())
     text = "\0".join(f"{key}\0{value}" for key, value in settings)
     return HandshakeHello(
@@ -126,6 +146,7 @@ def make_hello(identity: HandshakeIdentity, *, expects: int, nonce: bytes, bulk:
         settings=settings,
         bulk=bulk,
         era=identity.era,
+        table_version=table_version,
     )
 
 
@@ -202,6 +223,17 @@ def is_superseded_by(mine: HandshakeHello, caller: HandshakeHello) -> bool:
     if not mine.cluster_id or caller.cluster_id != mine.cluster_id or caller.expects == mine.raft_id or caller.era < mine.era:
         return False
     return caller.era > mine.era or _generation(mine.name, caller.expects) > _generation(mine.name, mine.raft_id)
+
+
+def is_newer_member(identity: HandshakeIdentity, known: KnownMembers, caller: HandshakeHello) -> bool:
+    """Return whether an authenticated caller joined this node's cluster after the last change that this node knows of."""
+    is_same_cluster = bool(identity.cluster_id) and (caller.cluster_id, caller.era) == (identity.cluster_id, identity.era)
+    return is_same_cluster and caller.raft_id > 0 and known.is_behind(caller.raft_id, caller.table_version)
+
+
+def is_predecessor(identity: HandshakeIdentity, raft_id: int) -> bool:
+    """Return whether the raft id is that of an earlier node with this node's name. Only a peer with an outdated table would offer it."""
+    return 0 < _generation(identity.name, raft_id) < _generation(identity.name, identity.raft_id)
 
 
 def _generation(name: str, raft_id: int) -> int:

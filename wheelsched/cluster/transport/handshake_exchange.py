@@ -22,6 +22,7 @@ from wheelsched.cluster.transport.frames import (
 from wheelsched.cluster.transport.handshake import (
     NONCE_BYTES,
     HandshakeIdentity,
+    KnownMembers,
     PromotionPeerDenylist,
     advertised_address,
     agreed_version,
@@ -29,6 +30,8 @@ from wheelsched.cluster.transport.handshake import (
     differing_settings,
     find_refusal,
     is_invitation,
+    is_newer_member,
+    is_predecessor,
     is_proof,
     is_superseded_by,
     make_hello,
@@ -52,6 +55,9 @@ class HandshakeTransportState(Protocol):
     removed_because: str
     offered_raft_id: int
     invitation: ClusterInvitation | None
+    known_members: KnownMembers
+
+    def add_newer_member(self, node: int, address: PeerAddress, table_version: int) -> None: ...
 
 
 class HandshakeExchange:
@@ -113,6 +119,8 @@ class HandshakeExchange:
         confirm = decode_body(FrameKind.CONFIRM, await self._expect_frame(connection, FrameKind.CONFIRM), HandshakeConfirm)
         self._reject(connection, self._authentication_refusal(connection, theirs, confirm.proof, caller=theirs, listener=mine))
         await self._learn_from_stranger(theirs)
+        if refusal is None:
+            self._add_if_newer_member(theirs)
         await self._admit(link, theirs, refusal and (self._fence_refusal(theirs) or refusal), node=theirs.raft_id)
         peer = self._peers[theirs.raft_id]
         _check_open(connection)
@@ -132,7 +140,9 @@ class HandshakeExchange:
 
     def _hello(self, *, expects: int, bulk: bool) -> HandshakeHello:
         nonce = self._rng.getrandbits(8 * NONCE_BYTES).to_bytes(NONCE_BYTES, "big")
-        return make_hello(self._local.identity, expects=expects, nonce=nonce, bulk=bulk)
+        known = self._local.known_members
+        table_version = known.version if known.includes_self else 0
+        return make_hello(self._local.identity, expects=expects, nonce=nonce, bulk=bulk, table_version=table_version)
 
     def _proof(self, caller: HandshakeHello, listener: HandshakeHello, *, by_caller: bool) -> bytes:
         theirs = listener if caller.raft_id == self._local.identity.raft_id else caller
@@ -174,6 +184,14 @@ class HandshakeExchange:
             )
         elif is_invitation(mine, theirs) and (address := advertised_address(theirs)) is not None:
             self._local.invitation = ClusterInvitation(theirs.raft_id, PeerAddress(theirs.name, *address), theirs.expects)
+
+    def _add_if_newer_member(self, theirs: HandshakeHello) -> None:
+        """Make an authenticated caller a peer if this node's member table is too old to list it."""
+        local = self._local
+        if theirs.raft_id in self._peers or self._fence_refusal(theirs) or not is_newer_member(local.identity, local.known_members, theirs):
+            return
+        if (address := advertised_address(theirs)) is not None:
+            local.add_newer_member(theirs.raft_id, PeerAddress(theirs.name, *address), theirs.table_version)
 
     def _membership_refusal(self, theirs: HandshakeHello, known_as: int) -> HandshakeRefusal | None:
         """Return a refusal unless the name and raft id in the peer's `HandshakeHello` are those of a current member of the cluster."""
@@ -251,7 +269,8 @@ class HandshakeExchange:
                 await self._on_superseded(refusal.reason)
             self._local.removed_because = refusal.reason
         elif refusal.code == "other-raft-id" and not self._local.identity.cluster_id and refusal.raft_id not in self._peers:
-            self._local.offered_raft_id = refusal.raft_id
+            if not is_predecessor(self._local.identity, refusal.raft_id):
+                self._local.offered_raft_id = refusal.raft_id
 
     def _note_settings(self, peer: PeerTransportState, mine: HandshakeHello, theirs: HandshakeHello) -> None:
         differing = differing_settings(mine, theirs)

@@ -37,7 +37,7 @@ from wheelsched.cluster.transport.frames import (
     decode_raft_batch,
     encode_body,
 )
-from wheelsched.cluster.transport.handshake import HandshakeIdentity, PromotionPeerDenylist
+from wheelsched.cluster.transport.handshake import HandshakeIdentity, KnownMembers, PromotionPeerDenylist
 from wheelsched.cluster.transport.handshake_exchange import HandshakeExchange
 from wheelsched.cluster.transport.inbound_rpc import InboundRpcs
 from wheelsched.cluster.transport.listener import PeerSocketListener
@@ -53,6 +53,7 @@ from wheelsched.runtime.clock import machine_wall_ms
 log = structlog.get_logger(__name__)
 
 _PINGS_KEPT: Final = 16
+NEWER_MEMBERS_MAX: Final = 1_024
 _DEFAULT_OPTIONS: Final = TransportOptions()
 
 
@@ -101,6 +102,10 @@ class Transport:
         self._counts = {"frames_refused": 0, "frames_unknown": 0, "messages_unsound": 0}
         # The names of removed nodes, by raft id. The handshake tells such a node that it was removed, so that it stops dialing.
         self.tombstones: Mapping[int, str] = {}
+        self.known_members = KnownMembers()
+        self._listed_peers: Mapping[int, PeerAddress] = {}
+        # The peers that this node's member table is too old to list, each with the version of its own table.
+        self._newer_members: dict[int, tuple[PeerAddress, int]] = {}
         self.fence = PromotionPeerDenylist()
         self.removed_because = ""  # set when a peer reports that this node was removed from the cluster
         self.offered_raft_id = 0  # the raft id that the cluster has for this node's name, if it differs and this node has not joined yet
@@ -162,6 +167,7 @@ class Transport:
     def _stop(self) -> None:
         self._tasks = None
         self._dial_tasks.clear()
+        self._dialer.close()
         self._listener.close()
         for connection in list(self._links):
             connection.abort("this node stops")
@@ -188,6 +194,9 @@ class Transport:
 
         `fence` lists those nodes. `era` is the promotion's number, which future handshakes announce.
         """
+        if era != self.identity.era:
+            self._newer_members.clear()
+            self._set_peers(self._listed_peers)
         self.identity, self.fence = replace(self.identity, era=era), fence
 
     def require_format(self, format_version: int) -> None:
@@ -210,7 +219,14 @@ class Transport:
 
     def add_peer(self, node: int, address: PeerAddress) -> None:
         """Add one peer, and dial it."""
-        self.set_peers({**{other: peer.address for other, peer in self._peers.items()}, node: address})
+        self.set_peers({**self._listed_peers, node: address})
+
+    def add_newer_member(self, node: int, address: PeerAddress, table_version: int) -> None:
+        """Treat a node as a peer until `known_members` lists it or reaches `table_version`. After that, `set_peers` alone decides."""
+        if len(self._newer_members) < NEWER_MEMBERS_MAX:
+            log.info("member_table_behind", peer=address.name, version=self.known_members.version, peer_version=table_version)
+            self._newer_members[node] = address, table_version
+            self.set_peers(self._listed_peers)
 
     def set_awaited(self, nodes: Collection[int]) -> None:
         """Name the peers that have been added to the cluster but have not joined yet. They are dialed several times a second."""
@@ -219,9 +235,12 @@ class Transport:
 
     def drop_peers(self, nodes: Collection[int]) -> None:
         """Close the connections to these nodes, and no longer treat them as peers."""
-        self._set_peers({node: peer.address for node, peer in self._peers.items() if node not in nodes})
+        self._set_peers({node: address for node, address in self._listed_peers.items() if node not in nodes})
 
     def _set_peers(self, peers: Mapping[int, PeerAddress]) -> None:
+        self._listed_peers = dict(peers)
+        self._newer_members = {node: each for node, each in self._newer_members.items() if self.known_members.is_behind(node, each[1])}
+        peers = {node: address for node, (address, _) in self._newer_members.items()} | self._listed_peers
         assert self.identity.raft_id not in peers and 0 not in peers
         self.offsets.node_count = len(peers) + 1
         for node, peer in list(self._peers.items()):
