@@ -8,7 +8,7 @@
 | 3 | not found: no such job or queue |
 | 4 | conflict: the resource's state does not allow the request |
 | 5 | unreachable or unavailable: nothing was done, or (`timeout`) the outcome is unknown; retry |
-| 70 | `dev`, `serve`: a write or fsync failed; the disk's contents are unknown until the next start reads them |
+| 70 | `dev`, `serve`: a write or fsync failed, so the disk's contents are unknown, or the data directory is an older copy |
 | 124 | `jobs wait`: the job was still unfinished after `--timeout` |
 | 130 | interrupted |
 """

@@ -238,7 +238,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
     executors, systemd = ExecutorProcessPool(node), SystemdNotifier()
     async with asyncio.TaskGroup() as tasks:
         # `run` closes the store however it ends, even if the port turns out to be in use.
-        running = tasks.create_task(node.run(), name="node")
+        running = tasks.create_task(_run(node), name="node")
         beside = [
             tasks.create_task(reload.run(node, systemd, executors.reload), name="reload"),
             tasks.create_task(executors.run(), name="executors"),
@@ -250,6 +250,24 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
         finally:
             for task in beside:
                 task.cancel()
+
+
+async def _run(node: Node) -> None:
+    """Run the node. If its data turns out to be outdated, fail with the exit code that prevents a restart."""
+    from wheelsched.raft.errors import AcknowledgedEntriesMissing
+    from wheelsched.store.fail_stop import EXIT_STORAGE_FAILED
+
+    try:
+        await node.run()
+    except ExceptionGroup as group:
+        if group.subgroup(AcknowledgedEntriesMissing) is None:
+            raise
+        name = node.settings.node.id
+        raise CommandFailed(
+            f"{name} lacks writes that it has acknowledged, so its data directory is an older copy or its disk has lost them; run "
+            f"`wheelsched cluster replace {name}`, and start it with an empty data directory",
+            exit_code=EXIT_STORAGE_FAILED,
+        ) from group
 
 
 async def _open(settings: Settings, output: Output, without: tuple[str, ...]) -> Node:

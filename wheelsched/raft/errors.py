@@ -11,6 +11,10 @@ class RaftInvariantBroken(InvariantBroken):
     """Raised if an invariant of Raft is broken. The driver must end the process without sending or writing anything else."""
 
 
+class AcknowledgedEntriesMissing(RaftInvariantBroken):
+    """Raised if the log lacks entries that this node once acknowledged, as it does after its disk is reverted to an earlier state."""
+
+
 def fault(name: str, **facts: object) -> NoReturn:
     """Raise `RaftInvariantBroken` for the broken invariant `name`, with `facts` in its message.
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from wheelsched.raft.config import ElectionTimeoutRng, RaftConfig
 from wheelsched.raft.configuration import ConfChange, ConfChangeMode, ConfChangeRefused, Configuration, MemberChange
-from wheelsched.raft.errors import fault
+from wheelsched.raft.errors import AcknowledgedEntriesMissing, fault
 from wheelsched.raft.leadership import RaftLeaderState
 from wheelsched.raft.log import InMemoryRaftLog, LogReader
 from wheelsched.raft.messages import (
@@ -332,7 +332,7 @@ class Raft:
         """Raise the commit index. An index beyond the log is a fault, because a committed entry would be missing here."""
         if index > self.commit:
             if index > self.log.last_index:
-                fault("committed_is_in_the_log", commit=index, last=self.log.last_index)
+                raise AcknowledgedEntriesMissing(f"committed_is_in_the_log: commit={index}, last={self.log.last_index}")
             self.commit = index
 
     def step_down(self) -> None:
