@@ -136,6 +136,7 @@ class NodeComponents:
         self.membership: MembershipService | None = None  # set by `Node.join` before a cluster member runs
         self.roster = StandbyRoster() if network is None else network.roster
         self._started = False
+        self.stepped_down_mono_ms = 0  # when this node last stopped leading a data group
 
         # Replication, the scheduler, and routing to other nodes.
         replicas = self.replicas = self.make_replicas(self)
@@ -331,6 +332,7 @@ class NodeComponents:
 
     def on_follow(self, group: int) -> None:
         if group != keys.META_GROUP:
+            self.stepped_down_mono_ms = self.clock.mono_ms()
             self.dispatcher.unlead(group)
             self.zones.on_follow(group)
             self.sinks.on_follow(group)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Final
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from wheelsched import __version__
 from wheelsched.cluster.membership.admin import ClusterAdmin, SingleNodeAdmin
 from wheelsched.cluster.membership.reconciler import NodeRemovedError
-from wheelsched.cluster.membership.rpcs import NodeHealthReport
+from wheelsched.cluster.membership.rpcs import DISK_LOW, NodeHealthReport
 from wheelsched.cluster.membership.service import MembershipService
 from wheelsched.cluster.membership.standby import STANDBY
 from wheelsched.cluster.promotion.coordinator import ForcedPromotionCoordinator
@@ -76,6 +76,7 @@ class Node(NodeComponents):
         self.vitals = VitalsSampler(self)
         self._hands_over = True
         self.promotion: ForcedPromotionCoordinator | None = None  # set by `join`
+        self.certificate_ends_s: list[Callable[[], int]] = []  # for each TLS port, returns the earliest expiry of the certificates in use
         self.started_at_s = time.time()
         self.background_tasks["disk"] = partial(watch_disk, self, self.stop)
         self.background_tasks |= {"damage check": self.checker.run, "rebuild": self.checker.delete_damaged_database}
@@ -316,7 +317,7 @@ class Node(NodeComponents):
         if self._draining:
             reasons.append("the node is shutting down")
         if not self.store.writable:
-            reasons.append("the disk is nearly full, so new jobs are rejected")
+            reasons.append(f"{DISK_LOW}, so new jobs are rejected")
         if self.is_stuck:
             reasons.append("the dispatcher has not checked its timers for 5 s")
         if not self.time_travel.is_settled:
@@ -336,6 +337,7 @@ class Node(NodeComponents):
         """Return the summary of this node's health that appears in the cluster status on every node."""
         free_bytes = self.store.statistics().disk_free_bytes
         lag_ms = self.dispatcher.firing.lag_ms()
+        grace_ms = 1_000 * max(self.settings.executor.grace_s, self.settings.http.drain_s)
         return NodeHealthReport(
             self.readiness().reasons,
             free_bytes,
@@ -344,6 +346,7 @@ class Node(NodeComponents):
             self.leaders.reach.unreached,
             self.checker.damage,
             self.vitals.latest,
+            self.dispatcher.callbacks.targets.in_flight > 0 and self.clock.mono_ms() - self.stepped_down_mono_ms < grace_ms,
         )
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import astuple
 
 from tests.support.placement_table import PlacementTable
 from wheelsched.cluster.membership.failure_domains import FailureDomain, FailureDomainSpread
-from wheelsched.cluster.membership.placement import STANDBY_CHANGES_MAX, plan_changes
+from wheelsched.cluster.membership.placement import OPTIONAL_CHANGES_MAX, plan_changes
 from wheelsched.cluster.membership.placement_risks import find_risks, unnamed_places
 from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
 from wheelsched.cluster.membership.rpcs import GroupStatusReport, NodeStatusReport
@@ -142,7 +142,7 @@ def test_copies_for_the_standby_leave_room_for_a_repair() -> None:
     table = with_standby("xyz", active="abca")
     table.groups |= {row.group: row for row in table.plan() + table.plan()}
     table.groups |= {row.group: row for row in table.plan()}
-    assert sum(row.change is not None for row in table.groups.values()) == STANDBY_CHANGES_MAX < CHANGES_MAX
+    assert sum(row.change is not None for row in table.groups.values()) == OPTIONAL_CHANGES_MAX < CHANGES_MAX
 
 
 def test_a_lost_standby_node_is_replaced_or_dropped() -> None:
@@ -193,8 +193,10 @@ def random_input(rng: random.Random) -> MembershipPlanInput:
     return MembershipPlanInput(members, groups, factor, reports)
 
 
-def test_without_zones_the_plans_are_those_of_the_planner_that_knew_no_zones() -> None:
-    """The figures were recorded with the planner of commit 489d8e74, which matched that of 697a4b2."""
+def test_without_zones_the_plans_are_those_of_the_planner_that_knew_no_zones(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The figures were recorded with the planner of commit 489d8e74, which matched that of 697a4b2. It let any move take any slot."""
+    monkeypatch.setattr(MembershipPlanInput, "count_changes", lambda *_: 0)
+    monkeypatch.setattr(MembershipPlanInput, "lacks_majority", lambda *_: False)
     rng = random.Random(1)
     plans = [[(row.group, astuple(row.change)) for row in plan_changes(random_input(rng), slots=rng.randint(1, 4))] for _ in range(2_000)]
     assert (sum(map(len, plans)), crc32(repr(plans).encode())) == (2775, 4026482693)

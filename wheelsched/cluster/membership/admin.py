@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NoReturn
 
 from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor, group_name, state_name
@@ -233,9 +233,7 @@ class ClusterAdmin:
             tuple(self._group(row, state, faults.get(row.group, "")) for row in rows),
             cluster.era,
             state.is_switching,
-            not (
-                any(row.change for row in rows) or plan_members(state, {}) or new_replication_factor(state) or plan_changes(state, slots=1)
-            ),
+            _is_settled(state),
             (
                 *(risk.detail for risk in find_risks(state.members, state.groups, state.replication_factor)),
                 *replication_factor_warnings(state),
@@ -249,6 +247,7 @@ class ClusterAdmin:
         for node, report in state.reports.items():
             yield from _damage_warnings(self._table.name_of(node), report.health)
         yield from self._membership.describe_degraded().values()
+        yield from _unusable_node_warnings(state)
         for name in self._emptied_nodes():
             remedy = "restore a backup" if state.replication_factor == 1 else f"run `wheelsched cluster replace {name}`"
             yield f"{name} has lost its data directory; put it back, or {remedy}"
@@ -423,6 +422,28 @@ class SingleNodeAdmin:
     @staticmethod
     def _reject() -> NoReturn:
         raise InvalidRequest(_REMEDY)
+
+
+def _is_settled(state: MembershipPlanInput) -> bool:
+    if any(row.change for row in state.groups.values()) or plan_members(state, {}) or new_replication_factor(state):
+        return False
+    if any(row.leaves and state.is_finishing_calls(node) for node, row in state.members.items()):
+        return False
+    # A node that is up becomes steady with time, so the moves that wait for it count too.
+    return not plan_changes(replace(state, unsteady=()), slots=1)
+
+
+def _unusable_node_warnings(state: MembershipPlanInput) -> Iterator[str]:
+    holders = {node for row in state.groups.values() if row.group != META_GROUP for node in (*row.voters, *row.learners)}
+    for node in filter(state.is_active, state.members):
+        name = state.members[node].name
+        if state.lacks_space(node):
+            yield f"{name} gets no more replicas, because its disk is nearly full; free space in its data directory"
+        elif node in state.long_absent and node not in state.reports and node not in holders:
+            yield (
+                f"{name} is down and its replicas have moved, but it still counts as a member; bring it back, or run "
+                f"`wheelsched cluster remove {name} --force`"
+            )
 
 
 def _damage_warnings(name: str, health: NodeHealthReport | None) -> tuple[str, ...]:

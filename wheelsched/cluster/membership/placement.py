@@ -14,12 +14,11 @@ from msgspec.structs import replace
 from wheelsched.cluster.membership.failure_domains import UNCROWDED, FailureDomain, FailureDomainSpread
 from wheelsched.cluster.membership.initial_placement import META_VOTERS, meta_voter_count
 from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
-from wheelsched.cluster.membership.standby import STANDBY
 from wheelsched.model.cluster import GroupPlacementRow, MemberState, PendingReplicaChange
 from wheelsched.model.keys import META_GROUP
 
-# Copying a group to another region can take long, and must leave room for a change that repairs a group's voters.
-STANDBY_CHANGES_MAX: Final = CHANGES_MAX - 1
+# Copying a group can take long, so all other moves leave one slot free for a change that repairs a group's voters.
+OPTIONAL_CHANGES_MAX: Final = CHANGES_MAX - 1
 
 
 def plan_changes(state: MembershipPlanInput, *, slots: int) -> list[GroupPlacementRow]:
@@ -50,21 +49,20 @@ def _wanted_changes(
     if meta is not None and meta.change is None and (change := _meta_change(state, meta)):
         yield meta, change
     voters, copies = _ReplicaPlacer(state, rows, standby=False), _ReplicaPlacer(state, rows, standby=True)
-    for side, choose in (
-        (voters, voters.needed_voter_change),
-        (voters, voters.replacing_change),
-        (voters, voters.spreading_change),
-        (copies, copies.needed_copy_change),
-        (copies, copies.replacing_change),
-        (copies, copies.spreading_change),
-    ):
-        for group in sorted(rows):
-            if group != META_GROUP and rows[group].change is None and (change := choose(rows[group])) and side.has_room():
+    changeable = [group for group, row in sorted(rows.items()) if group != META_GROUP and not state.lacks_majority(row)]
+
+    def has_room() -> bool:
+        return state.count_changes(rows.values()) < OPTIONAL_CHANGES_MAX
+
+    repairs = (voters.needed_voter_change, voters.replacing_change)
+    for choose in (*repairs, voters.spreading_change, copies.needed_copy_change, copies.replacing_change, copies.spreading_change):
+        for group in changeable:
+            if rows[group].change is None and (change := choose(rows[group])) and (choose in repairs or has_room()):
                 yield rows[group], change
     # Rebalancing is optional, so it waits until no other change is in progress.
     if all(row.change is None for row in state.groups.values()):
         for side in (voters, copies):
-            while side.has_room() and (found := side.balancing_change()):
+            while has_room() and (found := side.balancing_change()):
                 yield found
 
 
@@ -83,11 +81,6 @@ class _ReplicaPlacer:
         self._candidates = state.candidates(standby=standby)
         best = self._spread.best(self._candidates, state.replication_factor)
         self._least_crowding = [self._spread.crowding(best[:count]) for count in range(len(best) + 1)]  # by the number of replicas
-
-    def has_room(self) -> bool:
-        """Return whether another replica move may start. Only standby nodes have a limit here: `STANDBY_CHANGES_MAX` moves at once."""
-        changes = (row.change for row in self._rows.values() if row.change is not None)
-        return not self._standby or sum(change.as_learner for change in changes) < STANDBY_CHANGES_MAX
 
     def _holders(self, row: GroupPlacementRow) -> list[int]:
         """Return the nodes that will hold the group's voters once its membership change in progress, if any, is complete.
@@ -207,11 +200,12 @@ class _ReplicaPlacer:
         A move that would concentrate the group in fewer zones or machines is never chosen.
         """
         state = self._state
-        awaited = set(self._active).difference(self._candidates, state.long_absent)
+        awaited = set(self._active).difference(self._candidates, state.long_absent, filter(state.lacks_space, self._active))
         if len(self._candidates) < 2 or awaited or state.is_switching:
             return None  # do not rebalance while an active node is down and may return at any time
         loads = self._loads()
-        idle = [(row, self._holders(row)) for row in self._rows.values() if row.group != META_GROUP and row.change is None]
+        unchanged = (row for row in self._rows.values() if row.group != META_GROUP and row.change is None)
+        idle = [(row, self._holders(row)) for row in unchanged if not state.lacks_majority(row)]
         emptiest_first = sorted(loads, key=lambda node: (loads[node], node))
         for fullest in sorted(loads, key=lambda node: (-loads[node], node)):
             held = [(row, nodes) for row, nodes in idle if fullest in nodes]
@@ -232,15 +226,11 @@ class _ReplicaPlacer:
 
 
 def _replacements(state: MembershipPlanInput, group: int, nodes: Collection[int], free: Collection[int]) -> list[tuple[int, int]]:
-    """Return the pairs of (one of `free`, a dead one of `nodes`) whose swap leaves a group as well spread over zones and machines.
-
-    No operator has checked that there is room, so a node that is not ready, for example because its disk is nearly full, is left out.
-    """
+    """Return the pairs of (one of `free`, a dead one of `nodes`) whose swap leaves a group as well spread over zones and machines."""
     if state.is_switching:
         return []
     dead = [node for node in nodes if state.is_dead(node, group)]
-    ready = [node for node in free if (health := state.reports[node].health) is None or set(health.reasons) <= {STANDBY}]
-    return [(enter, leave) for leave in dead for enter in ready if min(state.spread.gain(nodes, enter=enter, leave=leave)) >= 0]
+    return [(enter, leave) for leave in dead for enter in free if min(state.spread.gain(nodes, enter=enter, leave=leave)) >= 0]
 
 
 def _best_swaps(state: MembershipPlanInput, nodes: Collection[int], free: Collection[int]) -> list[tuple[int, int]]:
@@ -294,6 +284,8 @@ def _meta_change(state: MembershipPlanInput, row: GroupPlacementRow) -> PendingR
             continue
         if not state.is_gone(node) and any(node in other.voters for other in state.groups.values() if other.group != META_GROUP):
             continue  # it needs the member table until it has left its data groups
+        if state.is_finishing_calls(node):
+            continue
         if node in row.learners:
             return PendingReplicaChange(0, node)
         if newcomer:

@@ -7,14 +7,14 @@ step follows from the report of the group's leader. A new leader of the meta gro
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
 
 from wheelsched.cluster.membership.failure_domains import FailureDomainSpread
-from wheelsched.cluster.membership.rpcs import GroupStatusReport, MembershipStep, MembershipStepKind, NodeStatusReport
+from wheelsched.cluster.membership.rpcs import DISK_LOW, GroupStatusReport, MembershipStep, MembershipStepKind, NodeStatusReport
 from wheelsched.cluster.membership.standby import is_switching
 from wheelsched.cluster.replication.conf_change_checks import CAUGHT_UP_ENTRIES
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow, MemberState, PendingReplicaChange
@@ -31,7 +31,8 @@ class MembershipPlanInput:
     """The input for planning replica moves and leadership transfers: the member table, and the status reports of the nodes that responded.
 
     `degraded`: the nodes that are too sick to lead (`node_health.py`).
-    `long_absent`: the nodes that have been unreachable for `cluster.replace_after_s`.
+    `long_absent`: the nodes that have been absent for `cluster.replace_after_s` (`absences.py`).
+    `unsteady`: the nodes that failed or ran out of space too recently to be given replicas.
     `leaders`: maps each group to its leader and that leader's report on the group. If several nodes claim to lead, the highest term wins.
     `is_switching`: the standby and active nodes are swapping roles, so some voters are still on nodes that have become standby nodes.
     """
@@ -42,6 +43,7 @@ class MembershipPlanInput:
     reports: Mapping[int, NodeStatusReport]
     degraded: Collection[int] = ()
     long_absent: Collection[int] = ()
+    unsteady: Collection[int] = ()
     leaders: dict[int, tuple[int, GroupStatusReport]] = field(default_factory=dict)
     spread: FailureDomainSpread = field(init=False)
     is_switching: bool = field(init=False)
@@ -113,12 +115,34 @@ class MembershipPlanInput:
         """Return the nodes that have joined and are not draining: the standby nodes if `standby` is set, or else the others."""
         return [node for node in sorted(self.members) if self.is_active(node) and self.is_standby(node) == standby]
 
-    def candidates(self, *, standby: bool = False) -> list[int]:
-        """Return the nodes that may be given replicas: those that have joined, are not draining and have just reported.
-
-        With `standby`, return only standby nodes, and otherwise only the others.
-        """
+    def responding(self, *, standby: bool = False) -> list[int]:
+        """Return those of the `active` nodes that have just reported."""
         return [node for node in self.active(standby=standby) if node in self.reports]
+
+    def is_usable(self, node: int) -> bool:
+        """Return whether a node is fit to take a replica: it is up, has stayed up, and has disk space. Every move uses this rule."""
+        return node in self.reports and node not in self.unsteady and not self.lacks_space(node)
+
+    def candidates(self, *, standby: bool = False) -> list[int]:
+        """Return those of the `active` nodes that may be given replicas."""
+        return list(filter(self.is_usable, self.active(standby=standby)))
+
+    def lacks_space(self, node: int) -> bool:
+        report = self.reports.get(node)
+        return report is not None and report.health is not None and any(each.startswith(DISK_LOW) for each in report.health.reasons)
+
+    def is_finishing_calls(self, node: int) -> bool:
+        """Return whether removing the node now would cut off its callbacks. Nothing waits for a node that was declared lost."""
+        report = self.reports.get(node)
+        return report is not None and report.health is not None and report.health.is_finishing_calls and not self.is_gone(node)
+
+    def lacks_majority(self, row: GroupPlacementRow) -> bool:
+        """Return whether too many of a group's voters are down for any change to proceed. Such a group must not hold up the others."""
+        return row.group not in self.leaders and 2 * sum(node in self.reports for node in row.voters) <= len(row.voters)
+
+    def count_changes(self, rows: Iterable[GroupPlacementRow]) -> int:
+        """Return how many of the `CHANGES_MAX` slots these groups' changes take."""
+        return sum(row.change is not None and not self.lacks_majority(row) for row in rows)
 
     def expected(self) -> list[int]:
         """Return the nodes that can be expected to hold voters: all members except standby nodes and those that are being removed.
@@ -203,11 +227,11 @@ def settled_row(state: MembershipPlanInput, row: GroupPlacementRow, seen: GroupS
     return replace(row, voters=seen.voters, learners=seen.learners, preferred=preferred, change=None)
 
 
-def give_up(state: MembershipPlanInput, row: GroupPlacementRow, *, silent_too_long: bool) -> GroupPlacementRow | None:
+def give_up(state: MembershipPlanInput, row: GroupPlacementRow, *, unusable_too_long: bool) -> GroupPlacementRow | None:
     """Cancel a group's membership change if the node being added will never catch up. Return the updated row, or None to continue.
 
-    The node is given up on if it is leaving or lost, or if `silent_too_long` says that it has stopped responding. If the node has already
-    become a learner, the returned row has a new change that removes it from the group.
+    The node is given up on if it is leaving or lost, has no space for the data that it still needs, or has been `unusable_too_long`. If it
+    has already become a learner, the returned row has a new change that removes it from the group.
     """
     change = row.change
     assert change is not None
@@ -217,7 +241,10 @@ def give_up(state: MembershipPlanInput, row: GroupPlacementRow, *, silent_too_lo
     if change.enter in seen.voters or seen.outgoing:
         return None
     member = state.members.get(change.enter)
-    if member is not None and not member.is_gone and not member.leaves and member.state != MemberState.DRAINING and not silent_too_long:
+    is_staying = member is not None and not member.is_gone and not member.leaves and member.state != MemberState.DRAINING
+    # Every member holds the meta group, however little space it has.
+    needs_space = row.group != META_GROUP and not seen.is_caught_up(change.enter, CAUGHT_UP_ENTRIES)
+    if is_staying and not unusable_too_long and not (needs_space and state.lacks_space(change.enter)):
         return None
     if change.enter in seen.learners:
         return replace(row, change=PendingReplicaChange(0, change.enter))
@@ -242,7 +269,7 @@ def plan_members(state: MembershipPlanInput, incarnations: Mapping[int, bytes]) 
             now = replace(now, incarnation=incarnations[node])
         if row.state == MemberState.JOINING and row.incarnation and meta is not None and node in (*meta.voters, *meta.learners):
             now = replace(now, state=int(MemberState.ACTIVE))
-        if row.state == MemberState.DRAINING and row.leaves and not _is_held(state, node):
+        if row.state == MemberState.DRAINING and row.leaves and not _is_held(state, node) and not state.is_finishing_calls(node):
             now = replace(now, state=int(MemberState.REMOVED))
         report = state.reports.get(node)
         if report is not None and report.peer and not row.is_gone:
@@ -283,7 +310,7 @@ def plan_handovers(state: MembershipPlanInput) -> list[MembershipStep]:
 
 def plan_evacuation(state: MembershipPlanInput) -> list[MembershipStep]:
     """Return transfers that spread the leaderships of degraded nodes over the others. A group with no better voter keeps its leader."""
-    fit = {node for node in state.candidates() if state.may_lead(node) and not state.has_broken_link(node)}
+    fit = {node for node in state.responding() if state.may_lead(node) and not state.has_broken_link(node)}
     led = Counter(leader for leader, _ in state.leaders.values())
     steps: list[MembershipStep] = []
     for group, (leader, seen) in sorted(state.leaders.items()):
@@ -314,7 +341,7 @@ def plan_transfer(state: MembershipPlanInput) -> MembershipStep | None:
     A node gets no leadership while groups are being copied to it, because installing them delays its other work.
     """
     receiving = {row.change.enter for row in state.groups.values() if row.change is not None}
-    led = {node: 0 for node in state.candidates() if state.reports[node].uptime_ms >= YOUNG_MS and state.may_lead(node)}
+    led = {node: 0 for node in state.responding() if state.reports[node].uptime_ms >= YOUNG_MS and state.may_lead(node)}
     for group, (leader, seen) in state.leaders.items():
         if seen.transferee or seen.outgoing:
             return None  # one at a time

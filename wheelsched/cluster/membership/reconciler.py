@@ -14,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from wheelsched.cluster.membership.absences import AbsenceTracker
 from wheelsched.cluster.membership.health_records import HEALTH_RECORDS, HealthRecordCache, describe_degraded
 from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.initial_placement import InitialCluster
@@ -50,8 +51,10 @@ REQUEST_TIMEOUT_MS: Final = 1_000
 # A node with a round trip this long could hardly keep a leader lease, so balancing gives it no leaderships.
 FAR_MS: Final = 250
 UNEVEN_MS: Final = 30_000
-# Adding a node to a group is cancelled after it has been silent this long. A restart is shorter, so the node can resume catching up.
+# Adding a node to a group is cancelled after it has been unusable this long. A restart is shorter, so the node can resume catching up.
 SILENT_MS: Final = 60_000
+# A cancelled copy frees the space that it took. Its node gets no replica for this long, so that the group goes to another node.
+OUT_OF_SPACE_MS: Final = 60_000
 TRANSFER_PAUSE_MS: Final = 2_000  # long enough for the reports to show the result of the last transfer
 
 Ask = Callable[[int, str, bytes, int], Awaitable[bytes]]
@@ -89,7 +92,7 @@ class MembershipReconciler:
         `propose`: commits a command to the meta group.
         `on_members`: is called on every node when the table changes, to update the transport's peers.
         `removed_because`: returns the notice from a peer if this node was removed while it was down, or else an empty string.
-        `replace_after_ms`: how long a node must be without a connection to this one before its replicas are replaced, or 0 for never.
+        `replace_after_ms`: how long a node must be absent before its replicas are replaced, or 0 for never.
         """
         self._table = table
         self._identity = identity
@@ -104,12 +107,12 @@ class MembershipReconciler:
         self._asked_mono_ms = -IDLE_MS
         self._uneven_since: int | None = None
         self._transferred_mono_ms = -TRANSFER_PAUSE_MS
-        self._silent_since: dict[int, int] = {}  # group -> since when the node being added has not responded
+        self._unusable_since: dict[int, int] = {}  # group -> since when the node being added has been unusable
+        self._out_of_space_mono_ms: dict[int, int] = {}  # node -> when a move to it was last cancelled for lack of space
         self._round_trips_ms: dict[int, int] = {}  # of each node's last report request
         self._faults = local.faults
         self._is_connected = is_connected
-        self._replace_after_ms = replace_after_ms
-        self._absent_since: dict[int, int] = {}  # by node; followers track this too, so that an election does not restart the wait
+        self._absences = AbsenceTracker(replace_after_ms)
         self._evacuated_mono_ms = -TRANSFER_PAUSE_MS
         self.health = HealthRecordCache(identity.raft_id, clock)
 
@@ -153,7 +156,7 @@ class MembershipReconciler:
     def _reset(self) -> None:
         """Discard the state that would go stale while another node leads the meta group."""
         self._uneven_since = None
-        self._silent_since.clear()
+        self._unusable_since.clear()
         self._faults.clear()
 
     def _refresh(self) -> None:
@@ -180,14 +183,15 @@ class MembershipReconciler:
 
     def plan_input(self, reports: Mapping[int, NodeStatusReport]) -> MembershipPlanInput:
         table, now_ms = self._table, self._clock.mono_ms()
-        long_absent = {node for node, since_ms in self._absent_since.items() if 0 < self._replace_after_ms <= now_ms - since_ms}
-        return MembershipPlanInput(table.members, table.groups, table.replication_factor, reports, self.health.degraded(), long_absent)
+        degraded, long_absent, unsteady = self.health.degraded(), self._absences.long_absent(), self._absences.unsteady()
+        unsteady.update(node for node, at_ms in self._out_of_space_mono_ms.items() if now_ms - at_ms < OUT_OF_SPACE_MS)
+        return MembershipPlanInput(table.members, table.groups, table.replication_factor, reports, degraded, long_absent, unsteady)
 
     # ---- the nodes' health
 
     def _note_absences(self) -> None:
-        absent = (row.raft_id for row in self._table.live() if not self._is_connected(row.raft_id))
-        self._absent_since = {node: self._absent_since.get(node, self._clock.mono_ms()) for node in absent}
+        joined = (row.raft_id for row in self._table.live() if row.state != MemberState.JOINING)
+        self._absences.update({node: self._is_connected(node) for node in joined}, self._clock.mono_ms())
 
     async def _judge_health(self, reports: Mapping[int, NodeStatusReport], elapsed_ms: int) -> None:
         """Update the health records and send them to the other nodes. A cluster that has been healthy has none, and sends nothing."""
@@ -257,7 +261,7 @@ class MembershipReconciler:
         """
         members = plan_members(state, self._incarnations(state.members))
         groups = [row for old in state.groups.values() if (row := self._next_row(state, old)) is not None]
-        in_progress = sum(row.change is not None for row in state.groups.values())
+        in_progress = state.count_changes(state.groups.values())
         factor = new_replication_factor(state)
         if not groups and not members and not factor and in_progress < CHANGES_MAX:
             groups = plan_changes(state, slots=CHANGES_MAX - in_progress)
@@ -278,22 +282,26 @@ class MembershipReconciler:
     def _next_row(self, state: MembershipPlanInput, row: GroupPlacementRow) -> GroupPlacementRow | None:
         """Return a group's updated row if its membership change is complete or must be cancelled, or else None."""
         if row.change is None:
-            self._silent_since.pop(row.group, None)
+            self._unusable_since.pop(row.group, None)
             self._faults.pop(row.group, None)
             return None
-        given_up = give_up(state, row, silent_too_long=self._is_silent(state, row, row.change))
+        given_up = give_up(state, row, unusable_too_long=self._is_unusable_too_long(state, row, row.change))
         if given_up is not None:
-            log.warning("group_change_given_up", group=row.group, newcomer=self._table.name_of(row.change.enter))
+            node = row.change.enter
+            reason = "it is leaving" if state.must_leave(node) else "it has not stayed up"
+            if state.lacks_space(node):
+                reason, self._out_of_space_mono_ms[node] = "its disk is nearly full", self._clock.mono_ms()
+            log.warning("group_change_given_up", group=row.group, newcomer=self._table.name_of(node), reason=reason)
             return given_up
         step = next_step(state, row)
         return step if isinstance(step, GroupPlacementRow) else None
 
-    def _is_silent(self, state: MembershipPlanInput, row: GroupPlacementRow, change: PendingReplicaChange) -> bool:
+    def _is_unusable_too_long(self, state: MembershipPlanInput, row: GroupPlacementRow, change: PendingReplicaChange) -> bool:
         now_ms = self._clock.mono_ms()
-        if not change.enter or change.enter in state.reports:
-            self._silent_since.pop(row.group, None)
+        if not change.enter or state.is_usable(change.enter):
+            self._unusable_since.pop(row.group, None)
             return False
-        return now_ms - self._silent_since.setdefault(row.group, now_ms) >= SILENT_MS
+        return now_ms - self._unusable_since.setdefault(row.group, now_ms) >= SILENT_MS
 
     def _log_changes(self, members: Iterable[MemberRow], groups: Iterable[GroupPlacementRow]) -> None:
         name_of = self._table.name_of

@@ -25,6 +25,9 @@ from wheelsched.raft import MemberChange, MemberChangeKind
 
 log = structlog.get_logger(__name__)
 
+# In every release, a node that lacks disk space gives a reason for not being ready that starts with these words.
+DISK_LOW: Final = "the disk is nearly full"
+
 
 class ReplicaProgressReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The leader's view of one replica's progress.
@@ -90,6 +93,7 @@ class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `unreached`: the peers that it has no connection to.
     `damage`: what its background check found wrong with its stored data, or empty.
     `vitals`: what it is compared with its peers by, or None from an older release.
+    `is_finishing_calls`: it has callbacks in flight, and gave up a leadership less than a shutdown's grace period ago.
     """
 
     reasons: tuple[str, ...]
@@ -99,6 +103,7 @@ class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     unreached: tuple[int, ...] = ()
     damage: str = ""
     vitals: NodeVitals | None = None
+    is_finishing_calls: bool = False
 
 
 class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):

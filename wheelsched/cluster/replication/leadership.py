@@ -13,6 +13,7 @@ would stall the loop for longer than a lease, and so cause the next lapse. Two r
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Final
 
@@ -35,6 +36,9 @@ LAPSES_WINDOW_MS: Final = 60_000
 LEAD_BUDGET_MS: Final = 50
 
 log = structlog.get_logger()
+
+# Under load, healthy followers differ by a few entries in flight. That must not send every group to the slightly faster one.
+SUCCESSOR_LAG_ENTRIES_MAX: Final = 4
 
 
 class LeadershipTracker:
@@ -260,15 +264,19 @@ class LeadershipTracker:
             raft.step(TimeoutNow(replica.group, raft.node_id, raft.node_id, raft.term))
             self._touch(replica)
 
-    def successor(self, replica: Replica, avoid: Collection[int]) -> int:
-        """Return the best node to transfer the leadership to: the most up-to-date other voter that responded recently, or 0 if none."""
+    def successor(self, replica: Replica, avoid: Collection[int], given: Counter[int]) -> int:
+        """Return the best other voter to transfer the leadership to, or 0 if none has responded recently.
+
+        Among those that are about as up to date as any, choose the one that has been `given` the fewest groups.
+        """
         leadership = replica.raft.leadership
         if leadership is None:
             return 0
         voters = replica.raft.configuration.voters
-        heard = [
-            (node in avoid, -peer.match, node)
+        matches = {
+            node: peer.match
             for node, peer in leadership.peers.items()
             if node in voters and node != replica.raft.node_id and peer.recent_active
-        ]
-        return min(heard)[2] if heard else 0
+        }
+        enough = max(matches.values(), default=0) - SUCCESSOR_LAG_ENTRIES_MAX
+        return min(matches, key=lambda node: (node in avoid, -min(matches[node], enough), given[node], -matches[node], node), default=0)

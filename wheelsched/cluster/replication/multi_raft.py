@@ -18,7 +18,7 @@ applied entry. A component that rebuilds its in-memory state from the rows in `o
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -516,21 +516,23 @@ class MultiRaft:
         return self._leaderships.is_answered_late
 
     async def hand_over(self, *, within_ms: int = STOP_WAIT_MS, avoid: Collection[int] = ()) -> int:
-        """Transfer the leadership of each group that this node leads to the group's most up-to-date other voter.
+        """Spread the leaderships of this node over the other voters that are up to date.
 
         Wait at most `within_ms`, and return how many groups this node still leads. Groups in which it is the only voter are ignored. A node
         calls this when it is about to stop or is unfit to lead. The nodes in `avoid` are a last resort.
         """
         until_ms = self._clock.mono_ms() + within_ms
+        given: Counter[int] = Counter()
         while True:
             led = [replica for replica in self._replicas.values() if replica.led_term and not replica.is_alone()]
             if not led or self._clock.mono_ms() >= until_ms:
                 return len(led)
             for replica in led:
-                to = self._leaderships.successor(replica, avoid)
+                to = self._leaderships.successor(replica, avoid, given)
                 if to and not replica.transferring:
                     with suppress(Unavailable, InvalidRequest):
                         self.transfer(replica.group, to)
+                        given[to] += 1
             await self._clock.sleep_until(min(self._clock.mono_ms() + self.settings.tick_ms, until_ms))
 
     def add_learner(self, group: int, node: int) -> asyncio.Future[Configuration]:

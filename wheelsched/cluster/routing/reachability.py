@@ -4,7 +4,7 @@
 it can reach, and either
 
 - a peer reaches the leaders of more groups (`NodeServingStatus.BEHIND`), or
-- it reaches no leader at all, or fewer than half of the nodes, so the others may be working without it
+- it reaches no leader at all, or misses a data group and reaches fewer than half of the nodes, so the others may be working without it
   (`NodeServingStatus.ISOLATED`).
 
 A group that has no leader anywhere cuts nobody off: every node misses it alike, and the other groups go on.
@@ -57,7 +57,7 @@ class NodeServingStatus(Enum):
     """Whether this node reaches enough group leaders to serve requests.
 
     `BEHIND`: a peer reaches the leaders of more groups than this node does.
-    `ISOLATED`: this node misses some leaders, and reaches either no leader at all or fewer than half of the nodes.
+    `ISOLATED`: this node misses a data group's leader, and reaches either no leader at all or fewer than half of the nodes.
     """
 
     SERVING = "serving"
@@ -169,7 +169,8 @@ class LeaderReachabilityTracker:
             return NodeServingStatus.SERVING
         if any(self._reaches_more(node, missed, reached) for node in reached):
             return NodeServingStatus.BEHIND
-        if len(missed) == len(self._groups) or 2 * (len(reached) + 1) < node_count:
+        misses_data = any(group != META_GROUP for group in missed)
+        if len(missed) == len(self._groups) or (misses_data and 2 * (len(reached) + 1) < node_count):
             return NodeServingStatus.ISOLATED
         return NodeServingStatus.SERVING
 
