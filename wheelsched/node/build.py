@@ -191,6 +191,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         node = _build_member(settings, store, clock, fast_rng, metrics, identity, transport, running, guard, roster, archive_line)
         if settings.cluster.tls.cert_file:
             follow_tls(transport, node.files, settings.cluster.tls)
+            node.certificate_ends_s.append(lambda: transport.tls.end_s if transport.tls else 0)
         if settings.cluster.secret_file:
             follow_secrets(transport, node.files, settings.cluster)
         await node.start()

@@ -15,7 +15,7 @@ from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.node.node import Node
 from wheelsched.runtime.metrics import OTHER, Labels, Samples
-from wheelsched.runtime.tls import certificate_end_s
+from wheelsched.runtime.tls import earliest_end_s
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.store.scanning import scan_slices
 
@@ -55,8 +55,7 @@ class GaugeCollector:
         yield "archive_lag_seconds", (), node.archive.lag_s if node.archive else 0
         yield "archive_dropped_total", (), node.archive.dropped_count if node.archive else 0
         yield "time_zone_data_info", (node.zones.version,), 1
-        files = (node.settings.http.tls.cert_file, node.settings.cluster.tls.cert_file)
-        yield "certificate_end_timestamp_seconds", (), min((certificate_end_s(file) for file in files if file), default=0)
+        yield "certificate_end_timestamp_seconds", (), earliest_end_s(read() for read in node.certificate_ends_s)
         if done_at_ms := node.backups.done_at_ms:
             yield "backup_success_timestamp_seconds", (), done_at_ms / 1000
         yield from node.continuous_backups.samples()

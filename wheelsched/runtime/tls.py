@@ -7,23 +7,34 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
+import select
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Final, cast
 
 import structlog
 
 from wheelsched.core.settings import HttpTlsSettings
+from wheelsched.core.text_files import TextFileReadError, read_bytes
 
 log = structlog.get_logger(__name__)
 
 
-def client_port_context(settings: HttpTlsSettings) -> ssl.SSLContext:
+class ExpiringTlsContext(ssl.SSLContext):
+    """A TLS context that knows the earliest expiry of the certificates loaded into it: `end_s`, in Unix seconds, or 0 if it has none."""
+
+    end_s = 0
+
+    def note_expiry(self, file: str) -> None:
+        self.end_s = earliest_end_s((self.end_s, certificate_end_s(file)))
+
+
+def client_port_context(settings: HttpTlsSettings) -> ExpiringTlsContext:
     """Return the server context for the HTTP API's port, which offers HTTP/1.1 over TLS 1.2 or later."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context = ExpiringTlsContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(["http/1.1"])
     context.options |= ssl.OP_NO_RENEGOTIATION
@@ -37,41 +48,52 @@ def client_port_context(settings: HttpTlsSettings) -> ssl.SSLContext:
     return context
 
 
-def load_authority(context: ssl.SSLContext, setting: str, file: str) -> None:
+def load_authority(context: ExpiringTlsContext, setting: str, file: str) -> None:
     """Make `context` trust the certificate authority in `file`. `setting` names the file's setting in errors."""
+    context.note_expiry(file)
     try:
         context.load_verify_locations(file)
     except (OSError, ssl.SSLError) as error:
         raise ValueError(f"{setting} {file} cannot be used: {_reason(error)}") from error
 
 
-def load_certificate(context: ssl.SSLContext, section: str, cert_file: str, key_file: str) -> None:
+def load_certificate(context: ExpiringTlsContext, section: str, cert_file: str, key_file: str) -> None:
     """Load a certificate and its private key into `context`. Raise `ValueError` if they cannot be used.
 
     `section` is the settings section that names the two files, such as `http.tls`. It appears in the error message.
     """
+    context.note_expiry(cert_file)
     try:
         context.load_cert_chain(cert_file, key_file, password=_no_password)
     except (OSError, ssl.SSLError, ValueError) as error:
         raise ValueError(f"{section}.cert_file {cert_file} with {section}.key_file {key_file} cannot be used: {_reason(error)}") from error
 
 
-def certificate_end_s(cert_file: str) -> int:
-    """Return the expiry, in Unix seconds, of the first certificate in a PEM file, or 0 if it cannot be read.
+def earliest_end_s(ends_s: Iterable[int]) -> int:
+    """Return the earliest of several expiry times. 0 stands for none."""
+    return min(filter(None, ends_s), default=0)
 
-    The standard library reports this only for a peer's certificate, so this function parses the file itself (RFC 5280, 4.1).
-    """
+
+def certificate_end_s(cert_file: str) -> int:
+    """Return the earliest expiry, in Unix seconds, of the certificates in a PEM file, or 0 if none can be read."""
     try:
-        _, begin, rest = Path(cert_file).read_text().partition("-----BEGIN CERTIFICATE-----")
-        body, end, _ = rest.partition("-----END CERTIFICATE-----")
-        ((_, certificate),) = _elements(ssl.PEM_cert_to_DER_cert(begin + body + end))
+        text = read_bytes(cert_file, bytes_max=_PEM_BYTES_MAX).decode("latin-1")
+    except (OSError, ValueError, TextFileReadError):
+        return 0
+    return earliest_end_s(map(_end_s, re.findall(f"{ssl.PEM_HEADER}[^-]*{ssl.PEM_FOOTER}", text)))
+
+
+def _end_s(pem: str) -> int:
+    """Return one certificate's expiry (RFC 5280, 4.1), or 0 if it is malformed. The standard library reports only that of a peer's."""
+    try:
+        ((_, certificate),) = _elements(ssl.PEM_cert_to_DER_cert(pem))
         (_, content), *_ = _elements(certificate)
         # After the optional version come the serial number, the algorithm, the issuer and the validity.
         validity = [value for tag, value in _elements(content) if tag != _VERSION][3]
         _, (tag, until) = _elements(validity)
         text = until.decode() if tag == _GENERALIZED_TIME else f"20{until.decode()}"
         return int(datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
-    except (OSError, ValueError, IndexError):
+    except (ValueError, IndexError):
         return 0
 
 
@@ -97,6 +119,9 @@ HANDSHAKES_PER_ITERATION: Final = 4
 _HANDSHAKE: Final = b"\x16"
 _VERSION: Final = 0xA0
 _GENERALIZED_TIME: Final = 0x18
+_PEM_BYTES_MAX: Final = 16 * 1024 * 1024
+# Only Linux reports that a client has closed a connection whose data is still unread.
+_HUNG_UP: Final[int] = getattr(select, "POLLRDHUP", select.POLLHUP)
 
 
 class TlsAcceptor:
@@ -105,6 +130,9 @@ class TlsAcceptor:
     A connection that has not completed its handshake is unauthenticated, but still uses a file descriptor. The event loop's own TLS
     listener does not limit such connections, so anyone who can reach the port could use up all descriptors. This class closes the oldest
     pending connection when a new one would exceed the limit.
+
+    A client that has hung up gets no handshake. After a stall, such connections fill the queue, and serving them would make the clients
+    behind them time out too.
     """
 
     def __init__(
@@ -143,6 +171,9 @@ class TlsAcceptor:
             task.cancel()
 
     def _accept(self, connection: socket.socket, caller: str) -> None:
+        if _is_abandoned(connection):
+            connection.close()
+            return
         if len(self._handshakes) >= self._capacity():
             if not self._handshakes:
                 connection.close()
@@ -179,11 +210,26 @@ class TlsAcceptor:
                 if self._make_plain is not None and connection.recv(1, socket.MSG_PEEK) != _HANDSHAKE:
                     return False
                 async with self._rate_limit:
+                    if _is_abandoned(connection):
+                        raise ConnectionAbortedError("the client hung up before the handshake")
                     await asyncio.sleep(0)
                 return True
         except BaseException:
             connection.close()
             raise
+
+
+def _is_abandoned(connection: socket.socket) -> bool:
+    """Return whether the client can no longer complete a handshake. One that sent plain text and a FIN may still await a response."""
+    poller = select.poll()
+    poller.register(connection, _HUNG_UP)
+    try:
+        if not poller.poll(0) or connection.recv(1, socket.MSG_PEEK) not in (b"", _HANDSHAKE):
+            return False
+        connection.recv(16_384)  # closing a socket with unread data would reset the connection
+    except OSError:
+        pass
+    return True
 
 
 async def _wait_readable(connection: socket.socket) -> None:

@@ -18,7 +18,8 @@ import pytest
 
 from tests.harness.certificates import Authority
 from tests.harness.serving import ServedNode, Serving, on_both_loops, serving
-from wheelsched.core.settings import HttpTlsSettings
+from wheelsched.cluster.transport.setup import read_tls
+from wheelsched.core.settings import HttpTlsSettings, PeerTlsSettings
 from wheelsched.runtime.tls import HANDSHAKES_PER_ITERATION, TlsAcceptor, certificate_end_s, client_port_context
 
 ROUNDS = int(os.environ.get("WHEELSCHED_TEST_ROUNDS", "50"))
@@ -285,3 +286,53 @@ async def test_new_certificates_count_without_a_restart(authority: Authority, tm
             await call(api, authority.client_context(known))
         before.request("GET", "/livez")
         assert (await before.answer()).status == 200
+
+
+@on_both_loops
+async def test_the_expiry_metric_follows_the_certificates_in_use(authority: Authority, tmp_path: Path) -> None:
+    old, new = authority.issue("soon", LOOPBACK, days=5), authority.issue("late", LOOPBACK, days=365)
+    files = {"cert_file": shutil.copy(old.cert_file, tmp_path), "key_file": shutil.copy(old.key_file, tmp_path)}
+    async with serving(node_with(files), tls=authority.client_context()) as api:
+
+        async def reported() -> float:
+            await api.node.files.reload()
+            text = (await api.call("GET", "/metrics")).body.decode()
+            return float(text.partition("\nwheelsched_certificate_end_timestamp_seconds ")[2].split()[0])
+
+        os.unlink(files["cert_file"])
+        assert await reported() == certificate_end_s(old.cert_file)
+        shutil.copy(new.cert_file, files["cert_file"])
+        assert await reported() == certificate_end_s(old.cert_file)
+        shutil.copy(new.key_file, files["key_file"])
+        assert await reported() == certificate_end_s(new.cert_file)
+
+
+def test_the_expiry_covers_chains_and_authorities(authority: Authority, tmp_path: Path) -> None:
+    own, chain = authority.issue("late", LOOPBACK, days=365), tmp_path / "chain.pem"
+    chain.write_text(Path(own.cert_file).read_text() + Path(authority.ca_file).read_text())
+    loaded = (
+        client_port_context(HttpTlsSettings(cert_file=str(chain), key_file=own.key_file)),
+        client_port_context(HttpTlsSettings(cert_file=own.cert_file, key_file=own.key_file, client_ca_file=authority.ca_file)),
+        read_tls(PeerTlsSettings(cert_file=own.cert_file, key_file=own.key_file, ca_file=authority.ca_file)),
+    )
+    assert {each.end_s for each in loaded} == {certificate_end_s(authority.ca_file)} != {certificate_end_s(own.cert_file)}
+
+
+@pytest.mark.linux
+@on_both_loops
+async def test_clients_that_hung_up_during_a_stall_get_no_handshake(authority: Authority, tls: dict[str, str]) -> None:
+    context, outgoing = client_port_context(HttpTlsSettings(**tls)), ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        authority.client_context().wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="127.0.0.1").do_handshake()
+    client_hello = outgoing.read()
+    acceptor = TlsAcceptor(Hello, lambda: context, capacity=lambda: 100, handshake_timeout_s=60)
+    listener = await asyncio.get_running_loop().create_server(acceptor, "127.0.0.1", 0)
+    address = listener.sockets[0].getsockname()
+    for _ in range(20):  # the loop does not run meanwhile
+        with socket.create_connection(address) as impatient:
+            impatient.sendall(client_hello)
+    reader, writer = await asyncio.open_connection(*address, ssl=authority.client_context())
+    assert await reader.readexactly(5) == b"hello"
+    writer.close()
+    listener.close()
+    assert context.session_stats()["accept"] == 1

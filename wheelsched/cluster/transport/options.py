@@ -81,9 +81,10 @@ class TransportOptions:
 class PeerTlsContexts:
     """The TLS contexts for dialing and for listening. Both hold this node's certificate and the cluster's certificate authority.
 
-    `mode` is the setting `cluster.tls.mode`.
+    `mode` is the setting `cluster.tls.mode`, and `end_s` is the earliest expiry of those certificates, in Unix seconds.
     """
 
     caller: ssl.SSLContext
     listener: ssl.SSLContext
     mode: str = "require"
+    end_s: int = 0

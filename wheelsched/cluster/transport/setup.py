@@ -23,7 +23,7 @@ from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, TextFileReadError, 
 from wheelsched.core.tokens import secret_of
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.runtime.file_watcher import FileWatcher
-from wheelsched.runtime.tls import load_authority, load_certificate
+from wheelsched.runtime.tls import ExpiringTlsContext, load_authority, load_certificate
 
 SECRET_BYTES_MIN: Final = 16
 
@@ -77,14 +77,14 @@ def read_tls(settings: PeerTlsSettings) -> PeerTlsContexts:
     """
     contexts = []
     for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER):
-        context = ssl.SSLContext(protocol)
+        context = ExpiringTlsContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
         load_authority(context, "cluster.tls.ca_file", settings.ca_file)
         load_certificate(context, "cluster.tls", settings.cert_file, settings.key_file)
         contexts.append(context)
-    return PeerTlsContexts(caller=contexts[0], listener=contexts[1], mode=settings.mode)
+    return PeerTlsContexts(caller=contexts[0], listener=contexts[1], mode=settings.mode, end_s=contexts[0].end_s)
 
 
 def follow_tls(transport: Transport, files: FileWatcher, settings: PeerTlsSettings) -> None:
