@@ -269,8 +269,9 @@ class HandshakeExchange:
                 await self._on_superseded(refusal.reason)
             self._local.removed_because = refusal.reason
         elif refusal.code == "other-raft-id" and not self._local.identity.cluster_id and refusal.raft_id not in self._peers:
-            if not is_predecessor(self._local.identity, refusal.raft_id):
-                self._local.offered_raft_id = refusal.raft_id
+            if is_predecessor(self._local.identity, refusal.raft_id):
+                return
+            self._local.offered_raft_id = refusal.raft_id
 
     def _note_settings(self, peer: PeerTransportState, mine: HandshakeHello, theirs: HandshakeHello) -> None:
         differing = differing_settings(mine, theirs)
