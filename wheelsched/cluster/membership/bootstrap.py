@@ -24,6 +24,7 @@ import structlog
 from wheelsched.cluster.membership.identity import LocalIdentityStore, lost_data
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.routing.rpc import BareRpc, Result, Rpc, RpcServer
+from wheelsched.cluster.transport.handshake import is_predecessor
 from wheelsched.cluster.transport.peer import ClusterInvitation, PeerAddress
 from wheelsched.cluster.transport.stats import TransportStatistics
 from wheelsched.core.clock import Clock
@@ -376,7 +377,9 @@ class _Bootstrap:
             offered = transport.offered_raft_id
             # A restored node founds a new cluster, whatever is left of the old one.
             if (invitation := transport.invitation) is not None and identity.restored is None:
-                identity.may_found, offered = False, invitation.own_raft_id
+                identity.may_found = False
+                if not is_predecessor(identity.name, invitation.own_raft_id, of=offered or identity.raft_id):
+                    offered = invitation.own_raft_id
                 if invitation.node not in self._missing:
                     log.info("cluster_invites", node=identity.name, by=invitation.address.name)
                     self._missing[invitation.node] = invitation.address.name

@@ -231,9 +231,9 @@ def is_newer_member(identity: HandshakeIdentity, known: KnownMembers, caller: Ha
     return is_same_cluster and caller.raft_id > 0 and known.is_behind(caller.raft_id, caller.table_version)
 
 
-def is_predecessor(identity: HandshakeIdentity, raft_id: int) -> bool:
-    """Return whether the raft id is that of an earlier node with this node's name. Only a peer with an outdated table would offer it."""
-    return 0 < _generation(identity.name, raft_id) < _generation(identity.name, identity.raft_id)
+def is_predecessor(name: str, raft_id: int, *, of: int) -> bool:
+    """Return whether `raft_id` belongs to an earlier node with this name than `of` does. Only an outdated peer would offer that id."""
+    return 0 < _generation(name, raft_id) < _generation(name, of)
 
 
 def _generation(name: str, raft_id: int) -> int:

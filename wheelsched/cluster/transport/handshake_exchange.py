@@ -269,7 +269,7 @@ class HandshakeExchange:
                 await self._on_superseded(refusal.reason)
             self._local.removed_because = refusal.reason
         elif refusal.code == "other-raft-id" and not self._local.identity.cluster_id and refusal.raft_id not in self._peers:
-            if is_predecessor(self._local.identity, refusal.raft_id):
+            if is_predecessor(self._local.identity.name, refusal.raft_id, of=self._local.identity.raft_id):
                 return
             self._local.offered_raft_id = refusal.raft_id
 
