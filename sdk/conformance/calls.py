@@ -18,7 +18,7 @@ class Call:
     Attributes:
         url: The proxy URL that the request was sent to.
         fields: The request body, or the item of the batch.
-        item_index: The position of this call's result in the response's `results`, if it is an item of a batch.
+        item_index: The position of this call's result in the response's `results_field`, if it is an item of a batch.
         status: The status that the worker was sent for this call, or None if it has had no response.
         reply: The response body, or this call's entry in `results`.
         is_open: The request is still waiting for its response.
@@ -34,11 +34,12 @@ class Call:
     status: int | None = None
     reply: dict[str, Any] = field(default_factory=dict)
     is_open: bool = True
+    results_field: str = "results"
 
     def record_response(self, status: int, document: dict[str, Any]) -> None:
         self.answered_at_s = time.monotonic()
         if self.item_index is not None and status == 200:
-            result = document["results"][self.item_index]
+            result = document[self.results_field][self.item_index]
             self.status, self.reply = result["status"], result.get("problem", result)
         else:
             self.status, self.reply = status, document
@@ -62,11 +63,15 @@ def calls_of(url: str, path: str, body: bytes) -> list[Call]:
     """Return the calls in a request. A malformed request still makes one call, which records how the node rejected it."""
     fields = json_object(body)
 
-    def items(name: str, kind: Kind) -> list[Call]:
+    def items(name: str, kind: Kind, results_field: str = "results") -> list[Call]:
         batch = fields.get(name)
         if not isinstance(batch, list):
             return []
-        return [Call(kind, url, item, item.get("token"), index) for index, item in enumerate(batch) if isinstance(item, dict)]
+        return [
+            Call(kind, url, item, item.get("token"), index, results_field=results_field)
+            for index, item in enumerate(batch)
+            if isinstance(item, dict)
+        ]
 
     if path == "/v1/claims" or re.fullmatch(r"/v1/queues/[^/]+:claim", path):
         return [Call("claim", url, fields), *items("completions", "complete")]
@@ -75,7 +80,7 @@ def calls_of(url: str, path: str, body: bytes) -> list[Call]:
     if path == "/v1/attempts:heartbeat" and (calls := items("heartbeats", "heartbeat")):
         return calls
     if path == "/v1/attempts:acknowledge" and (calls := items("acknowledgements", "acknowledge")):
-        return calls
+        return calls + items("completions", "complete", "completion_results")
     if path == "/v1/attempts:complete" and (calls := items("completions", "complete")):
         return calls
     return [Call("blob" if path.startswith("/v1/blobs/") else "other", url, fields)]

@@ -27,6 +27,7 @@ _UNKNOWN_FIELDS: Final = {"added_later": {"payload": [1.5, None], "status": 500,
 
 class Effect(Enum):
     REJECT_429 = auto()
+    REJECT_500 = auto()  # a proxy's own error, without a problem document
     REJECT_503 = auto()
     REJECT_ITEMS = auto()  # 200, with a 503 for each item; a request that is not a batch gets a plain 503
     LOSE_REQUEST = auto()  # close the connection without forwarding the request
@@ -124,8 +125,11 @@ class FaultyProxy:
         is_claim = calls[0].kind == "claim"
         match effect:
             case Effect.REJECT_ITEMS if items:
-                results = [{"status": Unavailable.status, "problem": _problem(Unavailable)}] * (items[-1].item_index + 1)
-                return _Response(200, json.dumps({"results": results} | ({"jobs": []} if is_claim else {})).encode())
+                rejection = {"status": Unavailable.status, "problem": _problem(Unavailable)}
+                results = {call.results_field: [rejection] * (call.item_index + 1) for call in items}
+                return _Response(200, json.dumps(results | ({"jobs": []} if is_claim else {})).encode())
+            case Effect.REJECT_500:
+                return _Response(500, b"Internal Server Error", {"Content-Type": "text/plain"})
             case Effect.REJECT_429 | Effect.REJECT_503 | Effect.REJECT_ITEMS:
                 error = QuotaExceeded if effect is Effect.REJECT_429 else Unavailable
                 headers = {"Content-Type": "application/problem+json", "Retry-After": str(RETRY_AFTER_S)}

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from wheelsched.client import Completion
+from wheelsched.client.acknowledging import acknowledge_and_complete
 from wheelsched.core.errors import PayloadTooLarge, StaleLease, Unavailable
 from wheelsched.core.ids import parse_token
 from wheelsched.model.commands import Acknowledge, ReleaseLease
@@ -98,6 +100,20 @@ async def test_a_batch_has_a_result_for_each_token_and_a_stale_or_foreign_one_ch
         assert [(await client.jobs.get(each.job_id)).status for each in (current, other)] == ["QUEUED", "DEAD"]
         with pytest.raises(PayloadTooLarge, match=r"1,?000"):
             await client.request("POST", "/v1/attempts:acknowledge", {"acknowledgements": [{"token": "t"}] * 1_001})
+
+
+async def test_a_batch_can_complete_other_attempts_and_is_safe_to_repeat():
+    async with open_test_node() as node:
+        transport, (done, starting) = node.client._transport, [await start(node) for _ in range(2)]
+        completions = [Completion("nonsense", "succeeded"), Completion(done.lease_token, "succeeded", result=7)]
+        with pytest.raises(PayloadTooLarge, match=r"1,?000"):
+            await acknowledge_and_complete(transport, [starting.lease_token], completions * 501)
+        for _ in range(2):
+            acknowledged, completed = await acknowledge_and_complete(transport, [starting.lease_token, "nonsense"], completions)
+            assert [type(each).__name__ for each in acknowledged + completed] == ["RunningAttempt", "StaleLease", "StaleLease", "Completed"]
+        await node.advance(s=3600)
+        jobs = [await node.client.jobs.get(each.job_id) for each in (done, starting)]
+        assert [(job.status, job.result) for job in jobs] == [("SUCCEEDED", 7), ("DEAD", None)]
 
 
 @pytest.mark.parametrize("how", ["release", "snooze", "failure", "expiry", "undelivered"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Sequence
 from typing import Any, Final, TypeVar, cast
@@ -159,13 +160,32 @@ async def acknowledge_batch(node: Node, request: Request) -> Response:
             commands[index] = Acknowledge(*parse_token(strict_json.decode_part(BatchAcknowledgement, body).token), request.tenant)
         except WheelschedError as error:
             results[index] = error_result(AcknowledgementResult, error, request.request_id)
+    if not batch.completions:
+        return ok(await _acknowledge_all(node, request, commands, results))
+    _, ends, logs = await read_ends(node, b'{"completions":[%b]}' % b",".join(batch.completions), CompletionBatch)
+    if logs:
+        await store_logs(node, request.tenant, ends, logs)
+    # Both halves are proposed together, so that they share an fsync.
+    completing = asyncio.Task(complete_all(node.complete_many, request.tenant, ends))
+    try:
+        acknowledged = encode(await _acknowledge_all(node, request, commands, results))
+        completed = ended_json(await completing, request.request_id).removeprefix(b'{"results":')
+    finally:
+        completing.cancel()  # Completions that are already proposed still take effect.
+    return Response(200, b'%b,"completion_results":%b' % (acknowledged[:-1], completed))
+
+
+async def _acknowledge_all(
+    node: Node, request: Request, commands: dict[int, Acknowledge], results: dict[int, AcknowledgementResult]
+) -> AcknowledgementResults:
+    """Propose the valid items of a batch. `results` has those of the invalid ones, and both are keyed by index."""
     for index, reply in zip(commands, await node.propose_many([*commands.values()]) if commands else (), strict=True):
         try:
             info = _attempt_info(reply)
             results[index] = AcknowledgementResult(status=200, job_id=info.job_id, cancel_requested=info.cancel_requested)
         except WheelschedError as error:
             results[index] = error_result(AcknowledgementResult, error, request.request_id)
-    return ok(AcknowledgementResults(results=[results[index] for index in range(len(results))]))
+    return AcknowledgementResults(results=[results[index] for index in range(len(results))])
 
 
 def _attempt_info(reply: Reply) -> AttemptInfo:

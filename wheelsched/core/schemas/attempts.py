@@ -126,6 +126,10 @@ class BatchAcknowledgement(RequestModel, kw_only=True):
 
 class AcknowledgementBatch(RequestModel, kw_only=True):
     acknowledgements: Annotated[list[Annotated[Raw, batch_item("BatchAcknowledgement")]], BATCH_LENGTH]
+    completions: (
+        Annotated[_Completions, Meta(description="Other attempts to complete in the same request.", extra_json_schema=_UP_TO_A_BATCH)]
+        | UnsetType
+    ) = UNSET
 
 
 class Attempt(ResponseModel, kw_only=True):
@@ -214,6 +218,7 @@ class AcknowledgementResult(BatchItemResponse, kw_only=True):
 
 class AcknowledgementResults(ResponseModel, kw_only=True):
     results: list[AcknowledgementResult]
+    completion_results: list[CompletionResult] | UnsetType = UNSET
 
 
 class CompletionInfo(ResponseModel, kw_only=True):
