@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections import Counter
@@ -17,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.links import free_ports
+from tests.harness.releases import release_tree
 from tests.support.celery_app import make_app
 
 ROOT = Path(__file__).parents[2]
@@ -129,12 +131,20 @@ class Link:
 
 
 class Shop:
-    """The application with its producer, `app`, and the processes that a test starts. `settings` are Celery's, for all of them."""
+    """The application with its producer, `app`, and the processes that a test starts. `settings` are Celery's, for all of them.
 
-    def __init__(self, url, folder, **settings):
+    With `release`, those processes use the transport of that commit.
+    """
+
+    def __init__(self, url, folder, *, release=None, **settings):
         self.url, self.folder, self.settings = url, folder, settings
         self.app = make_app(url, folder, **settings)
         self.processes = []
+        self._cwd = ROOT
+        if release := release or os.environ.get("TEST_CELERY_RELEASE"):
+            self._cwd = Path(tempfile.mkdtemp(dir=folder))
+            (self._cwd / "wheelsched").symlink_to(release_tree(release) / "wheelsched")
+            (self._cwd / "tests").symlink_to(ROOT / "tests")
 
     def __enter__(self):
         return self
@@ -155,7 +165,7 @@ class Shop:
         }
         command = [sys.executable, "-m", "celery", "-A", "tests.support.celery_app", *arguments]
         with open(self.folder / "celery.log", "a") as log:
-            process = subprocess.Popen(command, cwd=ROOT, env=os.environ | environment, stdout=log, stderr=log, start_new_session=True)
+            process = subprocess.Popen(command, cwd=self._cwd, env=os.environ | environment, stdout=log, stderr=log, start_new_session=True)
         self.processes.append(process)
         return process
 

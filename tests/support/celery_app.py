@@ -10,6 +10,7 @@ from pathlib import Path
 
 from celery import Celery, Task, signals
 from celery.exceptions import Ignore, Reject
+from celery.worker.request import Request
 from kombu import Queue
 from kombu.common import Broadcast
 
@@ -180,7 +181,55 @@ def make_app(url, folder, **settings):
     def own_id(self: Task, name):
         note(f"{name} {self.request.id}")
 
+    class TracedRequest(Request):
+        """Notes the pool's callbacks, and raises after the one that the task's second argument names."""
+
+        def trace(self, event):
+            note(f"{event} {self.id}.{self.request_dict['retries']}")
+            if self.args[1] == event:
+                raise RuntimeError(f"a mistake in {event}")
+
+        def on_accepted(self, *args, **kwargs):
+            super().on_accepted(*args, **kwargs)
+            self.trace("on_accepted")
+
+        def send_event(self, type, **fields):  # Celery replaces `on_success`, so this stands for it, and needs `-E`.
+            super().send_event(type, **fields)
+            if type == "task-succeeded" and fields["result"] == "'done'":
+                self.trace("returned")
+                self.trace("on_success")
+
+        def on_failure(self, *args, **kwargs):
+            super().on_failure(*args, **kwargs)
+            self.trace("on_failure")
+
+        def on_retry(self, *args, **kwargs):
+            super().on_retry(*args, **kwargs)
+            self.trace("on_retry")
+
+    def traced(self, ending, mistake, seconds):
+        name = f"{self.request.id}.{self.request.retries}"
+        note(f"start {name}")
+        wait_for_file(folder / "open-traced") if seconds is None else time.sleep(seconds)
+        note(f"end {name}")
+        if ending == "raise":
+            raise ValueError(name)
+        if ending == "retry" and not self.request.retries:
+            raise self.retry(countdown=0)
+        return "done"
+
+    for prefix, acks_late in (("traced", False), ("traced_late", True)):
+        for name, throws in ((prefix, ()), (f"{prefix}_with_throws_list", [KeyError])):
+            app.task(name=name, shared=False, bind=True, ignore_result=True, acks_late=acks_late, throws=throws, Request=TracedRequest)(
+                traced
+            )
+
+    def delay_process_init(**_):
+        if (path := folder / "init-s").exists():
+            time.sleep(float(path.read_text() or 0))
+
     if os.environ.get("TEST_CELERY_URL"):
+        signals.worker_process_init.connect(delay_process_init, weak=False)
         if prefetched_s := settings.get("test_prefetched_s_max"):
             importlib.import_module("wheelsched.celery.execution")._PREFETCHED_S_MAX = prefetched_s
         signals.worker_process_init.connect(lambda **_: (folder / "slow-init").exists() and wait("init"), weak=False)

@@ -119,6 +119,11 @@ class Broker:
         """The client that all threads of this process share."""
         return _shared_client(self)
 
+    @property
+    def transport(self) -> BlockingTransport:
+        """The transport of `client`, for requests that it has no method for."""
+        return _shared_transport(self)
+
     def within(self, timeout_s: float | None = None) -> AbstractContextManager[None]:
         """Limit each request in the block, with its retries, to `timeout_s` or else to the application's timeout."""
         return _limited(timeout_s or self.request_s or (_REQUEST_IN_TASK_S if is_in_task() else _REQUEST_S), _RETRIES)
@@ -133,9 +138,7 @@ class Broker:
 
     def new_client(self, *, timeout_s: float = 30.0, retries: int = _RETRIES) -> Client:
         """Return a client with connections of its own. Closing it interrupts its long poll."""
-        transport = _LimitedTransport(self.urls, timeout_s=timeout_s, retries=retries, backoff=_BACKOFF, access=_access(self))
-        _transports.add(transport)
-        return Client(transport=transport)
+        return Client(transport=_new_transport(self, timeout_s, retries))
 
 
 def _seconds(options: dict[str, Any], name: str) -> float | None:
@@ -161,9 +164,18 @@ def _access(broker: Broker) -> Access:
     )
 
 
+def _new_transport(broker: Broker, timeout_s: float = 30.0, retries: int = _RETRIES) -> BlockingTransport:
+    transport = _LimitedTransport(broker.urls, timeout_s=timeout_s, retries=retries, backoff=_BACKOFF, access=_access(broker))
+    _transports.add(transport)
+    return transport
+
+
+_shared_transport: Final = lru_cache(maxsize=64)(_new_transport)
+
+
 @lru_cache(maxsize=64)
 def _shared_client(broker: Broker) -> Client:
-    return broker.new_client()
+    return Client(transport=broker.transport)
 
 
 def _close_inherited_connections() -> None:

@@ -9,40 +9,58 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
 from wheelsched.celery import messages
 from wheelsched.celery.broker import Broker
 from wheelsched.celery.compatibility import UnsupportedFeature
+from wheelsched.celery.lease_keeper import LeaseKeeper
 from wheelsched.celery.leases import Delivery, Leases
 from wheelsched.celery.messages import Message, describe_failure
-from wheelsched.celery.polling import Claimer, Inbox, control_subscriptions
-from wheelsched.client import ClaimedJob, blobs
+from wheelsched.celery.polling import Claim, Claimer, Inbox, control_subscriptions
+from wheelsched.client import blobs
 from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.core.names import valid_name
 from wheelsched.core.schemas.attempts import CLAIM_QUEUES_MAX
+from wheelsched.leasing.clock import mono_ms
 
 log = logging.getLogger("wheelsched.celery")
 
 # While tasks are waiting in the worker anyway, a claim waits this long for room for a larger batch.
 _LINGER_S: Final = 0.02
+# After a claim has emptied its queues, the next waits this long for the tasks to start, so that it does not delay their acknowledgement.
+_START_S: Final = 0.005
 
 Callback = Callable[[Message], object]
 
 
-class JobConsumer:
-    """The jobs that one channel has claimed.
+@dataclass(frozen=True, slots=True)
+class AttachedWorker:
+    """The Celery worker that a channel consumes for. Its acknowledgement does not mean success, because outcomes come from its pool.
 
     Attributes:
-        worker: The name under which jobs are claimed.
-        after_claim: Set by a Celery worker, and called in the claiming thread with each batch of deliveries. It may release them.
-        free_slots: Set by a Celery worker. It returns how many more tasks could start now, or None if tasks may be prefetched.
-        before_delivery: Set by a Celery worker, and called with each delivery before its consumer gets it. A worker's acknowledgement
-            does not mean success, because outcomes come from its pool.
+        name: The name under which jobs are claimed.
+        keeper: The process that also renews the leases, if the pool needs one.
+        own_strategies: The tasks that run and acknowledge their messages themselves, as in celery-batches.
+        free_slots: Returns how many more tasks could start now, or None if tasks may be prefetched.
+        after_claim: Called in the claiming thread with each batch of deliveries. It may release them.
+        before_delivery: Called with each delivery before its consumer gets it.
     """
+
+    name: str
+    keeper: LeaseKeeper | None
+    own_strategies: set[str]
+    free_slots: Callable[[], int | None]
+    after_claim: Callable[[list[Delivery]], None]
+    before_delivery: Callable[[Delivery], None]
+
+
+class JobConsumer:
+    """The jobs that one channel has claimed."""
 
     def __init__(self, channel: Any, broker: Broker, inbox: Inbox, order: str | None) -> None:
         self._channel = channel
@@ -50,16 +68,25 @@ class JobConsumer:
         self._inbox = inbox
         self._order = order
         self.leases = Leases(broker)
-        self.worker = f"{socket.gethostname()}-{os.getpid()}"
-        self.after_claim: Callable[[list[Delivery]], None] | None = None
-        self.free_slots: Callable[[], int | None] = lambda: None
-        self.before_delivery: Callable[[Delivery], None] | None = None
-        self.own_strategies: set[str] = set()  # tasks that run and acknowledge their messages themselves, as in celery-batches
+        self._worker: AttachedWorker | None = None
         self._callbacks: dict[str, tuple[Callback, bool]] = {}  # by queue: the callback, and whether it sends no acknowledgements
         self._unacknowledged: dict[str, Delivery] = {}  # by delivery tag
         self._prefetch_count = 0
         self._room_changed = threading.Condition()
         self._claimer: Claimer | None = None
+        self._awaited: list[Callable[[], bool]] = []  # what claimers are waiting for; waking one in vain costs two thread switches
+        self._last_tag: str | None = None  # the last message of a claim that has emptied its queues
+
+    def attach(self, worker: AttachedWorker) -> None:
+        self._worker = worker
+        if worker.keeper is not None:
+            self.leases.share_with(worker.keeper)
+
+    def _free_slots(self) -> int | None:
+        return None if self._worker is None else self._worker.free_slots()
+
+    def _has_own_strategy(self, delivery: Delivery) -> bool:
+        return self._worker is not None and delivery.job.labels.get("task") in self._worker.own_strategies
 
     @property
     def queues(self) -> list[str]:
@@ -99,7 +126,7 @@ class JobConsumer:
                 self._broker,
                 list(names),
                 is_ordered=self._order in ("priority", "sorted"),
-                worker=valid_name(self.worker.replace("@", ".")),
+                worker=valid_name(self._worker.name.replace("@", ".") if self._worker else f"{socket.gethostname()}-{os.getpid()}"),
                 wait_for_room=self._wait_for_room,
                 on_jobs=partial(self._on_jobs, names),
             )
@@ -107,25 +134,35 @@ class JobConsumer:
 
     def _room(self) -> int:
         room = min(self._prefetch_count - len(self._unacknowledged), CLAIM_JOBS_MAX) if self._prefetch_count else CLAIM_JOBS_MAX
-        if (free_slots := self.free_slots()) is None:
+        if (free_slots := self._free_slots()) is None:
             return room
         return min(room, free_slots - sum(not each.is_delivered for each in self._unacknowledged.values()))
 
     def _wait_for_room(self) -> int:
         with self._room_changed:
-            if not self._room_changed.wait_for(lambda: self._room() > 0, 1.0):
+            if (tag := self._last_tag) is not None:
+                self._last_tag = None
+                self._wait_until(lambda: tag not in self._unacknowledged, _START_S)
+            if not self._wait_until(lambda: self._room() > 0, 1.0):
                 return 0
-            batch = min(self._prefetch_count // 2, CLAIM_JOBS_MAX) if self.free_slots() is None else 1
-            self._room_changed.wait_for(
-                lambda: self._room() >= batch or all(each.may_be_running for each in self._unacknowledged.values()), _LINGER_S
-            )
+            batch = min(self._prefetch_count // 2, CLAIM_JOBS_MAX) if self._free_slots() is None else 1
+            self._wait_until(lambda: self._room() >= batch or all(each.may_be_running for each in self._unacknowledged.values()), _LINGER_S)
             return max(self._room(), 0)
 
-    def _on_jobs(self, names: dict[str, str], jobs: Sequence[ClaimedJob]) -> None:
-        held = [self._hold(job, names[job.queue]) for job in jobs]  # Downloading their blobs may take longer than a lease.
+    def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        self._awaited.append(condition)
+        try:
+            return self._room_changed.wait_for(condition, timeout_s)
+        finally:
+            self._awaited.remove(condition)
+
+    def _on_jobs(self, names: dict[str, str], claim: Claim) -> None:
+        held = self.leases.hold(claim.jobs, names, claim.sent_at_ms)  # Downloading their blobs may take longer than a lease.
         deliveries = [delivery for delivery in held if self._receive(delivery)]
-        if deliveries and self.after_claim is not None:
-            self.after_claim(deliveries)
+        if deliveries and self._worker is not None:
+            self._worker.after_claim(deliveries)
+            if len(claim.jobs) < claim.jobs_max:
+                self._last_tag = deliveries[-1].message.delivery_tag
         for delivery in deliveries:
             # `_deliver` would do this too, but a worker that is shutting down no longer drains its inbox.
             if delivery.queue not in self._callbacks:
@@ -136,15 +173,10 @@ class JobConsumer:
                 subscription.catch_up()
         self._inbox.put([partial(self._deliver, delivery) for delivery in deliveries])
 
-    def _hold(self, job: ClaimedJob, queue: str) -> Delivery:
-        delivery = Delivery(job, queue, Message())
-        self.leases.add(delivery)
-        return delivery
-
     def _receive(self, delivery: Delivery) -> Delivery | None:
         """Give a delivery its message and return it, or return None if it is not to be delivered now."""
         job, queue = delivery.job, delivery.queue
-        is_worker, is_notice = self.before_delivery is not None, "revoked" in job.labels
+        is_worker, is_notice = self._worker is not None, "revoked" in job.labels
         if is_notice and not is_worker:  # `celery migrate` would turn it into a task that runs.
             self.leases.complete(delivery, "cancelled")
             return None
@@ -178,14 +210,14 @@ class JobConsumer:
             self.release(delivery)
             return False
         callback, no_ack = self._callbacks[delivery.queue]
-        if self.before_delivery is not None:
-            self.before_delivery(delivery)
+        if self._worker is not None:
+            self._worker.before_delivery(delivery)
         elif no_ack:
             self.acknowledge(delivery.message.delivery_tag)
         try:
             callback(delivery.message)
         except (AttributeError, LookupError, TypeError, ValueError):
-            if self.before_delivery is None or delivery.is_dispatched:
+            if self._worker is None or delivery.is_dispatched:
                 raise
             # Celery lets the errors of a malformed message through, which would stop each worker in turn.
             log.exception("Rejected job %s, because Celery cannot read its message", delivery.job.job_id)
@@ -193,29 +225,37 @@ class JobConsumer:
         finally:
             with self._room_changed:
                 delivery.is_delivered = True
-                if self.free_slots():
+                if self._free_slots():
                     self._room_changed.notify_all()
         return True
 
     def get(self, queue: str, *, no_ack: bool) -> Message | None:
         """Claim one message without waiting."""
-        while jobs := self._broker.client.claim(valid_name(queue), lease_s=self._broker.lease_s, fetch_blobs=False):
-            if (delivery := self._receive(self._hold(jobs[0], queue))) is not None:
+        names = {valid_name(queue): queue}
+        while (claim := self._claim_now(names, 1)).jobs:
+            for delivery in filter(self._receive, self.leases.hold(claim.jobs, names, claim.sent_at_ms)):
                 if no_ack:
                     self.acknowledge(delivery.message.delivery_tag)
                 return delivery.message
         return None
 
+    def _claim_now(self, names: dict[str, str], jobs_max: int) -> Claim:
+        sent_at_ms, broker = mono_ms(), self._broker
+        return Claim(sent_at_ms, jobs_max, broker.client.claim(list(names), jobs_max=jobs_max, lease_s=broker.lease_s, fetch_blobs=False))
+
     def make_room(self, delivery_tag: str) -> Delivery | None:
         """Stop counting a message against the prefetch limit. Return its delivery, or None if it was no longer counted."""
         with self._room_changed:
-            self._room_changed.notify_all()
-            return self._unacknowledged.pop(delivery_tag, None)
+            delivery = self._unacknowledged.pop(delivery_tag, None)
+            for condition in self._awaited:
+                if condition():
+                    self._room_changed.notify_all()
+            return delivery
 
     def acknowledge(self, delivery_tag: str) -> None:
         if (delivery := self.make_room(delivery_tag)) is None or delivery.is_dispatched:
             return
-        if self.before_delivery is None:
+        if self._worker is None:
             self.leases.complete(delivery, "succeeded")
             return
         # A worker acknowledges a task without running it if the task cannot be decoded, has expired or was revoked.
@@ -226,7 +266,7 @@ class JobConsumer:
         except Exception as error:
             self.leases.complete(delivery, "fatal_failure", error=describe_failure(type(error).__name__, str(error)))
         else:
-            is_handled = delivery.job.labels.get("revoked") or delivery.job.labels.get("task") in self.own_strategies
+            is_handled = delivery.job.labels.get("revoked") or self._has_own_strategy(delivery)
             self.leases.complete(delivery, "succeeded" if is_handled else "cancelled")
 
     def reject(self, delivery_tag: str, *, requeue: bool) -> None:
@@ -249,7 +289,7 @@ class JobConsumer:
     def release_waiting(self, *, except_own_strategies: bool = False) -> None:
         """Return every job whose task has not started. The others keep their leases until they end."""
         for delivery in self.leases.deliveries():
-            if except_own_strategies and delivery.is_delivered and delivery.job.labels.get("task") in self.own_strategies:
+            if except_own_strategies and delivery.is_delivered and self._has_own_strategy(delivery):
                 continue
             self.leases.release_unless_running(delivery)
             if delivery.is_settled:
@@ -260,7 +300,7 @@ class JobConsumer:
         now_s = time.monotonic()
         for delivery in self.leases.deliveries():
             job = delivery.job
-            if job.timeout_s and now_s - delivery.claimed_s > job.timeout_s / 2 and job.labels.get("task") not in self.own_strategies:
+            if job.timeout_s and now_s - delivery.claimed_s > job.timeout_s / 2 and not self._has_own_strategy(delivery):
                 self.leases.release_unless_running(delivery)  # It counts against the prefetch limit until Celery tries to start it.
 
     def close(self) -> None:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import logging
+import threading
 import time
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
-from billiard.pool import ApplyResult
+from billiard.pool import EX_OK, EX_RECYCLE, ApplyResult
 from celery.concurrency import solo, thread
 from celery.exceptions import Ignore, Reject, Retry, TimeLimitExceeded, WorkerLostError
 from celery.worker import state
@@ -17,6 +20,8 @@ from wheelsched.celery import redrives
 from wheelsched.celery.consumer import JobConsumer
 from wheelsched.celery.leases import Delivery
 from wheelsched.celery.messages import describe_failure
+
+log = logging.getLogger("wheelsched.celery")
 
 # An attempt's time limit counts from its claim. A task that has waited this long in the worker is claimed afresh.
 _PREFETCHED_S_MAX: Final = 3_600.0
@@ -50,51 +55,78 @@ class Execution:
         self._is_requeued = False
         self._is_killed = False
         self._is_interrupted = False
-        self._is_expected = False
+        self._pool: Any = None
+        self._pool_job: ApplyResult | None = None
+        # In the worker's own process, either the task takes this as it starts, or a shutdown takes it to return the job.
+        self._start_permit = threading.Lock()
+        self._error: BaseException | None = None
+        self._traceback = ""
+        self._raised_type: type | None = None
         # Celery sends a rejection to kombu later, from its event loop. The outcome needs to know of it at once.
         self._reject, request.on_reject = request.on_reject, self._on_reject
         request.cancel = self._cancel
         if self.delivery.has_failed_chord:
             options["args"] = redrives.without_chord(request, options["args"])
 
-    def begin(self, lease_s: float) -> bool:
-        """Return whether the task may start, and if so, keep its job from being released."""
-        delivery, now_s = self.delivery, time.monotonic()
-        if delivery.is_lost or now_s - delivery.renewed_s >= lease_s or now_s - delivery.claimed_s > _PREFETCHED_S_MAX:
-            return False
-        return delivery.cancel_seen_s is None and "revoked" not in delivery.job.labels and self._leases.begin(delivery)
+    def prepare(self, then: Callable[[bool], None]) -> None:
+        """Find out whether the task may start, and keep its job from being released if so. Any thread may call `then` with the result."""
+        delivery = self.delivery
+        is_recent = time.monotonic() - delivery.claimed_s <= _PREFETCHED_S_MAX
+        may_start = is_recent and "revoked" not in delivery.job.labels and self._leases.begin(delivery)
+        if may_start and not self.request.task.acks_late:
+            self._leases.acknowledge(delivery, then)
+        else:
+            then(may_start)
 
     def submit(self, pool: Any, apply_async: Callable[..., Any]) -> None:
         """Give the task to the pool, unless it was revoked or has expired while it waited."""
         if self.request.revoked():
-            self._finish(None, "")
+            self._finish()
             return
         callbacks = {
             "accept_callback": self._on_accepted,
-            "callback": self._on_returned,
-            "error_callback": self._on_error,
+            "callback": partial(self._finish_after, self._on_returned),
+            "error_callback": partial(self._finish_after, self._on_error),
             "timeout_callback": self._on_timeout,
         }
-        self.is_submitted = True
-        result = apply_async(self._run if runs_in_worker_process(pool) else self._target, **self._options | callbacks)
+        self._pool, self.is_submitted = pool, True
+        try:
+            result = apply_async(self._run if runs_in_worker_process(pool) else self._target, **self._options | callbacks)
+        except Exception:  # For example, the arguments cannot be pickled for a pool process.
+            self._finish_after(self._note_failure, ExceptionInfo())
+            raise
         if hasattr(result, "terminate"):
             self.request._apply_result = weakref.ref(result)
-        if isinstance(result, ApplyResult):
+        if isinstance(result, ApplyResult) and not pool.options.get("threads", True):  # Only the asynchronous pool notes its writes.
+            self._pool_job = result
             result.discard = self._discard_unless_sent
+
+    def _is_unsent(self) -> bool:
+        """Return whether no pool process can have read the task.
+
+        The pool may have written it to a process that was exiting. One that exits normally first waits until its messages have been read.
+        """
+        job = self._pool_job
+        return job is not None and not self.is_accepted and (job._write_to is None or job._write_to.exitcode in (EX_OK, EX_RECYCLE))
 
     def _discard_unless_sent(self) -> None:
         """When its consumer stops, the prefork pool discards each task whose acceptance it has not read, even if a process will run it."""
-        result = self.request._apply_result()
-        if result._write_to is None:
-            ApplyResult.discard(result)
+        if self._pool_job is not None and self._pool_job._write_to is None:
+            ApplyResult.discard(self._pool_job)
             self.give_back()
 
     def _run(self, *args: Any, **kwargs: Any) -> Any:
+        # If this task crashes the worker, the earlier ones must not run again. An acknowledgement has already carried their outcomes,
+        # and a green pool would count the wait towards the time limit.
+        if not (self.delivery.is_acknowledged or self._pool.is_green):
+            self._leases.reports.wait_outcomes_sent()
+        if not self._start_permit.acquire(blocking=False):
+            raise Ignore("the worker has returned the task to its queue")
         try:
             return self._target(*args, **kwargs)
         except (Exception, SystemExit) as error:  # These pools call no callback for an exception that Celery's tracer lets through.
             self._is_requeued = isinstance(error, Reject) and error.requeue and self.request.task.acks_late
-            self._finish(error, ExceptionInfo().traceback)
+            self._finish_after(self._note_failure, ExceptionInfo())
             raise
 
     def _on_reject(self, logger: Any, errors: Any, requeue: bool) -> None:
@@ -110,31 +142,43 @@ class Execution:
         self.is_accepted = True
         if not self.request.task.acks_late:
             self._jobs.make_room(self.delivery.message.delivery_tag)
-        self._options["accept_callback"](*args, **kwargs)
+        try:
+            self._options["accept_callback"](*args, **kwargs)
+        except Exception:  # A pool process runs the task anyway. The other pools would drop it without another callback.
+            log.exception("Task %s starts although its request's on_accepted has failed", self.request.id)
+
+    def _finish_after(self, callback: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Run a task's last callback. It calls the application's code, but the job is settled and the slot freed whatever that does."""
+        try:
+            callback(*args, **kwargs)
+        finally:
+            self._finish()
+
+    def _note_failure(self, failure: Any) -> None:
+        """Keep the exception and traceback in billiard's description of a failure."""
+        error = failure.exception
+        self._error, self._traceback = error.exc if isinstance(error, ExceptionWithTraceback) else error, failure.traceback or ""
 
     def _on_returned(self, result: Any, **kwargs: Any) -> None:
         # The thread and green pools pass a bare description if the task raised something like SystemExit.
         failure = result if isinstance(result, ExceptionInfo) else result[1] if result[0] else None
         # A green pool returns this for a greenlet that was killed, which may be before the request has noted why.
         self._is_killed = failure is None and result[0] is False
-        self._is_expected = failure is not None and issubclass(failure.type, self.request.task.throws or ())
-        try:
-            self._options["callback"](result, **kwargs)
-        finally:
-            self._finish(*((None, "") if failure is None else _cause_of(failure)))
+        if failure is not None:
+            self._note_failure(failure)
+            self._raised_type = failure.type
+        self._options["callback"](result, **kwargs)
 
     def _on_error(self, failure: Any, **kwargs: Any) -> None:
         # When a process dies, Celery may retry its task or find that it had succeeded. Only the request's event reveals that.
-        error: BaseException | None
-        error, traceback = _cause_of(failure)
+        self._note_failure(failure)
         send_event = self.request.send_event
 
         def note_event(type: str, **fields: Any) -> None:
-            nonlocal error
             if type == "task-succeeded":
-                error = None
+                self._error = None
             elif type == "task-retried":
-                error = Retry(str(error))
+                self._error = Retry(str(self._error))
             send_event(type, **fields)
 
         self.request.send_event = note_event
@@ -142,14 +186,13 @@ class Execution:
             self._options["error_callback"](failure, **kwargs)
         finally:
             del self.request.send_event
-            self._finish(error, traceback)
 
     def _on_timeout(self, soft: bool, timeout: float) -> None:
-        try:
+        if soft:
             self._options["timeout_callback"](soft, timeout)
-        finally:
-            if not soft:
-                self._finish(TimeLimitExceeded(timeout), "")
+        else:
+            self._error = TimeLimitExceeded(timeout)
+            self._finish_after(self._options["timeout_callback"], soft, timeout)
 
     def give_back(self) -> None:
         """Return the job of a task that has not started, and will not start here."""
@@ -161,13 +204,26 @@ class Execution:
             state.task_ready(self.request)
         self.request.on_reject = self._reject  # Without these cycles, the task's arguments are freed at once.
         vars(self.request).pop("cancel", None)
+        self._pool_job = self._error = None
         self._jobs.make_room(self.delivery.message.delivery_tag)
         self._on_end(self)
 
-    def _finish(self, error: BaseException | None, traceback: str) -> None:
+    def _finish(self) -> None:
+        try:
+            self._report(self._error)
+        finally:
+            self._end()
+
+    @property
+    def _is_expected(self) -> bool:
+        try:
+            return self._raised_type is not None and issubclass(self._raised_type, self.request.task.throws or ())
+        except TypeError:  # `throws` is not a tuple of classes.
+            return False
+
+    def _report(self, error: BaseException | None) -> None:
         """Report the task's outcome. `error` is None if it returned."""
         request, delivery = self.request, self.delivery
-        self._end()
         # A soft shutdown also cancels the tasks that have finished during it, because Celery reads their results only afterwards.
         is_cancelled = request._already_cancelled and not isinstance(error, Retry | Ignore | None) and not self._is_expected
         if request._already_revoked or (self._is_killed and not (self._is_interrupted or state.should_terminate)):
@@ -177,20 +233,23 @@ class Execution:
         elif error is None:
             self._leases.complete(delivery, "succeeded")
         elif isinstance(error, Retry):
-            self._leases.complete(delivery, "succeeded", result={"state": "RETRY", "reason": str(error)[:500]})
+            self._leases.complete(delivery, "succeeded", result={"state": "RETRY", "reason": _message_of(error)[:500]})
         elif isinstance(error, Ignore):
             self._leases.complete(delivery, "succeeded", result={"state": "IGNORED"})
         elif self._is_expected and not self._is_requeued:
             reason = f"{_name_of(error)}: {_message_of(error)}"
             self._leases.complete(delivery, "succeeded", result={"state": "FAILURE", "reason": reason[:500]})
         else:
-            described = describe_failure(_name_of(error), _message_of(error), traceback)
+            described = describe_failure(_name_of(error), _message_of(error), self._traceback)
             self._leases.complete(delivery, "retryable_failure" if self._is_requeued else "fatal_failure", error=described)
 
     def interrupt(self) -> None:
         """Settle a task that the worker has stopped or abandoned, as in a cold shutdown."""
-        # A warm shutdown has read all that the pool had to report, so a task that was not accepted never started.
-        is_unstarted = not self.is_accepted and state.should_terminate is None
+        if self._pool is None or runs_in_worker_process(self._pool):
+            is_unstarted = self._start_permit.acquire(blocking=False)
+        else:
+            # A warm shutdown has read all that the pool had to report, so a task that was not accepted never started.
+            is_unstarted = self._is_unsent() or (not self.is_accepted and state.should_terminate is None)
         if self.request.task.acks_late or is_unstarted:
             self._leases.release(self.delivery, _AT_ONCE_S if self.delivery.is_acknowledged else None)
         elif self.is_accepted:
@@ -198,12 +257,6 @@ class Execution:
             self._leases.complete(self.delivery, "fatal_failure", error=error)
         else:
             self._leases.abandon(self.delivery)
-
-
-def _cause_of(failure: Any) -> tuple[BaseException, str]:
-    """Return the exception and traceback in billiard's description of a failure."""
-    error = failure.exception
-    return error.exc if isinstance(error, ExceptionWithTraceback) else error, failure.traceback or ""
 
 
 def _name_of(error: BaseException) -> str:

@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from wheelsched.client import Client, Heartbeat
-from wheelsched.core.errors import NotFound, StaleLease, WheelschedError
+from wheelsched.leasing.clock import mono_ms
+from wheelsched.leasing.lease import HeldLease, judge_renewal
 
 if TYPE_CHECKING:
     from wheelsched.celery.broker import Broker
@@ -93,13 +94,12 @@ class LeaseKeeper:
         os.write(self._pipe, f"{line}\n".encode())
 
 
-def _follow_worker(renewed_s: dict[str, float], lock: threading.Lock) -> None:
+def _follow_worker(leases: dict[str, HeldLease], lease_ms: int) -> None:
     for line in sys.stdin:
-        with lock:
-            if line.startswith("+"):
-                renewed_s[line[1:-1]] = time.monotonic()
-            else:
-                renewed_s.pop(line[1:-1], None)
+        if line.startswith("+"):
+            leases[line[1:-1]] = HeldLease(line[1:-1], lease_ms, mono_ms() + lease_ms)
+        else:
+            leases.pop(line[1:-1], None)
     os._exit(0)
 
 
@@ -117,22 +117,15 @@ def _main() -> None:
     worker_pid, settings = os.getppid(), json.loads(sys.stdin.readline())
     lease_s = settings.pop("lease_s")
     client = Client(settings.pop("urls"), timeout_s=max(lease_s / 4, 1.0), retries=0, **settings)
-    renewed_s: dict[str, float] = {}
-    lock = threading.Lock()
-    threading.Thread(target=_follow_worker, args=(renewed_s, lock), daemon=True).start()
+    leases: dict[str, HeldLease] = {}
+    threading.Thread(target=_follow_worker, args=(leases, round(lease_s * 1000)), daemon=True).start()
     os.write(sys.stdout.fileno(), b"ready\n")
     while os.getppid() == worker_pid:  # A process that a task has forked can keep the pipe open after the worker has died.
-        now_s = time.monotonic()
-        with lock:
-            due = [token for token, at_s in renewed_s.items() if now_s - at_s >= lease_s / 3]
+        now_ms = mono_ms()
+        due = [lease for lease in leases.copy().values() if lease.is_renewal_due(now_ms)]
         if due and not _is_stopped(worker_pid):
-            results = client.heartbeat_many(map(Heartbeat, due))
-            with lock:
-                for token, result in zip(due, results, strict=True):
-                    if isinstance(result, StaleLease | NotFound):
-                        renewed_s.pop(token, None)
-                    elif token in renewed_s and not isinstance(result, WheelschedError):
-                        renewed_s[token] = now_s
+            for lease, response in zip(due, client.heartbeat_many(Heartbeat(lease.token) for lease in due), strict=True):
+                lease.on_renewal(judge_renewal(response), now_ms)
         time.sleep(min(lease_s / 10, 1.0))
     os._exit(0)
 

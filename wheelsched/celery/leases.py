@@ -10,24 +10,23 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from wheelsched.celery.broker import TEMPORARY, Broker
+from wheelsched.celery.broker import Broker
 from wheelsched.celery.lease_keeper import LeaseKeeper
 from wheelsched.celery.messages import Message, job_key_of
+from wheelsched.celery.reports import ReportSender
 from wheelsched.client import ClaimedJob, Client, Completion, Heartbeat
-from wheelsched.core.errors import NotFound, QuotaExceeded, StaleLease, Unauthenticated, WheelschedError
+from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.enums import OutcomeName
+from wheelsched.leasing.clock import mono_ms
+from wheelsched.leasing.lease import HeldLease, LeaseState, Renewal, judge_renewal, needs_confirmation
 
 log = logging.getLogger("wheelsched.celery")
 
-_FLUSH_S: Final = 10.0
-# The pause after each request of completions, in which a busy worker collects the next batch.
-_LINGER_S: Final = 0.01
 _OVERLONG_MARGIN_S: Final = 30.0
-_REPEATABLE: Final = (*TEMPORARY, QuotaExceeded, Unauthenticated)
 
 _all: weakref.WeakSet[Leases] = weakref.WeakSet()
 
@@ -43,8 +42,6 @@ class Delivery:
         may_be_running: The task may have started, so the job must not be given to another worker.
         is_acknowledged: The node will not deliver the job again by itself.
         is_settled: Its outcome or release has been decided.
-        is_lost: The node has said that the lease has ended.
-        is_unconfirmed: The last heartbeat failed.
         has_failed_chord: The job was redriven after a failure that Celery has reported to the task's chord.
         cancel_seen_s: When a heartbeat first showed that the job was cancelled.
     """
@@ -52,15 +49,13 @@ class Delivery:
     job: ClaimedJob
     queue: str
     message: Message
+    lease: HeldLease
     claimed_s: float = field(default_factory=time.monotonic)
-    renewed_s: float = field(default_factory=time.monotonic)
     is_delivered: bool = False
     is_dispatched: bool = False
     may_be_running: bool = False
     is_acknowledged: bool = False
     is_settled: bool = False
-    is_lost: bool = False
-    is_unconfirmed: bool = False
     has_failed_chord: bool = False
     cancel_seen_s: float | None = None
 
@@ -71,158 +66,138 @@ class Delivery:
 
 
 class Leases:
-    """Sends heartbeats from one thread, and outcomes from another. Both end after `close`, once every delivery has been reported."""
+    """Renews leases from a thread, and settles each exactly once. The threads end after `close`, once every delivery has been reported."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._held: dict[str, Delivery] = {}  # by lease token
-        self._completions: list[Completion] = []
-        self._releases: list[tuple[str, float | None]] = []
-        self._changed = threading.Condition()
-        self._unreported = 0
+        self._lock = threading.RLock()
         self._is_closed = False
-        self.keeper: LeaseKeeper | None = None
+        self._keeper: LeaseKeeper | None = None
+        self._heartbeat_error: Exception | None = None
+        self.reports = ReportSender(broker, self._on_reported, self._is_done)
         self.pid = os.getpid()
         _all.add(self)
         _start_native_thread(self._send_heartbeats)
-        threading.Thread(target=self._send_reports, name="wheelsched reports", daemon=True).start()
 
-    def add(self, delivery: Delivery) -> None:
-        self._held[delivery.job.lease_token] = delivery
-        if self.keeper is not None:
-            self.keeper.keep(delivery.job.lease_token)
+    def share_with(self, keeper: LeaseKeeper) -> None:
+        """Let another process renew the later leases too."""
+        self._keeper = keeper
+
+    def hold(self, jobs: Sequence[ClaimedJob], queues: Mapping[str, str], sent_at_ms: int) -> list[Delivery]:
+        """Keep the leases of a claim that was sent at `sent_at_ms`, and return the deliveries of those that are still valid."""
+        lease_ms = round(self._broker.lease_s * 1000)
+        held = [Delivery(job, queues[job.queue], Message(), HeldLease(job.lease_token, lease_ms, sent_at_ms + lease_ms)) for job in jobs]
+        if held and needs_confirmation(mono_ms() - sent_at_ms, lease_ms):
+            with self._broker.briefly():
+                _renew(self._broker.client, held)
+        now_ms = mono_ms()
+        for delivery in held:
+            self._held[delivery.job.lease_token] = delivery
+            if not delivery.lease.is_held(now_ms):
+                self.release(delivery)
+            elif self._keeper is not None:
+                self._keeper.keep(delivery.job.lease_token)
+        return [delivery for delivery in held if not delivery.is_settled]
 
     def _forget(self, token: str) -> Delivery:
-        if self.keeper is not None:
-            self.keeper.forget(token)
-        return self._held.pop(token)
+        delivery = self._held.pop(token)
+        if self._keeper is not None:
+            self._keeper.forget(token)
+        return delivery
 
     def deliveries(self) -> list[Delivery]:
         """Return the deliveries whose outcome is still open."""
         return [delivery for delivery in list(self._held.values()) if not delivery.is_settled]
 
     def begin(self, delivery: Delivery) -> bool:
-        """Note that a delivery's task is about to start. Return False if it must not, because the job has been given up."""
-        with self._changed:
-            delivery.may_be_running = not delivery.is_settled
+        """Note that a delivery's task is about to start. Return False if it must not, because its job was cancelled, lost or given up."""
+        with self._lock:
+            delivery.may_be_running = not delivery.is_settled and delivery.lease.may_start(mono_ms())
             return delivery.may_be_running
+
+    def acknowledge(self, delivery: Delivery, then: Callable[[bool], None]) -> None:
+        """Acknowledge an attempt. Another thread calls `then` with whether its task may start."""
+
+        def on_response(renewal: Renewal) -> None:
+            delivery.is_acknowledged |= renewal.state is LeaseState.RENEWED
+            then(renewal.state is LeaseState.RENEWED and not renewal.cancel_requested)
+
+        self.reports.acknowledge(delivery.job.lease_token, on_response)
 
     def complete(self, delivery: Delivery, outcome: OutcomeName, *, error: Mapping[str, str] | None = None, result: Any = None) -> None:
         """Report a delivery's outcome, unless it already has one. A job that may be retried is due again at once."""
-        with self._changed:
-            if self._settle(delivery):
-                retry_after_s = 0 if outcome == "retryable_failure" else None
-                self._completions.append(Completion(delivery.job.lease_token, outcome, error, result, retry_after_s))
+        if self._settle(delivery):
+            retry_after_s = 0 if outcome == "retryable_failure" else None
+            self.reports.complete(Completion(delivery.job.lease_token, outcome, error, result, retry_after_s))
 
     def release(self, delivery: Delivery, delay_s: float | None = None) -> None:
         """Return a job to its queue without using up an attempt, unless it already has an outcome."""
-        with self._changed:
-            if self._settle(delivery):
-                self._releases.append((delivery.job.lease_token, delay_s))
+        if self._settle(delivery):
+            self.reports.release(delivery.job.lease_token, delay_s)
 
     def release_unless_running(self, delivery: Delivery) -> None:
-        with self._changed:
-            if not delivery.may_be_running:
-                self.release(delivery)
+        if self._settle(delivery, unless_running=True):
+            self.reports.release(delivery.job.lease_token, None)
 
     def abandon(self, delivery: Delivery) -> None:
         """Let a lease expire. The node then knows from the acknowledgement whether the job may run again."""
-        with self._changed:
-            if not delivery.is_settled:
-                delivery.is_settled = True
-                self._forget(delivery.job.lease_token)
+        if self._settle(delivery):
+            self._forget(delivery.job.lease_token)
 
-    def _settle(self, delivery: Delivery) -> bool:
-        if delivery.is_settled:
-            return False
-        delivery.is_settled = True
-        self._unreported += 1
-        self._changed.notify_all()
-        return True
+    def _settle(self, delivery: Delivery, *, unless_running: bool = False) -> bool:
+        with self._lock:
+            if delivery.is_settled or (unless_running and delivery.may_be_running):
+                return False
+            delivery.is_settled = True
+            return True
+
+    def _on_reported(self, token: str, response: object) -> None:
+        delivery = self._forget(token)
+        if isinstance(response, WheelschedError):
+            log.warning("The outcome of task %s (%s) was not recorded: %s", delivery.message.task_id, delivery.job.job_id, response.detail)
+        if (error := self._heartbeat_error) is not None:
+            self._heartbeat_error = None
+            log.error("Unexpected error while renewing leases", exc_info=error)
 
     def flush(self) -> None:
-        """Wait a limited time until every outcome so far has reached the node."""
         if self.pid == os.getpid():
-            with self._changed:
-                if not self._changed.wait_for(lambda: not self._unreported, _FLUSH_S):
-                    log.warning("The outcomes of %d tasks have not reached wheelsched, so their leases may expire", self._unreported)
+            self.reports.flush()
 
     def close(self) -> None:
-        if self.pid == os.getpid():
-            self.flush()
-            with self._changed:
-                self._is_closed = True
-                self._changed.notify_all()
+        self.flush()
+        self._is_closed = True
 
-    @property
     def _is_done(self) -> bool:
         return self._is_closed and not self._held
 
     def _send_heartbeats(self) -> None:
-        """Renew each lease after a third of its length. This takes no lock and logs nothing, since gevent's locks belong to one thread."""
+        """Renew each lease when that is due. This takes no lock and logs nothing, since gevent's locks belong to one thread."""
         lease_s = self._broker.lease_s
         with self._broker.new_client(timeout_s=max(lease_s / 4, 1.0), retries=0) as client:
-            while not self._is_done:
+            while not self._is_done():
                 time.sleep(min(lease_s / 10, 1.0))
-                now_s = time.monotonic()
-                due = [each for each in list(self._held.values()) if not each.is_lost and now_s - each.renewed_s >= lease_s / 3]
-                for delivery, lease in zip(due, client.heartbeat_many([Heartbeat(each.job.lease_token) for each in due]), strict=True):
-                    delivery.is_unconfirmed = isinstance(lease, WheelschedError)
-                    if isinstance(lease, WheelschedError):
-                        delivery.is_lost = isinstance(lease, StaleLease | NotFound)
-                        continue
-                    delivery.renewed_s = now_s
-                    if lease.cancel_requested and delivery.cancel_seen_s is None:
-                        delivery.cancel_seen_s = time.monotonic()
-                self._acknowledge_overlong(client)
+                try:
+                    now_ms = mono_ms()
+                    _renew(client, [each for each in list(self._held.values()) if each.lease.is_renewal_due(now_ms)])
+                    self._acknowledge_overlong(client)
+                except Exception as error:  # Without this thread, every lease would be lost.
+                    self._heartbeat_error = error
 
     def _acknowledge_overlong(self, client: Client) -> None:
         """Acknowledge running tasks whose attempts are about to time out, so that they are not delivered again and can still succeed."""
         soon_s = time.monotonic() + min(self._broker.lease_s, _OVERLONG_MARGIN_S)
-        running = [each for each in self.deliveries() if each.may_be_running and not (each.is_acknowledged or each.is_lost)]
-        overlong = [each for each in running if each.job.timeout_s and soon_s - each.claimed_s >= each.job.timeout_s]
-        for delivery, result in zip(overlong, client.acknowledge_many(each.job.lease_token for each in overlong), strict=True):
-            delivery.is_acknowledged |= not isinstance(result, WheelschedError)
+        running = [each for each in self.deliveries() if each.may_be_running and each.lease.state is not LeaseState.LOST]
+        overlong = [each for each in running if not each.is_acknowledged and 0 < (each.job.timeout_s or 0) <= soon_s - each.claimed_s]
+        for delivery, response in zip(overlong, client.acknowledge_many(each.job.lease_token for each in overlong), strict=True):
+            delivery.is_acknowledged |= judge_renewal(response).state is LeaseState.RENEWED
 
-    def _send_reports(self) -> None:
-        client = self._broker.client
-        while True:
-            with self._changed:
-                while not (self._completions or self._releases):
-                    if self._is_done:
-                        return
-                    self._changed.wait(5.0)
-                completions, releases, self._completions, self._releases = self._completions, self._releases, [], []
-            with self._broker.patiently():
-                results = zip(completions, client.complete_many(completions), strict=True)
-            completions = [completion for completion, result in results if not self._is_reported(completion.token, result)]
-            while releases and self._try_release(*releases[-1]):
-                releases.pop()
-            with self._changed:
-                self._completions += completions
-                self._releases += releases
-                self._changed.notify_all()
-            time.sleep(0.5 if completions or releases else _LINGER_S)
 
-    def _try_release(self, token: str, delay_s: float | None) -> bool:
-        try:
-            self._broker.client.release(token, delay_s=delay_s)
-        except (StaleLease, NotFound):
-            pass  # The node has already taken the job back.
-        except WheelschedError as error:
-            return self._is_reported(token, error)
-        return self._is_reported(token, None)
-
-    def _is_reported(self, token: str, result: object) -> bool:
-        """Return False if a report must be sent again. Otherwise forget its lease."""
-        if isinstance(result, _REPEATABLE):
-            return False
-        with self._changed:
-            delivery = self._forget(token)
-            self._unreported -= 1
-        if isinstance(result, WheelschedError):
-            log.warning("The outcome of task %s (%s) was not recorded: %s", delivery.message.task_id, delivery.job.job_id, result.detail)
-        return True
+def _renew(client: Client, deliveries: list[Delivery]) -> None:
+    sent_at_ms = mono_ms()
+    for delivery, response in zip(deliveries, client.heartbeat_many(Heartbeat(each.job.lease_token) for each in deliveries), strict=True):
+        if delivery.lease.on_renewal(judge_renewal(response), sent_at_ms):
+            delivery.cancel_seen_s = time.monotonic()
 
 
 def _start_native_thread(target: Callable[[], None]) -> None:

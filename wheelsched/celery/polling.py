@@ -11,13 +11,15 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Raw
 
 from wheelsched.celery.broker import Broker
 from wheelsched.client import ClaimedJob
+from wheelsched.client.transport import RETRY_AFTER_S_MAX
 from wheelsched.core.errors import WheelschedError
+from wheelsched.leasing.clock import mono_ms
 
 log = logging.getLogger("wheelsched.celery")
 
@@ -109,7 +111,8 @@ class Poller(ABC):
                 if failures % 60 == 1:
                     is_bug = not isinstance(error, WheelschedError)
                     log.warning("Cannot get %s from wheelsched, and will keep trying: %s", self._name, error, exc_info=is_bug)
-                self._stopped.wait(min(0.1 * failures, 1.0))
+                asked_s = (error.retry_after_s or 0.0) if isinstance(error, WheelschedError) else 0.0
+                self._stopped.wait(max(min(0.1 * failures, 1.0), min(asked_s, RETRY_AFTER_S_MAX)))
             else:
                 if failures:
                     log.info("Getting %s from wheelsched again", self._name)
@@ -129,6 +132,14 @@ class Periodic(Poller):
         self._stopped.wait(self._interval_s)
 
 
+class Claim(NamedTuple):
+    """The response to a claim for up to `jobs_max` jobs, which was sent at `sent_at_ms` on the clock for leases."""
+
+    sent_at_ms: int
+    jobs_max: int
+    jobs: Sequence[ClaimedJob]
+
+
 class Claimer(Poller):
     """Claims jobs from all of a channel's queues with one long poll.
 
@@ -144,7 +155,7 @@ class Claimer(Poller):
         is_ordered: bool,
         worker: str,
         wait_for_room: Callable[[], int],
-        on_jobs: Callable[[Sequence[ClaimedJob]], None],
+        on_jobs: Callable[[Claim], None],
     ) -> None:
         super().__init__(broker, "tasks")
         self._queues = deque(queues)
@@ -155,9 +166,9 @@ class Claimer(Poller):
 
     def _poll(self) -> None:
         if room := self._wait_for_room():
-            queues, lease_s = list(self._queues), self._broker.lease_s
+            queues, lease_s, sent_at_ms = list(self._queues), self._broker.lease_s, mono_ms()
             jobs = self._client.claim(queues, jobs_max=room, lease_s=lease_s, wait_s=_WAIT_S, worker=self._worker, fetch_blobs=False)
-            self._on_jobs(jobs)
+            self._on_jobs(Claim(sent_at_ms, room, jobs))
             self._queues.rotate(0 if self._is_ordered else -1)
 
 

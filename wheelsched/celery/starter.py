@@ -7,37 +7,27 @@ other tasks' results unread until their limits had passed. So a thread acknowled
 
 from __future__ import annotations
 
-import logging
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
-from wheelsched.celery.broker import Broker
 from wheelsched.celery.execution import Execution
 from wheelsched.celery.polling import Inbox
-from wheelsched.core.errors import NotFound, StaleLease, WheelschedError
-
-log = logging.getLogger("wheelsched.celery")
-
-_RETRY_S: Final = 0.5
 
 
 class Starter:
     """Counts the pool's slots itself, because Celery's `semaphore` guards only some pools and gains a slot whenever a process exits."""
 
-    def __init__(self, broker: Broker, pool: Any, apply_async: Callable[..., Any], on_skipped: Callable[[Any], None]) -> None:
-        self._broker = broker
+    def __init__(self, pool: Any, apply_async: Callable[..., Any], on_skipped: Callable[[Any], None]) -> None:
         self._pool = pool
         self._apply_async = apply_async
         self._on_skipped = on_skipped  # called with each request whose turn came, but which did not start
         self._inbox: Inbox | None = None
         self._waiting: deque[Execution] = deque()
         self._in_slots: set[Execution] = set()
-        self._unacknowledged: list[Execution] = []
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
 
     @property
     def slot_count(self) -> int:
@@ -47,21 +37,19 @@ class Starter:
     def start(self, inbox: Inbox) -> None:
         """Begin to start tasks, in the thread that drains `inbox`."""
         self._inbox = inbox
-        threading.Thread(target=self._send_acknowledgements, args=(inbox,), name="wheelsched acknowledgements", daemon=True).start()
 
     def stop(self) -> None:
         """Return the job of every task that has not been given to the pool."""
-        with self._changed:
+        with self._lock:
             unstarted = [*self._waiting, *(each for each in self._in_slots if not each.is_submitted)]
-            self._inbox, self._waiting, self._unacknowledged = None, deque(), []
+            self._inbox, self._waiting = None, deque()
             # When Celery restarts its consumer, the pool may drop the tasks that it has not accepted, without any callback.
             self._in_slots = {each for each in self._in_slots if each.is_accepted}
-            self._changed.notify_all()
         for execution in unstarted:
             execution.give_back()
 
     def add(self, execution: Execution) -> None:
-        with self._changed:
+        with self._lock:
             if self._inbox is not None:
                 self._waiting.append(execution)
                 self.fill_slots()
@@ -69,54 +57,19 @@ class Starter:
         execution.give_back()
 
     def on_end(self, execution: Execution) -> None:
-        with self._changed:
+        with self._lock:
             self._in_slots.discard(execution)
             self.fill_slots()
 
     def fill_slots(self) -> None:
-        with self._changed:
+        with self._lock:
             while self._inbox is not None and self._waiting and len(self._in_slots) < self.slot_count:
                 execution = self._waiting.popleft()
                 self._in_slots.add(execution)
-                may_start = execution.begin(self._broker.lease_s)
-                if may_start and not execution.request.task.acks_late:
-                    self._unacknowledged.append(execution)
-                    self._changed.notify_all()
-                else:
-                    self._inbox.put([partial(self._proceed, execution, may_start)])
+                execution.prepare(partial(self._on_prepared, self._inbox, execution))
 
-    def _send_acknowledgements(self, inbox: Inbox) -> None:
-        is_failing = False
-        while True:
-            with self._changed:
-                self._changed.wait_for(lambda: self._unacknowledged or self._inbox is not inbox)
-                if self._inbox is not inbox:
-                    return
-                batch, self._unacknowledged = self._unacknowledged, []
-            error = self._acknowledge(batch, inbox)
-            if error is not None:
-                if not is_failing:
-                    log.warning("Tasks wait to start, because they cannot be acknowledged: %s", error.detail)
-                time.sleep(_RETRY_S)
-            is_failing = error is not None
-
-    def _acknowledge(self, batch: list[Execution], inbox: Inbox) -> WheelschedError | None:
-        """Acknowledge some attempts, and return an error if any must be tried again."""
-        with self._broker.patiently():
-            results = self._broker.client.acknowledge_many(each.delivery.job.lease_token for each in batch)
-        error = None
-        for execution, result in zip(batch, results, strict=True):
-            if isinstance(result, StaleLease | NotFound):
-                inbox.put([partial(self._proceed, execution, False)])
-            elif isinstance(result, WheelschedError):
-                error = result
-                with self._changed:
-                    if execution in self._in_slots:
-                        self._unacknowledged.append(execution)
-            else:
-                execution.delivery.is_acknowledged = True
-                inbox.put([partial(self._proceed, execution, not result.cancel_requested)])
-        return error
+    def _on_prepared(self, inbox: Inbox, execution: Execution, may_start: bool) -> None:
+        inbox.put([partial(self._proceed, execution, may_start)])
 
     def _proceed(self, execution: Execution, may_start: bool) -> bool:
         try:

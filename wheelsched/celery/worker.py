@@ -23,7 +23,7 @@ from kombu.exceptions import OperationalError
 from wheelsched.celery import messages, redrives
 from wheelsched.celery.broker import Broker
 from wheelsched.celery.compatibility import DRIVER, WORKER_NAMES, UnsupportedFeature, check_names
-from wheelsched.celery.consumer import JobConsumer
+from wheelsched.celery.consumer import AttachedWorker, JobConsumer
 from wheelsched.celery.execution import Execution, runs_in_worker_process
 from wheelsched.celery.lease_keeper import LeaseKeeper
 from wheelsched.celery.leases import Delivery
@@ -33,6 +33,7 @@ from wheelsched.celery.routing import RPC_BACKEND
 from wheelsched.celery.starter import Starter
 from wheelsched.core.errors import Forbidden, NotFound, PayloadTooLarge, WheelschedError
 from wheelsched.core.names import valid_name
+from wheelsched.leasing.clock import mono_ms
 
 log = logging.getLogger("wheelsched.celery")
 
@@ -70,16 +71,16 @@ class WheelschedStep(bootsteps.StartStopStep):
         self._pollers: list[Poller] = []
         self._timer: Any = None
         self._pool_apply_async, self._pool.apply_async = self._pool.apply_async, self._apply_async
-        self._starter = Starter(self._broker, self._pool, self._pool_apply_async, partial(_pass_turn, consumer))
+        self._starter = Starter(self._pool, self._pool_apply_async, partial(_pass_turn, consumer))
         mingle = consumer.blueprint.steps[Mingle.name]
         mingle.sync = partial(_mingle_if_possible, mingle.sync)
         consumer.wheelsched = self
 
     def start(self, consumer: Any) -> None:
         jobs: JobConsumer = consumer.task_consumer.channel.jobs
-        jobs.worker, jobs.before_delivery, jobs.free_slots = consumer.hostname, self._note_revocation, self._free_slots
-        jobs.after_claim, jobs.leases.keeper = partial(self._prepare, jobs), self._keeper
-        jobs.own_strategies = {name for name, task in consumer.app.tasks.items() if task.Strategy != Task.Strategy}
+        strategies = {name for name, task in consumer.app.tasks.items() if task.Strategy != Task.Strategy}
+        prepare = partial(self._prepare, jobs)
+        jobs.attach(AttachedWorker(consumer.hostname, self._keeper, strategies, self._free_slots, prepare, self._note_revocation))
         self._consumers = [*(earlier for earlier in self._consumers if earlier is not jobs and earlier.leases.deliveries()), jobs]
         node = consumer.blueprint.steps[Control.name].box.node
         node.reply = partial(_reply_or_explain, node)
@@ -206,8 +207,7 @@ class WheelschedStep(bootsteps.StartStopStep):
     def _cancel_if_lost(self, execution: Execution) -> None:
         """Stop a running task that the node may have given to another worker."""
         delivery = execution.delivery
-        has_lapsed = delivery.is_lost or (delivery.is_unconfirmed and time.monotonic() - delivery.renewed_s >= self._broker.lease_s)
-        if has_lapsed and execution.is_accepted and not (delivery.is_acknowledged or execution.is_stopping):
+        if delivery.lease.has_lapsed(mono_ms()) and execution.is_accepted and not (delivery.is_acknowledged or execution.is_stopping):
             execution.is_stopping = True
             log.warning("Cancelling task %s, because its lease could not be renewed", execution.request.humaninfo())
             with suppress(NotImplementedError):
@@ -245,7 +245,7 @@ class WheelschedStep(bootsteps.StartStopStep):
                 body = message.decode()
                 args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
         name = job.labels.get("task") or (message.headers.get("task") if job.payload_ref is None else None)
-        request = {"id": task_id, "name": name, "args": args, "kwargs": kwargs, "type": name, "hostname": self._consumers[-1].worker}
+        request = {"id": task_id, "name": name, "args": args, "kwargs": kwargs, "type": name, "hostname": self._controller.hostname}
         request |= {"time_start": None, "acknowledged": False, "delivery_info": delivery_info, "worker_pid": None}
         return {"eta": eta.isoformat(), "priority": 6, "request": request}
 

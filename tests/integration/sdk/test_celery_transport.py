@@ -259,6 +259,27 @@ def test_leases_are_renewed_while_large_messages_are_downloaded(app, client, mon
     assert received[0]
 
 
+@pytest.mark.parametrize("verb", ["heartbeat", "complete", "release"])
+def test_a_consumers_threads_outlast_an_unexpected_exception(app, client, monkeypatch, caplog, verb):
+    exchange, tries = BlockingTransport.exchange, []
+
+    async def fail_once(self, address, request):
+        if request.target.endswith(verb):
+            tries.append(request)
+            if len(tries) == 1:
+                raise ZeroDivisionError
+        return await exchange(self, address, request)
+
+    monkeypatch.setattr(BlockingTransport, "exchange", fail_once)
+    app.conf.broker_transport_options = {"lease_s": 1 if verb == "heartbeat" else 60}
+    app.send_task("t")
+    with app.connection_for_read() as connection:
+        message = connection.default_channel.basic_get(app.conf.task_default_queue)
+        {"complete": message.ack, "release": message.channel.basic_recover}.get(verb, lambda: None)()
+        wait_for(lambda: len(tries) > 1, "another try")
+    assert "ZeroDivisionError" in caplog.text
+
+
 def test_revocations_can_be_read_from_a_node_that_needs_ten_seconds(app, monkeypatch):
     exchange = BlockingTransport.exchange
 
