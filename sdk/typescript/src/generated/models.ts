@@ -2,6 +2,8 @@
 
 export interface AcknowledgementBatch {
   acknowledgements: ReadonlyArray<BatchAcknowledgement>;
+  /** Other attempts to complete in the same request. */
+  completions?: ReadonlyArray<BatchCompletion> | undefined;
 }
 
 export interface AcknowledgementResult {
@@ -13,6 +15,7 @@ export interface AcknowledgementResult {
 
 export interface AcknowledgementResults {
   results: Array<AcknowledgementResult>;
+  completionResults?: Array<CompletionResult>;
 }
 
 export interface Alive {
