@@ -5,16 +5,17 @@ from __future__ import annotations
 import http.client
 import io
 import os
+import select
 import selectors
 import socket
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
-from wheelsched.client.responses import Response
+from wheelsched.client.responses import Response, read_whole
 from wheelsched.client.transport import (
     PROBE,
     QUIET_S,
@@ -32,6 +33,14 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.core.urls import NodeEndpoint
 
 T = TypeVar("T")
+
+# A request with any other header is left to `http.client`, which validates names and treats some specially.
+_PLAIN_HEADERS: Final = frozenset(
+    {"Accept", "Accept-Encoding", "Authorization", "Content-Type", "Idempotency-Key", "Wheelsched-Tenant", "traceparent"}
+)
+_PEEK_BYTES: Final = 65_536
+# Setting a socket's timeout is a system call that gives up the GIL, so a smaller change than this is skipped.
+_TIMEOUT_TOLERANCE_S: Final = 0.005
 
 
 def finished(call: Coroutine[Any, Any, T]) -> T:
@@ -89,17 +98,12 @@ class BlockingTransport(Transport):
         self._busy.add(connection)
         is_reusable = False
         try:
-            watched = connection.begin(request, is_silent)
             if request.is_claim:
                 reset_on_close(connection.socket, on=True)
-            connection.http.request(request.method, urlsplit(address.url).path + request.target, request.body, headers)
-            with suppress(BrokenPipeError, ConnectionResetError):  # The server may reject a request early. Its response says why.
-                watched.send_request()
-            response = connection.http.getresponse()
-            content = response.read()
+            response, stays_open = connection.exchange(request, headers, is_silent)
             if request.is_claim:
                 reset_on_close(connection.socket, on=False)
-            is_reusable = not response.will_close
+            is_reusable = stays_open
         except (OSError, http.client.HTTPException) as error:
             if self._closed:
                 raise RuntimeError("the client was closed during the call") from error
@@ -110,7 +114,7 @@ class BlockingTransport(Transport):
                 self._idle[address.url].append(connection)
             else:
                 connection.socket.close()
-        return response.status, response.headers, content
+        return response
 
     def forget_inherited(self) -> None:
         """Drop the connections inherited through a fork. Using one, or shutting it down, would break the parent's requests."""
@@ -139,7 +143,7 @@ class BlockingTransport(Transport):
             made.close()
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
             raise Unreachable(f"cannot connect to {address.url}: {reason}") from error
-        return _Connection(made)
+        return _Connection(made, parts.path)
 
 
 def _take(idle: list[_Connection]) -> _Connection | None:
@@ -152,20 +156,57 @@ def _take(idle: list[_Connection]) -> _Connection | None:
 class _Connection:
     """An HTTP connection and its socket. `http.client` sends and receives through a `_WatchedSocket`."""
 
-    def __init__(self, connected: http.client.HTTPConnection) -> None:
+    def __init__(self, connected: http.client.HTTPConnection, path_prefix: str) -> None:
         self.http = connected
         self.http.response_class = Response
         self.socket: socket.socket = connected.sock
+        self._path_prefix = path_prefix
+        host = f"[{connected.host.partition('%')[0]}]" if ":" in connected.host else connected.host
+        self._host = host if connected.port == connected.default_port else f"{host}:{connected.port}"
 
-    def begin(self, request: Request, is_silent: Callable[[], bool] | None) -> _WatchedSocket:
-        """Set the time limits for the next request, and return the socket that collects it."""
-        self.http.sock = watched = _WatchedSocket(self.socket, request, is_silent)
-        return watched
+    def exchange(
+        self, request: Request, headers: dict[str, str], is_silent: Callable[[], bool] | None
+    ) -> tuple[tuple[int, Headers, bytes], bool]:
+        """Return the response, and whether the connection stays open.
+
+        An ordinary POST and its response bypass the objects and buffers of `http.client`, which is the specification for both.
+        """
+        watched, target = _WatchedSocket(self.socket, request, is_silent), self._path_prefix + request.target
+        if (head := self._plain_head(request, target, headers)) is not None:
+            watched.sendall(head + (request.body or b""))
+        else:
+            self.http.sock = watched
+            self.http.request(request.method, target, request.body, headers)
+        with suppress(BrokenPipeError, ConnectionResetError):  # The server may reject a request early. Its response says why.
+            watched.send_request()
+        if head is None:
+            response = self.http.getresponse()
+        elif (whole := read_whole(watched.peek())) is not None:
+            return whole, True
+        else:
+            response = Response(watched, method="POST")  # type: ignore[arg-type]
+            response.begin()
+        return (response.status, response.headers, response.read()), not response.will_close
+
+    def _plain_head(self, request: Request, target: str, headers: dict[str, str]) -> bytes | None:
+        if request.method != "POST" or not target or " " in target or not _PLAIN_HEADERS.issuperset(headers):
+            return None
+        lines = [f"POST {target} HTTP/1.1", f"Host: {self._host}", f"Content-Length: {len(request.body or b'')}"]
+        try:
+            lines += map(": ".join, headers.items())
+        except TypeError:  # `http.client` also takes numbers and bytes.
+            return None
+        text = "".join(lines)
+        return "\r\n".join([*lines, "\r\n"]).encode() if text.isascii() and text.isprintable() else None
 
     def is_quiet(self) -> bool:
         """Return whether this idle connection can be reused. If it is readable, the server has closed it."""
         # eventlet removes `poll`, and `select` cannot handle high descriptors. The default costs more system calls than either.
-        with getattr(selectors, "PollSelector", selectors.DefaultSelector)() as selector:
+        if hasattr(select, "poll"):
+            poller = select.poll()
+            poller.register(self.socket, select.POLLIN)
+            return not poller.poll(0)
+        with selectors.DefaultSelector() as selector:
             selector.register(self.socket, selectors.EVENT_READ)
             return not selector.select(0)
 
@@ -177,7 +218,8 @@ class _WatchedSocket(io.RawIOBase):
     every `QUIET_S` without progress.
     """
 
-    def __init__(self, real: socket.socket, request: Request, is_silent: Callable[[], bool] | None) -> None:
+    def __init__(self, real: socket.socket, request: Request, is_silent: Callable[[], bool] | None, peeked: bytes = b"") -> None:
+        self._peeked = peeked
         self._real = real
         self._request = request
         self._is_silent = is_silent
@@ -194,15 +236,23 @@ class _WatchedSocket(io.RawIOBase):
 
     def makefile(self, _mode: str) -> io.BufferedReader:
         # This needs a second instance, because `http.client` may close its socket before it has read the body.
-        return io.BufferedReader(_WatchedSocket(self._real, self._request, self._is_silent))
+        return io.BufferedReader(_WatchedSocket(self._real, self._request, self._is_silent, self._peeked))
+
+    def peek(self) -> bytes:
+        """Wait for the response's first bytes. The reader from `makefile` starts with them."""
+        self._peeked = self._wait(self._real.recv, _PEEK_BYTES)
+        return self._peeked
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
+        if size := min(len(self._peeked), len(buffer)):
+            buffer[:size], self._peeked = self._peeked[:size], self._peeked[size:]
+            return size
         return self._wait(self._real.recv_into, buffer)
 
-    def _wait(self, transfer: Callable[[memoryview], int], buffer: memoryview) -> int:
+    def _wait(self, transfer: Callable[[Any], T], buffer: memoryview | int) -> T:
         now_s = time.monotonic()
         if (left_s := min(self._request.timeout_s, self._request.until_s + TRY_S_MIN - now_s)) <= 0:
             raise TimeoutError
@@ -218,5 +268,6 @@ class _WatchedSocket(io.RawIOBase):
             if self._is_silent():
                 raise Silent
             left_s = max(until_s - time.monotonic(), QUIET_S)
-        self._real.settimeout(left_s)
+        if abs((self._real.gettimeout() or -1.0) - left_s) > _TIMEOUT_TOLERANCE_S:
+            self._real.settimeout(left_s)
         return transfer(buffer)

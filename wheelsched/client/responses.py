@@ -10,11 +10,27 @@ from typing import Any, Final, cast
 _match_head: Final = re.compile(rb"HTTP/1\.1 (?![23]04)([2-5]\d\d) ([ -~]*)\r\n((?:[\w-]+: [!-~][ -~]*\r\n){1,99})\r\n").match
 
 
-class _Headers(dict[str, str]):
-    """Header values by their names in lower case."""
+class _Headers:
+    """Finds a header in the lines of a head only when it is asked for. If a header is repeated, its first value counts."""
+
+    __slots__ = ("_lines", "_lower")
+
+    def __init__(self, lines: bytes) -> None:
+        self._lines = "\n" + lines.decode()
+        self._lower = self._lines.lower()
 
     def get(self, name: str, default: Any = None, /) -> Any:
-        return super().get(name.lower(), default)
+        start = self._lower.find(label := f"\n{name.lower()}: ")
+        return default if start < 0 else self._lines[start + len(label) : self._lines.index("\r", start)]
+
+
+def read_whole(data: bytes) -> tuple[int, _Headers, bytes] | None:
+    """Return the status, headers and body if `data` is exactly one ordinary response to a POST, and its connection stays open."""
+    if head := _match_head(data):
+        headers, body = _Headers(head[3]), data[head.end() :]
+        if headers.get("content-length") == str(len(body)) and not (headers.get("transfer-encoding") or headers.get("connection")):
+            return int(head[1]), headers, body
+    return None
 
 
 class Response(http.client.HTTPResponse):
@@ -24,11 +40,9 @@ class Response(http.client.HTTPResponse):
 
     def begin(self) -> None:
         if self._method != "HEAD" and (head := _match_head(self.fp.peek())):
-            # If a header is repeated, its first value counts.
-            fields = (line.partition(": ") for line in reversed(head[3].decode().splitlines()))
-            headers = _Headers({name.lower(): value for name, _, value in fields})
+            headers = _Headers(head[3])
             length = headers.get("content-length", "")
-            if length.isdigit() and len(length) < 19 and "transfer-encoding" not in headers:
+            if length.isdigit() and len(length) < 19 and not headers.get("transfer-encoding"):
                 self.fp.read(head.end())
                 self.version, self.status, self.reason = 11, int(head[1]), head[2].decode().strip()
                 self.headers = cast(Any, headers)
