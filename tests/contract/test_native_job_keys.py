@@ -1,4 +1,4 @@
-"""A single create with a job key gives the same command and response in compiled code as in plain Python."""
+"""A create with a job key gives the same command and response in compiled code as in plain Python."""
 
 from __future__ import annotations
 
@@ -28,6 +28,10 @@ async def responses() -> list[object]:
             response, request_id = await api.handle("POST", "/v1/jobs", CIMultiDict({"Idempotency-Key": f"k{number}"}), Body(body))
             headers = [header for header in response.headers if not header.startswith(b"Wheelsched-Place")]
             found.append((response.status, headers, response.body.replace(request_id.encode(), b"")))
+        items = [b'%b,"idempotency_key":"wheelsched-retry:k%d"}' % (body[:-1], number) for number, body in enumerate(bodies)]
+        for item in items[: len(KEYS) * len(EXTRAS)] * 2:
+            response, request_id = await api.handle("POST", "/v1/jobs:batch", CIMultiDict(), Body(b'{"jobs":[%b],"spread_s":9}' % item))
+            found.append((response.status, response.body.replace(request_id.encode(), b"")))
     return found
 
 

@@ -116,6 +116,8 @@ class JobScanner:
                     yield [(key[-keys.PLACE_BYTES :], None) for key, _ in rows]
                     await pace(wanted.tenant)
             return
+        if wanted.queue and not await self._holding(wanted, [slice(None)]):
+            return  # An idle Celery worker lists its revocations before it starts a task, and there usually are none.
         statuses = wanted.statuses or frozenset(Status)
         unfinished = statuses & _UNFINISHED
         reads_fired = bool(unfinished)

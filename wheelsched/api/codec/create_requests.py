@@ -6,6 +6,7 @@ A body is first offered to the scanner in `fast_path.py`. Whatever that declines
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -45,6 +46,8 @@ _BATCH_OPAQUE: Final = frozenset({"jobs"})
 # Caches recent specs by the JSON of the fields that they came from, so that each is decoded and encoded only once.
 _specs: dict[bytes, ParsedJobSpec] = {b"": PLAIN}
 _SPECS_MAX: Final = 4_096
+# A valid idempotency key that needs no decoding, and then the end of its item.
+_match_last_key: Final = re.compile(rb'([\w:-]{1,100})"}').fullmatch
 
 
 async def parse_job(node: Node, request: Request) -> ValidatedJobCreate:
@@ -97,6 +100,11 @@ async def _scan_batch(node: Node, request: Request) -> list[ValidatedJobCreate |
     for count, (index, (body, key)) in enumerate(unparsed):
         if count % ITEMS_AT_ONCE == ITEMS_AT_ONCE - 1:
             await asyncio.sleep(0)
+        keyed = _scan_keyed_item(node, request, body, spread_ms, order + index)
+        if isinstance(keyed, ValidatedJobCreate):
+            items[index] = keyed
+            continue
+        key = key or keyed
         draft = items[index] = _parse_item(node, request, body, spread_ms, order + index)
         if b'"tasks"' in body:
             await asyncio.sleep(0)  # parsing a flow costs as much as many jobs
@@ -107,6 +115,24 @@ async def _scan_batch(node: Node, request: Request) -> list[ValidatedJobCreate |
     new_ids = node.new_job_ids(request.tenant, sizes.count(6))
     fast_path.build_creates(items, new_ids, request.tenant, spread_ms, order, digest, lifetime_mark(node, limits.RETRY_KEY_PREFIX))
     return items
+
+
+def _scan_keyed_item(node: Node, request: Request, body: bytes, spread_ms: int, order: int) -> ValidatedJobCreate | bytes:
+    """Scan a batch item that has a job key and ends with an SDK's idempotency key. The scanner reads job keys only in single creates.
+
+    If the decoder must read the item, return the cache key of its missing spec, or empty bytes.
+    """
+    job, _, tail = body.rpartition(b',"idempotency_key":"')
+    if request.traceparent or len(body) > limits.REQUEST_BYTES_MAX or b'"job_key"' not in job or not (last := _match_last_key(tail)):
+        return b""
+    if not lifetime_mark(node, key := last[1].decode()):  # The mark also shows that the cluster's format has job keys.
+        return b""
+    item = fast_path.scan_job(job + b"}", node.settings.limits.payload_bytes, node.clock.wall_ms() + DELAY_MS_MAX, _specs)
+    if item is None or len(item) != 7:
+        return bytes(item[1]) if item is not None and len(item) == 2 else b""
+    draft = _from_fields(node, request, item[:6], body, key, spread_ms, order)
+    draft.command = job_keys.keyed(request, draft.command, item[6], key)
+    return draft
 
 
 def _cache_spec(cache_key: bytes, spec: ParsedJobSpec) -> None:

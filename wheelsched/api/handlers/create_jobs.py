@@ -169,7 +169,10 @@ async def _create_in_chunks(
     results, budget = [], _ExistingJobBudget()
     for index, draft in enumerate(drafts, 1):
         reply = next(replies) if type(draft) is ValidatedJobCreate else None
-        results.append(encode(await _result(node, request, draft, reply, budget)))
+        if reply is not None and type(draft) is ValidatedJobCreate and (job := fast_path.created_job_json(draft, [reply])) is not None:
+            results.append(b'{"status":201,"job":%b}' % job)
+        else:
+            results.append(encode(await _result(node, request, draft, reply, budget)))
         # Only a flow or an existing job is slow to render. On a busy node, yielding after every child would take longer than running it.
         if index % ITEMS_AT_ONCE == 0 or (reply is not None and (reply.states or reply.others or reply.replayed)):
             await asyncio.sleep(0)
