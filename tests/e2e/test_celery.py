@@ -456,6 +456,17 @@ def test_a_cold_shutdown_returns_the_late_tasks_of_a_green_pool(shop, client, po
     assert [jobs_of(client, result)[0].status for result in results] == ["QUEUED", "QUEUED"]
 
 
+def test_inspect_does_not_show_the_token_in_any_of_a_workers_urls(make_node, tmp_path):
+    (tmp_path / "admin").write_text(token := new_token())
+    node = make_node(settings={"auth.mode": "token", "auth.admin_token_file": str(tmp_path / "admin")})
+    url = node.start().replace("//", f"//:{token}@")
+    with Shop(broker_url(url, url.replace("127.0.0.1", "localhost")), tmp_path) as shop:
+        worker = shop.start_worker(concurrency=1)
+        inspect = shop.app.control.inspect([worker.name], timeout=WAIT_S)
+        assert len(inspect.stats()[worker.name]["broker"]["alternates"]) == 2
+        assert [command for command in ("stats", "report") if token in repr(getattr(inspect, command)()[worker.name])] == []
+
+
 def test_a_worker_starts_with_more_revocations_than_a_broadcast_can_hold(shop, tmp_path):
     statedb = ("--statedb", str(tmp_path / "state"))
     worker = shop.start_worker(*statedb, pool="solo")

@@ -3,7 +3,7 @@
 import signal
 
 import pytest
-from celery import group
+from celery import chain, group
 
 from sdk.conformance.proxy import Effect
 from tests.harness.celery_proxy import running_proxy
@@ -11,6 +11,7 @@ from tests.harness.celery_workers import WAIT_S, Shop, broker_url, frozen, get, 
 from tests.harness.process import NodeProcess
 from tests.harness.releases import release_tree
 from wheelsched.client import Client
+from wheelsched.core.names import valid_name
 
 
 @pytest.fixture
@@ -91,6 +92,21 @@ class TestOneSlot:
     def test_a_mistake_in_the_application_loses_neither_the_outcome_nor_the_slot(self, shop, client, task, ending, mistake):
         assert final_job(client, shop.send(task, ending, mistake, 0)).status == "SUCCEEDED"
         assert get(shop.send("add", 1, 2)) == 3
+
+    @pytest.mark.parametrize("lost_count", [12, pytest.param(40, marks=pytest.mark.soak)])
+    def test_a_chain_outlasts_an_outage_and_runs_each_task_once(self, shop, client, proxy, lost_count):
+        names, losses = [f"{step} {lost_count}" for step in "abc"], iter([Effect.LOSE_RESPONSE] * lost_count)
+        proxy.choose = lambda call: next(losses, None) if "job_key" in call.fields else None
+        get(chain([shop.app.tasks["nap"].si(name, 0) for name in names], app=shop.app).delay())
+        assert get(shop.send("add", 1, 2)) == 3
+        assert [shop.runs()[name] for name in names] == [1, 1, 1]
+
+    def test_revocations_do_not_use_up_a_queues_rate(self, shop, client):
+        client.queues.set(valid_name("build:default"), rate_per_s=0.001, rate_burst=1)
+        revoked = [shop.send("add", 1, 2, countdown=86_400, queue="build:default").id for _ in range(3)]
+        shop.app.control.revoke(revoked)
+        shop.wait_for_runs(*(f"revoked {task_id}" for task_id in revoked))
+        assert get(shop.send("add", 1, 2, queue="build:default")) == 3
 
 
 def test_a_worker_that_was_stopped_during_a_claim_does_not_repeat_a_finished_task(node, client, proxy, tmp_path):

@@ -50,16 +50,16 @@ class Plan:
         pool = rng.choice(["prefork", "prefork", "prefork", "threads", "solo", "gevent", "eventlet"])
         return cls(
             pool=pool,
-            slots=rng.choice({"solo": [1], "prefork": [1, 2, 3]}.get(pool, [2, 8, 30])),
-            prefetch=rng.choice([1, 2, 5]),
+            slots=rng.choice({"solo": [1], "prefork": [1, 2, 3]}.get(pool, [3, 30])),
+            prefetch=rng.choice([1, 5, 5]),
             late_share=rng.choice([0, 0.5, 1]),
             signal=rng.choice(["SIGTERM", "SIGTERM", "SIGINT", "SIGQUIT", "SIGQUIT", "SIGQUIT", "SIGKILL"]),
-            signal_after_s=round(rng.choice([-4, -0.1, 0.1, 0.5, 2]) * rng.uniform(0.3, 1), 3),
+            signal_after_s=round(rng.choice([-4, -0.1, 0.1, 1, 2]) * rng.uniform(0.3, 1), 3),
             tasks_per_process=rng.choice([None, 1, 1, 3]) if pool == "prefork" else None,
-            process_init_s=rng.choice([0, 2]),
+            process_init_s=rng.choice([0, 2, 2]),
             mistake_share=rng.choice([0, 0.5]),
             loss_share=rng.choice([0, 0, 0.15]),
-            delay_s=rng.choice([0, 0.02, 0.3]),
+            delay_s=rng.choice([0, 0.02, 0.3, 0.3]),
         )
 
 

@@ -53,7 +53,7 @@ SDK = ("client", "leasing", "worker", "celery", "django", "outbox")
 LEAVES = {
     "_native": {"cli", "api", "scheduler", "cluster", "runtime", "engine"},
     "logformat": {"runtime", "worker"},
-    "tracing": {"cli", "api", "executor", "client", "worker"},
+    "tracing": {"celery", "cli", "api", "executor", "client", "worker"},
     "webhooks": {"executor"},
 }
 # The packages beside the server, and what each may import apart from leaves. Of the server, only `cli` may import them.

@@ -2,7 +2,8 @@
 
 A task's message is a job (`messages.py`), and a message that a consumer holds is a lease (`leases.py`). Remote control, events and
 broadcast queues use the node's in-memory broadcasts instead. `transport.py` and `channel.py` implement kombu's interface, `routing.py`
-decides where a message goes, and `polling.py` has the threads that receive messages.
+decides where a message goes, and `publishing.py` and `groups.py` create its jobs. `polling.py` has the threads that receive messages, and
+`reports.py` those that send their outcomes.
 
 kombu tells a broker that a message was acknowledged, but not how its task ended. A Celery worker therefore also gets a bootstep
 (`worker.py`), which starts tasks when the pool has room (`starter.py`), follows each one through the pool (`execution.py`), and keeps
@@ -15,13 +16,14 @@ from functools import wraps
 from typing import Any
 
 try:
-    from celery import signals
+    from celery import group, signals
     from kombu import Connection
     from kombu.transport import TRANSPORT_ALIASES
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(f"wheelsched.celery needs Celery 5.4 or later ({error}); run pip install celery", name=error.name) from error
 
 from wheelsched.celery.compatibility import UnsupportedFeature, uses_wheelsched
+from wheelsched.celery.groups import in_batches
 
 __all__ = ["UnsupportedFeature"]
 
@@ -47,4 +49,5 @@ def _add_bootstep(sender: Any, **_: Any) -> None:
 
 
 Connection.__init__ = _init_keeping_tls
+group.apply_async = in_batches(group.apply_async)
 signals.worker_init.connect(_add_bootstep)

@@ -20,7 +20,7 @@ from wheelsched.celery.compatibility import UnsupportedFeature, is_in_task
 from wheelsched.client import Backoff, Client
 from wheelsched.client.access import Access
 from wheelsched.client.blocking_transport import BlockingTransport
-from wheelsched.client.transport import Answer, Repeat
+from wheelsched.client.transport import Answer, Repeat, is_repeatable
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, TIMEOUT_S_LONG, TIMEOUT_S_MAX
 
@@ -40,14 +40,15 @@ _FIRST_TRY_S: Final = 0.4
 # Redis's timeouts do not count the time that a large message spends in transfer, so ours grow with its size.
 _TRANSFER_BYTES_PER_S: Final = 1024 * 1024
 
-# The seconds and the number of retries that each request of the current thread or greenlet gets.
-_limits: ContextVar[tuple[float, int] | None] = ContextVar("wheelsched_request_limits", default=None)
+# The seconds and the number of retries that each request of the current thread or greenlet gets, and whether an outage renews the
+# retries for as long as there is time.
+_limits: ContextVar[tuple[float, int, bool] | None] = ContextVar("wheelsched_request_limits", default=None)
 _transports: weakref.WeakSet[BlockingTransport] = weakref.WeakSet()
 
 
 @contextmanager
-def _limited(seconds: float, retries: int) -> Iterator[None]:
-    token = _limits.set((seconds, retries))
+def _limited(seconds: float, retries: int, *, outlasts_outage: bool = False) -> Iterator[None]:
+    token = _limits.set((seconds, retries, outlasts_outage))
     try:
         yield
     finally:
@@ -58,15 +59,23 @@ class _LimitedTransport(BlockingTransport):
     """Applies the limits that a `Broker` has set for a block, and under them soon repeats a slow request on another node."""
 
     async def call(self, method: str, path: str, **options: Any) -> Answer:
-        if (limits := _limits.get()) is not None:
-            seconds, options["retries"] = limits
-            transfer_s = len(options.get("body") or b"") / _TRANSFER_BYTES_PER_S
-            options["until_s"] = time.monotonic() + seconds + transfer_s
-            if self._has_fallback and options.get("repeat", Repeat.ALWAYS) is Repeat.ALWAYS:
-                options["first_try_s"] = _FIRST_TRY_S + transfer_s
-                if path == "/v1/blobs":  # An upload gets longer, so a small request first finds a node that responds.
-                    await super().call("GET", "/v1/session", until_s=options["until_s"], first_try_s=_FIRST_TRY_S, retries=limits[1])
-        return await super().call(method, path, **options)
+        if (limits := _limits.get()) is None:
+            return await super().call(method, path, **options)
+        seconds, retries, outlasts_outage = limits
+        transfer_s = len(options.get("body") or b"") / _TRANSFER_BYTES_PER_S
+        until_s = time.monotonic() + seconds + transfer_s
+        options["until_s"], options["retries"] = until_s, retries
+        repeat = options.get("repeat", Repeat.ALWAYS)
+        while True:
+            try:
+                if self._has_fallback and repeat is Repeat.ALWAYS:
+                    options["first_try_s"] = _FIRST_TRY_S + transfer_s
+                    if path == "/v1/blobs":  # An upload gets longer, so a small request first finds a node that responds.
+                        await super().call("GET", "/v1/session", until_s=until_s, first_try_s=_FIRST_TRY_S, retries=retries)
+                return await super().call(method, path, **options)
+            except TEMPORARY as error:  # A quota is not waited for, because only running tasks may be able to free it.
+                if not (outlasts_outage and is_repeatable(error, repeat)) or time.monotonic() >= until_s:
+                    raise
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +135,8 @@ class Broker:
 
     def within(self, timeout_s: float | None = None) -> AbstractContextManager[None]:
         """Limit each request in the block, with its retries, to `timeout_s` or else to the application's timeout."""
-        return _limited(timeout_s or self.request_s or (_REQUEST_IN_TASK_S if is_in_task() else _REQUEST_S), _RETRIES)
+        in_task = is_in_task()
+        return _limited(timeout_s or self.request_s or (_REQUEST_IN_TASK_S if in_task else _REQUEST_S), _RETRIES, outlasts_outage=in_task)
 
     def patiently(self) -> AbstractContextManager[None]:
         """Let each request in the block outlast an overloaded cluster, because a worker cannot go on without it."""

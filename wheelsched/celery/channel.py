@@ -4,52 +4,31 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
 from amqp.protocol import queue_declare_ok_t
-from kombu.exceptions import OperationalError
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.uuid import uuid
 from msgspec import Raw
 
-from wheelsched.celery import messages, revocation
-from wheelsched.celery.broker import TEMPORARY, Broker
-from wheelsched.celery.compatibility import UnsupportedFeature, is_in_task
+from wheelsched.celery import groups, messages, revocation
+from wheelsched.celery.broker import Broker
+from wheelsched.celery.compatibility import UnsupportedFeature
 from wheelsched.celery.consumer import Callback, JobConsumer
 from wheelsched.celery.events import EventSender
 from wheelsched.celery.messages import Envelope, Message
 from wheelsched.celery.polling import Subscription, control_subscriptions
+from wheelsched.celery.publishing import OutgoingJob, kombu_errors, remember_failure, take_earlier_jobs
 from wheelsched.celery.routing import Routing, channel_of, is_control
-from wheelsched.client import JobOptions
-from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, JobFinished, NotFound, PayloadTooLarge, WheelschedError
-from wheelsched.core.limits import PAGE_MAX, TIMEOUT_S_LONG
+from wheelsched.core.errors import NotFound, WheelschedError
+from wheelsched.core.limits import PAGE_MAX
 from wheelsched.core.names import valid_name
-from wheelsched.core.placed_keys import new_key
 
 log = logging.getLogger("wheelsched.celery")
 
 _WAITING: Final = ("SCHEDULED", "QUEUED", "RETRYING")
-
-
-class BrokerUnavailable(ConnectionError):
-    """No node could serve a request. kombu retries after this error, as far as the application's retry policy allows."""
-
-
-@contextmanager
-def kombu_errors() -> Iterator[None]:
-    """Turn the client's errors into those that Celery applications catch."""
-    try:
-        yield
-    except TEMPORARY as error:
-        raise BrokerUnavailable(error.detail) from error
-    except PayloadTooLarge as error:
-        raise OperationalError(f"the message is too large for wheelsched: {error.detail}") from error
-    except WheelschedError as error:
-        raise OperationalError(f"wheelsched rejected the request: {error.detail}") from error
 
 
 class Channel(virtual.Channel):
@@ -146,6 +125,20 @@ class Channel(virtual.Channel):
 
     # Publishing
 
+    def prepare_message(
+        self,
+        body: Any,
+        priority: Any = None,
+        content_type: Any = None,
+        content_encoding: Any = None,
+        headers: Any = None,
+        properties: Any = None,
+    ) -> Envelope:
+        message: Envelope = super().prepare_message(body, priority, content_type, content_encoding, headers, properties)
+        if headers is not None:  # kombu replaces empty headers, but their identity shows which tries belong to one task.
+            message["headers"] = headers
+        return message
+
     def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **options: Any) -> None:
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
         if self._routing.is_events(exchange):
@@ -153,6 +146,7 @@ class Channel(virtual.Channel):
             return
         with kombu_errors(), self._broker.within(options.get("timeout")):
             if self._routing.is_internal(exchange):
+                groups.flush()
                 # A worker must be able to learn of a revocation by the time that it sees the cancellation.
                 revoked_keys = revocation.store(self._broker.client, message) if is_control(exchange) else ()
                 self._broker.client.broadcasts.publish(channel_of(exchange), messages.to_payload(message))
@@ -161,10 +155,19 @@ class Channel(virtual.Channel):
                 return
             queues = self._route(message, exchange, routing_key)
             stored = [queue for queue in queues if not (exchange and self._is_subscriber(queue, exchange))]
-            for queue in stored:
-                self._put(queue, message)
-            if len(stored) < len(queues) or not queues:
-                self._broker.client.broadcasts.publish(channel_of(exchange), messages.to_payload(message))
+            jobs, may_defer = take_earlier_jobs(message), message["headers"].get("group") and options.get("timeout") is None
+            try:
+                for queue in stored:
+                    job = jobs[queue] = jobs.get(queue) or self._job_for(queue, message)
+                    if not (may_defer and groups.defer(job)):
+                        groups.flush()
+                        job.create()
+                if len(stored) < len(queues) or not queues:
+                    groups.flush()
+                    self._broker.client.broadcasts.publish(channel_of(exchange), messages.to_payload(message))
+            except WheelschedError:
+                remember_failure(message, jobs)
+                raise
 
     def _route(self, message: Envelope, exchange: str, routing_key: str) -> list[str]:
         """Return the queues that a message is for. Only a fanout message that is not a task may have none."""
@@ -179,34 +182,9 @@ class Channel(virtual.Channel):
             )
         return queues
 
-    def _put(self, queue: str, message: Envelope, **options: Any) -> None:
+    def _job_for(self, queue: str, message: Envelope) -> OutgoingJob:
         self._routing.check_queue(queue)
-        payload, job = messages.to_job(message, self._routing.priority_of(queue, message["properties"].get("priority")))
-        # kombu passes the same properties to each of its tries, so a try with an unknown outcome cannot lead to a second job.
-        keys = message["properties"].setdefault(messages.KEY_PROPERTY, {})
-        job["idempotency_key"] = keys.setdefault(queue, new_key(""))
-        try:
-            self._create_job(valid_name(queue), payload, job)
-        except PayloadTooLarge as error:
-            if is_in_task() and "job_key" in job:  # Celery catches the error if the message is a chord's body, so no task would fail.
-                self._leave_dead_letter(valid_name(queue), job, error.detail)
-            raise
-
-    def _leave_dead_letter(self, queue: str, job: JobOptions, reason: str) -> None:
-        """Create one job in place of a task that was too large, however often Celery tries. The idempotency key is scoped to the task."""
-        with suppress(IdempotencyKeyReused, JobFinished):
-            payload = messages.unsent_payload(reason)
-            self._broker.client.jobs.create(queue, payload, job_key=job["job_key"], labels=job["labels"], idempotency_key="unsent")
-
-    def _create_job(self, queue: str, payload: bytes, job: JobOptions) -> None:
-        job["timeout_s"] = self._broker.attempt_s
-        try:
-            self._broker.client.jobs.create(queue, payload, **job)
-        except InvalidRequest as error:
-            if "timeout_s" not in error.detail:
-                raise
-            job["timeout_s"] = TIMEOUT_S_LONG  # Nodes before 0.4.0 accept no more.
-            self._broker.client.jobs.create(queue, payload, **job)
+        return OutgoingJob(self._broker, queue, message, self._routing.priority_of(queue, message["properties"].get("priority")))
 
     # Consuming
 

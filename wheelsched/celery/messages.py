@@ -26,14 +26,13 @@ from kombu.utils import json as kombu_json
 from msgspec import Raw
 
 from wheelsched.client import ClaimedJob, Job, JobOptions
-from wheelsched.client.encoding import decode, encode_json
-from wheelsched.core.limits import ATTEMPTS_MAX, DELAY_S_MAX, ERROR_BYTES_MAX, JOB_KEY_LENGTH_MAX, LABEL_VALUE_LENGTH_MAX
+from wheelsched.client.encoding import decode, decode_json, encode_json, encode_plain_object, format_instant
+from wheelsched.core.json_depth import is_deeper
+from wheelsched.core.limits import ATTEMPTS_MAX, DELAY_S_MAX, DEPTH_MAX, ERROR_BYTES_MAX, JOB_KEY_LENGTH_MAX, LABEL_VALUE_LENGTH_MAX
 from wheelsched.core.schemas.enums import PriorityName
 
 # A longer delay than the node accepts is served in stages of this length.
 STAGE_S: Final = DELAY_S_MAX - 86_400
-# The property that carries a message's idempotency key from one of kombu's tries to the next.
-KEY_PROPERTY: Final = "wheelsched_idempotency_key"
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _JSON: Final = "application/json"
 _NO_CANVAS: Final = b'{"callbacks":null,"errbacks":null,"chain":null,"chord":null}'
@@ -128,7 +127,7 @@ def to_job(envelope: Envelope, priority: PriorityName) -> tuple[bytes, JobOption
         if eta - datetime.now(UTC) > timedelta(seconds=STAGE_S):
             options["delay_s"], staged_until = STAGE_S, eta
         else:
-            options["run_at"] = max(eta, _EPOCH)
+            options["run_at"] = format_instant(max(eta, _EPOCH))
     return to_payload(envelope, task.name, staged_until), options
 
 
@@ -142,9 +141,8 @@ def _parse_eta(eta: Any) -> datetime | None:
 
 def to_payload(envelope: Envelope, task: str | None = None, staged_until: datetime | None = None) -> bytes:
     """Encode a message as JSON. Raise kombu's `EncodeError` if its headers or properties cannot be encoded."""
-    properties = {name: value for name, value in envelope["properties"].items() if name != KEY_PROPERTY}
     try:
-        rest = _Rest(_dumps(envelope["headers"]), _dumps(properties), envelope["content-type"], envelope["content-encoding"])
+        rest = _Rest(_dumps(envelope["headers"]), _dumps(envelope["properties"]), envelope["content-type"], envelope["content-encoding"])
     except (TypeError, ValueError) as error:
         raise EncodeError(f"the message's headers or properties cannot be encoded as JSON: {error}") from error
     rest.staged_until = staged_until
@@ -153,9 +151,11 @@ def to_payload(envelope: Envelope, task: str | None = None, staged_until: dateti
         # Python's JSON is wider than the node's: it has NaN, and no limit on nesting.
         with suppress(ValueError, RecursionError, msgspec.DecodeError):
             args, kwargs, canvas = _split_body(body)
-            return encode_json(msgspec.json.encode(_Payload(task, args, kwargs, msgspec.structs.replace(rest, canvas=canvas))))
+            payload = msgspec.json.encode(_Payload(task, args, kwargs, msgspec.structs.replace(rest, canvas=canvas)))
+            # Splitting the body has checked its syntax, which leaves its encoding and depth. A batch adds three levels.
+            return payload if body.isascii() and not is_deeper(payload, DEPTH_MAX - 3) else encode_json(payload)
     rest.body = base64.b64encode(body).decode()
-    return msgspec.json.encode(_Payload(task, celery=rest))
+    return encode_json(msgspec.json.encode(_Payload(task, celery=rest)))
 
 
 def unsent_payload(reason: str) -> bytes:
@@ -164,7 +164,13 @@ def unsent_payload(reason: str) -> bytes:
 
 
 def _dumps(value: Any) -> Raw:
-    return Raw(kombu_json.dumps(value, allow_nan=False, separators=(",", ":")))
+    """Encode headers or properties. kombu's JSON is several times slower, so it gets only the values that need it."""
+    plain = encode_plain_object(value) if type(value) is dict and {str}.issuperset(map(type, value)) else None
+    return Raw(plain or kombu_json.dumps(value, allow_nan=False, separators=(",", ":")))
+
+
+def _loads(text: bytes) -> Any:
+    return kombu_json.loads(text) if b"__type__" in text or b"\\u" in text else decode_json(text)
 
 
 def from_payload(payload: bytes | Raw, channel: Any) -> Message:
@@ -217,7 +223,7 @@ def _parse(payload: bytes | Raw) -> _Payload:
 
 
 def _message(parsed: _Payload, rest: _Rest, channel: Any) -> Message:
-    headers, properties = kombu_json.loads(bytes(rest.headers)), kombu_json.loads(bytes(rest.properties))
+    headers, properties = _loads(bytes(rest.headers)), _loads(bytes(rest.properties))
     if not isinstance(headers, dict) or not isinstance(properties, dict) or not isinstance(properties.get("delivery_info"), dict):
         raise ValueError("the payload is not a Celery message: its headers, properties and delivery_info must be objects")
     if rest.canvas:

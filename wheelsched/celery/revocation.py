@@ -6,7 +6,8 @@ discard, such as a retry or the rest of a chain, and whether to terminate a runn
 
 A job that is cancelled while it waits never reaches a worker, but Celery still has work to do: it stores the state REVOKED, fails the
 task's chord and sends `task_revoked`. So workers look for cancellations in the event feed, and enqueue a *notice* for each. A notice is a
-copy of the job whose label `revoked` has the task's id, which one worker receives and discards as a revoked task.
+copy of the job whose label `revoked` has the task's id, which one worker receives and discards as a revoked task. It goes to the
+job's own queue or, if it would use up that queue's rate, to a separate one.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from kombu.utils.functional import maybe_list
 from wheelsched.celery.broker import Broker
 from wheelsched.celery.messages import Envelope, is_published_task, job_key_of
 from wheelsched.celery.polling import Poller
-from wheelsched.client import Client, FeedEvent, Job
+from wheelsched.client import Client, FeedEvent, Job, QueueSettings
 from wheelsched.client.encoding import format_instant
 from wheelsched.core.errors import CursorExpired, Forbidden, IdempotencyKeyReused, InvalidRequest, NotFound, QuotaExceeded
 from wheelsched.core.names import valid_name
@@ -124,6 +125,10 @@ class StoredRevocations:
             self._by_key[job_key] = earlier if earlier and earlier.terminate and not revocation.terminate else revocation, expires_at
 
 
+def _notice_queue_of(queue: str) -> str:
+    return valid_name(queue, prefix="celery.revoked.")
+
+
 class _FeedPage(msgspec.Struct):
     events: list[FeedEvent]
     next_cursor: str
@@ -136,9 +141,11 @@ class CancellationWatcher(Poller):
     Workers with the same queues broadcast how far they have read the feed, so that together they read it about once.
     """
 
-    def __init__(self, broker: Broker, queues: Callable[[], list[str]]) -> None:
+    def __init__(self, broker: Broker, queues: Callable[[], list[str]], receive_notices: Callable[[dict[str, str]], None]) -> None:
         super().__init__(broker, "cancellations")
         self._queues = queues
+        self._receive_notices = receive_notices
+        self._separated: set[str] = set()  # the queues that have had notices in a separate queue
         self._channel = ""
         self._feed_cursor: str | None = None
         self._channel_cursor: str | None = None
@@ -147,6 +154,8 @@ class CancellationWatcher(Poller):
         if queues := sorted(map(valid_name, self._queues())):
             try:
                 self._check(queues)
+                if names := {_notice_queue_of(name): queue for queue in self._queues() if (name := valid_name(queue)) in self._separated}:
+                    self._receive_notices(names)
             except (CursorExpired, InvalidRequest):  # A restore also makes a cursor invalid.
                 self._feed_cursor = None
             except Forbidden as error:
@@ -157,6 +166,7 @@ class CancellationWatcher(Poller):
     def _check(self, queues: list[str]) -> None:
         channel = "celery.cancellations." + hashlib.sha256(" ".join(queues).encode()).hexdigest()[:16]
         if channel != self._channel:
+            self._separated.update(queue for queue in queues if self._settings_of(_notice_queue_of(queue)) is not None)
             self._channel, self._feed_cursor, self._channel_cursor = channel, None, None
         shared = self._client.broadcasts.poll(channel, cursor=self._channel_cursor, limit=1_000)
         self._channel_cursor = shared.next_cursor
@@ -171,10 +181,19 @@ class CancellationWatcher(Poller):
         start = ("cursor", self._feed_cursor) if self._feed_cursor else ("from", format_instant(datetime.now(UTC) - _LOOK_BACK))
         query = urlencode([start, ("type", "cancelled"), ("limit", 100), *(("queue", queue) for queue in queues)])
         page = msgspec.json.decode(self._client.request("GET", f"/v1/events?{query}"), type=_FeedPage)
+        for queue in {event.data["queue"] for event in page.events} - self._separated:
+            if (settings := self._settings_of(queue)) is not None and settings.rate_per_s is not None:
+                self._separated.add(queue)
         for event in page.events:
             self._enqueue_notice(event.data)
         self._feed_cursor = page.next_cursor
         return page.has_more or len(page.events) == 100
+
+    def _settings_of(self, queue: str) -> QueueSettings | None:
+        try:
+            return self._client.queues.get(queue).settings
+        except NotFound:
+            return None
 
     def _enqueue_notice(self, event: dict[str, Any]) -> None:
         if "job_key" not in event:
@@ -186,6 +205,7 @@ class CancellationWatcher(Poller):
             job = jobs.get(job_id)
             if is_published_task(job):
                 labels = {"task": job.labels.get("task", ""), "revoked": event["job_key"]}
-                jobs.create(job.queue, bytes(job.payload_raw), priority="critical", labels=labels, idempotency_key=f"revoked:{job_id}")
+                queue = _notice_queue_of(job.queue) if job.queue in self._separated else job.queue
+                jobs.create(queue, bytes(job.payload_raw), priority="critical", labels=labels, idempotency_key=f"revoked:{job_id}")
         except (NotFound, IdempotencyKeyReused):
             pass  # The job was purged, or its notice was discarded.

@@ -47,6 +47,7 @@ class Routing:
     def __init__(self, app: Any, options: Mapping[str, Any]) -> None:
         self._event_exchanges = {_EVENTS, app.conf.event_exchange if app else _EVENTS}
         self._arguments: dict[str, Mapping[str, Any]] = {}
+        self._default_queue_type = app and app.conf.get("task_default_queue_type")
         self._order = options.get("priority_order")
         if self._order not in (None, "redis", "rabbitmq"):
             raise ImproperlyConfigured(f'the transport option priority_order is {self._order!r}; it must be "redis" or "rabbitmq"')
@@ -83,16 +84,18 @@ class Routing:
     def priority_of(self, queue: str, priority: Any) -> PriorityName:
         """Return the class of a priority: its side of the application's default or, if there is none, its third of the range.
 
-        Low numbers are urgent with Redis, and high numbers with RabbitMQ, where only a queue with `x-max-priority` has priorities.
+        Low numbers are urgent with Redis, and high numbers with RabbitMQ, which a quorum queue or `x-max-priority` implies.
         """
         try:
             number = int(priority)
         except (TypeError, ValueError):
             return "default"
-        highest = self._arguments.get(queue, {}).get("x-max-priority")
+        arguments = self._arguments.get(queue, {})
+        highest = arguments.get("x-max-priority")
         if self._default_priority is None:
             band = min(max(3 * number // (int(highest or _REDIS_PRIORITY_MAX) + 1), 0), 2)
         else:
             band = (number >= self._default_priority) + (number > self._default_priority)
-        order = self._order or ("redis" if highest is None else "rabbitmq")
+        is_quorum = arguments.get("x-queue-type", self._default_queue_type) == "quorum"
+        order = self._order or ("rabbitmq" if is_quorum or highest is not None else "redis")
         return _MOST_URGENT_FIRST[band if order == "redis" else 2 - band]

@@ -13,9 +13,10 @@ from kombu.utils.url import as_url, parse_url
 
 from wheelsched import __version__
 from wheelsched.celery.broker import DEFAULT_PORT, Broker
-from wheelsched.celery.channel import BrokerUnavailable, Channel, kombu_errors
+from wheelsched.celery.channel import Channel
 from wheelsched.celery.compatibility import DRIVER, TRANSPORT_NAMES, check_names, find_application, is_in_task
 from wheelsched.celery.polling import Inbox
+from wheelsched.celery.publishing import BrokerUnavailable, kombu_errors
 from wheelsched.celery.routing import Routing
 
 # The event loop delivers messages for this long before it attends to anything else. The solo pool runs a task during its delivery.

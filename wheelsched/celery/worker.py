@@ -15,10 +15,12 @@ from typing import Any, Final
 from celery import Task, bootsteps, signals
 from celery.backends.rpc import RPCBackend
 from celery.worker import state
+from celery.worker.consumer.connection import Connection
 from celery.worker.consumer.control import Control
 from celery.worker.consumer.mingle import Mingle
 from celery.worker.control import Panel
 from kombu.exceptions import OperationalError
+from kombu.utils.url import maybe_sanitize_url
 
 from wheelsched.celery import messages, redrives
 from wheelsched.celery.broker import Broker
@@ -74,6 +76,8 @@ class WheelschedStep(bootsteps.StartStopStep):
         self._starter = Starter(self._pool, self._pool_apply_async, partial(_pass_turn, consumer))
         mingle = consumer.blueprint.steps[Mingle.name]
         mingle.sync = partial(_mingle_if_possible, mingle.sync)
+        connection = consumer.blueprint.steps[Connection.name]
+        connection.info = partial(_describe_without_tokens, connection.info)
         consumer.wheelsched = self
 
     def start(self, consumer: Any) -> None:
@@ -88,7 +92,7 @@ class WheelschedStep(bootsteps.StartStopStep):
             self._keeper.start()
         self._starter.start(consumer.connection.transport.inbox)
         self._pollers = [
-            CancellationWatcher(self._broker, lambda: jobs.queues),
+            CancellationWatcher(self._broker, lambda: jobs.queues, jobs.receive_notices),
             Periodic(self._broker, "revocations", self._explain_cancellations, 0.5),
             Periodic(self._broker, "timeouts", jobs.release_expiring, 0.5),
         ]
@@ -248,6 +252,14 @@ class WheelschedStep(bootsteps.StartStopStep):
         request = {"id": task_id, "name": name, "args": args, "kwargs": kwargs, "type": name, "hostname": self._controller.hostname}
         request |= {"time_start": None, "acknowledged": False, "delivery_info": delivery_info, "worker_pid": None}
         return {"eta": eta.isoformat(), "priority": 6, "request": request}
+
+
+def _describe_without_tokens(describe: Callable[[Any], dict[str, Any]], consumer: Any) -> dict[str, Any]:
+    """Describe the broker for `inspect stats`. Before 5.7, Celery hides the password of only the current URL."""
+    description = describe(consumer)
+    if isinstance(broker := description["broker"], dict):
+        broker["alternates"] = [maybe_sanitize_url(url) for url in broker["alternates"]]
+    return description
 
 
 def _mingle_if_possible(sync: Callable[[Any], None], consumer: Any) -> None:

@@ -1,16 +1,19 @@
 """The Celery transport without a worker: what it stores, how it routes, and what it rejects."""
 
+import json
 import socket
 import subprocess
 import sys
 import threading
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from queue import Empty
+from types import SimpleNamespace
 
 import kombu
 import kombu.pools
 import pytest
-from celery import Celery
+from celery import Celery, group, signals
 from celery.exceptions import ImproperlyConfigured
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
@@ -20,10 +23,11 @@ from tests.harness.links import free_ports
 from tests.harness.process import NodeProcess
 from wheelsched.celery import UnsupportedFeature, compatibility
 from wheelsched.celery.broker import Broker
+from wheelsched.celery.publishing import BrokerUnavailable, OutgoingJob
 from wheelsched.celery.revocation import StoredRevocations
 from wheelsched.client import Client, transport
 from wheelsched.client.blocking_transport import BlockingTransport
-from wheelsched.core.errors import OutcomeUnknown
+from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("celery-transport")]
 
@@ -82,6 +86,9 @@ def test_a_task_whose_id_is_not_a_valid_key_can_still_be_revoked(app, client):
         ({}, {None: "critical", 0: "critical", 3: "critical", 4: "default", 6: "default", 7: "bulk", 9: "bulk", 99: "bulk"}),
         ({"task_queue_max_priority": 10}, {None: "bulk", 3: "bulk", 5: "default", 10: "critical"}),
         ({"broker_transport_options": {"default_priority": 0}}, {None: "default", 0: "default", 3: "bulk"}),
+        ({"task_default_queue_type": "quorum"}, {0: "bulk", 5: "default", 9: "critical"}),
+        ({"task_default_queue": "q", "task_queues": [Queue("q", queue_arguments={"x-queue-type": "quorum"})]}, {0: "bulk", 9: "critical"}),
+        ({"task_default_queue_type": "quorum", "broker_transport_options": {"priority_order": "redis"}}, {0: "critical", 9: "bulk"}),
         ({"task_default_priority": 5}, {0: "critical", 5: "default", 9: "bulk"}),
         ({"task_default_priority": 5, "task_queue_max_priority": 10}, {0: "bulk", 5: "default", 9: "critical"}),
         ({"broker_transport_options": {"priority_order": "rabbitmq", "default_priority": 3}}, {2: "bulk", 3: "default", 4: "critical"}),
@@ -195,6 +202,163 @@ def test_lost_responses_create_one_job_even_when_kombu_retries(app, client, monk
     monkeypatch.setattr(BlockingTransport, "wait_s", lambda *_, **__: 0)
     assert only_job(client, app.send_task("t")).status == "QUEUED"
     assert len(lost) == 12
+
+
+@pytest.fixture
+def creates(monkeypatch):
+    """Record the requests that create jobs. `before` and `after` are called with each, and may raise. Retries do not pause."""
+    exchange, creates = BlockingTransport.exchange, SimpleNamespace(sent=[], before=lambda _: None, after=lambda _: None)
+
+    async def record(self, address, request):
+        if request.method != "POST" or request.target not in ("/v1/jobs", "/v1/jobs:batch"):
+            return await exchange(self, address, request)
+        creates.sent.append(request)
+        creates.before(request)
+        response = await exchange(self, address, request)
+        creates.after(request)
+        return response
+
+    monkeypatch.setattr(BlockingTransport, "exchange", record)
+    monkeypatch.setattr(BlockingTransport, "wait_s", lambda *_, **__: 0)
+    return creates
+
+
+def raising(error, condition=lambda request: True):
+    def hook(request):
+        if condition(request):
+            raise error
+
+    return hook
+
+
+def stored_arguments(app, client):
+    return [job.payload["args"][0] for job in client.jobs.iterate(queue=app.conf.task_default_queue)]
+
+
+def test_inside_a_task_only_the_deadline_or_a_quota_ends_the_retries(app, client, creates, monkeypatch):
+    monkeypatch.setattr("wheelsched.celery.broker.is_in_task", lambda: True)
+    creates.before = raising(transport.Unreachable("refused"), lambda _: len(creates.sent) < 100)
+    assert only_job(client, app.send_task("t")).status == "QUEUED"
+    creates.before = raising(transport.Unreachable("refused"))
+    with pytest.raises(OperationalError, match="refused"), app.producer_or_acquire() as producer:
+        producer.publish("x", routing_key="q", timeout=0.01, retry=True, retry_policy={"max_retries": 0})
+    creates.before = raising(QuotaExceeded("full", quota="max_pending"))
+    with pytest.raises(OperationalError, match="full"):
+        app.send_task("t")
+
+
+@pytest.mark.parametrize(
+    ("body", "headers", "job_count"),
+    [([[], {}, {}], {"task": "t", "id": "a"}, 2), ({"task": "t", "id": "a"}, {}, 2), ("no task", {"a": 1}, 3)],
+)
+def test_only_a_task_that_is_published_again_after_a_failure_keeps_its_job(app, client, creates, body, headers, job_count):
+    creates.after = raising(OutcomeUnknown("the response was lost"))
+    with app.producer_or_acquire() as producer:
+        with pytest.raises(BrokerUnavailable):
+            producer.publish(body, routing_key=app.conf.task_default_queue, headers=headers)
+        creates.after = lambda _: None
+        for _ in range(2):
+            producer.publish(body, routing_key=app.conf.task_default_queue, headers=headers)
+    assert len(client.jobs.list(queue=app.conf.task_default_queue).items) == job_count
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"countdown": 0.0001}, {"countdown": 10**9}, {"priority": 5, "retries": 2}, {"serializer": "pickle"}]
+)
+def test_the_shortcut_for_a_create_sends_what_the_client_would(app, client, creates, monkeypatch, options):
+    create = OutgoingJob.create
+
+    def create_both_ways(job):
+        create(job)
+        job.plain_body = lambda: None
+        create(job)
+
+    monkeypatch.setattr(OutgoingJob, "create", create_both_ways)
+    assert only_job(client, app.send_task("tâche", ["é", 1e-7], **options))
+    short, usual = creates.sent
+    assert (json.loads(short.body), short.headers) == (json.loads(usual.body), usual.headers)
+
+
+def test_headers_arrive_as_kombus_json_would_deliver_them(app):
+    values = ["é", "\udc80", "\x00", 2**70, 1e-7, 0.1, (1, None), {1: 2}, Decimal("1.5"), datetime(2030, 1, 2, tzinfo=UTC), b"\xff"]
+    with app.connection_for_write() as connection, connection.SimpleQueue(app.conf.task_default_queue) as queue:
+        for value in values:
+            queue.put("x", headers={"value": value})
+            assert repr(queue.get_nowait().headers["value"]) == repr(kombu.utils.json.loads(kombu.utils.json.dumps(value)))
+
+
+def group_of(app, numbers):
+    return group((app.signature("t", [number]) for number in numbers), app=app)
+
+
+def test_a_group_is_stored_in_order_with_few_requests(app, client, creates):
+    prepared = threading.Event()
+    creates.before = lambda request: request.target.endswith("batch") and prepared.wait(60)
+
+    def numbers():
+        yield from range(100)
+        prepared.set()
+
+    group_of(app, numbers()).delay()
+    assert len(creates.sent) <= 10
+    assert [job.payload["args"][0] for job in client.claim(app.conf.task_default_queue, jobs_max=100)] == list(range(100))
+
+
+def test_a_groups_generator_finds_the_earlier_members_and_its_own_tasks_stored(app, client):
+    def numbers():
+        yield from range(10)
+        wait_for(lambda: 5 in stored_arguments(app, client), "a deferred member")
+        yield from range(10, 20)
+        app.send_task("t", [-1])
+        assert {15, -1} <= set(stored_arguments(app, client))
+        yield from range(20, 30)
+        raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        group_of(app, numbers()).delay()
+    assert set(range(26)) <= set(stored_arguments(app, client))
+
+
+@pytest.mark.parametrize(("when", "error"), [("after", OutcomeUnknown("lost")), ("before", ZeroDivisionError())])
+def test_a_group_whose_batch_fails_stores_each_member_once(app, client, creates, when, error):
+    setattr(creates, when, raising(error, lambda request: request.target.endswith("batch")))
+    group_of(app, range(20)).delay()
+    assert sorted(stored_arguments(app, client)) == list(range(20))
+
+
+def test_a_group_raises_if_its_last_member_cannot_be_sent(app, creates):
+    creates.before = raising(transport.Unreachable("refused"), lambda request: b'"args":[9]' in request.body)
+    with pytest.raises(OperationalError, match="refused"):
+        group_of(app, range(10)).delay()
+
+
+def test_a_group_raises_if_the_node_rejects_one_member(app, monkeypatch):
+    plain_body = OutgoingJob.plain_body
+    monkeypatch.setattr(OutgoingJob, "plain_body", lambda job: plain_body(job).replace(b'"job_key":"invalid"', b'"job_key":""'))
+    with pytest.raises(OperationalError, match="job_key"):
+        group([app.signature("t", task_id=name) for name in ("a", "b", "c", "invalid", "d")], app=app).delay()
+
+
+def test_a_member_is_stored_before_after_task_publish_is_sent(app, client):
+    counts = []
+
+    def count(**_):
+        counts.append(len(stored_arguments(app, client)))
+
+    signals.after_task_publish.connect(count)
+    try:
+        group_of(app, range(6)).delay()
+    finally:
+        signals.after_task_publish.disconnect(count)
+    assert counts == [1, 2, 3, 4, 5, 6]
+
+
+def test_a_group_on_another_broker_is_published_by_its_caller(monkeypatch):
+    monkeypatch.delattr(threading.Thread, "start")
+    with Celery(broker="memory://", set_as_current=False) as other, other.connection() as connection:
+        group_of(other, range(10)).delay()
+        queue = connection.SimpleQueue("celery", no_ack=True)
+        assert [queue.get_nowait().payload[0][0] for _ in range(10)] == list(range(10))
 
 
 @pytest.mark.parametrize(("visibility_timeout", "timeout_s"), [(None, 43_200), (60, 43_200), ("86400", 86_400), (10**9, 604_800)])

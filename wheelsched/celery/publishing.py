@@ -1,0 +1,121 @@
+"""Creates the jobs for a message, once each, however often Celery or kombu tries to publish it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+from kombu.exceptions import OperationalError
+
+from wheelsched import tracing
+from wheelsched.celery import messages
+from wheelsched.celery.broker import TEMPORARY, Broker
+from wheelsched.celery.compatibility import is_in_task
+from wheelsched.celery.messages import Envelope
+from wheelsched.client import JobOptions
+from wheelsched.client.blocking_transport import finished
+from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, JobFinished, PayloadTooLarge, WheelschedError
+from wheelsched.core.limits import PAYLOAD_BYTES_DEFAULT, TIMEOUT_S_LONG
+from wheelsched.core.names import valid_name
+from wheelsched.core.placed_keys import new_key
+from wheelsched.core.schemas.enums import PriorityName
+
+
+class BrokerUnavailable(ConnectionError):
+    """No node could serve a request. kombu retries after this error, as far as the application's retry policy allows."""
+
+
+@contextmanager
+def kombu_errors() -> Iterator[None]:
+    """Turn the client's errors into those that Celery applications catch."""
+    try:
+        yield
+    except TEMPORARY as error:
+        raise BrokerUnavailable(error.detail) from error
+    except PayloadTooLarge as error:
+        raise OperationalError(f"the message is too large for wheelsched: {error.detail}") from error
+    except WheelschedError as error:
+        raise OperationalError(f"wheelsched rejected the request: {error.detail}") from error
+
+
+class OutgoingJob:
+    """The job for a message in one queue. It has its own idempotency key, so `create` is safe to repeat."""
+
+    def __init__(self, broker: Broker, queue: str, message: Envelope, priority: PriorityName) -> None:
+        self.broker = broker
+        self.key = new_key("")
+        self._queue = valid_name(queue)
+        self._payload, self._options = messages.to_job(message, priority)
+        self._options["timeout_s"] = broker.attempt_s
+
+    def plain_body(self) -> bytes | None:
+        """Return the JSON that `jobs.create` would send, or None if the job needs a blob, a span or an escape.
+
+        This saves validating the payload again, and lets the caller skip decoding the new job.
+        """
+        try:
+            body = msgspec.json.encode({"queue": self._queue, **self._options, "payload": msgspec.Raw(self._payload)})
+        except UnicodeError:
+            return None
+        return None if len(body) > PAYLOAD_BYTES_DEFAULT or tracing.is_on() else body
+
+    def create(self) -> None:
+        try:
+            self._send()
+        except InvalidRequest as error:
+            if "timeout_s" not in error.detail or self._options["timeout_s"] == TIMEOUT_S_LONG:
+                raise
+            self._options["timeout_s"] = TIMEOUT_S_LONG  # Nodes before 0.4.0 accept no more.
+            self.create()
+        except PayloadTooLarge as error:
+            # Celery catches the error if the message is a chord's body, so no task would fail.
+            if is_in_task() and "job_key" in self._options:
+                self._leave_dead_letter(error.detail)
+            raise
+
+    def _send(self) -> None:
+        if (body := self.plain_body()) is None:
+            options: JobOptions = {**self._options, "idempotency_key": self.key}
+            self.broker.client.jobs.create(self._queue, self._payload, **options)
+            return
+        response = finished(self.broker.transport.call("POST", "/v1/jobs", body=body, headers={"Idempotency-Key": self.key}))
+        if b'"job_id"' not in response.body:
+            raise WheelschedError("the server's response is not a valid Job")
+
+    def _leave_dead_letter(self, reason: str) -> None:
+        """Create one job in place of a task that was too large, however often Celery tries. The idempotency key is scoped to the task."""
+        with suppress(IdempotencyKeyReused, JobFinished):
+            payload, job = messages.unsent_payload(reason), self._options
+            self.broker.client.jobs.create(self._queue, payload, job_key=job["job_key"], labels=job["labels"], idempotency_key="unsent")
+
+
+@dataclass(frozen=True, slots=True)
+class _FailedPublish:
+    headers: Any
+    properties: Any
+    task_id: str | None
+    jobs: dict[str, OutgoingJob]
+
+
+_last_failure: ContextVar[_FailedPublish | None] = ContextVar("wheelsched_failed_publish", default=None)
+
+
+def remember_failure(message: Envelope, jobs: dict[str, OutgoingJob]) -> None:
+    """Keep a message's jobs, by queue, for this thread's next try. Some may exist already, and must not get new keys."""
+    _last_failure.set(_FailedPublish(message["headers"], message["properties"], messages.task_of(message).id, jobs))
+
+
+def take_earlier_jobs(message: Envelope) -> dict[str, OutgoingJob]:
+    """Return the jobs of this message's previous try, if it has had one.
+
+    kombu's tries share their properties. Celery's tries share only their headers, which an application may reuse for other messages.
+    """
+    if (failed := _last_failure.get()) is None:
+        return {}
+    _last_failure.set(None)
+    is_same_task = failed.headers is message["headers"] and failed.task_id is not None and failed.task_id == messages.task_of(message).id
+    return failed.jobs if is_same_task or failed.properties is message["properties"] else {}
