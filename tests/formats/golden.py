@@ -127,6 +127,8 @@ class Writer:
             self._report_late()
             self._store_blobs()
             self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(retry_on=(404, 409)))))
+        if self._format > 4:
+            self._claim_on_create(job_key="new")
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -431,13 +433,15 @@ class Writer:
             self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"))
             self.enter(DATA, c.Complete(job_id, 1, self.replica.states[DATA].fencing, Outcome.SUCCEEDED, 0, error))
 
-    def _claim_on_create(self) -> None:
+    def _claim_on_create(self, job_key: str = "") -> None:
         """Claim jobs in the entry that creates them: one that is due, one that is not, one of another queue, and then repeats of all."""
         spec, cases = encode_spec(JobSpec()), (("q", 0), ("q", 1_000), ("r", 0))
         creates = [
-            c.Create(keyed_job_id("a", f"new-{n}"), "a", queue, 1, -1, delay_ms, 0, 0, spec, b"1", bytes(16))
+            c.Create(keyed_job_id("a", f"new-{job_key}{n}"), "a", queue, 1, -1, delay_ms, 0, 0, spec, b"1", bytes(16))
             for n, (queue, delay_ms) in enumerate(cases)
         ]
+        if job_key:
+            creates = [c.CreateWithKey(*msgspec.structs.astuple(create), job_key=job_key) for create in creates]
         for _ in range(2):
             self._now_ms += 2_000
             self.enter(DATA, *creates, c.ClaimJobsOnCreate([create.job_id for create in creates], "a", "q", 45_000, "w"))

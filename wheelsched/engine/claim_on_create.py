@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from wheelsched.engine import attempts, jobs
 from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.rules import rule
 from wheelsched.model.commands import Claim, ClaimJobsOnCreate, Fire, Reply
 from wheelsched.model.effects import JobsChanged
+
+# The first format in which a job that has a job key can be leased this way.
+KEYED_SINCE: Final = 5
 
 
 @rule(ClaimJobsOnCreate)
@@ -26,7 +31,8 @@ def claim_created(context: ApplyContext, command: ClaimJobsOnCreate) -> Reply:
         for effect in context.effects
         if type(effect) is JobsChanged and effect.cause == "create"
         for state in effect.afters
-        if state.queue == command.queue and state.tenant == command.tenant and state.run is None and not state.callback
+        if state.queue == command.queue and state.tenant == command.tenant and not state.callback
+        if state.run is None or (state.job_key and context.group_state.format >= KEYED_SINCE)
     }
     jobs.fire(context, Fire(context.stamp_ms))
     new_jobs = [(job_id, 1) for job_id in command.job_ids if job_id in created]

@@ -11,13 +11,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, TypeGuard
 
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.replication.proposals import BatchedProposal, Proposal
 from wheelsched.core.errors import Unavailable
+from wheelsched.engine.claim_on_create import KEYED_SINCE
 from wheelsched.model.command_traits import may_be_due
-from wheelsched.model.commands import ClaimJobsOnCreate, Complete, Create, Reply
+from wheelsched.model.commands import Acknowledge, ClaimJobsOnCreate, Complete, Create, CreateWithKey, Reply
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import TIMER, ClaimedJob, decode_spec
 from wheelsched.scheduler.claims.broker import ClaimBroker
@@ -67,7 +68,10 @@ class ClaimOnCreate:
             # Jobs in several groups take the usual path, which hands them to a worker together and in order.
             if queue is not None and queue.waiters and len(by_group) == 1:
                 ((group, creates),) = by_group.items()
-                if replicas.group_state(group).format >= 2 and self._is_free(queue) and all(map(_is_plain, creates)):
+                format_version = replicas.group_state(group).format
+                if CreateWithKey in map(type, creates) and (format_version < KEYED_SINCE or queue.settings.limits_keys):
+                    continue
+                if format_version >= 2 and self._is_free(queue) and all(map(_is_plain, creates)):
                     self._claim(group, queue, creates)
 
     def _is_free(self, queue: QueueState) -> bool:
@@ -120,22 +124,27 @@ class ClaimOnCreate:
 def _due_creates(inboxes: Inboxes, stamp_ms: int) -> dict[tuple[str, str], dict[int, list[Create]]]:
     """Return the queued `Create` commands whose jobs may be due at `stamp_ms`, by (tenant, queue) and then by group.
 
-    Return an empty dict if two creates have the same job id, or if any command other than `Create` or `Complete` is queued. Such a command,
-    a `Fire` for example, may make other jobs ready.
+    Return an empty dict if two creates have the same job id, or if a queued command is not a simple create, an acknowledgement or a
+    completion. Any other, a `Fire` for example, may make other jobs ready.
     """
     found: dict[tuple[str, str], dict[int, list[Create]]] = {}
     job_ids: set[bytes] = set()
     for group, inbox in inboxes:
         for item in inbox:
             for command in item.commands if isinstance(item, BatchedProposal) else (item.command,):
-                if type(command) is Complete:
+                if type(command) is Complete or type(command) is Acknowledge:
                     continue
-                if type(command) is not Create or command.job_id in job_ids:
+                if not _creates_one_job(command) or command.job_id in job_ids:
                     return {}
                 job_ids.add(command.job_id)
                 if may_be_due(command, stamp_ms):
                     found.setdefault((command.tenant, command.queue), {}).setdefault(group, []).append(command)
     return found
+
+
+def _creates_one_job(command: object) -> TypeGuard[Create]:
+    """Return whether a command creates a job that is not a flow, and affects no other job."""
+    return type(command) is Create or (type(command) is CreateWithKey and not command.on_conflict and not decode_spec(command.spec).graph)
 
 
 def _is_plain(create: Create) -> bool:
