@@ -45,12 +45,14 @@ class _Handler(BaseHTTPRequestHandler):
             time.sleep(1.2)  # longer than the time within which a closed connection counts as idle
             self.close_connection = True
             return
+        if self.path == "/502":
+            time.sleep(1.2)  # as a proxy reports a handler that ran and crashed
         if self.path == "/hang":
             self.server.is_over.wait()
         elif self.path == "/slow":
             self.server.may_finish.wait()
         with suppress(OSError):
-            self.wfile.write(b"HTTP/1.1 %d -\r\nContent-Length: 0\r\n\r\n" % (500 if self.path == "/500" else 200))
+            self.wfile.write(b"HTTP/1.1 %d -\r\nContent-Length: 0\r\n\r\n" % (int(self.path[1:]) if self.path[1:].isdigit() else 200))
 
 
 @pytest.fixture
@@ -88,6 +90,16 @@ def test_no_job_runs_more_often_than_its_policy_allows(node: NodeProcess, receiv
     assert wait_finished(node, jobs) == {"DEAD"}
     assert max(receiver.runs_of(jobs)) == 2
     assert len(set(receiver.runs)) == len(receiver.runs), "each run has its own fencing token"
+
+
+@pytest.mark.parametrize(("path", "settings"), [("/502", {}), ("/503", {"count_every_response": True})])
+def test_a_probe_uses_an_attempt_if_the_handler_may_have_run(node: NodeProcess, receiver: Receiver, path: str, settings: Any) -> None:
+    with Http(node.url) as http:
+        http.call("PUT", "/v1/queues/q", settings)
+    for count in (10, 1):  # the first ten trip the breaker
+        jobs = create(node, receiver, path, count)
+        assert wait_finished(node, jobs) == {"DEAD"}
+        assert receiver.runs_of(jobs) == [1] * count
 
 
 def test_a_call_that_a_shutdown_aborts_uses_its_attempt(make_node: MakeNode, receiver: Receiver) -> None:

@@ -7,6 +7,7 @@ own user can open the socket.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import count
@@ -32,25 +33,32 @@ from wheelsched.core.schemas.executor import (
     CallbackClaimRequest,
     CallbackCompletion,
     CallbackCompletionBatchRequest,
+    CallbackForecast,
+    CallbackForecastRequest,
     CallbackHeartbeatBatchRequest,
     ClaimedCallbackInfo,
+    ExpectedCall,
     SinkDeliveryReport,
 )
 from wheelsched.core.schemas.problem import problem_of
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.core.tracebacks import without_frames
-from wheelsched.model.rows import ClaimedJob
+from wheelsched.model.rows import ClaimedJob, QueueSettings
 from wheelsched.model.signing import SigningKey, host_secret
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
+from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.limits.queue_limits import UNLIMITED
 from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession, CallbackResult
 
 log = structlog.get_logger(__name__)
 
 # How long a claim waits for a tenant's first signing key. This is several times what creating one takes.
 _FIRST_KEY_S: Final = 0.25
+# How long a forecast waits for signing keys, and how many tenants get theirs at once.
+_KEYS_AHEAD_S, _KEYS_AT_ONCE = 1.0, 100
 
 # An executor without a free slot does not claim, so only this poll shows that it is working (`node/vitals.py`).
 _BATCHES_WAIT_S: Final = 1.0
@@ -91,6 +99,7 @@ class ExecutorRequestHandler:
             "/v1/attempts/{lease_token}:release": self._release,
             "/v1/batches:take": self._take_batches,
             "/v1/batches:report": self._report_batch,
+            "/v1/batches:forecast": self._forecast,
         }
 
     async def handle(self, method: str, target: str, headers: MultiMapping[str], body: RequestBodySource) -> tuple[Response, str]:
@@ -139,12 +148,48 @@ class ExecutorRequestHandler:
         for job in jobs:
             if job.state.tenant in signing:
                 with LogAndSuppressErrors("callback encoding", tenant=job.state.tenant, queue=job.state.queue):
-                    retry_on = self._node.queues.settings(job.state.tenant, job.state.queue).retry_on
-                    encoded.append(encode(_render_callback(job, signing[job.state.tenant], retry_on, self._service.beat_ms_of(job))))
+                    settings = self._node.queues.settings(job.state.tenant, job.state.queue)
+                    keys, beat_ms = signing[job.state.tenant], self._service.beat_ms_of(job)
+                    encoded.append(encode(_render_callback(job, keys, settings, beat_ms, may_wait=self._may_wait(job))))
                     handed_out.append(job)
                     continue
                 self._service.abandon(job.state.job_id, job.state.attempt, job.state.fencing)
         return Response(200, b'{"jobs":[%b]}' % b",".join(encoded), claimed_jobs=handed_out or None)
+
+    def _may_wait(self, job: ClaimedJob) -> bool:
+        """Return whether a short delay after the claim is harmless: the job is flexible, and has no start deadline and no limit."""
+        state = job.state
+        if not state.lane or state.start_deadline_ms >= 0 or (queue := self._node.dispatcher.queues.get(state.tenant, state.queue)) is None:
+            return False
+        return queue.may_take() == UNLIMITED and not queue.settings.limits_keys
+
+    async def _forecast(self, _name: str, raw: bytes) -> Response:
+        node = self._node
+        crowds = await node.dispatcher.forecast.wait_newer(_decoded(raw, CallbackForecastRequest).after, _BATCHES_WAIT_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_KEYS_AHEAD_S):
+                await self._prepare_signing([call for crowd in crowds for call in crowd.calls])
+        forecasts = [
+            CallbackForecast(
+                number=crowd.number,
+                second=crowd.first_ms // 1_000,
+                due_in_s=(crowd.first_ms - node.clock.wall_ms()) / 1_000,
+                length_s=max(crowd.last_ms - crowd.first_ms, 0) / 1_000,
+                call_count=math.ceil(len(crowd.calls) / node.settings.executor.processes),
+                calls=crowd.calls,
+            )
+            for crowd in crowds
+        ]
+        return Response(200, encode(forecasts))
+
+    async def _prepare_signing(self, calls: list[ExpectedCall]) -> None:
+        """Create the first signing keys that these calls need, and fill the cache of their hosts' secrets."""
+        async for start in paced(range(0, len(calls), _KEYS_AT_ONCE)):
+            some = calls[start : start + _KEYS_AT_ONCE]
+            signing = await self._signing_keys({call.tenant for call in some})
+            for call in some:
+                for key in signing.get(call.tenant, ()):
+                    host_secret(key.key, origin_of(call.origin).host)
 
     async def _signing_keys(self, tenants: set[str]) -> dict[str, Sequence[SigningKey]]:
         """Return the keys with which these tenants' callbacks are signed. Omit any tenant whose keys are not available in time.
@@ -165,6 +210,8 @@ class ExecutorRequestHandler:
         beats = _decoded(raw, CallbackHeartbeatBatchRequest).heartbeats
         tokens = [_token(beat.token) for beat in beats]
         for beat, (job_id, _, fencing) in zip(beats, tokens, strict=True):
+            if isinstance(beat.progress, float):
+                self._service.on_sent(job_id, fencing, beat.progress)
             if beat.progress:
                 self._service.on_running(job_id, fencing)
             elif beat.progress is not None:
@@ -196,15 +243,20 @@ def _decoded(raw: bytes, kind: type[T]) -> T:
         raise InvalidRequest(str(error)) from None
 
 
-def _render_callback(job: ClaimedJob, signing: Sequence[SigningKey], queue_retry_on: Sequence[int], beat_ms: int) -> ClaimedCallbackInfo:
+def _render_callback(
+    job: ClaimedJob, signing: Sequence[SigningKey], settings: QueueSettings, beat_ms: int, *, may_wait: bool
+) -> ClaimedCallbackInfo:
     target = decode_target(job.spec.target)
-    if queue_retry_on:
-        target = msgspec.structs.replace(target, retry_on=[*target.retry_on, *queue_retry_on])
+    if settings.retry_on:
+        target = msgspec.structs.replace(target, retry_on=[*target.retry_on, *settings.retry_on])
     host = origin_of(target.url).host
     return ClaimedCallbackInfo(
         tenant=job.state.tenant,
         target=target,
         beat_ms=beat_ms,
+        may_wait=may_wait,
+        reports_send_time=job.state.attempt == 1,
+        count_every_response=settings.count_every_response,
         signing_secrets=[host_secret(key.key, host) for key in signing],
         **responses.claimed_fields(job),
     )
@@ -229,4 +281,5 @@ def _end(end: CallbackCompletion) -> CallbackResult:
         _ENDPOINTS[end.endpoint],
         said.type,
         said.message,
+        end.sent_at_s,
     )

@@ -34,12 +34,12 @@ class PlainRequests:
         assert session.connector is not None
         self._connector, self._timeout = session.connector, session.timeout
         self._header_bytes_max, self._decompress = header_bytes_max, decompress
-        self._origin_request = lru_cache(_ORIGINS_CACHED_MAX)(_origin_request)
+        self.origin_request = lru_cache(_ORIGINS_CACHED_MAX)(_origin_request)
 
     async def connect(self, origin: URL, tls: ssl.SSLContext | bool, limits: aiohttp.ClientTimeout | None = None) -> Connection:
         """Return an idle or new connection. The caller must pass it to `finish`."""
         try:
-            return await self._connector.connect(self._origin_request(origin, tls), [], limits or self._timeout)
+            return await self._connector.connect(self.origin_request(origin, tls), [], limits or self._timeout)
         except TimeoutError as error:
             raise aiohttp.ConnectionTimeoutError from error
 
@@ -80,6 +80,6 @@ class PlainRequests:
             connection.close()
 
 
-def _origin_request(origin: URL, tls: ssl.SSLContext | bool) -> aiohttp.ClientRequest:
+def _origin_request(origin: URL, tls: ssl.SSLContext | bool, proxy: URL | None = None) -> aiohttp.ClientRequest:
     """Return a request that is never sent. It tells the connector where to connect, and with which certificates."""
-    return aiohttp.ClientRequest("GET", origin, ssl=tls, loop=asyncio.get_running_loop())
+    return aiohttp.ClientRequest("GET", origin, ssl=tls, proxy=proxy, loop=asyncio.get_running_loop())

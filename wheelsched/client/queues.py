@@ -38,6 +38,8 @@ class QueueOptions(TypedDict, total=False):
         retry: The retry policy of new jobs, flow tasks and schedule templates that have none of their own. The default is none.
         retry_on: Additional 4xx statuses after which the queue's callbacks are retried, including those that are already waiting. The
             default is none.
+        count_every_response: Make every response to a callback use an attempt, even a 502 or 503 to a circuit breaker's probe.
+        connect_when_due: Connect to a callback's host only when the job is due, and never ahead of a crowded second.
     """
 
     max_concurrency: int | None
@@ -52,6 +54,8 @@ class QueueOptions(TypedDict, total=False):
     private: bool | None
     retry: RetryPolicy | Mapping[str, Any] | None
     retry_on: Sequence[int] | None
+    count_every_response: bool | None
+    connect_when_due: bool | None
     # END GENERATED
 
 

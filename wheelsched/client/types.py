@@ -241,6 +241,8 @@ class QueueSettings(_Record, frozen=True, kw_only=True):
     private: bool = False
     retry: Mapping[str, Any] | None = None
     retry_on: tuple[int, ...] = ()
+    count_every_response: bool = False
+    connect_when_due: bool = False
     # END GENERATED
 
 

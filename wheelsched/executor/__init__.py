@@ -10,6 +10,7 @@ Guarantees:
 - A secret is sent only to the host in whose directory it is stored, and only over TLS (`host_secrets.py`).
 - A slow receiver or DNS server cannot delay other tenants, which share only the event loop (`dns.py`).
 - A bad job or batch fails alone and never ends the process (`runtime/error_boundary.py`).
+- A connection may be opened before a job is due, but no request is sent early (`connect_ahead.py`).
 - The process exits within a second of its node.
 
 It is a separate process because 3,000 requests a second stretch an event loop iteration to 59 ms, which would delay all of the node's

@@ -7,21 +7,23 @@ such a limit off silently, so the connector checks all of them when it is made, 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import random
 import re
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from itertools import chain
 from typing import Any, Final
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
+from aiohttp.client_reqrep import ConnectionKey
 from aiohttp.helpers import set_exception
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.http_parser import RawResponseMessage
 
 from wheelsched.executor.blobs import BlobBody, finish_upload
+from wheelsched.executor.host_habits import HostHabits
 
 # The size limit for one response header. aiohttp's default of 8 KiB is smaller than some content security policies.
 HEADER_BYTES_MAX: Final = 32 * 1024
@@ -40,8 +42,10 @@ _HEAD_END: Final = re.compile(rb"^\r?\n", re.MULTILINE)
 REUSED_S = (30.0, 45.0)
 # Open connections are counted after this many new ones. The number must stay below the spare file descriptors.
 _COUNT_EVERY: Final = 50
+# How long an idle connection is kept, which is aiohttp's default.
+_IDLE_S: Final = 15.0
 
-_CONNECTOR_NAMES: Final = ("_factory", "_create_connection", "_get", "_acquired", "_conns")
+_CONNECTOR_NAMES: Final = ("_factory", "_create_connection", "_get", "_release", "_acquired", "_conns")
 _HANDLER_NAMES: Final = ("set_response_params", "should_close", "abort", "_buffer", "_payload", "_reading_paused")
 
 
@@ -57,6 +61,9 @@ class BoundedResponseHandler(ResponseHandler):
         self.has_received = False  # whether any byte has arrived since the current request got this connection
         self.parse_s = 0.0  # CPU time spent on parsing, until its reader resets this
         self.blob: BlobBody | None = None  # the current request's body, if that is a blob
+        self.keeps_alive: bool | None = None  # whether the latest response allowed another request
+        self.unused_since_s: float | None = None  # when it was opened ahead, until a request gets it or this side closes it
+        self.on_closed_unused: Callable[[float], None] | None = None  # told after how long the receiver closed it
         self._heads_bytes = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -67,6 +74,8 @@ class BoundedResponseHandler(ResponseHandler):
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """Wait until everything that arrived has been parsed. Otherwise aiohttp would take a complete response for a truncated one."""
+        if self.unused_since_s is not None and self.on_closed_unused is not None:
+            self.on_closed_unused(time.monotonic() - self.unused_since_s)
         if self._reading_paused and self.transport is not None:
             self._loop.call_later(_PARSED_CHECK_S, self.connection_lost, exc)
         else:
@@ -75,12 +84,14 @@ class BoundedResponseHandler(ResponseHandler):
     async def read(self) -> tuple[RawResponseMessage, aiohttp.StreamReader]:
         """Return the next response. A success waits for the upload, which aiohttp would cut short as soon as the response had ended."""
         head, body = await super().read()
+        self.keeps_alive = not head.should_close
         if self.transport is not None and 200 <= head.code < 300:
             await finish_upload(self.transport, self.blob)
         return head, body
 
     def close(self) -> None:
         """Close the connection, dropping any unsent data. Otherwise a receiver that reads nothing would keep it open for ever."""
+        self.unused_since_s = None
         if self.transport is not None and self.transport.get_write_buffer_size():
             self.abort()
         super().close()
@@ -134,6 +145,8 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
     """
 
     def __init__(self, open_max: int, on_connected: Callable[[BoundedResponseHandler], None], **options: Any) -> None:
+        if not options.get("force_close"):
+            options["keepalive_timeout"] = _IDLE_S
         super().__init__(**options)
         loop = asyncio.get_running_loop()
         missing = [name for name in _CONNECTOR_NAMES if name not in vars(self) and not hasattr(aiohttp.TCPConnector, name)]
@@ -148,6 +161,40 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         self._open_max = open_max
         self._on_connected = on_connected
         self._made = 0
+        self._opening_ahead = 0
+        self.habits = HostHabits()
+
+    def has_idle(self, key: ConnectionKey) -> bool:
+        return bool(self._conns.get(key))
+
+    def idle_count(self, key: ConnectionKey, at_s: float) -> int:
+        """Return how many idle connections with this key should still be usable at the monotonic time `at_s`."""
+        return sum([at_s < since_s + _IDLE_S and _is_usable(handler, at_s) for handler, since_s in self._conns.get(key, ())])
+
+    async def open_ahead(self, request: aiohttp.ClientRequest, limits: aiohttp.ClientTimeout) -> BoundedResponseHandler | None:
+        """Add a new TLS connection to the pool and return it. Return None if there is no room, or if it could block its host."""
+        key = request.connection_key
+        if len(self._acquired) + self._opening_ahead >= self._open_max:
+            return None
+        self._opening_ahead += 1
+        try:
+            handler = await self._create_connection(request, [], limits)
+        finally:
+            self._opening_ahead -= 1
+        assert isinstance(handler, BoundedResponseHandler)
+        if tls := handler.transport and handler.transport.get_extra_info("ssl_object"):
+            self.habits.on_handshake(key, has_alpn=tls.selected_alpn_protocol() is not None)
+        if not tls or not self.habits.may_stay_open(key):
+            handler.close()
+            return None
+        handler.unused_since_s, handler.on_closed_unused = time.monotonic(), partial(self.habits.on_closed_unused, key)
+        self._release(key, handler)
+        return handler
+
+    def _release(self, key: ConnectionKey, protocol: ResponseHandler, *, should_close: bool = False) -> None:
+        if key.is_ssl and isinstance(protocol, BoundedResponseHandler) and protocol.keeps_alive is not None:
+            self.habits.on_response(key, keeps_alive=protocol.keeps_alive)
+        super()._release(key, protocol, should_close=should_close)
 
     async def connect(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
         connection = await super().connect(*arguments, **options)
@@ -155,19 +202,28 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         assert isinstance(handler, BoundedResponseHandler)
         handler.has_received, handler.parse_s = False, 0.0
         self._on_connected(handler)
+        handler.unused_since_s = handler.keeps_alive = None
         return connection
 
     async def _create_connection(self, *arguments: Any) -> ResponseHandler:
-        """Open a connection, first closing all idle ones if too many are open.
+        """Open a connection, first closing those that have been idle longest if too many are open.
 
         Otherwise requests to thousands of hosts would use up the file descriptors.
         """
         self._made += 1
-        if self._made % _COUNT_EVERY == 0 and len(self._acquired) + sum(map(len, self._conns.values())) > self._open_max:
-            for protocol, _ in chain.from_iterable(self._conns.values()):
-                protocol.abort()
-            self._conns.clear()
+        if self._made % _COUNT_EVERY == 0:
+            self._close_idle(len(self._acquired) + self._opening_ahead + sum(map(len, self._conns.values())) - self._open_max)
         return await super()._create_connection(*arguments)
+
+    def _close_idle(self, count: int) -> None:
+        idle = ((since_s, key) for key, line in self._conns.items() for _, since_s in line)
+        for _, key in heapq.nsmallest(count, idle, key=lambda item: item[0]):
+            handler, _ = self._conns[key].popleft()
+            assert isinstance(handler, BoundedResponseHandler)
+            handler.unused_since_s = None
+            handler.abort()
+            if not self._conns[key]:
+                del self._conns[key]
 
     async def _get(self, *arguments: Any) -> aiohttp.connector.Connection | None:
         """Return a usable pooled connection, skipping any that is too old or has received unsolicited data.
@@ -175,8 +231,16 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         aiohttp would treat that data as the response to the next request, so a rejected job could be reported as succeeded.
         """
         while (connection := await super()._get(*arguments)) is not None:
-            handler = connection.protocol
-            if isinstance(handler, BoundedResponseHandler) and not handler.should_close and time.monotonic() < handler.reused_until_s:
+            if _is_usable(connection.protocol, time.monotonic()):
                 break
             connection.close()
         return connection
+
+
+def _is_usable(handler: ResponseHandler | None, at_s: float) -> bool:
+    return (
+        isinstance(handler, BoundedResponseHandler)
+        and handler.is_connected()
+        and not handler.should_close
+        and at_s < handler.reused_until_s
+    )

@@ -12,7 +12,7 @@ from wheelsched.client.async_transport import PooledTransport
 from wheelsched.client.calls import decoded
 from wheelsched.client.transport import Repeat
 from wheelsched.core.errors import WheelschedError
-from wheelsched.core.schemas.executor import CallbackClaimRequest, ClaimedCallback
+from wheelsched.core.schemas.executor import CallbackClaimRequest, CallbackForecast, CallbackForecastRequest, ClaimedCallback
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 
 # How long a claim long-polls. On shutdown the executor lets it finish, because cancelling it could strand jobs that were just claimed.
@@ -44,6 +44,12 @@ async def claim_callbacks(client: AsyncClient, *, worker: str, jobs_max: int) ->
         return tuple(map(_decode_one, decoded(answer, _ClaimedRaw).jobs))
 
 
+async def wait_forecasts(client: AsyncClient, after: int) -> list[CallbackForecast]:
+    """Return the forecasts whose numbers are above `after`. Return an empty list if the node makes none within a second."""
+    answer = await client.request("POST", "/v1/batches:forecast", msgspec.json.encode(CallbackForecastRequest(after)), repeat=Repeat.NEVER)
+    return msgspec.json.decode(answer, type=list[CallbackForecast])
+
+
 def _decode_one(raw: msgspec.Raw) -> ClaimedCallback | UndecodableCallbackJob:
     with LogAndSuppressErrors("callback decoding"):
         return decoded(raw, ClaimedCallback)
@@ -55,7 +61,7 @@ class ParentNodeHttpTransport(PooledTransport):
 
     def __init__(self, path: str) -> None:
         # Retry only briefly: the node is on this machine, so it either responds or has exited.
-        super().__init__(["http://this-node"], timeout_s=10.0, retries=2, backoff=Backoff(initial_s=0.05, cap_s=0.5), connections_max=16)
+        super().__init__(["http://this-node"], timeout_s=10.0, retries=2, backoff=Backoff(initial_s=0.05, cap_s=0.5), connections_max=32)
         self._path = path
 
     def _connector(self) -> aiohttp.BaseConnector:

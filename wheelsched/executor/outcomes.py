@@ -29,6 +29,8 @@ _BUSY: Final = frozenset({408, 425, 429})
 _WITH_RETRY_AFTER: Final = (429, 503)
 # A proxy returns these if it has no server to forward the request to.
 _UNAVAILABLE: Final = (502, 503)
+# A proxy also returns 502 if the handler crashes. One that takes longer than this is taken to mean that the handler ran.
+QUICK_502_S: Final = 1.0
 # These say nothing about the receiver, so its breaker does not count them.
 _NOT_THE_RECEIVER: Final = ("address-refused", "secret-missing", "blob-unavailable", "internal", "aborted")
 
@@ -78,6 +80,7 @@ class CallbackOutcomeReport(Completion, frozen=True):
     http_status: int | None = None
     endpoint: Endpoint | None = None
     has_timed_out: bool = False
+    sent_at_s: float | None = None
 
     def body(self) -> dict[str, Any]:
         """Return the report's fields as a dict of plain values, to be encoded as JSON for the node.
@@ -92,7 +95,14 @@ class CallbackOutcomeReport(Completion, frozen=True):
 
 
 def end_of(
-    token: str, response: CallbackHttpResponse | CallbackTransportFailure, *, retry_on: Collection[int], now_s: float, jitter: float
+    token: str,
+    response: CallbackHttpResponse | CallbackTransportFailure,
+    *,
+    retry_on: Collection[int],
+    now_s: float,
+    jitter: float,
+    took_s: float = 0.0,
+    count_every_response: bool = False,
 ) -> CallbackOutcomeReport:
     """Decide from the HTTP response, or the lack of one, whether a callback succeeded, may be retried or failed for good.
 
@@ -100,6 +110,7 @@ def end_of(
     `retry_on` lists additional 4xx statuses to retry.
     `now_s` is the Unix time, needed if Retry-After holds a date.
     `jitter` is a random number from 0 to 1, which lengthens a Retry-After delay by up to 10%.
+    `took_s` is the time from sending the request to the response, and `count_every_response` is the queue's setting.
     """
     if isinstance(response, CallbackTransportFailure):
         return _no_response_report(token, response)
@@ -119,15 +130,23 @@ def end_of(
         # Never retry earlier than requested. Jitter keeps jobs that were throttled together from returning together.
         retry_after_s = None if asked_s is None else min(asked_s * (1 + jitter / 10), BACKOFF_S_MAX)
         return CallbackOutcomeReport(
-            token, "retryable_failure", error=error, retry_after_s=retry_after_s, http_status=status, endpoint=_kind_of_failure(response)
+            token,
+            "retryable_failure",
+            error=error,
+            retry_after_s=retry_after_s,
+            http_status=status,
+            endpoint=_kind_of_failure(response, took_s, count_every_response),
         )
     outcome: Final = "retryable_failure" if status in retry_on or response.is_retryable else "fatal_failure"
     return CallbackOutcomeReport(token, outcome, error=error, http_status=status, endpoint="alive")
 
 
-def _kind_of_failure(response: CallbackHttpResponse) -> Endpoint:
+def _kind_of_failure(response: CallbackHttpResponse, took_s: float, count_every_response: bool) -> Endpoint:
+    """Classify a response that is retried. Only "unavailable" spares a probe its attempt."""
+    if response.status == 502 and took_s > QUICK_502_S and not response.retry_after:
+        return "failure"
     if response.status in _UNAVAILABLE:
-        return "busy" if response.retry_after else "unavailable"
+        return "busy" if response.retry_after or count_every_response else "unavailable"
     return "busy" if response.status in _BUSY else "failure"
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from random import Random
 from typing import Final
 
@@ -20,6 +21,7 @@ from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMessage
+from wheelsched.executor.connect_ahead import ConnectAhead
 from wheelsched.executor.held_reports import HeldReports
 from wheelsched.executor.node_client import UndecodableCallbackJob, claim_callbacks
 from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, CallbackTransportFailure, end_of
@@ -45,6 +47,12 @@ _EMPTY_POLL_S_MIN: Final = 0.1
 # worker's usual 100 would cap the rate. With many more, requests would queue in this loop while holding concurrency slots, which tenants
 # share evenly and not by weight. The second claim keeps a job from waiting for the round trip of one that became due just before it.
 _CLAIMED_MAX: Final = (250, 10)
+# The most extra claims that wait for a crowd, so that the entries that fire it can claim all of it. Several claims are better than a
+# larger one, because this process sends the first jobs while the node is encoding the next.
+_CROWD_CLAIMS_MAX: Final = 8
+# A batch of reports costs a log entry in every group, whatever its size. So while `_BUSY_CALLS` are in flight, the successes of
+# flexible calls are gathered for `_GATHER_MS`.
+_REPORTS_MAX, _BUSY_CALLS, _GATHER_MS = 500, 400, 100
 _REPORTED_S: Final = 5.0
 # The jobs of one claim have few different expiry times.
 _parse_expiry: Final = lru_cache(64)(parse_instant)
@@ -63,8 +71,16 @@ class _InFlightCallback:
 
     @property
     def is_connected(self) -> bool | None:
-        """Whether the request has a connection, or None if it has finished or is still being signed."""
-        return None if self.task is None or self.progress.is_signing_blob else self.progress.is_connected
+        """Whether the request has a connection, or None if it has finished or has not asked for one yet."""
+        progress = self.progress
+        return None if self.task is None or progress.is_signing_blob or progress.is_waiting_to_share else progress.is_connected
+
+    @property
+    def sent_at_s(self) -> float | None:
+        """The Unix time at which the request was sent, if it has been and the node wants to know."""
+        if not (self.job.reports_send_time and self.progress.is_connected):
+            return None
+        return time.time() - (time.monotonic() - self.progress.connected_at_s)
 
 
 class Executor:
@@ -78,7 +94,7 @@ class Executor:
         self._client = client
         self._caller = caller
         self._worker = f"executor.{settings.node}"
-        self._reporter = Reporter(self._send_reports, self)
+        self._reporter = Reporter(self._send_reports, self, batch_max=_REPORTS_MAX)
         self._held_reports = HeldReports(self._reporter.submit, lambda: time.time_ns() // 1_000_000)
         self._backoff = Backoff(initial_s=0.05, cap_s=1.0)
         self._rng = Random()
@@ -88,6 +104,7 @@ class Executor:
         self._changed = asyncio.Event()
         self._stopping = asyncio.Event()
         self._drained_at_s = 0.0
+        self._claims: set[asyncio.Task[None]] = set()
 
     def stop(self) -> None:
         """Stop claiming. Requests in flight get `drain_s` to finish. The rest are aborted, and use up an attempt if they were sent."""
@@ -100,16 +117,31 @@ class Executor:
         async with self._caller, self._client, asyncio.TaskGroup() as work:
             beside = [work.create_task(self._reporter.run(), name="reports"), work.create_task(self._keep_leases(), name="leases")]
             beside.append(work.create_task(send_batches(self._client, self._caller), name="batches"))
-            await asyncio.wait([work.create_task(self._claim(work, most), name="claims") for most in _CLAIMED_MAX])
+            ahead = work.create_task(ConnectAhead(self._caller, partial(self._on_crowd, work)).run(self._client), name="forecasts")
+            for jobs_max in _CLAIMED_MAX:
+                self._start_claiming(work, jobs_max, math.inf)
+            await self._stopping.wait()
+            ahead.cancel()
+            await asyncio.gather(*self._claims)
             await self._drain()
             for task in beside:
                 task.cancel()
 
     # Claims and calls
 
-    async def _claim(self, work: asyncio.TaskGroup, jobs_max: int) -> None:
+    def _on_crowd(self, work: asyncio.TaskGroup, call_count: int, until_s: float) -> None:
+        room = _CROWD_CLAIMS_MAX + len(_CLAIMED_MAX) - len(self._claims)
+        for _ in range(min(math.ceil(call_count / _CLAIMED_MAX[0]), room)):
+            self._start_claiming(work, _CLAIMED_MAX[0], until_s)
+
+    def _start_claiming(self, work: asyncio.TaskGroup, jobs_max: int, until_s: float) -> None:
+        self._claims.add(task := work.create_task(self._claim(work, jobs_max, until_s), name="claims"))
+        task.add_done_callback(self._claims.discard)
+        task.add_done_callback(lambda _: self._changed.set())  # another claim may be waiting for its capacity
+
+    async def _claim(self, work: asyncio.TaskGroup, jobs_max: int, until_s: float) -> None:
         failures = 0
-        while not self._stopping.is_set():
+        while not self._stopping.is_set() and time.monotonic() < until_s:
             capacity = min(self._settings.max_concurrency - len(self._calls) - self._asked_count, jobs_max)
             if capacity <= 0:
                 await self._wait_change()
@@ -161,10 +193,20 @@ class Executor:
         job, end = call.job, None
         with LogAndSuppressErrors("callback", job_id=job.job_id), tracing.processing(job) if tracing.is_on() else nullcontext():
             response = await self._caller.call(job, call.progress)
-            end = end_of(job.lease_token, response, retry_on=job.target.retry_on, now_s=time.time(), jitter=self._rng.random())
+            end = end_of(
+                job.lease_token,
+                response,
+                retry_on=job.target.retry_on,
+                now_s=time.time(),
+                jitter=self._rng.random(),
+                took_s=time.monotonic() - call.progress.connected_at_s,
+                count_every_response=job.count_every_response,
+            )
+            end = replace(end, sent_at_s=call.sent_at_s)
             tracing.processed("timed_out" if end.has_timed_out else end.outcome, end.error)
         call.task = None
-        self._held_reports.add(end or _internal_failure(job.lease_token), job.beat_ms)
+        period_ms = _GATHER_MS if job.may_wait and len(self._calls) >= _BUSY_CALLS else job.beat_ms
+        self._held_reports.add(end or _internal_failure(job.lease_token), period_ms)
 
     def _abort(self, call: _InFlightCallback, reason: str, *, is_cancelled: bool = False) -> None:
         """Close a call's connection, and report that its attempt has ended."""
@@ -190,7 +232,7 @@ class Executor:
                     await self._beat(due, now_s)
 
     async def _beat(self, calls: list[_InFlightCallback], now_s: float) -> None:
-        beats = [Heartbeat(call.job.lease_token, progress=call.is_connected) for call in calls]
+        beats = [Heartbeat(call.job.lease_token, progress=call.is_connected and (call.sent_at_s or True)) for call in calls]
         for call, renewal in zip(calls, map(judge_renewal, await self._client.heartbeat_many(beats)), strict=True):
             if renewal.state is LeaseState.LOST:
                 # The node has ended this attempt and reused its slot, so nobody needs the response.

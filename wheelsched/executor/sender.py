@@ -18,6 +18,7 @@ from typing import Any, Final, Self
 import aiohttp
 import structlog
 from aiohttp.abc import AbstractResolver, ResolveResult
+from aiohttp.client_reqrep import ConnectionKey
 from aiohttp.http_exceptions import HttpProcessingError
 from msgspec.structs import replace
 from multidict import CIMultiDict, CIMultiDictProxy
@@ -27,12 +28,13 @@ from wheelsched import tracing
 from wheelsched.client.plain_requests import PLAIN_BODY_BYTES_MAX, PlainRequests
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingWebhookRequest, origin_of
-from wheelsched.core.schemas.executor import ClaimedCallback
+from wheelsched.core.schemas.executor import ClaimedCallback, ExpectedCall
 from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.core.tracebacks import without_frames
 from wheelsched.executor.address_policy import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobUnavailable, ExecutorBlobReader
 from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, BoundedResponseHandler, ConnectionLimitingHttpConnector
+from wheelsched.executor.connection_sharing import ConnectionSharing
 from wheelsched.executor.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostCredentials, CallbackHostSecretCache, CallbackSecretError, system_tls
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, KEPT_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, Trouble
@@ -68,6 +70,8 @@ class HttpRequestProgress:
     tenant: str
     is_connection_new: bool = False
     is_signing_blob: bool = False
+    is_waiting_to_share: bool = False
+    was_opened_ahead: bool = False  # whether it is the first request on a connection that was opened ahead
     refused: str = ""
     is_dialled: bool = False
     handler: BoundedResponseHandler | None = None
@@ -87,6 +91,13 @@ class HttpRequestProgress:
             return False
         return time.monotonic() - self.connected_at_s <= RESENT_WITHIN_S
 
+    @property
+    def met_idle_timeout(self) -> bool:
+        """Whether the response is the 408 with which a server closes a silent connection, which crossed the first request on it."""
+        if self.status != 408 or not self.was_opened_ahead or self.handler is None or self.handler.keeps_alive:
+            return False
+        return time.monotonic() - self.connected_at_s <= RESENT_WITHIN_S
+
 
 # The progress of the current task's request. aiohttp asks for DNS lookups and sockets without saying which request needs them.
 _PROGRESS: ContextVar[HttpRequestProgress] = ContextVar("progress")
@@ -95,6 +106,7 @@ _PROGRESS: ContextVar[HttpRequestProgress] = ContextVar("progress")
 def _on_connected(handler: BoundedResponseHandler) -> None:
     progress = _PROGRESS.get()
     progress.handler, progress.connected_at_s = handler, time.monotonic()
+    progress.was_opened_ahead = handler.unused_since_s is not None
     handler.blob = progress.blob
 
 
@@ -130,9 +142,12 @@ class CallbackSender:
         self._connections_max = connections_max
         self._wall_s = wall_s
         self._parse_resumes_at_s: dict[str, float] = {}  # by tenant
+        self._sharing = ConnectionSharing()
 
     async def __aenter__(self) -> Self:
         self._kept = self._session()
+        assert isinstance(self._kept.connector, ConnectionLimitingHttpConnector)
+        self.pool = self._kept.connector
         self._plain = PlainRequests(self._kept, header_bytes_max=HEADER_BYTES_MAX, decompress=False)
         # Used to retry after a keep-alive connection turns out to be closed, because the next pooled one may be just as stale.
         self._fresh = self._session(force_close=True)
@@ -183,6 +198,44 @@ class CallbackSender:
                 made.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         return made
 
+    def key_ahead(self, call: ExpectedCall) -> ConnectionKey | None:
+        """Return the pool's key for the connection that a call will need, or None if none may be opened ahead."""
+        request = self._reusable(call.tenant, call.origin) if call.may_connect else None
+        return None if request is None else request.connection_key
+
+    def _reusable(self, tenant: str, url: str) -> aiohttp.ClientRequest | None:
+        """Return a request that describes a call's connection, if that uses TLS and is worth keeping open."""
+        place = _destination_of(url)
+        if place.url.scheme != "https" or (place.address and not self._may_be_called(place.address)):
+            return None
+        if (host := self._hosts.get(tenant, place.host)).fault:
+            return None
+        request = self._plain.origin_request(place.origin, host.tls or True, *([URL(self._proxy)] if self._proxy else []))
+        return request if self.pool.habits.may_stay_open(request.connection_key) else None
+
+    async def connect_ahead(self, call: ExpectedCall, timeout_s: float) -> BoundedResponseHandler | None:
+        """Open a connection under the same rules as the call itself, or only resolve its host if `key_ahead` forbids that.
+
+        Return the connection, which is in the pool, or None. Errors are left for the call to find and report.
+        """
+        _PROGRESS.set(HttpRequestProgress(call.tenant))
+        try:
+            async with asyncio.timeout(timeout_s):
+                if call.may_connect and (request := self._reusable(call.tenant, call.origin)) is not None:
+                    return await self.pool.open_ahead(request, self._kept.timeout)
+                if self._proxy is None and not (place := _destination_of(call.origin)).address:
+                    await self._names.addresses(call.tenant, place.host)
+        except Exception as error:
+            without_frames(error)
+        return None
+
+    async def _wait_to_share(self, job: ClaimedCallback, host: tuple[str, URL], progress: HttpRequestProgress) -> None:
+        request = self._reusable(job.tenant, job.target.url)
+        if request is not None and not self.pool.has_idle(request.connection_key):
+            progress.is_waiting_to_share = True
+            await self._sharing.wait(host)
+            progress.is_waiting_to_share = False
+
     async def call(
         self, job: OutgoingWebhookRequest, progress: HttpRequestProgress | None = None
     ) -> CallbackHttpResponse | CallbackTransportFailure:
@@ -192,8 +245,15 @@ class CallbackSender:
         progress = progress or HttpRequestProgress(job.tenant)
         _PROGRESS.set(progress)
         try:
-            async with asyncio.timeout(job.timeout_s):
-                return await self._call(job, progress)
+            host = job.tenant, _destination_of(job.target.url).origin
+            if isinstance(job, ClaimedCallback) and job.may_wait and self._sharing.is_worth_waiting(host):
+                await self._wait_to_share(job, host, progress)  # the receiver still gets the whole of `timeout_s`
+            self._sharing.begin(host)
+            try:
+                async with asyncio.timeout(job.timeout_s):
+                    return await self._call(job, progress)
+            finally:
+                self._sharing.end(host)
         except CallbackSecretError as error:
             return CallbackTransportFailure("secret-missing", str(error))
         except Exception as error:
@@ -229,10 +289,13 @@ class CallbackSender:
                 response = await self._exchange_plain(place, request, progress)
             else:
                 response = await _exchange(self._kept, request, progress, self._pause_parsing)
-        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError):
-            # This is the only case in which one attempt sends two requests. After any other disconnect the handler may have run.
-            if not progress.met_idle_close:
+            was_closed_as_idle = progress.met_idle_timeout
+        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, aiohttp.ClientPayloadError):
+            if not (was_closed_as_idle := progress.met_idle_close or progress.met_idle_timeout):
                 raise
+        if was_closed_as_idle:
+            # This is the only case in which one attempt sends two requests. After any other disconnect the handler may have run.
+            progress.status = None
             response = await _exchange(self._fresh, request, progress, self._pause_parsing)
         if isinstance(response, CallbackHttpResponse) and response.status >= 400:
             return self._explain(response, job, host, body)

@@ -35,7 +35,8 @@ class ReportOwner(Protocol):
 class _ReportQueue:
     """Reports that are waiting to be sent. `room` limits how many of their batches are in flight."""
 
-    def __init__(self, batches_max: int) -> None:
+    def __init__(self, batches_max: int, batch_max: int) -> None:
+        self._batch_max = batch_max
         self._reports: deque[OutcomeReport] = deque()
         self._filled = asyncio.Event()
         self.room = asyncio.Semaphore(batches_max)
@@ -57,7 +58,7 @@ class _ReportQueue:
         return self.take_batch()
 
     def take_batch(self) -> list[OutcomeReport]:
-        batch = take_batch(self._reports, BATCH_MAX)
+        batch = take_batch(self._reports, self._batch_max)
         if not self._reports:
             self._filled.clear()
         return batch
@@ -66,14 +67,14 @@ class _ReportQueue:
 class Reporter:
     """Accepts outcomes without waiting. `pending` counts those that have no final response yet, so that a worker can limit its claims."""
 
-    def __init__(self, send: Send, owner: ReportOwner, *, backoff: Backoff | None = None) -> None:
+    def __init__(self, send: Send, owner: ReportOwner, *, backoff: Backoff | None = None, batch_max: int = BATCH_MAX) -> None:
         self._send_batch = send
         self._owner = owner
         self._backoff = backoff or Backoff(initial_s=0.05, cap_s=2.0)
         self._rng = Random()
-        self._new = _ReportQueue(BATCHES_IN_FLIGHT_MAX)
+        self._new = _ReportQueue(BATCHES_IN_FLIGHT_MAX, batch_max)
         # Retries have their own queue, because those for a group that has lost its majority are slow and keep coming back.
-        self._retries = _ReportQueue(1)
+        self._retries = _ReportQueue(1, batch_max)
         self._settled = asyncio.Event()
         self._settled.set()
         self.pending = 0

@@ -243,6 +243,8 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     rate_per_key_per_s: float = -1.0  # since format 3
     paused_until_ms: int = 0  # when the pause ends by itself; 0 for never (format 3)
     retry_on: tuple[int, ...] = ()  # 4xx statuses after which callbacks are retried (format 4)
+    count_every_response: bool = False  # since format 5
+    connect_when_due: bool = False  # since format 5
 
     @property
     def key_interval_ms(self) -> int:

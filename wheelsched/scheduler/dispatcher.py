@@ -65,6 +65,7 @@ from wheelsched.scheduler.callbacks.callback_queue import CallbackJobDispatcher
 from wheelsched.scheduler.claims import claim_on_fire
 from wheelsched.scheduler.claims.broker import ClaimBroker
 from wheelsched.scheduler.claims.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
+from wheelsched.scheduler.crowd_forecast import CrowdForecast
 from wheelsched.scheduler.firing.fire_loop import FireLoop
 from wheelsched.scheduler.firing.timer_loader import TimerLoader
 from wheelsched.scheduler.job_changes import Ready
@@ -89,7 +90,7 @@ from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalcu
 from wheelsched.scheduler.schedules.occurrences import OccurrenceLoop
 from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.timers.beat import NodeBeat
-from wheelsched.scheduler.timers.wheels import DueTimers, OverflowTimerRecord, Timers, pack
+from wheelsched.scheduler.timers.wheels import OverflowTimerRecord, Timers, pack
 from wheelsched.scheduler.upkeep.child_cancellation import ChildCancellationLoop
 from wheelsched.scheduler.upkeep.consistency_check import MemoryConsistencyCheck
 from wheelsched.scheduler.upkeep.ready_queue_refill import ReadyQueueRefiller, unpark_keys
@@ -182,9 +183,9 @@ class Dispatcher:
         self._large_keys = JobKeyBacklogParker(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
         self.tasks = TaskStatistics()
         metrics.sources.append(partial(task_samples, self.tasks, clock))
-        recorder = JobMetrics(metrics, self.queues, self.tasks, self.leases, self._has_dead_step)
+        recorder = JobMetrics(metrics, clock, self.queues, self.tasks, self.leases, self._has_dead_step)
         self.callbacks = CallbackJobDispatcher(
-            lambda: self.claims, self.budget, self.beat, self._has_fired, callback_slots, weight_of, is_contended
+            lambda: self.claims, self.budget, self.beat, self._has_fired, callback_slots, weight_of, is_contended, recorder.on_sent
         )
         self.claims: ClaimBroker = ClaimBroker(store, replicas, group_count, self.caps, self.budget, self.callbacks, recorder.on_started)
         self.loader = TimerLoader(
@@ -224,7 +225,7 @@ class Dispatcher:
             replicas,
             hold=hold,
             wakeup=fire_wakeup,
-            on_swept=self._on_swept,
+            on_swept=claim_on_fire.ClaimOnFire(self.claims, replicas.job_cache, self.queues, self.caps, self.callbacks).on_swept,
             on_ready=self._on_fired,
             on_step_back=self._reload,
             on_named=self._hold_again,
@@ -276,6 +277,7 @@ class Dispatcher:
             group_count=group_count,
         )
         self.claim_on_create = ClaimOnCreate(replicas, self.claims, self.queues, self.loader, recorder.on_started)
+        self.forecast = CrowdForecast(store, replicas.job_cache, clock, self.timers, self.queues, self.callbacks.targets, led=self.led)
         self._refiller = ReadyQueueRefiller(self.queues, self.loader, self._large_keys, self.claims, self._suspended)
 
     # Start-up and changes of leadership.
@@ -402,6 +404,8 @@ class Dispatcher:
             tasks.create_task(self.purger.run(), name="purging")
             tasks.create_task(self._child_cancellations.run(), name="cancelling children")
             tasks.create_task(self.callbacks.run(), name="callbacks")
+            if not isinstance(self._clock, VirtualClock):
+                tasks.create_task(self.forecast.run(), name="forecast")
 
     @property
     def is_loaded(self) -> bool:
@@ -511,11 +515,11 @@ class Dispatcher:
 
         Jobs whose serial numbers are in `claimed` are only counted, because the log entry that queued them has claimed them too.
         """
-        may_be_claimed = is_fired and claim_on_fire.may_have_copies(records)
         for key, batch in split_by_queue(records):
             queue = self.queues.by_number(key >> 2 & QUEUE_NUMBER_MAX)
             if queue is None:
                 continue
+            may_be_claimed = is_fired and claim_on_fire.may_have_copies(lane, records, batch)
             waiting = claim_on_fire.still_waiting(batch, self._replicas.job_cache) if may_be_claimed else batch
             if claimed:
                 waiting = without_serials(waiting, claimed)
@@ -528,14 +532,6 @@ class Dispatcher:
                 self._metrics.jobs_fired += len(batch) // TIMER_BYTES
         if self._large_keys.changed:
             unpark_keys(self._large_keys, self.claims)
-
-    def _on_swept(self, swept: Sequence[DueTimers]) -> None:
-        """Let waiting workers claim due jobs in the same log entry that fires them (see `claim_on_fire.py`)."""
-        if self.claims.is_open and (self.claims.waiter_count or self.callbacks.any_seen.is_set()):
-            if self.budget.fire_delay_ms != 0:
-                swept = [due for due in swept if due.lane == TimingLane.PRECISE]
-            for queue in claim_on_fire.enqueue_copies(swept, self._replicas.job_cache, self.queues, self.callbacks.wants):
-                self.claims.serve(queue)
 
     def _has_fired(self, state: JobState) -> bool:
         return status_of(state, self._replicas.watermark_ms(group_of(state.job_id, self._group_count))) is _QUEUED

@@ -333,6 +333,34 @@ async def test_a_queue_s_retry_on_needs_format_4() -> None:
             await node.client.queues.set("q", retry_on=[404])
 
 
+@pytest.mark.parametrize("name", ["count_every_response", "connect_when_due"])
+async def test_a_queue_s_callback_switches_need_format_5(name: str) -> None:
+    async with open_test_node(settings={"cluster": {"format_max": 4}}) as node:
+        await node.client.queues.set("q", **{name: False})
+        with pytest.raises(Unavailable, match=f"{name} needs data format 5"):
+            await node.client.queues.set("q", **{name: True})
+
+
+@pytest.mark.parametrize(
+    ("fields", "settings", "may_wait"),
+    [
+        ({}, {}, True),
+        ({"timing": {"class": "precise"}}, {}, False),
+        ({"start_deadline_s": 60}, {}, False),
+        ({}, {"rate_per_s": 5}, False),
+        ({}, {"max_concurrency": 5}, False),
+        ({}, {"rate_per_key_per_s": 5}, False),
+    ],
+)
+async def test_only_a_flexible_call_without_a_deadline_or_limit_may_wait(fields: Any, settings: Any, may_wait: bool) -> None:
+    async with serving() as api, executor(api) as socket:
+        await api.call("PUT", "/v1/queues/hooks", settings)
+        await create(api, **{"timing": {"class": "flexible", "window_s": 1}} | fields)
+        await api.node.direct.advance(s=1)
+        (job,) = await socket.claim(wait_s=5)
+        assert job.get("may_wait", False) is may_wait
+
+
 async def test_a_private_queue_hides_header_values_and_the_query(tmp_path: Path) -> None:
     target = {"type": "http", "url": "http://a.example/in?key=confidential", "headers": {"A": "confidential", "B": {"secret": "name"}}}
     job = {"queue": "hooks", "target": target}

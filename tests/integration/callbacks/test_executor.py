@@ -375,3 +375,18 @@ async def test_where_nothing_but_the_data_directory_can_be_written_there_is_an_e
     assert begun.is_set()
     node.stop()
     await running
+
+
+@pytest.mark.slow
+async def test_a_report_says_when_the_request_was_sent(tmp_path: Path) -> None:
+    times_s = [time.time()]
+
+    async def respond_later(writer: asyncio.StreamWriter) -> None:
+        await asyncio.sleep(0.1)
+        times_s.append(time.time())
+        writer.write(OK)
+
+    async with FakeNode(tmp_path) as node, Receiver([respond_later]) as receiver, executing(node):
+        await node.give(job := a_callback(receiver.url, reports_send_time=True))
+        await node.until(lambda: bool(node.ends))
+    assert times_s[0] < node.ends[job.lease_token]["sent_at_s"] < times_s[1]

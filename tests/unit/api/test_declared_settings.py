@@ -16,6 +16,7 @@ SETTINGS = [
     for setting in codec.settings
 ]
 MODELS = {"weights": {"critical": 3, "default": 2, "bulk": 1}, "retry": {"max_attempts": 2, "initial_backoff_s": 0}, "retry_on": [404, 409]}
+OMITTED_IF_UNSET = {"retry", "retry_on", "count_every_response", "connect_when_due"}
 
 
 def shown(codec, body, format_version=NEWEST_FORMAT):
@@ -38,14 +39,14 @@ def test_a_value_comes_back_unchanged_and_changes_no_other_setting(codec, settin
 @pytest.mark.parametrize(("codec", "setting"), [each for each in SETTINGS if not each.values[1].is_struct])
 def test_the_declared_default_is_the_rows_default_and_counts_as_unused(codec, setting):
     default = False if setting.kind is bool else setting.default
-    assert shown(codec, {})[setting.name] == default
+    assert (dict.fromkeys(OMITTED_IF_UNSET, False) | shown(codec, {}))[setting.name] == default
     assert not setting.is_used(msgspec.convert({setting.name: default}, codec.request))
 
 
 @pytest.mark.parametrize("format_version", range(1, NEWEST_FORMAT + 1))
 def test_a_queues_settings_omit_what_its_format_cannot_store(format_version):
     known = {setting.name for setting in QUEUE_SETTINGS.settings if setting.since <= format_version}
-    assert set(shown(QUEUE_SETTINGS, {}, format_version)) == known - {"retry", "retry_on"}  # these are omitted while they are unset
+    assert set(shown(QUEUE_SETTINGS, {}, format_version)) == known - OMITTED_IF_UNSET
 
 
 def test_durations_are_stored_in_milliseconds_and_null_as_minus_one():

@@ -267,3 +267,14 @@ def test_a_secret_has_the_same_value_however_an_editor_saved_it(tmp_path: Path, 
     assert CallbackHostSecretCache(str(tmp_path)).get("tenant", "a.example").values == values
     content = (folder / "short").read_bytes()
     assert tokens_of(content) == (secret_of(content).decode(),) == (values["short"],)
+
+
+@pytest.mark.parametrize("count_every_response", [False, True])
+@pytest.mark.parametrize(
+    ("status", "took_s", "is_exempt"), [(502, 1, True), (502, 1.01, False), (503, 0, True), (503, 9, True), (500, 0, False)]
+)
+def test_which_responses_spare_a_probe_its_attempt(status: int, took_s: float, is_exempt: bool, count_every_response: bool) -> None:
+    end = end_of(
+        "t", CallbackHttpResponse(status), retry_on=(), now_s=0, jitter=0, took_s=took_s, count_every_response=count_every_response
+    )
+    assert (end.endpoint == "unavailable") is (is_exempt and not count_every_response)

@@ -25,7 +25,7 @@ from tests.harness.certificates import need_openssl
 from tests.harness.process import size
 from tests.support.garbage import leaving_no_garbage
 from tests.support.receivers import OK, SECRET, Receiver, a_callback, answer, secret
-from wheelsched.core.schemas.executor import ClaimedCallback
+from wheelsched.core.schemas.executor import ClaimedCallback, ExpectedCall
 from wheelsched.executor import connection_limits, dns
 from wheelsched.executor import sender as caller_module
 from wheelsched.executor.address_policy import networks
@@ -836,7 +836,8 @@ async def test_who_speaks_no_tls_is_said_to(caller: CallbackSender) -> None:
     assert isinstance(came, CallbackTransportFailure) and came.trouble == "tls" and "not permitted" not in came.message
 
 
-async def test_through_a_proxy_tls_is_spoken_with_the_receiver(tmp_path: Path, folder: Path, certificates: Path) -> None:
+@pytest.mark.parametrize("is_ahead", [False, True])
+async def test_through_a_proxy_tls_is_spoken_with_the_receiver(is_ahead: bool, tmp_path: Path, folder: Path, certificates: Path) -> None:
     """CONNECT: the proxy sees a name and a port, and passes bytes on."""
     asked = []
 
@@ -855,6 +856,9 @@ async def test_through_a_proxy_tls_is_spoken_with_the_receiver(tmp_path: Path, f
     async with Receiver(tls=tls_of(certificates, "shop")) as receiver, await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
         address = f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
         async with a_caller((), hosts=CallbackHostSecretCache(str(tmp_path)), proxy=address) as caller:
+            if is_ahead:
+                receiver.tls.set_alpn_protocols(["http/1.1"])
+                assert await caller.connect_ahead(ExpectedCall("default", "https://shop.example:443"), 30) is not None
             for _ in range(2):
                 assert (await called(caller, a_callback("https://shop.example/a"))).outcome == "succeeded"
     assert asked == [b"CONNECT shop.example:443 HTTP/1.1"]

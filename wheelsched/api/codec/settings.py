@@ -111,12 +111,23 @@ def _show_burst(burst: int) -> int | None:
     return burst if burst > 0 else None
 
 
+def _show_if_set(value: bool) -> bool | UnsetType:
+    return value or UNSET
+
+
 QUEUE_SETTINGS: Final = SettingsCodec(
     QueuePut,
     QueueSettings,
     QueueSettingsInfo,
     store={"weights": _store_weights, "retry": _store_retry, "retry_on": lambda statuses: tuple(sorted(set(statuses)))},
-    show={"weights": _show_weights, "retry": _show_retry, "rate_burst": _show_burst, "retry_on": lambda statuses: list(statuses) or UNSET},
+    show={
+        "weights": _show_weights,
+        "retry": _show_retry,
+        "rate_burst": _show_burst,
+        "retry_on": lambda statuses: list(statuses) or UNSET,
+        "count_every_response": _show_if_set,
+        "connect_when_due": _show_if_set,
+    },
 )
 TENANT_SETTINGS: Final = SettingsCodec(TenantPut, TenantRow, TenantSettings)
 

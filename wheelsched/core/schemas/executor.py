@@ -3,7 +3,7 @@
 The node writes `ExecutorStartupMessage` to the process's standard input. The executor then acts as a worker over a Unix socket:
 `POST /v1/claims` returns the due callbacks of all tenants, and heartbeats, completions and releases use the usual paths.
 Event sinks have two paths of their own: `/v1/batches:take` returns `OutgoingWebhookRequest`s by number, and `/v1/batches:report` takes the
-result.
+result. `/v1/batches:forecast` returns the `CallbackForecast`s of the coming seconds.
 """
 
 from __future__ import annotations
@@ -56,6 +56,9 @@ class ClaimedCallback(OutgoingWebhookRequest, frozen=True, kw_only=True):
     scheduled_for: str | None = None
     traceparent: str | None = None
     beat_ms: int = 0
+    may_wait: bool = False
+    reports_send_time: bool = False
+    count_every_response: bool = False
 
 
 class ClaimedCallbackInfo(ClaimedJobInfo, kw_only=True):
@@ -65,6 +68,37 @@ class ClaimedCallbackInfo(ClaimedJobInfo, kw_only=True):
     target: StoredCallbackTarget
     signing_secrets: list[str]
     beat_ms: int = 0  # the period of the beat for which a report of success may wait, or 0
+    may_wait: bool = False  # whether the call may wait briefly for a connection that is in use
+    reports_send_time: bool = False  # whether the node needs to know when the request was sent, to measure the job's lateness
+    count_every_response: bool = False
+
+
+class ExpectedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A callback that will soon be due. `origin` is `scheme://host:port`, and `may_connect` is False if its queue forbids that."""
+
+    tenant: str
+    origin: str
+    may_connect: bool = True
+
+
+class CallbackForecast(msgspec.Struct, frozen=True):
+    """The precise callbacks of one crowded Unix second, from `due_in_s` for `length_s`. It replaces an earlier forecast of that second.
+
+    Any executor may get any of the `calls`, and `call_count` is this one's share of them.
+    """
+
+    number: int
+    second: int
+    due_in_s: float
+    length_s: float
+    call_count: int
+    calls: list[ExpectedCall]
+
+
+class CallbackForecastRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """A long poll for the forecasts whose numbers are above `after`."""
+
+    after: int
 
 
 class CallbackClaimRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -88,6 +122,7 @@ class CallbackCompletion(msgspec.Struct, forbid_unknown_fields=True):
     error: Raw = Raw()
     result: Raw = Raw()
     retry_after_s: float | UnsetType = UNSET
+    sent_at_s: float | None = None  # Unix time
 
 
 class CallbackCompletionBatchRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -97,10 +132,13 @@ class CallbackCompletionBatchRequest(msgspec.Struct, forbid_unknown_fields=True)
 
 
 class CallbackHeartbeat(msgspec.Struct, forbid_unknown_fields=True):
-    """The renewal of one callback's lease. `progress` says whether its request has a connection, or is None if it needs none now."""
+    """The renewal of one callback's lease. `progress` says whether its request has a connection, or is None if it needs none now.
+
+    Instead of True, it can be the Unix time at which the request was sent.
+    """
 
     token: str
-    progress: bool | None = None
+    progress: bool | float | None = None
 
 
 class CallbackHeartbeatBatchRequest(msgspec.Struct, forbid_unknown_fields=True):

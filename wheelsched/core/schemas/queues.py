@@ -85,6 +85,16 @@ class QueuePut(RequestModel, kw_only=True):
         title="Retried statuses", default_text="none", since=4, waits=True,
         details="It holds up to 20, which add to each target's own `retry_on`. Responses omit it if it is empty.",
     )] | UnsetType | None = UNSET
+    count_every_response: Annotated[bool, setting(
+        "Make every response to a callback use an attempt, even a 502 or 503 to a circuit breaker's probe.",
+        title="A probe's 502 or 503", choices=("Uses no attempt", "Uses an attempt"), since=5, waits=True,
+        details="See [Attempts](reference/callbacks.md#attempts). Responses omit it if it is false.",
+    )] | UnsetType = UNSET
+    connect_when_due: Annotated[bool, setting(
+        "Connect to a callback's host only when the job is due, and never ahead of a crowded second.",
+        title="HTTPS connections", choices=("May be opened ahead", "Opened only when a job is due"), since=5, waits=True,
+        details="See [Connections](reference/callbacks.md#connections). Responses omit it if it is false.",
+    )] | UnsetType = UNSET
     # fmt: on
 
 
@@ -144,6 +154,8 @@ class QueueSettingsInfo(ResponseModel, kw_only=True):
     private: bool
     retry: DefaultRetryInfo | UnsetType = UNSET
     retry_on: list[int] | UnsetType = UNSET
+    count_every_response: bool | UnsetType = UNSET
+    connect_when_due: bool | UnsetType = UNSET
     # END GENERATED
 
 

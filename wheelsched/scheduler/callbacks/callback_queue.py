@@ -103,6 +103,7 @@ class CallbackJobDispatcher:
         slot_count: int,
         weight_of: Callable[[str], int],
         is_contended: Callable[[], bool],
+        record_lateness: Callable[[QueueState, JobState, int | None], None],
     ) -> None:
         """Create an empty callback queue.
 
@@ -112,6 +113,7 @@ class CallbackJobDispatcher:
             slot_count: How many calls may be in flight at once.
             weight_of: Returns a tenant's weight, which sets its share while tenants compete for slots.
             is_contended: Returns whether `CONTENDED_JOBS_MAX` applies.
+            record_lateness: Called once for each call, with the milliseconds since its request was sent, or None if that is unknown.
         """
         self._get_claims = claims
         self._budget = budget
@@ -121,6 +123,8 @@ class CallbackJobDispatcher:
         self._headroom = int(slot_count * _PRECISE_HEADROOM)
         self._weight_of = weight_of
         self._is_contended = is_contended
+        self._record_lateness = record_lateness
+        self._unsent: dict[tuple[bytes, int], tuple[QueueState, JobState]] = {}  # the calls whose lateness is still to be recorded
         self._loop = asyncio.get_running_loop()
         self.targets = CallbackTargetLimiter(slot_count, self.now_ms)
         self.reachability = HostReachability(self.now_ms)
@@ -129,7 +133,7 @@ class CallbackJobDispatcher:
         self._ready: tuple[_ReadyQueues, _ReadyQueues] = ({}, {})
         self._fair_queues = (DeficitRoundRobin(), DeficitRoundRobin())  # by lane
         self._shares: dict[str, PriorityRoundRobin] = {}  # by tenant
-        self._waiters: dict[asyncio.Future[None], None] = {}
+        self._waiters: dict[asyncio.Future[None], int] = {}  # with the number of jobs that each wants
         self._chosen: dict[bytes, CallbackConcurrencySlot] = {}  # by job id: slots of jobs whose claims are in flight
         self._calls: dict[
             tuple[bytes, int], CallbackConcurrencySlot
@@ -186,6 +190,11 @@ class CallbackJobDispatcher:
 
     # Waiting claims.
 
+    @property
+    def wanted_jobs(self) -> int:
+        """How many callbacks the waiting claims could take now."""
+        return min(sum(self._waiters.values()), self.targets.free)
+
     def wants(self, tenant: str) -> bool:
         """Return whether a callback of this tenant would be accepted now.
 
@@ -231,18 +240,18 @@ class CallbackJobDispatcher:
         while True:
             reserved = self._take(jobs_max)
             if not reserved:
-                if not await self._wait(deadline):
+                if not await self._wait(jobs_max, deadline):
                     return []
                 continue
             if handed := await self._claims.claim_callbacks(reserved, worker):
                 return handed
 
-    async def _wait(self, deadline: float) -> bool:
+    async def _wait(self, jobs_max: int, deadline: float) -> bool:
         """Wait until there may be a callback to take. Return False if the deadline passes or the node is stopping."""
         if self._is_draining or self._loop.time() >= deadline:
             return False
         waiter = self._loop.create_future()
-        self._waiters[waiter] = None
+        self._waiters[waiter] = jobs_max
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
@@ -440,6 +449,7 @@ class CallbackJobDispatcher:
         """Move the call slot that `try_acquire_slot` took for a job to its new attempt, which keeps the slot until `end`."""
         if (call := self._chosen.pop(state.job_id, None)) is not None:
             self._calls[state.job_id, state.fencing] = call
+            self._unsent[state.job_id, state.fencing] = queue, state
             if self.beat.is_active and not self._is_awaited(queue, state, call):
                 self._ending_on_beat.add(call)
         if self._duplicates:
@@ -461,6 +471,11 @@ class CallbackJobDispatcher:
     def may_end_on_beat(self, job_id: bytes, fencing: int) -> bool:
         """Return whether the success of a call in flight may wait for the node's beat."""
         return self._calls.get((job_id, fencing)) in self._ending_on_beat
+
+    def on_sent(self, job_id: bytes, fencing: int, ago_ms: int | None) -> None:
+        """Note how long ago a call's request was sent. Only the first report about a call counts."""
+        if (unsent := self._unsent.pop((job_id, fencing), None)) is not None:
+            self._record_lateness(*unsent, ago_ms)
 
     def on_running(self, job_id: bytes, fencing: int) -> None:
         """Note that a call has a connection and is still waiting for its response, which lets its target take another call."""
@@ -497,6 +512,7 @@ class CallbackJobDispatcher:
         call = self._calls.pop((job_id, fencing), None)
         if call is None:
             return True, 0
+        self.on_sent(job_id, fencing, None)
         self._ending_on_beat.discard(call)
         return self._end(call, endpoint, retry_after_ms, error), self.now_ms() - call.began_at_ms
 

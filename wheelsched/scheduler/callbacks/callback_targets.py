@@ -34,6 +34,7 @@ from wheelsched.model.states import TimingLane
 from wheelsched.scheduler.callbacks.circuit_breaker import (
     FAILING_AFTER_MS,
     FAILURES_MAX,
+    WINDOW_FIRST,
     BreakerState,
     CircuitBreaker,
     CircuitBreakerCallOutcome,
@@ -259,6 +260,12 @@ class CallbackTargetLimiter:
         routes = host.routes.values() if url is None else filter(None, [host.routes.get(host.route_of(url)[0])])
         candidates: list[CallbackHostState | CallbackRouteState] = [*routes, host]
         return max(candidates, key=lambda one: (one.breaker.state, one.in_flight >= one.breaker.window))
+
+    def healthy_window(self, tenant: str, name: str, window: int) -> int:
+        """Return about how many calls a host would get at once, or 0 if its breaker is not closed. `window` is as for `begin`."""
+        if (host := self._hosts.get((tenant, name))) is None:
+            return max(WINDOW_FIRST, window)
+        return max(host.breaker.window, window) if host.breaker.state is BreakerState.CLOSED else 0
 
     @property
     def free(self) -> int:

@@ -47,7 +47,7 @@ class CircuitBreakerCallOutcome(IntEnum):
     ALIVE = 2  # the target responded, but rejected the request
     FAILURE = 3  # the handler may have run: a 500, a timeout or a lost connection
     BUSY = 4  # the target asked for a pause, as with 429 or Retry-After
-    UNAVAILABLE = 5  # the handler did not run: no connection was made, or the status was 502 or 503 without Retry-After
+    UNAVAILABLE = 5  # the handler did not run: no connection was made, or the status was 503 or a quick 502, without Retry-After
 
 
 class CircuitBreaker:

@@ -3,65 +3,141 @@
 Just before the `Fire` is proposed, the worker is served a *copy* of the job's record. The original takes the usual path, and is dropped
 only if the job has changed by then. So no job is lost or started early if the copy fails, for example because the worker disconnects, the
 clock is set back, or the claim precedes its `Fire` and is rejected.
+
+A crowd (`scheduler/crowd_forecast.py`) takes the same path. The executors have opened more claims for it, and its workers have been booked.
+The tenants with the fewest due jobs go first, and a tenant with many is left to the usual path, which is cheaper for large batches.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections import Counter
+from collections.abc import Container, Mapping, Sequence
+from typing import Final, Protocol
 
 from wheelsched.engine import JobCache
 from wheelsched.model.rows import QUEUE_NUMBER_MAX, TIMER, TIMER_BYTES, JobState, ready_index_of
 from wheelsched.model.states import TimingLane
+from wheelsched.scheduler.claims.broker import SERVED_AT_ONCE, ClaimBroker
 from wheelsched.scheduler.limits.queue_limits import UNLIMITED
+from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.timers.wheels import DueTimers
 
-# Early claims handle records one by one, so they are skipped for larger batches, for which the second wait is a minor part of the delay.
-_BYTES_MAX: Final = 128 * TIMER_BYTES
+# Copies are made one by one, so this limits each tenant's part of a sweep. Flexible jobs are copied only if the whole sweep is as small.
+FEW_JOBS: Final = 128
+# The most jobs of one sweep that are examined, which bounds the length of its event loop iteration.
+JOBS_MAX: Final = 2_000
+_FEW_BYTES: Final = FEW_JOBS * TIMER_BYTES
+
+_Copy = tuple[JobState, bytes]
 
 
-def enqueue_copies(
-    swept: Sequence[DueTimers], job_cache: JobCache, queues: QueueRegistry, wants_callback: Callable[[str], bool]
-) -> list[QueueState]:
-    """Add due jobs to their ready queues before their `Fire` is proposed, so that one log entry can both fire and claim them.
+class CallbackDemand(Protocol):
+    """The part of `CallbackJobDispatcher` that says which callbacks the executors are waiting for."""
 
-    The ready queues get copies of the jobs' timers, and the originals still wait for the `Fire`. A queue is skipped if it has a limit in
-    force, or if its waiting workers cannot take all its due jobs. Callbacks are added only if they are precise, and `wants_callback`
-    is true of their tenant.
+    @property
+    def wanted_jobs(self) -> int: ...
 
-    Return the queues that received jobs. The caller must pass each of them to `ClaimBroker.serve` at once.
-    """
-    if sum([len(due.records) for due in swept]) > _BYTES_MAX:
-        return []
-    by_queue: dict[QueueState, list[tuple[JobState, bytes]]] = {}
-    skipped: set[QueueState | None] = set()
-    for due in swept:
-        for record in TIMER.iter_unpack(due.records):
-            cached = job_cache.by_serial.get(record[1])
-            if cached is None or cached.state.run is not None:
-                # A cap may apply to this job, and the others of its queue must not overtake it.
-                skipped.add(queues.by_number(record[3] >> 5 & QUEUE_NUMBER_MAX))
-            elif not cached.state.callback or (not due.lane and wants_callback(cached.state.tenant)):
-                by_queue.setdefault(queues.ensure(cached.state.tenant, cached.state.queue), []).append((cached.state, TIMER.pack(*record)))
-    free = [queue for queue, jobs in by_queue.items() if queue not in skipped and _can_start_all(queue, jobs)]
-    for queue in free:
-        for state, copy in by_queue[queue]:
-            queue.requeue(state.lane, ready_index_of(state), copy)
-    return free
+    def wants(self, tenant: str) -> bool: ...
 
 
-def _can_start_all(queue: QueueState, jobs: list[tuple[JobState, bytes]]) -> bool:
-    task_count = [state.callback for state, _ in jobs].count(False)
-    if task_count < len(jobs) and queue.has_callbacks and any(queue.callbacks_in(TimingLane.PRECISE)):
-        return False  # the copies would wait behind these
-    return (not task_count or task_count <= queue.wanted_jobs) and queue.may_take() == UNLIMITED
+class ClaimOnFire:
+    """Serves copies of due jobs to the claims that are waiting for them."""
+
+    def __init__(
+        self, claims: ClaimBroker, job_cache: JobCache, queues: QueueRegistry, caps: ConcurrencyLimitRegistry, callbacks: CallbackDemand
+    ) -> None:
+        self._claims = claims
+        self._job_cache = job_cache
+        self._queues = queues
+        self._caps = caps
+        self._callbacks = callbacks
+
+    def on_swept(self, swept: Sequence[DueTimers], now_ms: int, skipped_tenants: Container[str]) -> None:
+        """Serve copies of the timers that were due by `now_ms`. Call this just before proposing their `Fire`.
+
+        A queue is skipped if it has a limit in force, or if its waiting workers cannot take all its due jobs and none of them is booked.
+        Callbacks are copied only if they are precise.
+        """
+        claims, call_room = self._claims, self._callbacks.wanted_jobs
+        booked = None if claims.remote is None else claims.remote.booked_counts(now_ms)
+        served: list[QueueState] = []
+        if claims.is_open and (claims.waiter_count or call_room or booked):
+            is_small = sum([len(due.records) for due in swept]) <= _FEW_BYTES
+            takes_flexible = is_small and claims.budget.fire_delay_ms == 0
+            queue_room = FEW_JOBS if is_small else SERVED_AT_ONCE
+            for queue, records in self._by_queue(b"".join([due.records for due in swept if takes_flexible or not due.lane])):
+                if queue.tenant in skipped_tenants or queue.may_take() != UNLIMITED:
+                    continue
+                tasks, calls = self._copies(records)
+                if calls and not (call_room > 0 and self._is_next_to_call(queue)):
+                    calls = []
+                if booked and queue in booked and not queue.has_precise:
+                    tasks.sort(key=lambda copy: (copy[0].lane, copy[0].priority, copy[0].fire_at_ms, copy[0].serial))
+                    del tasks[booked[queue] :]
+                elif queue_room and 0 < len(tasks) <= queue.wanted_jobs:
+                    queue_room -= 1
+                else:
+                    tasks = []
+                if tasks or calls:
+                    call_room -= len(calls)
+                    served.append(queue)
+                    for state, copy in tasks + calls:
+                        queue.requeue(state.lane, ready_index_of(state), copy)
+        if booked and claims.remote is not None:
+            claims.remote.serve_booked()
+        for queue in served:
+            claims.serve(queue)
+
+    def _is_next_to_call(self, queue: QueueState) -> bool:
+        return self._callbacks.wants(queue.tenant) and not (queue.has_callbacks and any(queue.callbacks_in(TimingLane.PRECISE)))
+
+    def _by_queue(self, records: bytes) -> list[tuple[QueueState, bytes]]:
+        """Split records by queue, and keep those of the tenants that have the fewest."""
+        by_queue: dict[QueueState, bytes] = {}
+        for key, batch in split_by_queue(records):
+            if (queue := self._queues.by_number(key >> 2 & QUEUE_NUMBER_MAX)) is not None:
+                by_queue[queue] = by_queue.get(queue, b"") + batch
+        if len(records) <= _FEW_BYTES:
+            return list(by_queue.items())
+        counts = {queue: len(batch) // TIMER_BYTES for queue, batch in by_queue.items()}
+        return [(queue, by_queue[queue]) for queue in smallest_first(counts, JOBS_MAX)]
+
+    def _copies(self, records: bytes) -> tuple[list[_Copy], list[_Copy]]:
+        """Return copies of one queue's jobs for workers, and of its precise callbacks.
+
+        Return none at all if a cap may apply to any job, because the others must not overtake it.
+        """
+        tasks: list[_Copy] = []
+        calls: list[_Copy] = []
+        for record in TIMER.iter_unpack(records):
+            if (cached := self._job_cache.by_serial.get(record[1])) is None:
+                return [], []
+            state, run = cached.state, cached.state.run
+            if run is not None and (state.job_key or not run.schedule or self._caps.read_limit(state.tenant, run.schedule) >= 0):
+                return [], []
+            if not (state.callback and state.lane):
+                (calls if state.callback else tasks).append((state, TIMER.pack(*record)))
+        return tasks, calls
 
 
-def may_have_copies(records: bytes) -> bool:
-    """Return whether `enqueue_copies` may have handled the timers that one sweep took from one wheel."""
-    return len(records) <= _BYTES_MAX
+def smallest_first(counts: Mapping[QueueState, int], jobs_max: int) -> list[QueueState]:
+    """Choose queues that have `jobs_max` due jobs at most, starting with the smallest tenants. Omit tenants with over `FEW_JOBS`."""
+    totals, chosen = Counter[str](), []
+    for queue, count in counts.items():
+        totals[queue.tenant] += count
+    for queue in sorted(counts, key=lambda queue: totals[queue.tenant]):
+        if totals[queue.tenant] > FEW_JOBS or (jobs_max := jobs_max - counts[queue]) < 0:
+            break
+        chosen.append(queue)
+    return chosen
+
+
+def may_have_copies(lane: int, of_wheel: bytes, of_queue: bytes) -> bool:
+    """Return whether `on_swept` may have copied one queue's part of the timers that a sweep took from one wheel."""
+    return len(of_wheel if lane else of_queue) <= _FEW_BYTES
 
 
 def still_waiting(records: bytes, job_cache: JobCache) -> bytes:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from typing import NamedTuple
 
 from wheelsched.cluster.replication import MultiRaft
@@ -51,7 +51,7 @@ class FireLoop:
 
     Args:
         wakeup: The sleep between two sweeps, which other components interrupt.
-        on_swept: Called with the due timers just before their `Fire` is proposed.
+        on_swept: Called with the due timers just before their `Fire` is proposed, the time, and the tenants whose held jobs fire too.
         on_ready: Called with (group, lane, packed records) of jobs that have become QUEUED.
         on_step_back: Awaited when the wall clock was set back. It must reload the timing wheels.
         on_named: Called with the held jobs that a completed `Fire` listed. It must set new timers for any that did not fire. That
@@ -71,7 +71,7 @@ class FireLoop:
         *,
         hold: RestoreHold,
         wakeup: InterruptibleSleep,
-        on_swept: Callable[[Sequence[DueTimers]], None],
+        on_swept: Callable[[Sequence[DueTimers], int, Container[str]], None],
         on_ready: Callable[[int, int, bytes], None],
         on_step_back: Callable[[], Awaitable[None]],
         on_named: Callable[[int, Sequence[OverflowTimerRecord]], None],
@@ -207,9 +207,10 @@ class FireLoop:
                         self._flows.setdefault(due.group, deque()).append(details)
                     else:
                         self._unnamed.setdefault(due.group, []).append(details)
-            if swept and not (self._unnamed or self._flows):
-                self._on_swept([due for due in swept if due.group not in self._inflight and self._pending.get(due.group)])
             self._name_flows()
+            if swept:
+                tenants = {details.queue.tenant for held in self._unnamed.values() for details in held}
+                self._on_swept([due for due in swept if due.group not in self._inflight and self._pending.get(due.group)], now_ms, tenants)
             self._propose(now_ms)
             await self._inflight.wait(patience_s)
             self._hold_again()

@@ -13,7 +13,7 @@ If all of a claim's completions belong to one other node, they are *forwarded* t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -27,6 +27,7 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.tracebacks import without_frames
 from wheelsched.model.rows import ClaimedJob
+from wheelsched.scheduler.claims.claim_on_fire import smallest_first
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queues import ClaimWaiter, QueueState
 from wheelsched.scheduler.remote.acceptance import OfferAcceptor
@@ -39,11 +40,14 @@ from wheelsched.scheduler.remote.forwarded_claims import (
     RemotelyClaimedJobs,
 )
 from wheelsched.scheduler.remote.offers import (
+    BOOK,
+    BOOK_AHEAD_MS,
     BURST,
     CLAIM_NOW,
     DELIVER,
     DEMAND,
     DEMAND_DIGEST,
+    LOCAL,
     OFFER,
     RENEW_MS,
     RPC_ERRORS,
@@ -67,9 +71,9 @@ FILL_ROUND_TRIPS: Final = 3
 # jobs, which asks for tokens and then for a slot; the coordinator recalls that slot from a third node; and the jobs are offered.
 SHARE_MS: Final = 100
 SHARE_ROUND_TRIPS: Final = 10
-
-# Stands for this node among the ids of the others.
-_LOCAL: Final = -1
+# Workers are booked if this many queues have jobs at one instant. The upper limit keeps the loop iteration that claims those jobs well
+# within a leader's lease.
+BOOKED_QUEUES_MIN, BOOKED_JOBS_MAX = 32, 1_500
 
 
 class _LocalClaimFunction(Protocol):
@@ -146,9 +150,11 @@ class RemoteClaims:
         epoch = rng.getrandbits(62)
         self.demand = DemandSender(request, clock, self._spawn)
         self.acceptor = OfferAcceptor(self._claims, self._queues, self.demand, clock, epoch)
-        self.offers = JobOfferSender(self._claims, self._queues, request, clock, self._spawn, self.give_back, salt=epoch)
+        self.offers = JobOfferSender(self._claims, self._queues, request, clock, self._spawn, self.give_back, self.acceptor, salt=epoch)
         self._claims.connect(self)
         self._announce_at_ms = 0
+        self._forecast = dispatcher.forecast
+        self._booking: asyncio.Task[Any] | None = None
 
     # Lifecycle.
 
@@ -165,6 +171,7 @@ class RemoteClaims:
                     now_ms = self._clock.mono_ms()
                     self.demand.nodes = sorted(self._peers())
                     self.acceptor.expire(now_ms)
+                    self._plan_booking()
                     if now_ms >= renew_at_ms:
                         renew_at_ms = now_ms + RENEW_MS
                         self.demand.renew(now_ms)
@@ -173,6 +180,18 @@ class RemoteClaims:
             finally:
                 self.offers.is_closed = True
                 self._tasks = None
+
+    def _plan_booking(self) -> None:
+        """Arrange to book workers for the busiest instant of a crowd, if the time for that comes before the next tick or two."""
+        for crowd in self._forecast.crowds.values():
+            if crowd.tasks and (self._booking is None or self._booking.done()):
+                due_ms, counts = max(crowd.tasks.items(), key=lambda item: len(item[1]))
+                if len(counts) >= BOOKED_QUEUES_MIN and 0 < due_ms - self._clock.wall_ms() <= BOOK_AHEAD_MS + 2 * TICK_MS:
+                    self._booking = self._spawn(self._book(due_ms, counts), "book workers")
+
+    async def _book(self, due_ms: int, counts: Mapping[QueueState, int]) -> None:
+        await self._clock.sleep_until(self._clock.mono_ms() + due_ms - BOOK_AHEAD_MS - self._clock.wall_ms())
+        await self.offers.book(due_ms, {queue: counts[queue] for queue in smallest_first(counts, BOOKED_JOBS_MAX)})
 
     def drain(self) -> None:
         """Stop accepting jobs from other nodes, because this node is stopping.
@@ -199,6 +218,7 @@ class RemoteClaims:
         server.serve(DEMAND, self.offers.on_demand, with_sender=True)
         server.serve(DEMAND_DIGEST, self.offers.on_digest, with_sender=True)
         server.serve(OFFER, self.acceptor.on_offer, with_sender=True)
+        server.serve(BOOK, self.acceptor.on_book)
         server.serve(WITHDRAW, self.acceptor.on_withdraw, with_sender=True)
         server.serve(BURST, self._claims.budget.pause)
         server.serve(BATCH, partial(answer_batch, server), with_sender=True)
@@ -244,7 +264,7 @@ class RemoteClaims:
             asked.add(node)
             jobs = await self._claim_from(wanted, {node: jobs_max})
         if not jobs:
-            asked.add(_LOCAL)
+            asked.add(LOCAL)
             jobs = await self._claim_local(wanted, jobs_max, max(until_ms - self._clock.mono_ms(), 0) if wait_ms else 0)
         states = self._queue_states(tenant, queues)
         if (
@@ -339,8 +359,8 @@ class RemoteClaims:
         plan: dict[int, int] = {}
         for queue in queues:
             sources = [(*first, self.demand.hints[queue][first[2]].ready) for first in self.demand.remote_heads(queue, now_ms, asked)]
-            if _LOCAL not in asked and (ready := min(queue.ready_count, queue.may_take())) and (head := queue.head()) is not None:
-                sources.append((*head, _LOCAL, ready))
+            if LOCAL not in asked and (ready := min(queue.ready_count, queue.may_take())) and (head := queue.head()) is not None:
+                sources.append((*head, LOCAL, ready))
             for _, _, node, ready in sorted(sources):
                 if count > 0:
                     plan[node] = plan.get(node, 0) + min(ready, count)
@@ -488,7 +508,7 @@ class RemoteClaims:
             taken = min(cached.ready, left)
             cached.ready, left = cached.ready - taken, left - taken
         try:
-            if node == _LOCAL:
+            if node == LOCAL:
                 return await self._claim_local(wanted, count, 0)
             body = CLAIM_NOW.encode((wanted.tenant, wanted.queues, count, wanted.lease_ms, wanted.worker))
             jobs = CLAIM_NOW.decode_result(await self._request(node, CLAIM_NOW.name, body, LATE_CLAIM_MS))
@@ -524,6 +544,12 @@ class RemoteClaims:
 
     def on_surplus(self, queue: QueueState) -> None:
         self.offers.on_surplus(queue)
+
+    def booked_counts(self, now_ms: int) -> Mapping[QueueState, int]:
+        return self.offers.booked_counts(now_ms)
+
+    def serve_booked(self) -> None:
+        self.offers.serve_booked()
 
     def has_starved(self, queue: QueueState) -> bool:
         return bool(self.offers.starved(queue))

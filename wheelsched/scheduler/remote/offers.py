@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Final, Protocol
 
 import msgspec
 import structlog
@@ -20,6 +22,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.model.rows import TIMER_BYTES, ClaimedJob
 from wheelsched.scheduler.claims.broker import ClaimBroker
+from wheelsched.scheduler.limits.queue_limits import UNLIMITED
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import QueueState, ReadyJobReservation
 from wheelsched.scheduler.remote.batching import RpcBatcher, Spawn
@@ -42,6 +45,12 @@ DELIVER_TRIES_MS: Final = 5_000
 DELIVER_RETRY_MS: Final = 50
 # The longest that workers on another node wait while local workers get all the jobs.
 STARVED_MS: Final = 1_000
+# Long polls are booked this long before a crowd is due. A booking that no sweep has used ends as long after that.
+BOOK_AHEAD_MS: Final = 300
+# How long booked jobs wait for those of a slower group, and then for those of a slower leader.
+GATHER_S: Final = 0.2
+# Stands for this node among the ids of the others.
+LOCAL: Final = -1
 
 # The errors of an RPC that timed out, was rejected, or returned something undecodable because the peer runs another release.
 RPC_ERRORS: Final = (WheelschedError, msgspec.DecodeError)
@@ -107,6 +116,32 @@ class LeasedJobsMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     jobs: list[ClaimedJob]
 
 
+class BookingResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The room that a node has booked in its long polls, for each queue of the request. `epoch` is as in `JobOfferResponse`."""
+
+    epoch: int
+    grants: list[list[OfferAcceptance]]
+
+
+class LocalAcceptor(Protocol):
+    """This node's `OfferAcceptor`. Its polls are booked like those of any other node, so that all leaders share them."""
+
+    def on_book(self, wanted: list[tuple[str, str, int]]) -> BookingResponse: ...
+
+    def on_deliver(self, epoch: int, deliveries: list[LeasedJobsMessage]) -> list[int] | None: ...
+
+
+@dataclass(slots=True)
+class _Bookings:
+    """The room that has been booked for the jobs that are due at one instant. `grants` is keyed by node and epoch."""
+
+    due_ms: int
+    counts: Counter[QueueState] = field(default_factory=Counter)
+    grants: dict[tuple[int, int], list[tuple[QueueState, OfferAcceptance]]] = field(default_factory=dict)
+
+
+# Takes (tenant, queue, number of jobs). Older releases reject it, and get ordinary offers once the jobs are due.
+BOOK: Final[Rpc[BookingResponse]] = Rpc("book", tuple[list[tuple[str, str, int]]], BookingResponse)
 CLAIM_NOW: Final[Rpc[list[ClaimedJob]]] = Rpc("claim_now", tuple[str, list[str], int, int | None, str], list[ClaimedJob])
 DEMAND: Final[Rpc[list[ReadyJobsSummary]]] = Rpc("demand", tuple[list[tuple[str, str, int]]], list[ReadyJobsSummary], is_safe=True)
 # Takes the digest of each bucket, and returns the buckets in which the receiver has other queues. Older releases reject it.
@@ -175,10 +210,14 @@ class JobOfferSender:
         clock: Clock,
         spawn: Spawn,
         give_back: Callable[[Sequence[ClaimedJob]], None],
+        acceptor: LocalAcceptor,
         *,
         salt: int,
     ) -> None:
         self._salt = salt
+        self._acceptor = acceptor
+        self._request = request
+        self._bookings: _Bookings | None = None
         self._claims = claims
         self._queues = queues
         self._batcher = RpcBatcher(request, clock, spawn)
@@ -399,6 +438,61 @@ class JobOfferSender:
         with suppress(*RPC_ERRORS):  # the promises expire anyway
             await self._batcher.request(node, WITHDRAW.name, WITHDRAW.encode((number,)), RENEW_MS)
 
+    # Bookings.
+
+    async def book(self, due_ms: int, counts: Mapping[QueueState, int]) -> None:
+        """Book long polls for the jobs that will be due at `due_ms`, with one request to each node. Return when the bookings are over."""
+        bookings = self._bookings = _Bookings(due_ms)
+        now_ms, by_node = self._clock.mono_ms(), dict[int, dict[QueueState, int]]()
+        for queue, count in counts.items():
+            left = count if queue.may_take() == UNLIMITED else 0
+            wanting = [(node, demand.slots) for node, demand in self._demand.get(queue, {}).items() if demand.is_wanting(now_ms)]
+            for node, slots in (LOCAL, queue.wanted_jobs), *wanting:
+                if share := min(left, slots):
+                    by_node.setdefault(node, {})[queue] = share
+                    left -= share
+        for node, shares in by_node.items():
+            self._spawn(self._book_at(node, shares, bookings), "book")
+        await self._clock.sleep_until(now_ms + 2 * BOOK_AHEAD_MS)
+        self.serve_booked()
+
+    async def _book_at(self, node: int, counts: dict[QueueState, int], bookings: _Bookings) -> None:
+        wanted = [(queue.tenant, queue.name, count) for queue, count in counts.items()]
+        try:
+            if node == LOCAL:
+                response = self._acceptor.on_book(wanted)
+            else:
+                response = BOOK.decode_result(await self._request(node, BOOK.name, BOOK.encode((wanted,)), OFFER_MS_MAX))
+        except RPC_ERRORS:
+            return
+        grants = [(queue, grant) for queue, of_queue in zip(counts, response.grants, strict=False) for grant in of_queue]
+        if self._bookings is not bookings:  # the response is too late, so the node must not wait for these jobs
+            await self._deliver(node, response.epoch, [LeasedJobsMessage(grant.promise, []) for _, grant in grants])
+            return
+        bookings.grants[node, response.epoch] = grants
+        for queue, grant in grants:
+            bookings.counts[queue] += grant.jobs_max
+
+    def booked_counts(self, now_ms: int) -> Mapping[QueueState, int]:
+        return {} if self._bookings is None or now_ms < self._bookings.due_ms else self._bookings.counts
+
+    def serve_booked(self) -> None:
+        """Claim ready jobs for the booked polls and deliver them. A booking without jobs gets an empty delivery, which ends it."""
+        bookings, self._bookings = self._bookings, None
+        if bookings is None or self.is_closed:
+            return
+        for (node, epoch), grants in sorted(bookings.grants.items(), reverse=True):  # this node last, so that the others start sooner
+            claims = [
+                self._spawn(self._claim_for(queue, grant, self._claims.take_for_offer(queue, grant.jobs_max)), "claim for a booked poll")
+                for queue, grant in grants
+            ]
+            if claims:
+                self._spawn(self._deliver_together(node, epoch, [task for task in claims if task is not None]), "deliver")
+
+    async def _deliver_together(self, node: int, epoch: int, claims: list[asyncio.Task[LeasedJobsMessage]]) -> None:
+        await asyncio.wait(claims, timeout=GATHER_S)
+        await self._deliver_as_claimed(node, epoch, claims)
+
     # Deliveries.
 
     async def _claim_and_deliver(
@@ -412,9 +506,12 @@ class JobOfferSender:
             await self._deliver(node, epoch, [await self._claim_for(queue, *parts[0])])
             return
         spawned = [self._spawn(self._claim_for(queue, grant, part), "claim for another node") for grant, part in parts]
-        claims = [task for task in spawned if task is not None]
+        await self._deliver_as_claimed(node, epoch, [task for task in spawned if task is not None])
+
+    async def _deliver_as_claimed(self, node: int, epoch: int, claims: list[asyncio.Task[LeasedJobsMessage]]) -> None:
         while claims:
-            await asyncio.wait(claims, return_when=asyncio.FIRST_COMPLETED)
+            if not any(task.done() for task in claims):
+                await asyncio.wait(claims, return_when=asyncio.FIRST_COMPLETED)
             deliveries = [task.result() for task in claims if task.done()]
             claims = [task for task in claims if not task.done()]
             for chunk in _split_into_requests(deliveries):
@@ -438,6 +535,10 @@ class JobOfferSender:
 
         Release the jobs that the node certainly did not take.
         """
+        if node == LOCAL:
+            gone = set(self._acceptor.on_deliver(epoch, deliveries) or ())
+            self._give_back([job for delivery in deliveries if delivery.promise in gone for job in delivery.jobs])
+            return
         body = DELIVER.encode((epoch, deliveries))
         until_ms = self._clock.mono_ms() + DELIVER_TRIES_MS
         may_have_arrived = False
@@ -487,6 +588,8 @@ def _split(reservation: ReadyJobReservation, count: int) -> tuple[ReadyJobReserv
 
 def _split_into_requests(deliveries: Sequence[LeasedJobsMessage]) -> list[list[LeasedJobsMessage]]:
     """Divide deliveries of jobs into batches that each fit in one request. No single delivery may be too large for a request."""
+    if not split_to_fit([job for delivery in deliveries for job in delivery.jobs])[1]:
+        return [list(deliveries)]
     messages: list[list[LeasedJobsMessage]] = []
     held: list[ClaimedJob] = []
     for delivery in deliveries:

@@ -7,10 +7,12 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import TypeVar
 
+from wheelsched.core.clock import Clock
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import ClaimedJob, JobState, task_of
 from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import SYSTEM
+from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import QueueState
@@ -35,19 +37,21 @@ class JobMetrics:
     def __init__(
         self,
         metrics: Metrics,
+        clock: Clock,
         queues: QueueRegistry,
         tasks: TaskStatistics,
         leases: LeaseTracker,
         has_dead_step: Callable[[JobState], bool],
     ) -> None:
         self._metrics = metrics
+        self._clock = clock
         self._queues = queues
         self._tasks = tasks
         self._leases = leases
         self._has_dead_step = has_dead_step
 
     def on_started(self, queue: QueueState, jobs: list[ClaimedJob]) -> None:
-        """Record attempts that were just handed out. Only a job's first attempt counts towards lateness."""
+        """Record attempts that were just handed out. A callback's lateness is left to `on_sent`."""
         if not jobs:
             return
         states: list[JobState] = [*map(_state_of, jobs)]
@@ -61,20 +65,26 @@ class JobMetrics:
         hour.add("started", states[0].started_at_ms, len(states))
         queue.activity.starts.add(states[0].started_at_ms, len(states))
         queue.activity.history.started += len(states)
-        # A snoozed job is on attempt 1 again, but it is not late. Version 2 is the common case: created, then claimed.
-        starts = counted(
-            [
-                (state.lane, state.started_at_ms, state.fire_at_ms)
-                for state in states
-                if state.version == 2 or (state.attempt == 1 and state.started_at_ms == state.first_started_at_ms)
+        if not states[0].callback:  # a claim never mixes the two kinds
+            # Version 2 is the common case: created, then claimed.
+            starts = [
+                (state.lane, state.started_at_ms, state.fire_at_ms) for state in states if state.version == 2 or _is_first_start(state)
             ]
-        )
-        for (lane, started_at_ms, fire_at_ms), count in starts:
-            late_ms = max(started_at_ms - fire_at_ms, 0)
-            if queue.tenant != SYSTEM:
-                self._metrics.lateness.observe(lane, late_ms / 1000, count)
-            queue.activity.lateness.add(started_at_ms, late_ms, count)
-            hour.lateness[lane].add(started_at_ms, late_ms, count)
+            for start, count in counted(starts):
+                self._add_lateness(queue, *start, count)
+
+    def on_sent(self, queue: QueueState, state: JobState, ago_ms: int | None) -> None:
+        """Record the lateness of a callback whose request was sent `ago_ms` ago in real time. If none was sent, its claim counts."""
+        if _is_first_start(state) and self._queues.by_number(queue.number) is not None:
+            sent_at_ms = 0 if ago_ms is None or isinstance(self._clock, VirtualClock) else self._clock.wall_ms() - ago_ms
+            self._add_lateness(queue, state.lane, max(sent_at_ms, state.started_at_ms), state.fire_at_ms, 1)
+
+    def _add_lateness(self, queue: QueueState, lane: int, started_at_ms: int, fire_at_ms: int, count: int) -> None:
+        late_ms = max(started_at_ms - fire_at_ms, 0)
+        if queue.tenant != SYSTEM:
+            self._metrics.lateness.observe(lane, late_ms / 1000, count)
+        queue.activity.lateness.add(started_at_ms, late_ms, count)
+        self._queues.hours[queue.tenant].lateness[lane].add(started_at_ms, late_ms, count)
 
     def on_succeeded(self, states: list[JobState]) -> None:
         """Record a batch of successes in the statistics of their tasks."""
@@ -119,6 +129,11 @@ class JobMetrics:
             self._queues.hours[queue.tenant].add("dead", job.updated_at_ms)
             queue.activity.deaths.add(job.updated_at_ms)
             queue.activity.last_dead_id = job.job_id
+
+
+def _is_first_start(state: JobState) -> bool:
+    """Return whether an attempt counts towards lateness. A snoozed job is on attempt 1 again, but it is not late."""
+    return state.attempt == 1 and state.started_at_ms == state.first_started_at_ms
 
 
 def counted(values: list[T]) -> Iterable[tuple[T, int]]:

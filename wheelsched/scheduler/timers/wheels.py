@@ -102,6 +102,10 @@ class Timers:
         return sum(map(len, self._sets))
 
     @property
+    def precise_count(self) -> int:
+        return len(self._sets[0])
+
+    @property
     def reserved_bytes(self) -> int:
         return sum(wheels.reserved_bytes for wheels in self._sets)
 

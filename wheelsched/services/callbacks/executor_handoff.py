@@ -39,6 +39,7 @@ class CallbackResult(msgspec.Struct, frozen=True, gc=False):
     endpoint: CircuitBreakerCallOutcome
     kind: str = ""  # `type` of the error
     message: str = ""  # the error's message, which operators see as the target's last error
+    sent_at_s: float | None = None  # Unix time
 
 
 class CommandProposer(Protocol):
@@ -101,6 +102,10 @@ class CallbackExecutorSession:
                 self._held[job_id, fencing] = (attempt, now_s)
         return replies
 
+    def on_sent(self, job_id: bytes, fencing: int, sent_at_s: float) -> None:
+        """Note the Unix time at which a callback's request was sent."""
+        self._callbacks.on_sent(job_id, fencing, max(round((time.time() - sent_at_s) * 1000), 0))
+
     def on_running(self, job_id: bytes, fencing: int) -> None:
         """Note that a callback has a connection, and is waiting for its response."""
         self._callbacks.on_running(job_id, fencing)
@@ -159,6 +164,8 @@ class CallbackExecutorSession:
         """Update the circuit breaker and metrics with a callback's result. Return whether the call uses up one of the job's attempts."""
         self._metrics.callback_addresses_refused += end.kind == ADDRESS_REFUSED
         key = (end.job_id, end.fencing)
+        if end.sent_at_s is not None:
+            self.on_sent(*key, end.sent_at_s)
         if (is_reached := end.kind in _RESPONSE_KINDS) or end.endpoint is CircuitBreakerCallOutcome.UNAVAILABLE:
             self._callbacks.record_reachability(*key, is_reached=is_reached)
         counts = (

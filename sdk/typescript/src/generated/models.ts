@@ -1351,6 +1351,10 @@ export interface QueuePut {
   retry?: Retry | null | undefined;
   /** Additional 4xx statuses after which the queue's callbacks are retried, including those that are already waiting. */
   retryOn?: ReadonlyArray<number> | null | undefined;
+  /** Make every response to a callback use an attempt, even a 502 or 503 to a circuit breaker's probe. */
+  countEveryResponse?: boolean | undefined;
+  /** Connect to a callback's host only when the job is due, and never ahead of a crowded second. */
+  connectWhenDue?: boolean | undefined;
 }
 
 export interface QueueSettingsInfo {
@@ -1366,6 +1370,8 @@ export interface QueueSettingsInfo {
   private: boolean;
   retry?: DefaultRetryInfo;
   retryOn?: Array<number>;
+  countEveryResponse?: boolean;
+  connectWhenDue?: boolean;
 }
 
 export interface Ready {

@@ -58,4 +58,14 @@ export const FIELDS = [
     title: "Payloads, results and errors",
     options: {"false": "Visible to read-only tokens", "true": "Visible only with the operate scope"},
   },
+  {
+    name: "count_every_response",
+    title: "A probe's 502 or 503",
+    options: {"false": "Uses no attempt", "true": "Uses an attempt"},
+  },
+  {
+    name: "connect_when_due",
+    title: "HTTPS connections",
+    options: {"false": "May be opened ahead", "true": "Opened only when a job is due"},
+  },
 ];
