@@ -17,9 +17,10 @@ from typing import Any
 import click
 import pytest
 from click.testing import CliRunner
+from rich.console import Console
 
 from tests.harness.commands import Call, ScriptedNode, problem
-from wheelsched.cli.demo.report import DemoResults, HandlerStart, JobOutcome, Outage
+from wheelsched.cli.demo.report import DemoResults, HandlerStart, JobOutcome, Outage, print_report
 from wheelsched.cli.demo.workload import KIND_BY_NAME, planned_jobs
 from wheelsched.cli.main import cli
 from wheelsched.cli.options import Duration
@@ -406,8 +407,20 @@ def test_demo_account_tells_lost_and_doubled_jobs_from_honest_retries(one: JobOu
     assert account.good is not (lost or twice)
 
 
+def test_demo_shows_jobs_that_wait_for_a_failing_receiver_apart_from_the_total(capsys) -> None:
+    jobs = [finished(kind="called by URL"), finished(kind="receiver is down")]
+    due_s = jobs[0].fire_at_s
+    for job, late_s in zip(jobs, (0.25, 9.4), strict=True):
+        job.runs = [HandlerStart(job.job_id, 1, due_s + late_s)]
+    outage = Outage(due_s + 2, due_s + 3, due_s + 4)
+    print_report(DemoResults(jobs, outage, due_s, 0, 0, 0, {"status": "SUCCEEDED", "tasks": {}}), Console(width=200))
+    shown = capsys.readouterr().out
+    assert [line.partition("  ")[0] for line in shown.splitlines() if "9.4" in line] == ["receiver is down *"]
+    assert "circuit breaker" in shown
+
+
 def test_demo_plan_is_the_same_every_time_and_its_keys_differ() -> None:
-    first, second = (list(planned_jobs(1_000.0, "http://127.0.0.1:9/")) for _ in range(2))
+    first, second = (list(planned_jobs(1_000.0, {"called by URL": "http://127.0.0.1:9/"})) for _ in range(2))
     assert first == second
     assert len({job.key for job in first}) == len(first) >= 300
 

@@ -1,4 +1,4 @@
-"""The server that receives the demo's HTTP callbacks. It fails the first few, and records each request as the workers do."""
+"""A server that receives the demo's HTTP callbacks. It can fail the first few, and records each request as the workers do."""
 
 from __future__ import annotations
 
@@ -11,17 +11,15 @@ from pathlib import Path
 from threading import Thread
 from typing import IO, Final
 
-from wheelsched.cli.demo.workload import RECEIVER_FAILURES
-
 
 class _Receiver(ThreadingHTTPServer):
     daemon_threads = True
     request_queue_size = 128
 
-    def __init__(self, notes: IO[str]) -> None:
+    def __init__(self, notes: IO[str], failure_count: int) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.notes: Final = notes
-        self.failures_left = RECEIVER_FAILURES
+        self.failures_left = failure_count
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -44,9 +42,9 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def receiving(folder: Path) -> Iterator[str]:
+def receiving(folder: Path, *, failure_count: int = 0) -> Iterator[str]:
     """Run the receiver and yield its URL. It records its requests in `folder`, next to the workers' records."""
-    with (folder / "runs-receiver.jsonl").open("a", encoding="utf-8") as notes, _Receiver(notes) as server:
+    with (folder / "runs-receiver.jsonl").open("a", encoding="utf-8") as notes, _Receiver(notes, failure_count) as server:
         Thread(target=server.serve_forever, args=(0.05,), name="receiver", daemon=True).start()
         try:
             yield f"http://127.0.0.1:{server.server_address[1]}/"

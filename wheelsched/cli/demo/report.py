@@ -15,7 +15,7 @@ from rich.panel import Panel
 from rich.text import Text
 
 from wheelsched.cli import flows
-from wheelsched.cli.demo.workload import KIND_BY_NAME, DemoJobKind
+from wheelsched.cli.demo.workload import FAILING_CALLBACK, KIND_BY_NAME, RECEIVER_FAILURES, DemoJobKind
 from wheelsched.cli.output import table_lines
 from wheelsched.cli.queues import seconds
 
@@ -67,7 +67,7 @@ class Outage:
             return [(self.killed_s, "kill -9", "bold red"), (self.ready_s, "ready again", "bold green")]
         return [
             (self.killed_s, f"kill -9 of {self.node}, which led {self.groups} groups", "bold red"),
-            (self.ready_s, "the others lead them", "new leaders elected"),
+            (self.ready_s, "new leaders elected", "bold green"),
             (self.back_s, f"{self.node} is back", "green"),
         ]
 
@@ -133,6 +133,11 @@ class DemoResults:
         self.by_kind = {name: grouped[name] for name in KIND_BY_NAME if name in grouped}
 
     @property
+    def expected_on_time(self) -> list[JobOutcome]:
+        """Return all jobs except those that a circuit breaker delays on purpose."""
+        return [one for one in self.finished if one.kind is not FAILING_CALLBACK]
+
+    @property
     def lost(self) -> int:
         return sum(one.lost for one in self.finished)
 
@@ -180,7 +185,7 @@ class DemoResults:
             "jobs_nobody_asked_for": self.unknown_jobs,
             "outage_s": round(self.outage.ready_s - self.outage.killed_s, 3),
             "restart_to_ready_s": round(self.outage.start_s, 3),
-            "late_during_outage_s": _summary(self.lateness(self.finished, during_outage=True)),
+            "late_during_outage_s": _summary(self.lateness(self.expected_on_time, during_outage=True)),
         } | ({"era": self.outage.era, "creates_lost": self.creates_lost, "starts_lost": self.starts_lost} if self.outage.era else {})
 
 
@@ -220,7 +225,8 @@ def print_report(account: DemoResults, screen: Console) -> None:
 
 def _table(account: DemoResults) -> Group:
     rows: list[tuple[object, ...]] = []
-    groups = [*account.by_kind.items(), ("all", account.finished)]
+    groups = [(name, jobs) for name, jobs in account.by_kind.items() if name != FAILING_CALLBACK.name]
+    groups += [("all of the above", account.expected_on_time), (f"{FAILING_CALLBACK.name} *", account.by_kind[FAILING_CALLBACK.name])]
     for name, jobs in groups:
         late = account.lateness(jobs, during_outage=False)
         rows.append(
@@ -241,6 +247,10 @@ def _table(account: DemoResults) -> Group:
     return Group(
         Text("Every job accounted for", style="italic"),
         Text.from_ansi("\n".join(table_lines(columns, rows)), no_wrap=True),
+        Text(
+            f"* These callbacks wait on purpose. Their receiver returns 503 to its first {RECEIVER_FAILURES} requests, so a circuit "
+            "breaker holds them until it recovers. The lateness figures below leave them out."
+        ),
         Text(
             "lateness: time from fire_at to the start of the handler, for jobs due while "
             + ("every group had a leader" if account.outage.node else "the node was up"),
@@ -274,7 +284,7 @@ _BOUNDS: Final = (
 def _histogram(account: DemoResults) -> Panel:
     up, down = Counter[str](), Counter[str]()
     for counts, during in ((up, False), (down, True)):
-        for late in account.lateness(account.finished, during_outage=during):
+        for late in account.lateness(account.expected_on_time, during_outage=during):
             counts[next(name for bound, name in _BOUNDS if late < bound)] += 1
     most = max([1, *(up + down).values()])
     lines = Text()
@@ -301,7 +311,7 @@ def _timeline(account: DemoResults) -> Panel:
     worst: dict[int, float] = {}
     for one in account.finished:
         late = one.lateness_s
-        if late is not None:
+        if late is not None and one.kind is not FAILING_CALLBACK:
             second = int(one.fire_at_s - account.start_s)
             worst[second] = max(worst.get(second, 0.0), late)
         for run in one.runs:
@@ -326,7 +336,7 @@ def _timeline(account: DemoResults) -> Panel:
 
 
 def _verdict(account: DemoResults) -> Text:
-    down = account.lateness(account.finished, during_outage=True)
+    down = account.lateness(account.expected_on_time, during_outage=True)
     outage = account.outage
     text = Text()
     if outage.era:
@@ -377,6 +387,8 @@ _COLOURS: Final = (
     "tab:gray",
     "tab:olive",
     "tab:cyan",
+    "black",
+    "gold",
 )
 
 

@@ -21,7 +21,20 @@ from typing import Final
 from wheelsched.cli.demo.processes import DemoNode, node_process, wait_for_workers, worker_process
 from wheelsched.cli.demo.receiver import receiving
 from wheelsched.cli.demo.report import DemoResults, JobOutcome, Outage, read_runs
-from wheelsched.cli.demo.workload import FLOW_TASK, KIND_BY_NAME, LEASE_S, QUEUE, STEADY, PlannedJob, flow_job, planned_jobs, steady_job
+from wheelsched.cli.demo.workload import (
+    FAILING_CALLBACK,
+    FLOW_TASK,
+    HEALTHY_CALLBACK,
+    KIND_BY_NAME,
+    LEASE_S,
+    QUEUE,
+    RECEIVER_FAILURES,
+    STEADY,
+    PlannedJob,
+    flow_job,
+    planned_jobs,
+    steady_job,
+)
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.node_client import TIMEOUT_S, NodeConnection
 from wheelsched.cli.output import Output
@@ -61,7 +74,10 @@ class Demo:
     def run(self) -> Iterator[DemoResults]:
         """Run the scenario and yield its results. The nodes and workers keep running until the block ends."""
         with ExitStack() as stack:
-            self._callback_url = stack.enter_context(receiving(self.data))
+            self._url_by_kind = {
+                HEALTHY_CALLBACK.name: stack.enter_context(receiving(self.data)),
+                FAILING_CALLBACK.name: stack.enter_context(receiving(self.data, failure_count=RECEIVER_FAILURES)),
+            }
             self._start(stack)
             self.output.say(f"console: {self.console_url}")
             self.start_s = time.time()
@@ -99,7 +115,7 @@ class Demo:
 
     def _create_planned(self) -> None:
         remote = NodeConnection(self.url, retries=_CREATE_RETRIES)
-        jobs = list(planned_jobs(self.start_s, self._callback_url, self.pace))
+        jobs = list(planned_jobs(self.start_s, self._url_by_kind, self.pace))
         for first in range(0, len(jobs), _BATCH_JOBS):
             batch = jobs[first : first + _BATCH_JOBS]
             items = [json.dumps({"idempotency_key": job.key, **job.body}).encode() for job in batch]

@@ -13,7 +13,7 @@ QUEUE: Final = "demo"
 LEASE_S: Final = 10
 # This includes one spare attempt. Without it, a job could become DEAD because of the kill and not because its handler failed.
 _HOPELESS_ATTEMPTS: Final = 3
-# How many initial requests the receiver fails with 503. It is too few to open the circuit breaker.
+# How many initial requests the failing receiver rejects with 503. They open its circuit breaker, which holds its later jobs back.
 RECEIVER_FAILURES: Final = 8
 
 
@@ -34,9 +34,11 @@ class DemoJobKind:
     fail_times: int = 0
     run_s: float = 0.03
     ends: str = "SUCCEEDED"
-    is_called: bool = False  # the job is an HTTP callback
 
 
+_CALLBACK_FIELDS: Final = {"retry": {"max_attempts": 8, "initial_backoff_s": 1, "max_backoff_s": 2}}
+HEALTHY_CALLBACK: Final = DemoJobKind("called by URL", 30, 3, 34, _CALLBACK_FIELDS)
+FAILING_CALLBACK: Final = DemoJobKind("receiver is down", 12, 3, 14, _CALLBACK_FIELDS)
 KINDS: Final = (
     DemoJobKind("at once", 60, 0, 0, {}),
     DemoJobKind("delayed", 160, 3, 40, {}),
@@ -55,7 +57,8 @@ KINDS: Final = (
         fail_times=-1,
         ends="DEAD",
     ),
-    DemoJobKind("called by URL", 30, 3, 34, {"retry": {"max_attempts": 8, "initial_backoff_s": 1, "max_backoff_s": 2}}, is_called=True),
+    HEALTHY_CALLBACK,
+    FAILING_CALLBACK,
 )
 # These are created one by one during the outage. Each request is retried with its idempotency key until it succeeds.
 STEADY: Final = DemoJobKind("through the kill", 60, 0, 0, {})
@@ -73,10 +76,10 @@ class PlannedJob:
     body: dict[str, Any]
 
 
-def planned_jobs(start_s: float, callback_url: str, pace: float = 1.0) -> Iterator[PlannedJob]:
+def planned_jobs(start_s: float, url_by_kind: dict[str, str], pace: float = 1.0) -> Iterator[PlannedJob]:
     """Yield all jobs of `KINDS`, shuffled. `start_s` is the Unix time of the demo's start, and a `pace` below 1 speeds the demo up."""
     rng = random.Random(20_260_101)
-    planned = [_planned(kind, number, start_s, callback_url, pace, rng) for kind in KINDS for number in range(kind.count)]
+    planned = [_planned(kind, number, start_s, url_by_kind, pace, rng) for kind in KINDS for number in range(kind.count)]
     rng.shuffle(planned)
     yield from planned
 
@@ -97,10 +100,10 @@ def _payload(kind: DemoJobKind) -> dict[str, Any]:
     return {"kind": kind.name, "fail_times": kind.fail_times, "run_s": kind.run_s}
 
 
-def _planned(kind: DemoJobKind, number: int, start_s: float, callback_url: str, pace: float, rng: random.Random) -> PlannedJob:
+def _planned(kind: DemoJobKind, number: int, start_s: float, url_by_kind: dict[str, str], pace: float, rng: random.Random) -> PlannedJob:
     body: dict[str, Any] = {"queue": QUEUE, "payload": _payload(kind), **kind.fields}
-    if kind.is_called:
-        body["target"] = {"type": "http", "url": callback_url}
+    if kind.name in url_by_kind:
+        body["target"] = {"type": "http", "url": url_by_kind[kind.name]}
     if kind.to_s:
         due = datetime.fromtimestamp(start_s + pace * rng.uniform(kind.from_s, kind.to_s), UTC)
         body["run_at"] = due.isoformat(timespec="milliseconds").replace("+00:00", "Z")
