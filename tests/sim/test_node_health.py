@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from multidict import CIMultiDict
+from structlog.testing import capture_logs
 
 from tests.harness.calling import OK, REFUSED, Calling
 from tests.harness.http import Body
@@ -75,7 +76,11 @@ async def test_a_node_with_a_slow_disk_leads_nothing_until_it_is_well_even_if_it
     async with open_zones(3, 6) as cluster, running(keep_writing(cluster)):
         sick = leaders(cluster)[META_GROUP]
         cluster.disks[sick].extra_delay_ms = 150
-        await wait_evacuated(cluster, sick)
+        with capture_logs() as logs:
+            await wait_evacuated(cluster, sick)
+            await asyncio.sleep(2)
+        (slow,) = [line for line in logs if line["event"] == "disk_slow"]
+        assert slow["fsync_takes_ms"] >= 150 and slow["groups_handed_over"] > 0
         assert "its fsyncs take 15" in (await degraded(cluster))[sick]
         assert [name for name, node in cluster.nodes.items() if (await metrics_of(node))["node_degraded"]] == [sick]
         assert any(f"{sick} is degraded" in warning for warning in (await cluster.call(sick, "GET", "/v1/cluster"))["warnings"])

@@ -7,7 +7,9 @@ from collections.abc import Callable
 from time import process_time
 from typing import Final, NamedTuple
 
-from wheelsched.cluster.membership.node_health import NodeVitals
+import structlog
+
+from wheelsched.cluster.membership.node_health import SLOW_DISK, NodeVitals
 from wheelsched.node.components import NodeComponents
 
 INTERVAL_S: Final = 1.0
@@ -15,6 +17,8 @@ INTERVAL_S: Final = 1.0
 # not blamed on the executor.
 SILENT_SAMPLES: Final = 2
 STARTING_SAMPLES: Final = 30
+
+log = structlog.get_logger(__name__)
 
 
 class _Totals(NamedTuple):
@@ -33,6 +37,8 @@ class VitalsSampler:
         self._node = node
         self._read_request_count: Callable[[], int] | None = None
         self._request_count = self._silent_samples = 0
+        self._is_disk_slow = False
+        self._last_fsync_ms = self._led_count = 0
         self.latest = NodeVitals()
 
     def watch_executors(self, read_request_count: Callable[[], int] | None) -> None:
@@ -45,6 +51,17 @@ class VitalsSampler:
             await asyncio.sleep(INTERVAL_S)
             earlier, totals = totals, self._read_totals()
             self.latest = self._sample(_Totals(*(now - before for now, before in zip(totals, earlier, strict=True))))
+            self._log_slow_disk()
+
+    def _log_slow_disk(self) -> None:
+        """Log `disk_slow` when the cluster degrades this node because of its disk. Users' alerts match that event and its fields."""
+        node, was_slow = self._node, self._is_disk_slow
+        record = None if node.membership is None else node.membership.reconciler.health.records.get(node.replicas.node_id)
+        self._is_disk_slow = record is not None and record.cause.startswith(SLOW_DISK)
+        self._last_fsync_ms = self.latest.fsync_ms or self._last_fsync_ms
+        if self._is_disk_slow and not was_slow:
+            log.warning("disk_slow", fsync_takes_ms=self._last_fsync_ms, groups_handed_over=self._led_count)
+        self._led_count = len(node.dispatcher.led)
 
     def _read_totals(self) -> _Totals:
         fsync, lag = self._node.metrics.fsync, self._node.lag

@@ -27,6 +27,8 @@ REPORT_MS_MAX: Final = 1_000
 PROBATION_MS: Final = 30_000
 PROBATION_DOUBLINGS_MAX: Final = 5
 FORGET_MS: Final = 3_600_000
+# The start of the cause of a node whose disk is slow.
+SLOW_DISK: Final = "its fsyncs take"
 
 
 class NodeVitals(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -115,7 +117,7 @@ def find_symptoms(vitals: Mapping[int, NodeVitals]) -> dict[int, str]:
         if own.loop_lag_ms >= max(LOOP_LAG_MS_MIN, SLOWER_FACTOR * usual_lag_ms) and own.cpu_percent <= starved_cpu_percent:
             symptoms[node] = f"its event loop runs {own.loop_lag_ms:,} ms late while it gets only {own.cpu_percent}% of a core"
         elif (own.fsync_ms or 0) >= max(FSYNC_MS_MIN, SLOWER_FACTOR * usual_fsync_ms, own.loop_lag_ms):
-            symptoms[node] = f"its fsyncs take {own.fsync_ms:,} ms, compared with {usual_fsync_ms:,} ms on other nodes"
+            symptoms[node] = f"{SLOW_DISK} {own.fsync_ms:,} ms, compared with {usual_fsync_ms:,} ms on other nodes"
         elif own.is_sender_silent and can_any_send:
             symptoms[node] = "its callback process is not responding"
         elif own.lacks_egress and can_any_send:
