@@ -1,0 +1,57 @@
+"""Finds the comparisons with a format number in the engine, and moves them one at a time, so that tests can show that each one matters."""
+
+import ast
+import inspect
+import pkgutil
+from contextlib import contextmanager
+from pathlib import Path
+from types import CodeType
+from typing import NamedTuple
+
+import wheelsched.engine
+
+ENGINE = Path(wheelsched.engine.__file__).parent
+
+
+class Gate(NamedTuple):
+    name: str  # the module, the function, and the comparison's number in it
+    since: int  # the first format on its newer side
+    path: Path
+    function: str
+    index: int
+
+
+def _comparisons(tree):
+    for function in (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)):
+        found = [node for node in ast.walk(function) if isinstance(node, ast.Compare) and isinstance(node.comparators[0], ast.Constant)]
+        found = [node for node in found if ast.unparse(node.left).endswith(("format", "format_version"))]
+        yield from ((function.name, number, node) for number, node in enumerate(sorted(found, key=lambda node: node.lineno), 1))
+
+
+def format_gates():
+    for path in sorted(ENGINE.rglob("*.py")):
+        for index, (function, number, node) in enumerate(_comparisons(ast.parse(path.read_text()))):
+            since = node.comparators[0].value + isinstance(node.ops[0], ast.Gt | ast.LtE)
+            yield Gate(f"{path.stem}.{function}.{number}", since, path, function, index)
+
+
+def _code_objects(code):
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield constant
+            yield from _code_objects(constant)
+
+
+@contextmanager
+def moved(gate, by):
+    """Make a gate open `by` formats later. With -1, the format before it gets the new behaviour, as if the gate had been forgotten."""
+    tree = ast.parse(gate.path.read_text())
+    list(_comparisons(tree))[gate.index][2].comparators[0].value += by
+    (code,) = [code for code in _code_objects(compile(tree, str(gate.path), "exec")) if code.co_name == gate.function]
+    module = ".".join(gate.path.relative_to(ENGINE).with_suffix("").parts)
+    function = inspect.unwrap(pkgutil.resolve_name(f"wheelsched.engine.{module}:{code.co_qualname}"))
+    original, function.__code__ = function.__code__, code
+    try:
+        yield
+    finally:
+        function.__code__ = original
