@@ -77,7 +77,9 @@ class GateWriter(Writer):
             self._now_ms += 2 * MINUTE_MS
 
     def _fail_after_the_retry_period(self) -> None:
-        self.enter(DATA, c.Create(bytes(16), "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec(retry_for_ms=1_000)), b"1"))
+        self.enter(
+            DATA, c.Create(bytes(16), "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec(max_attempts=1_000_000, retry_for_ms=1_000)), b"1")
+        )
         lease = self._start(bytes(16))
         self._now_ms += 2_000
         log = c.AppendLog(*lease, [NumberedLine(0, self._now_ms, "info", "line")] * 2, omitted=(1, 5))

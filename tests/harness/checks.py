@@ -12,6 +12,7 @@ from tests.harness.key_checks import KEY_LETTERS, check_key_index
 from tests.harness.node import DirectNode
 from wheelsched.core.ids import group_of, occurrence_id
 from wheelsched.model import keys
+from wheelsched.model.fan_out import link_of
 from wheelsched.model.flows import flow_key, is_flow, is_parked_flow, is_running_flow
 from wheelsched.model.job_logs import LOG_LETTER, attempt_log_key, chunk_key, decode_attempt_log
 from wheelsched.model.rows import (
@@ -36,7 +37,7 @@ from wheelsched.model.rows import (
     status_of,
 )
 from wheelsched.model.schedules import Course, Definition, ScheduleRunPhase
-from wheelsched.model.states import Status
+from wheelsched.model.states import MOVES, PARENT_MOVES, Status
 from wheelsched.store import Store
 
 
@@ -73,6 +74,9 @@ def check_rows(store: Store, group_count: int) -> dict[bytes, JobState]:
         owner = states.get(key[2:18])
         assert owner is not None and owner.status != Status.DISCARDED, f"attempts of no job: {key.hex()}"
         assert 1 < keys.attempt_version(key) <= owner.version, f"attempt of version {keys.attempt_version(key)}: {owner}"
+        if link_of(owner).stage:
+            move = decode_attempt(rows[keys.ATTEMPTS][key])
+            assert (move.before, move.cause, move.after) in (*MOVES, *PARENT_MOVES), f"a parent made an unlisted transition: {move}"
     counted: dict[bytes, list[int]] = {}
     for state in states.values():
         if state.status != Status.DISCARDED:
