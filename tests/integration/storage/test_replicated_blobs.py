@@ -52,6 +52,17 @@ async def test_blobs_up_to_the_limit_outlive_the_node_that_received_them():
             assert await cluster.face(3).blobs.open("another", ref) is None
 
 
+async def test_a_replica_reads_a_blob_without_its_leader():
+    async with open_test_cluster() as cluster:
+        await without_object_store(cluster)
+        ref = await upload(cluster, 3 * PIECE_BYTES)
+        await asyncio.sleep(1)
+        cluster.isolate(2)
+        await asyncio.sleep(5)
+        download = await cluster.face(2).blobs.open("default", ref)
+        assert b"".join([piece async for piece in download.pieces]) == f'"{text(3 * PIECE_BYTES)}"'.encode()
+
+
 async def test_blobs_count_as_stored_bytes_until_the_unused_ones_are_swept():
     async with open_test_cluster() as cluster:
         await without_object_store(cluster)

@@ -30,7 +30,10 @@ SIZE_KEYS: Final[Rpc[list[bytes]]] = Rpc("blob_size_keys", tuple[int, str, bytes
 
 
 class ReplicatedBlobs:
-    """Writes, reads and lists blobs at the leaders of their groups."""
+    """Writes and lists blobs at the leaders of their groups.
+
+    Blobs never change, so a read uses this node's replica, and asks the leader only for what that lacks.
+    """
 
     def __init__(self, store: Store, replicas: MultiRaft, leaders: LeaderRouter) -> None:
         self._store = store
@@ -61,12 +64,13 @@ class ReplicatedBlobs:
     async def size(self, tenant: str, ref: str) -> int:
         """Return a blob's size, or 0 if it is unknown or incomplete."""
         group = self._group_of(tenant, ref)
-        return await self._leaders.ask(group, SIZE, group, tenant, ref)
+        return self._local_size(group, tenant, ref) or await self._leaders.ask(group, SIZE, group, tenant, ref)
 
     async def pieces(self, tenant: str, ref: str, size: int) -> AsyncIterator[bytes]:
         group = self._group_of(tenant, ref)
         for index in range(piece_count(size)):
-            if not (piece := await self._leaders.ask(group, PIECE, group, tenant, ref, index)):
+            piece = self._store.get(keys.META, piece_key(group, tenant, ref, index))
+            if not (piece := piece or await self._leaders.ask(group, PIECE, group, tenant, ref, index)):
                 raise Unavailable(f"blob {ref} was deleted while it was being read")
             yield piece
             await pace(tenant)
@@ -86,6 +90,9 @@ class ReplicatedBlobs:
 
     async def _size_here(self, group: int, tenant: str, ref: str) -> int:
         await self._replicas.read_barrier(group)
+        return self._local_size(group, tenant, ref)
+
+    def _local_size(self, group: int, tenant: str, ref: str) -> int:
         size = int.from_bytes(self._store.get(keys.META, size_key(group, tenant, ref)) or b"")
         return size if size and self._store.get(keys.META, piece_key(group, tenant, ref, piece_count(size) - 1)) else 0
 
