@@ -6,11 +6,11 @@ import json
 import re
 from collections.abc import Iterable
 from functools import cache
-from importlib.metadata import PackageNotFoundError, version
 from typing import Any, Final
 
 import msgspec
 
+import wheelsched
 from wheelsched.api.routes import ROUTES, Route, RouteParameter
 from wheelsched.core.errors import BY_CODE, WheelschedError
 from wheelsched.core.placed_keys import PLACE_HEADER, PLACE_PATTERN
@@ -135,7 +135,7 @@ def as_dict() -> dict[str, Any]:
         "openapi": "3.1.0",
         "info": {
             "title": "wheelsched",
-            "version": _version(),
+            "version": wheelsched.__version__,
             "description": "A durable job scheduler. Errors are problem documents (RFC 9457), identified by `code`.",
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
@@ -144,13 +144,6 @@ def as_dict() -> dict[str, Any]:
         "paths": paths,
         "components": {"schemas": _schemas(), "responses": _responses(), "securitySchemes": {"token": _TOKEN_SCHEME}},
     }
-
-
-def _version() -> str:
-    try:
-        return version("wheelsched")
-    except PackageNotFoundError:
-        return "0"
 
 
 def _models() -> list[type]:

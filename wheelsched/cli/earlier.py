@@ -14,6 +14,7 @@ import click
 
 import wheelsched
 from wheelsched.cli.errors import OK, USAGE, CommandFailed
+from wheelsched.cli.executable import require_python_package
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 from wheelsched.core.urls import DEFAULT_URL, URL_VARIABLE
@@ -99,6 +100,7 @@ def bench(output: Output, names: tuple[str, ...], size: str, list_only: bool) ->
     """
     import subprocess
 
+    require_python_package("bench")
     root = _source_tree()
     found = [path.stem for path in sorted(root.glob("benchmarks/micro/[a-z]*.py"))]
     if list_only:

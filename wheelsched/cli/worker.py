@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from wheelsched.cli.errors import OK, USAGE, CommandFailed
+from wheelsched.cli.executable import require_python_package
 from wheelsched.cli.options import F, ParamType, json_option
 from wheelsched.cli.output import Output
 from wheelsched.worker.command import run_worker
@@ -58,6 +59,8 @@ def worker(output: Output, application: str, **options: Any) -> int:
       wheelsched worker shop.tasks:app --queues mail,pdf --slots 20 --monitor 8081 --log-format json
       wheelsched worker shop.tasks:app --schedules prune
     """
+    if not application.startswith("wheelsched."):  # The executable contains the demo's application.
+        require_python_package("worker")
     try:
         summary = run_worker(application, WorkerOptions.of(options), say=output.say)
     except UsageError as error:

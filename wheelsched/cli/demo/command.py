@@ -19,6 +19,7 @@ from wheelsched.cli.demo.region import RegionDemo
 from wheelsched.cli.demo.report import DemoResults, draw_lateness, print_report
 from wheelsched.cli.demo.runner import Demo
 from wheelsched.cli.errors import FAILURE, OK, CommandFailed
+from wheelsched.cli.executable import require_python_package
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output, console
 
@@ -56,6 +57,8 @@ def demo(output: Output, output_dir: Path, is_cluster: bool, is_region: bool, is
         raise click.UsageError("--cluster and --region are different demos; choose one")
     if is_celery and (is_cluster or is_region or watch):
         raise click.UsageError("--celery cannot be combined with --cluster, --region or --watch")
+    if is_celery:
+        require_python_package("demo --celery")
     if is_celery and find_spec("celery") is None:
         raise CommandFailed("this demo needs Celery; run pip install 'wheelsched[celery]'")
     output_dir.mkdir(parents=True, exist_ok=True)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from wheelsched.cli.errors import USAGE, CommandFailed
+from wheelsched.cli.executable import require_python_package
 from wheelsched.cron.importers import ImportPlan, ImportSettings
 from wheelsched.cron.importers.celery_beat import add_beat_entry
 from wheelsched.cron.importers.celery_settings import CelerySettings
@@ -30,6 +31,7 @@ def read_celery_app(name: str, settings: ImportSettings) -> ImportPlan:
 
     Raise `CommandFailed` if it cannot be loaded completely. Whatever it prints goes to standard error.
     """
+    require_python_package("import celery-beat --app")
     if find_spec("celery") is None:
         raise CommandFailed("--app needs Celery; run the command in the application's environment", exit_code=USAGE)
     collector = ImportPlanBuilder("celery-beat", settings)

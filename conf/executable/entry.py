@@ -1,0 +1,22 @@
+"""The main script of the single executable, which also stands in for `python -P -m MODULE` when a node starts a child process."""
+
+import os
+import runpy
+import sys
+
+# The bundled OpenSSL knows only where the build machine's distribution keeps the trusted certificates.
+CA_BUNDLES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem", "/etc/ssl/cert.pem")
+
+
+def main() -> None:
+    if bundle := next(filter(os.path.exists, CA_BUNDLES), None):
+        os.environ.setdefault("SSL_CERT_FILE", bundle)
+    match sys.argv[1:]:
+        case ["-P", "-m", module, *arguments] | ["-m", module, *arguments] if module.startswith("wheelsched."):
+            sys.argv[1:] = arguments
+        case _:
+            module = "wheelsched.cli"
+    runpy.run_module(module, run_name="__main__", alter_sys=True)
+
+
+main()

@@ -1,0 +1,216 @@
+"""Runs the single executable in a root file system that has only a few C libraries: no Python and no shell. Run `make binary-test`."""
+
+import fcntl
+import json
+import os
+import re
+import shutil
+import signal
+import ssl
+import subprocess
+import threading
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+import yaml
+
+import wheelsched
+from tests.e2e.http_calls import Http, wait_until
+from tests.formats.story import Caller
+from tests.harness.certificates import Authority
+from tests.harness.releases import ROOT
+
+pytestmark = pytest.mark.timeout(600)
+
+EXECUTABLE = ROOT / "build/bin/wheelsched"
+GLIBC = ("libm.so.6", "libdl.so.2", "libpthread.so.0", "librt.so.1", "libutil.so.1")
+# The mounts are private to the process, so nothing has to be unmounted.
+ENTER = """root=$1; shift; mount -t proc proc "$root/proc"
+for device in null urandom; do mount --bind /dev/$device "$root/dev/$device"; done
+exec chroot --userspec=1000:1000 "$root" "$@"
+"""
+
+
+class Machine:
+    def __init__(self, root):
+        self.root, self.processes, self.log = root, [], root.with_name("log")
+        libraries = [Path(path) for path in re.findall(r"/\S+", subprocess.check_output(["ldd", EXECUTABLE], text=True))]
+        (libc,) = [path for path in libraries if path.name == "libc.so.6"]
+        for path in (*libraries, *map(libc.with_name, GLIBC)):
+            self.write(path, path.read_bytes())
+        for path, content in {"/wheelsched": EXECUTABLE.read_bytes(), "/etc/hosts": b"127.0.0.1 localhost\n"}.items():
+            self.write(path, content)
+        for name in ("dev", "proc", "tmp", "data", "backups"):
+            (root / name).mkdir()
+            os.chown(root / name, 1000, 1000)
+        for device in ("null", "urandom"):
+            (root / "dev" / device).touch()
+        self.cache = root / "tmp/wheelsched-program-1000"
+
+    def write(self, path, content):
+        target = self.root / Path(path).relative_to("/")
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.write_bytes(content)
+        target.chmod(0o755)
+
+    def start(self, line, **environment):
+        command = ["unshare", "--mount", "sh", "-ec", ENTER, "sh", self.root, "/wheelsched", *line.split()]
+        with self.log.open("a") as log:
+            options = {"env": {"PATH": os.environ["PATH"], **environment}, "text": True, "start_new_session": True}
+            self.processes.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, **options))
+        return self.processes[-1]
+
+    def run(self, line, code=0, **environment):
+        process = self.start(line, **environment)
+        output, _ = process.communicate(timeout=300)
+        assert process.returncode == code, output + self.log.read_text()
+        return output + self.log.read_text() * bool(code)
+
+    def serve(self, *names, **environment):
+        processes = [self.start(f"serve -c /node.yaml --node {name} --json", **environment) for name in names]
+        for process in processes:
+            assert process.stdout.readline(), self.log.read_text()
+        return processes
+
+    def pids(self):
+        found = []
+        for link in Path("/proc").glob("[0-9]*/root"):
+            with suppress(OSError):
+                found += [int(link.parent.name)] * link.samefile(self.root)
+        return found
+
+    def stop(self, processes, number):
+        """Signal only the processes that were started, and wait until their children have gone too."""
+        for process in processes:
+            process.send_signal(number)
+        assert {process.wait(120) for process in processes} == {0 if number == signal.SIGTERM else -number}, self.log.read_text()
+        wait_until(lambda: not self.pids(), timeout_s=120, every_s=0.2)
+
+
+@pytest.fixture
+def machine(tmp_path):
+    machine = Machine(tmp_path / "root")
+    yield machine
+    for pid in machine.pids():
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    for process in machine.processes:
+        process.stdout.close()
+        process.wait()
+    shutil.rmtree(machine.root)
+    assert "Traceback" not in machine.log.read_text()
+
+
+class Receiver(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.server.bodies.append(self.rfile.read(int(self.headers["Content-Length"])))
+        self.send_response(204)
+        self.end_headers()
+
+
+@pytest.fixture
+def receiver(machine, tmp_path):
+    """An HTTPS server whose authority the machine trusts in the way of Red Hat's distributions."""
+    authority = Authority(tmp_path / "authority")
+    machine.write("/etc/pki/tls/certs/ca-bundle.crt", Path(authority.ca_file).read_bytes())
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(authority.issue("receiver", "DNS:localhost").both_file)
+    with ThreadingHTTPServer(("127.0.0.1", 0), Receiver) as server:
+        server.socket, server.bodies = context.wrap_socket(server.socket, server_side=True), []
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+THREE_NODES = [{"id": f"n{number}", "http": f"127.0.0.{number}:8080", "peer": f"127.0.0.{number}:7080"} for number in (1, 2, 3)]
+
+
+@pytest.mark.parametrize("cluster", [{"nodes": THREE_NODES}, {"processes": 2}], ids=["three nodes", "two processes"])
+def test_jobs_survive_a_kill_a_stop_and_a_restore(machine, receiver, cluster):
+    settings = {
+        "cluster": cluster | {"group_count": 4},
+        "node": {"data_dir": "/data/{id}"},
+        "backups": {"url": "file:///backups", "lag_max_s": 4},
+        "executor": {"allow_networks": ["127.0.0.0/8"]},
+    }
+    machine.write("/node.yaml", yaml.safe_dump(settings).encode())
+    names, api = [node["id"] for node in cluster.get("nodes", THREE_NODES[:1])], Caller("http://127.0.0.1:8080")
+
+    def create_callback(payload):
+        return api.create("hooks", payload, payload=payload, delay_s=3_600, target={"type": "http", "url": url})
+
+    def deliver(job_id, payload):
+        api.ok("POST", f"/v1/jobs/{job_id}:run")
+        wait_until(lambda: api.ok("GET", f"/v1/jobs/{job_id}")["status"] == "SUCCEEDED", timeout_s=120, every_s=0.2)
+        assert payload.encode() in receiver.bodies[-1]
+
+    url, nodes = f"https://localhost:{receiver.server_port}/", machine.serve(*names)
+    jobs = {payload: create_callback(payload) for payload in ("first", "killed", "restored")}
+    deliver(jobs["first"], "first")
+    api.ok("PUT", "/v1/schedules/daily", {"cron": "30 7 * * *", "time_zone": "Europe/Berlin", "job_template": {"queue": "mail"}})
+    with Http("http://127.0.0.1:8080") as http:
+        assets = re.findall(r'(?:src|href)="([^"#:]+\.(?:js|css))"', http.get("/ui/"))
+        assert assets and all(http.get(os.path.join("/ui", asset)) for asset in assets)
+        assert http.get("/openapi.json")["info"]["version"] == wheelsched.__version__
+    machine.stop(nodes, signal.SIGKILL)
+
+    nodes = machine.serve(*names)
+    deliver(jobs["killed"], "killed")
+    now = api.ok("POST", "/v1/jobs", {"queue": "mail"})["created_at"]
+    wait_until(lambda: (api.ok("GET", "/v1/backups/continuous")["restorable_until"] or "") > now, timeout_s=120, every_s=0.5)
+    machine.stop(nodes, signal.SIGTERM)
+
+    for name in names:
+        shutil.rmtree(machine.root / "data" / name)
+    machine.run("restore file:///backups -c /node.yaml")
+    nodes = machine.serve(*names)
+    deliver(jobs["restored"], "restored")
+    assert "Europe/Berlin" in machine.run("schedules get daily")
+    machine.stop(nodes, signal.SIGTERM)
+    assert len(list(machine.cache.iterdir())) == 1
+
+
+def test_the_commands_work_or_say_that_they_need_the_python_package(machine):
+    assert json.loads(machine.run("version --json"))["missing_modules"] == []
+    assert "group_count" in machine.run("config reference")
+    assert "_WHEELSCHED_COMPLETE" in machine.run("completion bash")
+    for command in ("worker shop.tasks:app", "import celery-beat --app shop", "demo --celery"):
+        assert "needs the Python package" in machine.run(command, 2)
+        machine.log.write_text("")
+
+
+def test_a_node_exports_traces(machine, receiver):
+    machine.write("/node.yaml", b"node: {data_dir: /data/n1}\ncluster: {group_count: 2}")
+    endpoint = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"https://localhost:{receiver.server_port}"}
+    nodes = machine.serve("n1", **endpoint, OTEL_EXPORTER_OTLP_CERTIFICATE="/etc/pki/tls/certs/ca-bundle.crt")
+    api = Caller("http://127.0.0.1:8080")
+    api.create("mail", traceparent=f"00-{'a' * 32}-{'b' * 16}-01")
+    api.end(api.claim("mail")[0], "succeeded")
+    machine.stop(nodes, signal.SIGTERM)
+    assert b"mail" in b"".join(receiver.bodies), machine.log.read_text()
+
+
+def test_a_partial_copy_is_completed_and_only_unused_builds_are_deleted(machine):
+    interrupted = machine.start("version")
+    wait_until(lambda: list(machine.cache.glob("*/_internal")), timeout_s=120)
+    interrupted.kill()
+    machine.run("version")
+    (copy,) = machine.cache.iterdir()
+    for name in ("build-unused", "build-running"):
+        (machine.cache / name).mkdir()
+    running = os.open(machine.cache / "build-running", os.O_RDONLY)
+    fcntl.flock(running, fcntl.LOCK_SH)
+    (copy / "_internal/base_library.zip").unlink()
+    machine.run("version")
+    os.close(running)
+    assert {path.name for path in machine.cache.iterdir()} == {copy.name, "build-running"}
+
+
+def test_an_unusable_directory_and_a_damaged_download_are_named(machine):
+    assert "set TMPDIR to a writable directory" in machine.run("version", 1, TMPDIR="/etc")
+    machine.cache.mkdir()
+    assert "cannot trust the owner" in machine.run("version", 1)
+    machine.write("/wheelsched", EXECUTABLE.read_bytes()[:-100])
+    assert "this executable is damaged" in machine.run("version", 1, TMPDIR="/data")
