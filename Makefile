@@ -1,5 +1,5 @@
-# make setup | test | test-slow | soak | demo | example | drill | chaos | bench | peers | conformance | generate | lint | docs |
-# lock | fuzz | release-record | dist | image | image-test | chart | clean.
+# make setup | test | test-slow | test-previous | soak | demo | example | drill | chaos | bench | peers | conformance | generate | lint | docs |
+# lock | fuzz | release-record | dist | binary | binary-test | image | image-test | chart | clean.
 # Everything lives in .venv and two node_modules folders; nothing outside the tree is touched.
 
 # Not .SHELLFLAGS: the make of macOS (3.81) does not know it.
@@ -39,7 +39,7 @@ VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py
 IMAGE ?= wheelsched:$(VERSION)
 ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
-.PHONY: setup test test-slow soak demo example drill chaos bench peers conformance cron-year generate lint lock fuzz docs release-record dist image image-test chart clean
+.PHONY: setup test test-slow test-previous soak demo example drill chaos bench peers conformance cron-year generate lint lock fuzz docs release-record dist binary binary-test image image-test chart clean
 
 setup: $(STAMP)
 
@@ -69,8 +69,8 @@ $(TYPESCRIPT)/node_modules/.installed: $(TYPESCRIPT)/package-lock.json
 	@npm --prefix $(TYPESCRIPT) ci --loglevel error $(WITHOUT_HOSTS)
 	@touch $@
 
-# Everything is installed first, because tests run without a network. Neither target lets the environment turn that off.
-test test-slow: export TESTS_USE_NETWORK := 0
+# Everything is installed first, because tests run without a network. No target lets the environment turn that off.
+test test-slow test-previous: export TESTS_USE_NETWORK := 0
 
 test: $(VENV)/.extra-test $(NODE_STAMP)
 	@echo "== the TypeScript SDK"
@@ -83,6 +83,10 @@ test-slow: $(VENV)/.extra-test $(NODE_STAMP)
 	WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(PURE_TESTS)
 	@echo "== the slow tests"
 	$(PYTHON) -m pytest -q --maxfail=5 --durations=10 $(LANES) -m slow $(TESTS)
+
+# The previous release's tests and examples, on today's code. RELEASE=7bbb9fb4 chooses another release.
+test-previous: $(VENV)/.extra-test $(NODE_STAMP)
+	$(PYTHON) -m tests.previous $(if $(RELEASE),--release $(RELEASE)) -q --durations=5 $(LANES)
 
 # The same at length: an hour or so. ROUNDS of kills; all seeds and zones; thousands of examples; all units without the compiled parts.
 soak: $(VENV)/.extra-test $(if $(NODE_STAMP),benchmarks/peers/node_modules/.installed)
@@ -167,6 +171,14 @@ dist: $(VENV)/.extra-test $(VENV)/.extra-release
 	rm -rf dist
 	@$(LOCKED) $(PYTHON) -m build --quiet $(WITHOUT_HOSTS)
 	@$(LOCKED) $(PYTHON) -m pytest -q --durations=2 tests/release/check_dist.py
+
+# One executable for the node and the command line, which runs without Python.
+binary: $(VENV)/.extra-binary $(VENV)/.extra-otel
+	@$(PYTHON) conf/executable/build.py build/bin/wheelsched
+
+# Needs root, because it runs the executable in a root file system of its own.
+binary-test: binary $(VENV)/.extra-test
+	$(PYTHON) -m pytest -q --durations=2 tests/release/check_executable.py
 
 # make image IMAGE=registry.example.org/wheelsched:1 BASE=python:3.14-slim
 image:

@@ -1,0 +1,74 @@
+"""Run a release's tests on today's code: python -m tests.previous [--release COMMIT] [--all] [PYTEST OPTIONS]"""
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.harness.releases import RELEASES, ROOT, release_tree
+from tests.previous.selection import Module, Selection, unchanged_tests
+
+TEST_FOLDERS = ("tests/e2e", "tests/integration", *(f"tests/unit/{name}" for name in ("cli", "client", "webhooks", "worker")), "examples")
+# These run the release's manual or its example, which may differ from today's although the tests do not.
+EXAMPLE_TESTS = ("tests/e2e/test_pages.py", "tests/e2e/test_examples.py", "examples/")
+# These test the repository's tools and deployment files, which belong to one release.
+REPOSITORY_TESTS = ("tests/integration/benchmarks/", "tests/e2e/test_chart.py", "tests/e2e/test_earlier_programs.py")
+GENERATED = shutil.ignore_patterns("__pycache__", "node_modules", "build", "dist")
+
+
+def assemble(release: Path, tree: Path) -> None:
+    """Fill `tree` with the release's tests, manual, examples and configuration files, and with today's product and harness."""
+    shutil.copytree(release, tree, ignore=GENERATED)
+    for product in ("wheelsched", "sdk/typescript"):
+        shutil.rmtree(tree / product)
+    shutil.copytree(ROOT / "sdk/typescript", tree / "sdk/typescript", ignore=GENERATED)
+    shutil.rmtree(tree / "sdk/typescript/test")
+    shutil.copytree(release / "sdk/typescript/test", tree / "sdk/typescript/test")
+    for shared in ("wheelsched", "sdk/typescript/node_modules"):
+        (tree / shared).symlink_to(ROOT / shared)
+
+    selection = Selection(release)
+    for path in (ROOT / "tests").rglob("*.py"):
+        relative = path.relative_to(ROOT)
+        is_harness = relative.parts[1] in ("harness", "previous") or not (release / relative).exists()
+        if not path.name.startswith("test_") and (is_harness or not selection.are_public(Module(release / relative).statements)):
+            (tree / relative).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(path, tree / relative)
+
+
+def select_tests(release: Path, tree: Path) -> tuple[list[str], list[str]]:
+    """Remove the tests of internal code from `tree`. Return the files with other tests, and the tests that today's suite has too."""
+    selection, files, unchanged = Selection(release), [], []
+    for path in sorted(path for folder in TEST_FOLDERS for path in (release / folder).rglob("test_*.py")):
+        name = str(path.relative_to(release))
+        (tree / name).write_text(selection.public_source(path))
+        if not name.startswith(REPOSITORY_TESTS) and Module(tree / name).tests:
+            files.append(name)
+            if not name.startswith(EXAMPLE_TESTS) and (ROOT / name).exists():
+                unchanged += [f"{name}::{test}" for test in unchanged_tests(selection.module(path), Module(ROOT / name))]
+    return files, unchanged
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--release", default=RELEASES[-1], help="The release's commit.")
+    parser.add_argument("--all", action="store_true", help="Also run the slow tests that `make test-slow` still has unchanged.")
+    options, pytest_options = parser.parse_known_args()
+    release = release_tree(options.release)
+    with tempfile.TemporaryDirectory(prefix="previous-") as folder:
+        tree = Path(folder) / "tree"
+        os.chmod(folder, 0o755)  # Some tests run a server as another user.
+        assemble(release, tree)
+        files, unchanged = select_tests(release, tree)
+        plan = {"release": options.release, "source": str(release), "unchanged": [] if options.all else unchanged}
+        (tree / "previous.json").write_text(json.dumps(plan))
+        command = [sys.executable, "-m", "pytest", "-p", "tests.previous.plugin", *pytest_options, "tests/previous/checks.py", *files]
+        return subprocess.run(command, cwd=tree, check=False).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,22 @@
+"""A pytest plugin that leaves out a release's tests of corrected results, and the slow ones that today's suite runs too."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.previous.corrections import CORRECTIONS
+
+PLAN = json.loads(Path("previous.json").read_text())
+CORRECTED = [test for tests in CORRECTIONS.get(PLAN["release"], {}).values() for test in tests]
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config, items):
+    unchanged, kept, left_out = set(PLAN["unchanged"]), [], []
+    for item in items:
+        is_repeat = item.get_closest_marker("slow") and f"{item.parent.nodeid}::{item.originalname}" in unchanged
+        is_corrected = any(f"{item.path.name}::{name}" in CORRECTED for name in (item.name, item.originalname))
+        (left_out if is_repeat or is_corrected else kept).append(item)
+    config.hook.pytest_deselected(items=left_out)
+    items[:] = kept
