@@ -52,7 +52,7 @@ from wheelsched.cluster.transport.handshake import find_refusal, make_hello, pro
 from wheelsched.cluster.transport.inbound_rpc import REQUEST_BODY_BYTES_MAX
 from wheelsched.cluster.transport.peer import PeerTransportState, PendingPeerRpc, message_bytes
 from wheelsched.cluster.transport.setup import follow_tls, make_transport, read_secret, read_tls
-from wheelsched.cluster.transport.snapshot_stream import RECEIVER_TIMEOUT_MS, SENDER_TIMEOUT_MS, WINDOW, SnapshotRateLimiter
+from wheelsched.cluster.transport.snapshot_stream import RECEIVER_TIMEOUT_MS, SENDER_TIMEOUT_MS, WINDOW
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, OutcomeUnknown, PayloadTooLarge, Unavailable, WheelschedError
 from wheelsched.core.invariants import InvariantBroken, invariant
@@ -1423,23 +1423,6 @@ async def test_a_snapshot_for_a_node_that_is_gone_is_given_up() -> None:
             clock.advance(ms=100)
             await asyncio.sleep(0)
         assert result.result() is False
-
-
-async def test_the_throttle_spreads_bytes_over_time(clock: VirtualClock) -> None:
-    throttle = SnapshotRateLimiter(1_000, clock)
-    await throttle.take(500)
-    second = asyncio.create_task(throttle.take(100))
-    third = asyncio.create_task(throttle.take(100))
-    await asyncio.sleep(0)
-    assert clock.next_wake_ms() == START_MS + 500
-    clock.advance(ms=500)
-    await second
-    assert not third.done()
-    clock.advance(ms=99)
-    await asyncio.sleep(0)
-    assert not third.done()
-    clock.advance(ms=1)
-    await third
 
 
 async def test_heartbeats_do_not_wait_behind_a_snapshot() -> None:

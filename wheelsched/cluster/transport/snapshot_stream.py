@@ -27,7 +27,7 @@ from wheelsched.cluster.transport.frames import (
     decode_body,
     encode_body,
 )
-from wheelsched.core.clock import Clock
+from wheelsched.runtime.bandwidth import BandwidthLimit
 
 log = structlog.get_logger(__name__)
 
@@ -42,22 +42,6 @@ RECEIVER_TIMEOUT_MS: Final = 60_000
 
 OnChunk = Callable[[int, int, int, int, bytes, bool], Awaitable[bool]]
 Dial = Callable[[int], Awaitable[PeerConnection | None]]
-
-
-class SnapshotRateLimiter:
-    """A first-come, first-served byte rate limit shared by all outgoing snapshots. It allows a burst of one chunk."""
-
-    def __init__(self, bytes_per_s: int, clock: Clock) -> None:
-        assert bytes_per_s > 0
-        self._bytes_per_s = bytes_per_s
-        self._clock = clock
-        self._free_us = 0
-
-    async def take(self, count: int) -> None:
-        """Wait until `count` bytes may be sent."""
-        start_us = max(self._clock.mono_ms() * 1_000, self._free_us)
-        self._free_us = start_us + count * 1_000_000 // self._bytes_per_s
-        await self._clock.sleep_until(start_us // 1_000)
 
 
 class OutgoingSnapshot:
@@ -77,7 +61,7 @@ class OutgoingSnapshot:
         *,
         stream: int,
         dial: Dial,
-        throttle: SnapshotRateLimiter,
+        throttle: BandwidthLimit,
         slots: asyncio.Semaphore,
         mono_ms: Callable[[], int],
         result: asyncio.Future[bool],

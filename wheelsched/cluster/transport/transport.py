@@ -44,10 +44,11 @@ from wheelsched.cluster.transport.listener import PeerSocketListener
 from wheelsched.cluster.transport.options import PeerTlsContexts, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.outbound_rpc import OutboundRpcs
 from wheelsched.cluster.transport.peer import ClusterInvitation, PeerAddress, PeerTransportState
-from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot, SnapshotRateLimiter, SnapshotStreamReceiver
+from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot, SnapshotStreamReceiver
 from wheelsched.cluster.transport.stats import PeerStatistics, TransportStatistics, peer_statistics
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.raft import AnyMessage, Append, is_sound
+from wheelsched.runtime.bandwidth import BandwidthLimit
 from wheelsched.runtime.clock import machine_wall_ms
 
 log = structlog.get_logger(__name__)
@@ -90,7 +91,7 @@ class Transport:
         self._failure: asyncio.Future[None] | None = None
         self._outgoing: set[OutgoingSnapshot] = set()
         self._outgoing_slots = asyncio.Semaphore(options.snapshots_out_max)
-        self._throttle = SnapshotRateLimiter(options.snapshot_bytes_per_s, clock)
+        self._throttle = BandwidthLimit(options.snapshot_bytes_per_s)
         self._incoming = SnapshotStreamReceiver(
             handlers.on_snapshot_chunk,
             handlers.on_snapshot_lost,

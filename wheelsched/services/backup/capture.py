@@ -7,7 +7,7 @@ leadership changes or the snapshot is closed, the group is read again from the s
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -20,6 +20,7 @@ from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Configuration, InstallSnapshot
+from wheelsched.runtime.bandwidth import BandwidthLimit
 from wheelsched.runtime.pacer import pace
 from wheelsched.services.backup.format import MANIFEST, BackupGroupWriter, BackupManifest, ManifestGroupEntry, group_name, write_manifest
 from wheelsched.services.backup.object_store import move_file
@@ -155,7 +156,7 @@ async def take_backup(
     """
     entries = []
     highest_format = OLDEST_SERVED
-    throttle = BandwidthThrottle(bytes_per_s)
+    throttle = BandwidthLimit(bytes_per_s, catch_up_s=1)
     reader = bytes.fromhex(about.id)
     for group in (*range(about.group_count), META_GROUP):
         entry, group_format = await _take_group(folder, group, reader, read, throttle, progress, check)
@@ -172,7 +173,7 @@ async def take_backup(
 
 
 async def _take_group(
-    folder: Path, group: int, reader: bytes, read: Read, throttle: BandwidthThrottle, progress: BackupProgress, check: Callable[[], None]
+    folder: Path, group: int, reader: bytes, read: Read, throttle: BandwidthLimit, progress: BackupProgress, check: Callable[[], None]
 ) -> tuple[ManifestGroupEntry, int]:
     """Write one group's backup file, starting again if the read fails. Return (its manifest entry, the group's data format number)."""
     reason = ""
@@ -205,7 +206,7 @@ async def _copy(
     group: int,
     reader: bytes,
     read: Read,
-    throttle: BandwidthThrottle,
+    throttle: BandwidthLimit,
     progress: BackupProgress,
     check: Callable[[], None],
 ) -> bool:
@@ -222,18 +223,4 @@ async def _copy(
         if found.is_last:
             return True
         sequence += 1
-        await throttle.wait(found.chunks)
-
-
-class BandwidthThrottle:
-    """A limit on the average bytes per second. It uses real time, so that a stopped virtual clock cannot stall a backup."""
-
-    def __init__(self, bytes_per_s: int) -> None:
-        self._bytes_per_s = bytes_per_s
-        self._due_s = asyncio.get_running_loop().time()
-
-    async def wait(self, chunks: Sequence[bytes]) -> None:
-        now_s = asyncio.get_running_loop().time()
-        self._due_s = max(self._due_s, now_s - 1.0) + sum(map(len, chunks)) / self._bytes_per_s
-        if self._due_s > now_s:
-            await asyncio.sleep(self._due_s - now_s)
+        await throttle.take(sum(map(len, found.chunks)))

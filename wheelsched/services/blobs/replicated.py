@@ -5,7 +5,6 @@ A blob travels one piece at a time, so that no log entry or message between node
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterable
 from typing import Final
 
@@ -17,6 +16,7 @@ from wheelsched.model import keys
 from wheelsched.model.commands import DropBlob, PutBlobPiece
 from wheelsched.model.events import name_in
 from wheelsched.model.replicated_blobs import PIECE_BYTES, group_of_blob, piece_count, piece_key, size_key, sizes_prefix, total_key
+from wheelsched.runtime.bandwidth import BandwidthLimit
 from wheelsched.runtime.pacer import pace, paced_writes
 from wheelsched.store import Store
 
@@ -39,7 +39,7 @@ class ReplicatedBlobs:
         self._store = store
         self._replicas = replicas
         self._leaders = leaders
-        self._pacing = asyncio.Lock()
+        self._bandwidth = BandwidthLimit(WRITE_BYTES_PER_S)
         leaders.serve(SIZE, self._size_here)
         leaders.serve(PIECE, self._piece_here)
         leaders.serve(SIZE_KEYS, self._size_keys_here)
@@ -52,8 +52,7 @@ class ReplicatedBlobs:
         group = self._group_of(tenant, ref)
         for index in range(piece_count(len(data))):
             piece = data[index * PIECE_BYTES : (index + 1) * PIECE_BYTES]
-            async with self._pacing:
-                await asyncio.sleep(len(piece) / WRITE_BYTES_PER_S)
+            await self._bandwidth.take(len(piece))
             async with paced_writes(tenant):
                 await self._leaders.propose([(group, PutBlobPiece(tenant, ref, len(data), index, piece))])
 

@@ -22,6 +22,7 @@ from wheelsched.core.limits import REPLICATED_BLOB_BYTES_MAX
 from wheelsched.core.settings import Settings
 from wheelsched.model import keys
 from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
+from wheelsched.runtime.bandwidth import BandwidthLimit
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.runtime.pacer import pace
@@ -89,7 +90,7 @@ class BlobService:
         self.objects = ObjectStore(url, "blobs.url", is_patient=False) if url else None
         self._may_be_shared = bool(url) and not self.is_local
         self._uploading: list[str] = []  # the tenant of each upload in progress
-        self._writing = asyncio.Lock()
+        self._bandwidth = BandwidthLimit(UPLOAD_BYTES_PER_S)
         self._sweep_at_ms = 0
         self._sweep_lock = asyncio.Lock()
         leaders.serve(REFERENCED, self._referenced_here)
@@ -126,7 +127,7 @@ class BlobService:
 
     async def _put_replicated(self, tenant: str, body: AsyncIterator[bytes], by_content: bool) -> tuple[str, int]:
         file = io.BytesIO()
-        size = await _receive(_within_replicated_limit(body), file, self._writing)
+        size = await _receive(_within_replicated_limit(body), file, self._bandwidth)
         tail = await self._tail_of(file, by_content)
         ref = make_ref(self._clock.wall_ms(), tail)
         await self.replicated.put(tenant, ref, file.getvalue())
@@ -141,7 +142,7 @@ class BlobService:
             # Name the temporary file like a new blob, so that the sweep removes it if the node crashes.
             began_ms = self._clock.wall_ms()
             file = await objects.new_file(f"{_day(began_ms)}/{tenant}/{make_ref(began_ms, bytes(10))}", self._folder)
-            size = await _receive(body, file, self._writing)
+            size = await _receive(body, file, self._bandwidth)
             tail = await self._tail_of(file, by_content)
             now_ms = self._clock.wall_ms()
             ref = make_ref(now_ms, tail)
@@ -299,10 +300,10 @@ async def _within_replicated_limit(body: AsyncIterator[bytes]) -> AsyncIterator[
         yield piece
 
 
-async def _receive(body: AsyncIterator[bytes], file: IO[bytes], writing: asyncio.Lock) -> int:
+async def _receive(body: AsyncIterator[bytes], file: IO[bytes], bandwidth: BandwidthLimit) -> int:
     async for piece in body:
-        async with writing:  # write one piece at a time across all uploads, to limit their CPU and event loop time
-            await asyncio.gather(asyncio.to_thread(file.write, piece), asyncio.sleep(len(piece) / UPLOAD_BYTES_PER_S))
+        await bandwidth.take(len(piece))
+        await asyncio.to_thread(file.write, piece)
     if not file.tell():
         raise InvalidRequest("the body is empty; a blob must be 1 byte to 64 MiB")
     return file.tell()

@@ -14,7 +14,7 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.core.progress import remaining_s
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_counts, encode_row
-from wheelsched.services.backup.capture import BandwidthThrottle
+from wheelsched.runtime.bandwidth import BandwidthLimit
 from wheelsched.services.backup.continuous import layout
 from wheelsched.services.backup.continuous.group_writer import BackupContext, GroupBackupWriter
 from wheelsched.services.backup.continuous.layout import BaseCopy, BasePart
@@ -71,7 +71,7 @@ class BaseCopyUploader:
             return
         view = self._store.open_view()
         waiting = {writer: (*writer.begin_base(), encode_row(context.replicas.group_state(writer.group))) for writer in writers}
-        throttle = BandwidthThrottle(context.settings.cluster.snapshot_mib_per_s * 1024 * 1024)
+        throttle = BandwidthLimit(context.settings.cluster.snapshot_mib_per_s * 1024 * 1024, catch_up_s=1)
         try:
             for writer, (chain, base, state) in list(waiting.items()):
                 total = await view.call(_count_job_rows, writer.group)
@@ -89,7 +89,7 @@ class BaseCopyUploader:
         self,
         context: BackupContext,
         view: StoreView,
-        throttle: BandwidthThrottle,
+        throttle: BandwidthLimit,
         writer: GroupBackupWriter,
         base: BaseCopy,
         state: bytes,
@@ -108,7 +108,7 @@ class BaseCopyUploader:
                 part.next_position,
             )
             self.progress[group].done += part.job_rows
-            await throttle.wait([part.data])
+            await throttle.take(len(part.data))
         log.info("backup_base_copied", group=group_name(group), index=base.index, rows=base.rows, bytes=base.bytes)
         return base
 
