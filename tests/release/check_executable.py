@@ -113,7 +113,7 @@ class Receiver(BaseHTTPRequestHandler):
 @pytest.fixture
 def receiver(machine, tmp_path):
     """An HTTPS server whose authority the machine trusts in the way of Red Hat's distributions."""
-    authority = Authority(tmp_path / "authority")
+    authority = Authority(tmp_path)
     machine.write("/etc/pki/tls/certs/ca-bundle.crt", Path(authority.ca_file).read_bytes())
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(authority.issue("receiver", "DNS:localhost").both_file)
