@@ -16,11 +16,12 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.testing.threads import TestThreads
+from wheelsched.worker.attempt.ending import choose_outcome, ending_of
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job, Signs, mono_ms
 from wheelsched.worker.attempt.links import LocalLink
 from wheelsched.worker.execution.handlers import Coroutines, Starter
-from wheelsched.worker.outcomes import Postponement, StopReason, end_of
+from wheelsched.worker.outcomes import Postponement, StopReason
 from wheelsched.worker.running.attempts import ABANDON_S, timeout_of
 from wheelsched.worker.tasks.function import Function
 from wheelsched.worker.tasks.task import Kind, Task, kind_of
@@ -144,6 +145,7 @@ async def run_attempt(
     try:
         await asyncio.wait({running.future}, timeout=timeout_s)
         if not running.future.done():
+            signs.stopped_for = signs.stop_reason(mono_ms()) or StopReason.TIMEOUT
             running.stop()
             await asyncio.wait({running.future})
         if running.scope.is_active():
@@ -154,11 +156,11 @@ async def run_attempt(
     finally:
         running.future.cancel()
         starter.close()
-    reason = StopReason.CANCEL if cancel_requested else StopReason.TIMEOUT if job.timed_out else None
-    end = end_of(claimed.lease_token, running.future, reason, timeout_s=timeout_s)
-    assert isinstance(end, Completion), "only a lost lease and a shutdown end otherwise"
-    raised = None if running.future.cancelled() else running.future.exception()
-    end = task._retry.apply(end, claimed, job, raised)
+    ending = ending_of(job, running.future)
+    # After a lost lease a worker reports nothing, but `Ended` needs an outcome.
+    end = choose_outcome(job, ending, timeout_s) or Completion(claimed.lease_token, "retryable_failure", ending.completion.error)
+    assert isinstance(end, Completion), "only a shutdown releases a job"
+    end = task._retry.apply(end, claimed)
     return Ended(
         job=job,
         outcome=end.outcome,
@@ -166,7 +168,7 @@ async def run_attempt(
         error=end.error,
         retry_after_s=seconds(end.retry_after_s),
         uses_attempt=not isinstance(end, Postponement),
-        exception=raised,
+        exception=None if running.future.cancelled() else ending.error,
         progress=decode_json(shown[-1]) if shown else None,
         log=link.final_log(signs, has_failed=True),
     )

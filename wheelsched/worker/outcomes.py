@@ -1,10 +1,9 @@
-"""The exceptions that a handler can raise, and how its result or exception becomes the outcome reported to the server."""
+"""The exceptions that a handler can raise, and the completions that describe results and errors to the server."""
 
 from __future__ import annotations
 
 import os
 import traceback
-from asyncio import CancelledError, Future
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
@@ -126,28 +125,6 @@ class GiveBack(Enum):
     RELEASE = "release"
 
 
-def end_of(token: str, future: Future[Any], reason: StopReason | None, *, timeout_s: float | None) -> Completion | GiveBack | None:
-    """What to report of a handler that has ended; None: nothing, the job is no longer ours.
-
-    What a handler returned counts even if it had been asked to stop: the work is done, and after a cancel request `succeeded` is
-    the one outcome the server still takes.
-    """
-    assert future.done()
-    if reason is StopReason.LOST:
-        return None
-    error = CancelledError() if future.cancelled() else future.exception()
-    if error is None:
-        return succeeded(token, future.result())
-    stopped = isinstance(deciding_error(error), CancelledError | Stopped | WorkerProcessDied)
-    if reason is StopReason.CANCEL:
-        return Completion(token, "cancelled", error=None if stopped else failed(token, error).error)
-    if stopped and reason is StopReason.SHUTDOWN:
-        return GiveBack.RELEASE
-    if stopped and reason is StopReason.TIMEOUT:
-        return Completion(token, "retryable_failure", error=timed_out(timeout_s))
-    return failed(token, error)
-
-
 def deciding_error(error: BaseException) -> BaseException:
     """Return the member of an exception group, as a `TaskGroup` raises, that chooses the attempt's outcome. Otherwise return `error`."""
     if not isinstance(error, BaseExceptionGroup):
@@ -187,7 +164,7 @@ def timed_out(timeout_s: float | None) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class UnstorableResult:
-    """Stands for a result that could not be encoded. A pool process returns it in place of that result."""
+    """Stands for a result that could not be encoded."""
 
     reason: str
 

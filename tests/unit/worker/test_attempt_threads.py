@@ -12,13 +12,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from wheelsched.worker import current_job
 from wheelsched.worker.attempt import logs, scope
 
 pytestmark = pytest.mark.blocking_allowed
 
 
 async def test_a_program_that_is_starting_when_its_handler_is_stopped_is_terminated():
-    attempt, starting, stopped = scope.Scope(), threading.Event(), threading.Event()
+    attempt, starting, stopped = scope.Scope(current_job(or_local=True)), threading.Event(), threading.Event()
 
     def arguments():  # Popen reads these while it starts the program
         starting.set()
@@ -35,7 +36,7 @@ async def test_a_program_that_is_starting_when_its_handler_is_stopped_is_termina
     attempt.interrupt()
     stopped.set()
     assert await running == (-signal.SIGTERM, 0)
-    assert attempt.lost_programs
+    assert attempt.job._signs.lost_programs
 
 
 async def test_a_line_from_a_call_in_another_thread_names_the_job(monkeypatch):

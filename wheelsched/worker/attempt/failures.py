@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
 from wheelsched.core.errors import NotFound, WheelschedError
@@ -17,13 +17,10 @@ from wheelsched.worker.outcomes import GiveBack, Retry, Snooze, Stopped, decidin
 
 log = logging.getLogger("wheelsched.worker")
 
-E = TypeVar("E", bound=BaseException)
-
 # Only the server knows whether a failure makes the job dead. If it takes longer than this to say so, the failure is logged anyway.
 STATUS_WAIT_S: Final = 2.0
 _CAUSE_LENGTH_MAX: Final = 1_000
 _TRACEBACK_LENGTH_MAX: Final = 65_536
-_ORIGIN: Final = "_wheelsched_origin"
 _FAILED: Final = ("retryable_failure", "fatal_failure")
 _LEASE_LOST: Final = "its lease expired"
 _NOT_RECORDED: Final = "its lease or its timeout ended before its outcome was recorded"
@@ -33,15 +30,18 @@ class ProcessTraceback(Exception):
     """The traceback of an exception in a pool process, as text."""
 
 
-def with_origin(substitute: E, error: BaseException | None) -> E:
-    """Return `substitute`, which a pool process raises in place of `error`, with a description of `error` that survives pickling."""
-    if error is not None and not _is_deliberate(error):
+class PortableError(Exception):
+    """Carries an exception out of a pool process. It is unpickled as a stand-in with the same type name, message and traceback text."""
+
+    def __init__(self, error: BaseException) -> None:
         described = describe(error)
         trace = described["traceback"]
         with suppress(Exception):  # formatting reads attributes that a subclass may have changed
             trace = "".join(traceback.format_exception(error))[-_TRACEBACK_LENGTH_MAX:]
-        setattr(substitute, _ORIGIN, (described["type"], described["message"], trace))
-    return substitute
+        super().__init__(described["type"], described["message"], trace, _is_deliberate(error))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _stand_in, self.args
 
 
 @lru_cache(maxsize=256)
@@ -50,16 +50,8 @@ def _class_named(name: str) -> type[Exception]:
     return type(qualified, (Exception,), {"__module__": module or "builtins"})
 
 
-def _raised_by(future: asyncio.Future[Any]) -> BaseException | None:
-    """Return what the handler raised. For a pool process this is a stand-in with the same type name, message and traceback text."""
-    try:
-        error = future.exception()
-    except asyncio.CancelledError as cancelled:
-        return cancelled  # its traceback shows where the coroutine was waiting
-    if error is None or (origin := vars(error).get(_ORIGIN)) is None:
-        return error
-    name, message, trace = origin
-    stand_in = _class_named(name)(message)
+def _stand_in(name: str, message: str, trace: str, is_deliberate: bool) -> Exception:
+    stand_in = Retry(None, message) if is_deliberate else _class_named(name)(message)
     stand_in.__cause__ = ProcessTraceback(f"\n{trace.rstrip()}")
     return stand_in
 
@@ -84,9 +76,8 @@ class FailureLog:
         self._unreported: dict[str, _Failure] = {}
         self._lookups: dict[asyncio.Task[None], Callable[[bool | None], None]] = {}
 
-    def on_ended(self, claimed: ClaimedJob, future: asyncio.Future[Any], end: Completion | GiveBack | None) -> None:
-        """Take note of a handler that has ended. `future` holds its exception, and `end` is what the worker tells the server."""
-        error = _raised_by(future)
+    def on_ended(self, claimed: ClaimedJob, error: BaseException | None, end: Completion | GiveBack | None) -> None:
+        """Take note of a handler that has ended. `error` is its exception, and `end` is what the worker tells the server."""
         if isinstance(end, Completion) and end.outcome in _FAILED:
             self._unreported[claimed.lease_token] = failure = _Failure(claimed, end, error)
             if not _is_deliberate(error):
@@ -95,9 +86,8 @@ class FailureLog:
             # The job was cancelled or its lease was lost, so no failure is reported. The exception is still worth knowing.
             _write(claimed, _cause_of(describe(error)), error, dead=False)
 
-    def on_lost(self, claimed: ClaimedJob, future: asyncio.Future[Any], timeout: object, *, is_cancelled: bool) -> None:
+    def on_lost(self, claimed: ClaimedJob, error: BaseException | None, timeout: object, *, is_cancelled: bool) -> None:
         """Take note of a handler that has ended without its lease. `timeout` is the error if the server has timed the attempt out."""
-        error = _raised_by(future)
         is_own = error is not None and not _is_deliberate(error) and not _is_stop(error, None)
         cause = _cause_of(describe(error) if error is not None and is_own else timeout or _LEASE_LOST)
         if not is_cancelled:

@@ -25,8 +25,9 @@ from wheelsched.core.limits import PAGE_MAX, PROGRESS_BYTES_MAX
 from wheelsched.core.schemas.enums import LogLevelName
 from wheelsched.leasing.clock import mono_ms as mono_ms
 from wheelsched.worker.attempt.checkpoints import Checkpoints
+from wheelsched.worker.attempt.phases import NEXT_PHASES, Phase, ShutdownStage
 from wheelsched.worker.host.waits import PROGRAMS
-from wheelsched.worker.outcomes import SoftTimeout, Stopped
+from wheelsched.worker.outcomes import SoftTimeout, Stopped, StopReason
 from wheelsched.worker.payloads.checkpoint_codec import CheckpointCodec, encoded_part
 from wheelsched.worker.payloads.producer import Call, Producer
 from wheelsched.worker.payloads.results import Child, as_child, encode_step_result, step_result, upstream_result
@@ -71,42 +72,39 @@ class Link(Protocol):
 
 
 class Signs:
-    """What the worker tells a handler. Written from the loop and the heartbeat thread, read anywhere; each turns true once."""
+    """What the worker knows about an attempt, and has done to it. Any thread may read this.
 
-    __slots__ = (
-        "cancel_requested",
-        "deadline_ms",
-        "had_soft_timeout",
-        "is_acknowledged",
-        "lease_lost",
-        "link",
-        "log",
-        "on_progress",
-        "on_unsaved",
-        "owned",
-        "shutting_down",
-        "soft_deadline_ms",
-        "unsaved",
-    )
+    Most attempts change little of it, so the defaults are class attributes.
+    """
+
+    phase = Phase.RUNNING
+    shutdown = ShutdownStage.NONE
+    # Why the worker first asked the handler to stop.
+    stopped_for: StopReason | None = None
+    is_acknowledged = False
+    cancel_requested = False
+    lease_lost = False
+    # Whether a program was terminated while a handler in a thread ran. What the handler makes of that is not a real outcome.
+    lost_programs = False
+    soft_deadline_ms: int | None = None
+    had_soft_timeout = False
+    log: JobLog | None = None
+    # What the handler has passed to `Job.own`.
+    owned: list[Any] | None = None
+    on_unsaved: Callable[[frozenset[str | None]], object] | None = None
 
     def __init__(
         self, deadline_ms: int | None = None, on_progress: Callable[[bytes], None] | None = None, link: Link | None = None
     ) -> None:
         self.link = link
-        self.log: JobLog | None = None
-        self.is_acknowledged = False
-        self.cancel_requested = False
-        self.lease_lost = False
-        self.shutting_down = False
         self.deadline_ms = deadline_ms
         self.on_progress = on_progress
-        self.soft_deadline_ms: int | None = None
-        self.had_soft_timeout = False
-        # What the handler has passed to `Job.own`.
-        self.owned: list[Any] | None = None
         # The steps that have run but whose results could not be saved, and None if the latest `save_checkpoint` has failed.
         self.unsaved: set[str | None] = set()
-        self.on_unsaved: Callable[[frozenset[str | None]], object] | None = None
+
+    def enter(self, phase: Phase) -> None:
+        assert phase in NEXT_PHASES[self.phase], f"an attempt cannot go from {self.phase.name} to {phase.name}"
+        self.phase = phase
 
     @contextmanager
     def saving(self, step: str | None) -> Iterator[None]:
@@ -126,9 +124,20 @@ class Signs:
         if self.on_unsaved is not None:
             self.on_unsaved(frozenset(self.unsaved))
 
+    def stop_reason(self, now_ms: int) -> StopReason | None:
+        """Return why the handler must stop. It can see that before the worker's loop does, which it may be blocking."""
+        if self.lease_lost:
+            return StopReason.LOST
+        if self.stopped_for is not None:
+            return self.stopped_for
+        if self.cancel_requested:
+            return StopReason.CANCEL
+        if self.deadline_ms is not None and self.deadline_ms <= now_ms:
+            return StopReason.TIMEOUT
+        return StopReason.SHUTDOWN if self.shutdown and self.shutdown is ShutdownStage.GRACE_OVER else None
+
     def is_stopping(self) -> bool:
-        is_late = self.deadline_ms is not None and self.deadline_ms <= mono_ms()
-        return self.cancel_requested or self.lease_lost or self.shutting_down or is_late
+        return self.stop_reason(mono_ms()) is not None
 
     def take_soft_timeout(self) -> bool:
         """Clear the soft deadline, and return whether there was one. `SoftTimeout` is raised only once, so that the cleanup can finish."""
@@ -159,13 +168,14 @@ class Job(Generic[P_co]):
     instead.
     """
 
-    __slots__ = ("_checkpoints", "_claimed", "_codec", "_payload", "_producer", "_signs", "_state", "_time_zone")
+    __slots__ = ("_checkpoints", "_claimed", "_codec", "_payload", "_producer", "_retry_on", "_signs", "_state", "_time_zone")
 
     def __init__(self, claimed: ClaimedJob, signs: Signs) -> None:
         self._claimed = claimed
         self._signs = signs
         self._payload: tuple[Any, ...] = ()  # the decoded payload, once it is needed
         self._producer: Producer | None = None
+        self._retry_on: tuple[type[BaseException], ...] | None = None  # set once the task's own code is reached
         self._checkpoints: Checkpoints | None = None
         self._codec: CheckpointCodec | None = None
         self._time_zone: str | None = None

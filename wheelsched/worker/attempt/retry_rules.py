@@ -1,9 +1,8 @@
-"""`RetryRules`: applies a task's retry policy in the worker, for jobs that do not carry it and for what the server cannot know."""
+"""`RetryRules`: applies a task's retry policy in the worker, for jobs that do not carry it."""
 
 from __future__ import annotations
 
 import random
-from asyncio import CancelledError
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -12,66 +11,16 @@ from msgspec.structs import replace
 
 from wheelsched.client import ClaimedJob, Completion
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
-from wheelsched.worker.attempt.job import Job
-from wheelsched.worker.outcomes import (
-    ArgumentsMismatch,
-    Postponement,
-    Retry,
-    Snooze,
-    SoftTimeout,
-    Stopped,
-    WorkerProcessDied,
-    is_failure,
-    not_saved,
-    worker_lost,
-)
+from wheelsched.worker.outcomes import Postponement
 
 # Marks a job whose own policy would otherwise be taken for a default.
 OWN_POLICY_LABEL: Final = "wheelsched.retry"
 SERVER_POLICY: Final = {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 600}
-# These say that the worker has ended the attempt.
-_CUT_SHORT: Final = (Stopped, WorkerProcessDied, CancelledError)
-_ALWAYS_RETRIED: Final = (Retry, Snooze, ArgumentsMismatch, *_CUT_SHORT)
 
 
 def attempts_of(policy: Mapping[str, Any]) -> int:
     """Return the `max_attempts` that claims show for a job with this retry policy."""
     return RETRY_PERIOD_ATTEMPTS if "for_s" in policy else int(policy.get("max_attempts", SERVER_POLICY["max_attempts"]))
-
-
-def without_repeating(end: Completion, job: Job[Any], error: BaseException | None) -> Completion:
-    """Return `end`, or a fatal failure if its retry would repeat work that must run once. `error` is what the handler raised."""
-    if end.outcome != "retryable_failure":
-        return end
-    is_acknowledged = job._signs.is_acknowledged and not isinstance(end, Postponement)
-    if is_acknowledged and (error is None or job.timed_out or isinstance(error, _CUT_SHORT) or _follows_interruption(error, job)):
-        return worker_lost(end)
-    if (fatal := for_unsaved_step(end, job)) is not None:
-        return fatal
-    if is_acknowledged and None in job._signs.unsaved and is_failure(end):
-        return not_saved(end, "the checkpoint")
-    return end
-
-
-def for_unsaved_step(end: Completion, job: Job[Any]) -> Completion | None:
-    """Return the fatal failure that replaces `end` if a step has run whose result could not be saved. Otherwise return None."""
-    if not (steps := [step for step in tuple(job._signs.unsaved) if step is not None]):
-        return None
-    return not_saved(end, f"the result of step {min(steps)[:100]!r}")
-
-
-def _follows_interruption(error: BaseException, job: Job[Any]) -> bool:
-    """Return whether `error` is, wraps or results from the worker's interruption. `Retry` and `Snooze` are the handler's own choice."""
-    if isinstance(error, Retry | Snooze):
-        return False
-    pending, seen = [error], set()
-    while pending:
-        if isinstance(each := pending.pop(), SoftTimeout | Stopped):
-            return True
-        seen.add(id(each))
-        inner = (each.__cause__, each.__context__, *(each.exceptions if isinstance(each, BaseExceptionGroup) else ()))
-        pending += [other for other in inner if other is not None and id(other) not in seen]
-    return job._signs.shutting_down or job._signs.is_past_soft_deadline()
 
 
 @dataclass(slots=True)
@@ -101,20 +50,9 @@ class RetryRules:
             return claimed.max_attempts
         return min(claimed.max_attempts, attempts_of(self.policy))
 
-    def retries(self, error: BaseException, job: Job[Any]) -> bool:
-        """Return whether `retry_on` allows another attempt after `error`. It does if this process has not called the job's handler."""
-        if self.retry_on is None or job._producer is None or isinstance(error, (*self.retry_on, *_ALWAYS_RETRIED)):
-            return True
-        return isinstance(error, BaseExceptionGroup) and all(self.retries(member, job) for member in error.exceptions)
-
-    def apply(self, end: Completion, claimed: ClaimedJob, job: Job[Any], error: BaseException | None) -> Completion:
-        """Return the outcome to report in place of `end`. `error` is what the handler raised."""
-        end = without_repeating(end, job, error)
-        if end.outcome != "retryable_failure" or isinstance(end, Postponement):
-            return end
-        if error is not None and not self.retries(error, job):
-            return replace(end, outcome="fatal_failure")
-        if not self._replaces(claimed):
+    def apply(self, end: Completion, claimed: ClaimedJob) -> Completion:
+        """Return `end` with the task's backoff and limit of attempts, if the job lacks that policy."""
+        if end.outcome != "retryable_failure" or isinstance(end, Postponement) or not self._replaces(claimed):
             return end
         if claimed.attempt >= attempts_of(self.policy):
             return replace(end, outcome="fatal_failure", retry_after_s=None)

@@ -62,8 +62,6 @@ class Scope:
     # The task that runs the coroutine which a handler in a thread has returned, if there is one.
     main_task: asyncio.Task[Any] | None = None
     is_interrupted = False
-    # Whether a program was terminated while the handler ran. What the handler makes of that is not a real outcome.
-    lost_programs = False
     # The executor calls and the programs that the handler was waiting for when it was stopped.
     calls: tuple[Future[Any], ...] = ()
     _programs: tuple[Any, ...] = ()
@@ -203,7 +201,8 @@ class Scope:
         workers = [pid for pids in pools.values() for pid in pids]
         tree = system.process_tree([*found.pids, *self._live_pids(), *workers]) - self._terminated
         if tree:
-            self.lost_programs |= self.handler_thread is not None
+            if self.handler_thread is not None and self.job is not None:
+                self.job._signs.lost_programs = True
             self._terminated |= tree
             # A pool must end its workers itself. It would replace those that are killed, or deadlock on a lock that one of them held.
             for pool in pools:

@@ -17,7 +17,6 @@ from wheelsched.worker.attempt.hooks import Hooks, resolve
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.scope import Scope, contain, containing
 from wheelsched.worker.host import system
-from wheelsched.worker.outcomes import Stopped
 
 Handler = Callable[[Job], Any]
 
@@ -110,10 +109,6 @@ class Threads:
                 result = context.run(scope.run, self._hooks.call_blocking, handler, job, lambda: self._loop)
         except BaseException as raised:  # it is handed on
             error = contain(raised)
-        if scope.lost_programs:
-            # The handler may have taken the end of its program for a failure of that program, or even for a success.
-            cause, error = error, Stopped()
-            error.__cause__ = cause
         # Idle before the news are out: who hears them may start the next handler at once.
         self._idle.release()
         if error is None:

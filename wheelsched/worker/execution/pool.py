@@ -37,7 +37,7 @@ from wheelsched.worker.execution.pool_process import (
     frame,
 )
 from wheelsched.worker.host import system
-from wheelsched.worker.outcomes import Snooze, Stopped, WorkerProcessDied
+from wheelsched.worker.outcomes import Snooze, Stopped, WorkerProcessDied, describe
 
 log = structlog.get_logger("wheelsched.worker")
 
@@ -111,9 +111,7 @@ class Processes:
         else:
             self._idle.append(process)
             self._changed.set()
-        if finished.error is not None:
-            raise finished.error
-        return finished.result
+        return finished.ending
 
     async def _take_in_time(self, left_s: float) -> _Process:
         """Return a process, or release the job without using an attempt if it has had to wait too long for one."""
@@ -168,7 +166,7 @@ class Processes:
         elif len(self._failed) < self._waiting:
             self._failed.append(process)
         else:
-            log.warning("pool_process_not_started", error=str(getattr(error, "error", error)))
+            log.warning("pool_process_not_started", error=str(describe(error)))
             self._retire(process)
         self._changed.set()
 

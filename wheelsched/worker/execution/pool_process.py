@@ -27,15 +27,15 @@ from wheelsched.client.access import AccessOptions
 from wheelsched.core.job_logs import fitted
 from wheelsched.worker.attempt import log_capture, logs, soft_timeout
 from wheelsched.worker.attempt.current import dedicated_to_jobs
-from wheelsched.worker.attempt.failures import with_origin
+from wheelsched.worker.attempt.ending import Ending, ending_with
+from wheelsched.worker.attempt.failures import PortableError
 from wheelsched.worker.attempt.hooks import HookReference, Hooks
 from wheelsched.worker.attempt.job import Job
-from wheelsched.worker.attempt.retry_rules import without_repeating
 from wheelsched.worker.attempt.scope import POOL_JOB, Scope, contain
 from wheelsched.worker.execution.loading import LoadableApp, load
 from wheelsched.worker.host import system
-from wheelsched.worker.outcomes import Fatal, Postponement, Retry, Snooze, Stopped, UnstorableResult, failed, lost_result_reason, succeeded
-from wheelsched.worker.tasks.task import Producer, Task
+from wheelsched.worker.outcomes import Stopped, succeeded
+from wheelsched.worker.tasks.task import Producer
 
 HEADER: Final = struct.Struct("!Q")
 _PARENT_INTERVAL_S: Final = 0.5
@@ -98,10 +98,10 @@ class Request:
 class Finished:
     """The response to `Setup`, `Call` or `Request`.
 
-    Many exceptions cannot be unpickled and many results cannot be pickled, so both are first reduced to what the server would get.
+    Many exceptions cannot be unpickled and many results cannot be pickled, so a call's `ending` has only what the server would get.
     """
 
-    result: Any = None
+    ending: Ending | None = None
     error: BaseException | None = None
     memory_mb: float = 0.0
 
@@ -226,7 +226,7 @@ def main(connected: socket.socket) -> None:
         try:
             hooks = _start(setup)
         except BaseException as error:
-            connection.finish(Finished(error=with_origin(Retry(None, failed("", contain(error)).error), error)))
+            connection.finish(Finished(error=PortableError(contain(error))))
             return
         connection.finish(Finished())
         link = _WorkerLink(connection, keeps_logs=setup.job_logs != "never")
@@ -235,8 +235,7 @@ def main(connected: socket.socket) -> None:
             job._signs.link = link
             job._signs.on_progress = lambda value, job=job: connection.send_progress(job, value)
             job._signs.on_unsaved = partial(link.send_unsaved, job)
-            result, raised = contextvars.copy_context().run(_run, call, hooks)
-            connection.finish(Finished(result, raised, system.memory_mb()))
+            connection.finish(Finished(contextvars.copy_context().run(_run, call, hooks), memory_mb=system.memory_mb()))
         hooks.stop_blocking(_event_loop)
     # Python waits for child processes before it exits.
     for child in multiprocessing.active_children():
@@ -264,39 +263,23 @@ def _start(setup: Setup) -> Hooks:
     return hooks
 
 
-def _run(call: Call, hooks: Hooks) -> tuple[Any, BaseException | None]:
+def _run(call: Call, hooks: Hooks) -> Ending:
     job = call.job
     if call.exports_traces and not tracing.is_exporting():
         tracing.start_export("wheelsched-worker")
     logs.bind(job)
     POOL_JOB.set(job)
-    raised: BaseException | None = None
-    handler: Any = None
     try:
         with system.forks_exit(), tracing.continuing(call.traceparent):
             handler = pickle.loads(call.handler)
             with soft_timeout.in_main_thread(job._signs):
                 result = hooks.call_blocking(handler, job, _event_loop)
-            end = succeeded(job.lease_token, result)
-    except Stopped:
-        return None, Stopped()
+            return Ending(succeeded(job.lease_token, result))
     except BaseException as error:
-        raised = contain(error)
-        end = without_repeating(failed(job.lease_token, raised), job, raised)
-        if isinstance(handler, Task) and not handler._retry.retries(raised, job):  # the worker does not get the exception's class
-            end = replace(end, outcome="fatal_failure")
+        return replace(ending_with(job, raised := contain(error)), error=PortableError(raised))
     finally:
         if job._signs.owned:
             Scope(job).end_blocking()
-    match end.outcome:
-        case "succeeded":
-            return (end.result if (reason := lost_result_reason(end.error)) is None else UnstorableResult(reason)), None
-        case "retryable_failure" if isinstance(end, Postponement):
-            return None, Snooze(end.retry_after_s or 0, count=False)
-        case "fatal_failure":
-            return None, with_origin(Fatal(end.error or ""), raised)
-        case _:
-            return None, with_origin(Retry(end.retry_after_s, end.error), raised)
 
 
 @cache

@@ -27,13 +27,14 @@ from wheelsched.leasing.heartbeats import Heartbeats
 from wheelsched.leasing.lease import needs_confirmation
 from wheelsched.leasing.reporter import Answer, Reporter
 from wheelsched.worker.attempt import logs
+from wheelsched.worker.attempt.ending import choose_outcome, ending_of, ending_with
 from wheelsched.worker.attempt.failures import FailureLog
 from wheelsched.worker.attempt.job import Job, Signs, mono_ms
 from wheelsched.worker.attempt.links import LOG_INTERVAL_S, ClientLink
-from wheelsched.worker.attempt.retry_rules import for_unsaved_step, without_repeating
+from wheelsched.worker.attempt.phases import NEXT_PHASES, Phase, ShutdownStage
 from wheelsched.worker.execution.handlers import Running, Starter
 from wheelsched.worker.execution.leftovers import Leftovers
-from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, end_of, is_failure, timed_out
+from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, is_failure, timed_out
 from wheelsched.worker.running.codec_failures import put_off, with_encoded_result
 from wheelsched.worker.running.lanes import Lane, Loan
 from wheelsched.worker.running.settings import WorkerSettings
@@ -70,16 +71,12 @@ class _Attempt:
     """One attempt. `future` is done when its handler is, and `context` has its log fields and its span."""
 
     # Most attempts never change these.
-    reason: StopReason | None = None
     span: ExitStack | None = None
     timeout_timer: asyncio.TimerHandle | None = None
     abandon_timer: asyncio.TimerHandle | None = None
     wind_up_wait: asyncio.Future[None] | None = None
     # If present, the handler starts only once a heartbeat has set this.
     confirmed: asyncio.Event | None = None
-    is_abandoned = False
-    is_ending = False
-    has_ended = False
     # Set when the handler starts.
     running: Running
     future: asyncio.Future[Any]
@@ -92,19 +89,6 @@ class _Attempt:
         self.signs = signs
         self.job: Job = Job(claimed, signs)
         self.context = context
-
-    def stop_reason(self, now_ms: int) -> StopReason | None:
-        """Return why the handler may have ended early. It sees the signs before the loop does, which it may have been blocking."""
-        signs = self.signs
-        if signs.lease_lost:
-            return StopReason.LOST
-        if self.reason is not None:
-            return self.reason
-        if signs.cancel_requested:
-            return StopReason.CANCEL
-        if signs.deadline_ms is not None and signs.deadline_ms <= now_ms:
-            return StopReason.TIMEOUT
-        return StopReason.SHUTDOWN if signs.shutting_down else None
 
     def timeout_error(self) -> dict[str, str] | None:
         """Return the error of a timeout if that can explain why the server has ended this attempt. The server's clock starts earlier."""
@@ -155,7 +139,7 @@ class Attempts:
         self.idle.set()
         # From the claim until the outcome has been reported. The heartbeat thread reads it too.
         self._by_token: dict[str, _Attempt] = {}
-        # For `run` to look at: attempts that have just started, and those whose handlers have ended or been abandoned.
+        # For `run` to look at: attempts that have just started, and those whose handlers have ended.
         self._changed: list[_Attempt] = []
         self._has_changed = asyncio.Event()
         self._winding_up = asyncio.TaskGroup()
@@ -244,9 +228,9 @@ class Attempts:
             for attempt in self._at_work():
                 attempt.running.scope.kill_programs()
                 attempt.future.cancel()
-                self._mark_ended(attempt)
-                if attempt.span is not None and not attempt.is_ending:
+                if attempt.span is not None and attempt.signs.phase is Phase.RUNNING:
                     attempt.context.run(attempt.span.close)
+                self._mark_ended(attempt)
 
     async def stream_logs(self) -> None:
         """If the worker sends every log, keep sending the new lines of running attempts until cancelled."""
@@ -258,10 +242,9 @@ class Attempts:
     def _look_at_changed(self) -> None:
         changed, self._changed, now_ms = self._changed, [], mono_ms()
         for attempt in changed:
-            if attempt.is_ending:
+            if attempt.signs.phase is not Phase.RUNNING:
                 continue
-            if attempt.future.done() or attempt.is_abandoned:
-                attempt.is_ending = True
+            if attempt.future.done():
                 attempt.context.run(self._end, attempt, now_ms)
                 continue
             # A handler that finished in its first step has needed neither a callback nor a timer.
@@ -278,26 +261,29 @@ class Attempts:
 
     def _end(self, attempt: _Attempt, now_ms: int) -> None:
         """Report the outcome of a handler that has ended by itself, or start a task for whatever takes longer."""
-        if attempt.stop_reason(now_ms) is not None or attempt.signs.owned:
+        signs = attempt.signs
+        if signs.stop_reason(now_ms) is not None or signs.owned:
+            signs.enter(Phase.WINDING_UP)
             self._finish_later(attempt, self._wind_up(attempt))
             return
         self._mark_ended(attempt)
         attempt.running.scope.close()
-        end = end_of(attempt.claimed.lease_token, attempt.future, None, timeout_s=attempt.timeout_s)
+        ending = ending_of(attempt.job, attempt.future)
+        end = choose_outcome(attempt.job, ending, attempt.timeout_s)
         if type(end) is Completion:
-            self._report(attempt, attempt.future, end)
+            self._report(attempt, ending.error, end)
             self._free(attempt)
             # The attempt is kept until it is reported. What it no longer needs should not stay for the garbage collector to scan.
             del attempt.job, attempt.running, attempt.future, attempt.context
         else:
-            self._finish_later(attempt, self._settle(attempt, attempt.future, end, is_left=False))
+            self._finish_later(attempt, self._settle(attempt, ending.error, end, is_left=False))
 
     def _finish_later(self, attempt: _Attempt, finishing: Coroutine[Any, Any, None]) -> None:
         task = self._winding_up.create_task(finishing, name=f"attempt {attempt.claimed.job_id}")
         task.add_done_callback(lambda _: self._free(attempt), context=attempt.context)
 
     def _mark_ended(self, attempt: _Attempt) -> None:
-        attempt.has_ended = True
+        attempt.signs.enter(Phase.ENDED)
         if attempt.timeout_timer is not None:
             attempt.timeout_timer.cancel()
         if attempt.abandon_timer is not None:
@@ -315,7 +301,7 @@ class Attempts:
     async def _wind_up(self, attempt: _Attempt) -> None:
         """Stop what the attempt still owns, wait for that until the attempt is abandoned, and then settle the attempt."""
         future, scope = attempt.future, attempt.running.scope
-        if future.done() and scope.is_active() and not attempt.is_abandoned:
+        if attempt.signs.phase is Phase.WINDING_UP and scope.is_active():
             scope.stop()
             self._abandon_later(attempt)
             attempt.wind_up_wait = asyncio.ensure_future(scope.wait_inactive())
@@ -324,46 +310,38 @@ class Attempts:
             finally:
                 attempt.wind_up_wait.cancel()
         self._mark_ended(attempt)
+        ending = ending_of(attempt.job, future) if future.done() else ending_with(attempt.job, Stopped())
+        end = choose_outcome(attempt.job, ending, attempt.timeout_s)
         if is_left := not future.done() or scope.is_active():
-            future = self._abandon(attempt)
+            self._abandon(attempt)
             self.leftovers.add_abandoned(scope)
         scope.close()
-        end = end_of(attempt.claimed.lease_token, future, attempt.stop_reason(mono_ms()), timeout_s=attempt.timeout_s)
-        await self._settle(attempt, future, end, is_left=is_left)
+        await self._settle(attempt, ending.error, end, is_left=is_left)
 
-    def _abandon(self, attempt: _Attempt) -> asyncio.Future[Any]:
-        """Give up on code that does not stop, and log where it is. Return a finished future that stands for the handler's."""
+    def _abandon(self, attempt: _Attempt) -> None:
+        """Give up on code that does not stop, and log where it is."""
         handler, scope = attempt.future, attempt.running.scope
-        why = StopReason.TIMEOUT if attempt.job.timed_out else attempt.stop_reason(mono_ms())
+        why = StopReason.TIMEOUT if attempt.job.timed_out else attempt.signs.stop_reason(mono_ms())
         log.warning("handler_abandoned", **attempt.facts(), reason=why and why.value, stack=scope.stacks())
         scope.stop()
         scope.kill_programs()
-        if handler.done():
-            return handler
         # A thread goes on all the same, and must not report to a loop that may be closed by then.
         handler.cancel()
         handler.add_done_callback(lambda _: handler.cancelled() or handler.exception())
-        stopped = self._loop.create_future()
-        stopped.set_exception(Stopped())
-        return stopped
 
-    async def _settle(self, attempt: _Attempt, future: asyncio.Future[Any], end: Completion | GiveBack | None, *, is_left: bool) -> None:
+    async def _settle(self, attempt: _Attempt, error: BaseException | None, end: Completion | GiveBack | None, *, is_left: bool) -> None:
         claimed = attempt.claimed
-        if isinstance(end, Postponement):
-            end = without_repeating(end, attempt.job, future.exception())
-        elif end is GiveBack.RELEASE:
-            end = for_unsaved_step(Completion(claimed.lease_token, "retryable_failure"), attempt.job) or end
         if isinstance(end, Postponement) and await self._postpone(attempt, end):
             tracing.processed("released")
             self.forget(claimed.lease_token)
             return
         if isinstance(end, Completion):
-            self._report(attempt, future, end)
+            self._report(attempt, error, end)
             return
         if end is None:
-            self.failures.on_lost(claimed, future, attempt.timeout_error(), is_cancelled=attempt.signs.cancel_requested)
+            self.failures.on_lost(claimed, error, attempt.timeout_error(), is_cancelled=attempt.signs.cancel_requested)
         else:
-            self.failures.on_ended(claimed, future, end)
+            self.failures.on_ended(claimed, error, end)
         tracing.processed("lease_lost" if end is None else "released")
         # The job of an acknowledged attempt dies with its release. A node takes the log of an attempt that it has just timed out.
         has_failed = (end is None or attempt.signs.is_acknowledged) and not attempt.signs.cancel_requested
@@ -378,10 +356,10 @@ class Attempts:
             await self.release(claimed)
         self.forget(claimed.lease_token)
 
-    def _report(self, attempt: _Attempt, future: asyncio.Future[Any], end: Completion) -> None:
+    def _report(self, attempt: _Attempt, error: BaseException | None, end: Completion) -> None:
         if end.outcome != "succeeded":
-            end = attempt.task._retry.apply(end, attempt.claimed, attempt.job, None if future.cancelled() else future.exception())
-            self.failures.on_ended(attempt.claimed, future, end)
+            end = attempt.task._retry.apply(end, attempt.claimed)
+            self.failures.on_ended(attempt.claimed, error, end)
         if attempt.span is not None:
             tracing.processed(end.outcome, end.error)
         if attempt.signs.log is not None:
@@ -425,17 +403,16 @@ class Attempts:
 
     def _at_work(self) -> list[_Attempt]:
         # A signal handler may call this while `start` is under way.
-        return [attempt for attempt in self._by_token.values() if not attempt.has_ended and hasattr(attempt, "future")]
+        return [attempt for attempt in self._by_token.values() if attempt.signs.phase is not Phase.ENDED and hasattr(attempt, "future")]
 
-    def signal_shutdown(self) -> None:
-        """Make `should_stop` true for every handler. This is safe in a signal handler."""
-        for attempt in self._by_token.values():
-            if not attempt.has_ended:
-                attempt.signs.shutting_down = True
+    def signal_shutdown(self, stage: ShutdownStage) -> None:
+        """Tell every attempt how far the shutdown has come. This is safe in a signal handler, and in any thread."""
+        for attempt in list(self._by_token.values()):
+            attempt.signs.shutdown = max(stage, attempt.signs.shutdown)
 
     def stop_all(self) -> None:
         """Stop every handler, because the grace period is over."""
-        self.signal_shutdown()
+        self.signal_shutdown(ShutdownStage.GRACE_OVER)
         for attempt in self._at_work():
             self._ask_to_stop(attempt, StopReason.SHUTDOWN)
 
@@ -451,11 +428,11 @@ class Attempts:
 
     def _ask_to_stop(self, attempt: _Attempt, reason: StopReason) -> None:
         """The first reason stops a handler; a later one is shown to it, but does not break into its cleanup. Shutdown insists."""
-        if attempt.has_ended:
+        if attempt.signs.phase is Phase.ENDED:
             return
-        first = attempt.reason is None
+        first = attempt.signs.stopped_for is None
         if first:
-            attempt.reason = reason
+            attempt.signs.stopped_for = reason
             log.info("handler_stopped", job_id=attempt.claimed.job_id, attempt=attempt.claimed.attempt, reason=reason.value)
         if reason in (StopReason.TIMEOUT, StopReason.LOST):
             # After a cancellation alone the attempt is still this worker's, and a success would count.
@@ -468,11 +445,12 @@ class Attempts:
             attempt.abandon_timer = self._loop.call_later(ABANDON_S, self._stop_waiting, attempt)
 
     def _stop_waiting(self, attempt: _Attempt) -> None:
-        if not attempt.is_abandoned:
+        if Phase.ABANDONED in NEXT_PHASES[phase := attempt.signs.phase]:
             self._counts["abandoned"] += 1
-            attempt.is_abandoned = True
-            self._note_change(attempt)
-            if attempt.wind_up_wait is not None:
+            attempt.signs.enter(Phase.ABANDONED)
+            if phase is Phase.RUNNING:
+                attempt.context.copy().run(self._finish_later, attempt, self._wind_up(attempt))
+            elif attempt.wind_up_wait is not None:
                 attempt.wind_up_wait.cancel()
 
     # Heartbeats: called on their thread
@@ -499,7 +477,7 @@ class Attempts:
             self._loop.call_soon_threadsafe(self._on_sign, attempt, reason, why)
 
     def _on_sign(self, attempt: _Attempt, reason: StopReason, why: str) -> None:
-        if reason is StopReason.LOST and not attempt.has_ended:
+        if reason is StopReason.LOST and attempt.signs.phase is not Phase.ENDED:
             self._counts["lost"] += 1
             if attempt.timeout_error() is None:
                 log.warning("lease_lost", job_id=attempt.claimed.job_id, attempt=attempt.claimed.attempt, why=why)

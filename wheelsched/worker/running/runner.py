@@ -17,6 +17,7 @@ from wheelsched.core import distributions
 from wheelsched.core.errors import WheelschedError
 from wheelsched.worker.attempt.hooks import Hooks, pickle_if_possible
 from wheelsched.worker.attempt.job import mono_ms
+from wheelsched.worker.attempt.phases import ShutdownStage
 from wheelsched.worker.attempt.scope import containing_exits
 from wheelsched.worker.execution.handlers import Coroutines, Starter, Threads
 from wheelsched.worker.execution.interrupts import watching
@@ -125,6 +126,7 @@ class Runner:
         """Begin the shutdown; from any thread and from signal handlers, any number of times."""
         if self._stop_asked_at_ms is None:
             self._stop_asked_at_ms = mono_ms()
+            self._attempts.signal_shutdown(ShutdownStage.REQUESTED)
         with suppress(RuntimeError):  # the loop is closed: it has ended already
             self._loop.call_soon_threadsafe(self._stop.begin_shutdown)
 
@@ -224,7 +226,7 @@ class Runner:
     def _on_blocked(self) -> None:
         """Tell the handlers if the grace period is over. This is called from a signal handler while the loop is blocked."""
         if self._stop_asked_at_ms is not None and mono_ms() - self._stop_asked_at_ms >= self._settings.grace_s * 1000:
-            self._attempts.signal_shutdown()
+            self._attempts.signal_shutdown(ShutdownStage.GRACE_OVER)
 
     # Shutdown
 

@@ -1,0 +1,109 @@
+"""Chooses an attempt's outcome, from how its handler ended and from what the worker itself has done.
+
+The worker, Django's backend and the test node all call `choose_outcome`, and a pool process sends its `Ending` to the worker for that.
+sdk/attempt_outcomes.toml is the specification.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from enum import Enum, auto
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from wheelsched.client import Completion
+from wheelsched.worker import outcomes
+from wheelsched.worker.attempt.job import Job, mono_ms
+from wheelsched.worker.outcomes import Fatal, GiveBack, Postponement, Retry, Snooze, SoftTimeout, Stopped, StopReason
+
+_STOPS: Final = (Stopped, outcomes.WorkerProcessDied, asyncio.CancelledError)
+_ALWAYS_RETRIED: Final = (Retry, Snooze, outcomes.ArgumentsMismatch, *_STOPS)
+
+
+class Raised(Enum):
+    """The kinds of exception that can end a handler."""
+
+    CHOICE = auto()  # `Fatal`, `Retry` or `Snooze`
+    INTERRUPTION = auto()  # one that the worker raises
+    ERROR = auto()
+
+
+class Ending(msgspec.Struct, frozen=True):
+    """How a handler ended.
+
+    Attributes:
+        completion: What that alone would make of the attempt.
+        raised: The kind of its exception, or None if it returned.
+        is_retried: Whether the task's `retry_on` covers the exception.
+        error: The exception, for the log.
+    """
+
+    completion: Completion
+    raised: Raised | None = None
+    is_retried: bool = True
+    error: BaseException | None = None
+
+
+def ending_of(job: Job[Any], future: asyncio.Future[Any]) -> Ending:
+    """Return the ending of a handler whose `future` is done."""
+    try:
+        error = future.exception()
+    except asyncio.CancelledError as cancelled:
+        error = cancelled  # its traceback shows where the coroutine was waiting
+    if error is not None:
+        return ending_with(job, error)
+    return result if type(result := future.result()) is Ending else Ending(outcomes.succeeded(job._claimed.lease_token, result))
+
+
+def ending_with(job: Job[Any], error: BaseException) -> Ending:
+    """Return the ending of a handler that has raised `error`."""
+    if isinstance(deciding := outcomes.deciding_error(error), Fatal | Retry | Snooze):
+        raised = Raised.CHOICE
+    else:
+        raised = Raised.INTERRUPTION if isinstance(deciding, (*_STOPS, SoftTimeout)) else Raised.ERROR
+    return Ending(outcomes.failed(job.lease_token, error), raised, _is_retried(error, job._retry_on), error)
+
+
+def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
+    if retry_on is None or isinstance(error, (*retry_on, *_ALWAYS_RETRIED)):
+        return True
+    return isinstance(error, BaseExceptionGroup) and all(_is_retried(member, retry_on) for member in error.exceptions)
+
+
+def choose_outcome(job: Job[Any], ending: Ending, timeout_s: float | None) -> Completion | GiveBack | None:
+    """Return what to tell the server about an attempt, or None if the job is no longer this worker's."""
+    signs = job._signs
+    if signs.lease_lost:
+        return None
+    if signs.lost_programs:
+        ending = ending_with(job, Stopped())
+    elif ending.raised is None:
+        return ending.completion  # The work is done, even if the handler was asked to stop.
+
+    end, reason = ending.completion, signs.stop_reason(mono_ms())
+    if reason is StopReason.CANCEL:
+        return Completion(end.token, "cancelled", error=None if ending.raised is Raised.INTERRUPTION else end.error)
+    if end.outcome == "fatal_failure":
+        return end
+    # Once the worker has stopped a handler, any exception counts as that stop, unless it is the handler's explicit choice.
+    stop = None if ending.raised is Raised.CHOICE else reason
+    if stop is StopReason.TIMEOUT:
+        end = Completion(end.token, "retryable_failure", error=outcomes.timed_out(timeout_s))
+    if signs.is_acknowledged and stop is not StopReason.SHUTDOWN and _was_cut_short(job, ending):
+        return outcomes.worker_lost(end)
+    if steps := [step for step in tuple(signs.unsaved) if step is not None]:
+        return outcomes.not_saved(end, f"the result of step {min(steps)[:100]!r}")
+    if stop is StopReason.SHUTDOWN:
+        return GiveBack.RELEASE  # The server makes an acknowledged attempt's job DEAD instead.
+    if signs.is_acknowledged and None in signs.unsaved and outcomes.is_failure(end):
+        return outcomes.not_saved(end, "the checkpoint")
+    return end if ending.is_retried or stop is not None else replace(end, outcome="fatal_failure")
+
+
+def _was_cut_short(job: Job[Any], ending: Ending) -> bool:
+    """Return whether something other than the handler may have ended its work. A signal for the worker can also reach its programs."""
+    if ending.raised is Raised.CHOICE:
+        return job.timed_out and not isinstance(ending.completion, Postponement)
+    return ending.raised is Raised.INTERRUPTION or job.timed_out or bool(job._signs.shutdown) or job._signs.is_past_soft_deadline()
