@@ -92,6 +92,29 @@ def test_a_claim_that_is_rejected_for_good_ends_the_worker(server: FakeServer) -
         asyncio.run(asyncio.wait_for(app.serve(), 20))
 
 
+def test_work_resumes_after_a_400_from_a_proxy(server: FakeServer) -> None:
+    app = app_of(server)
+    app.task("mail")(worker_tasks.quick)
+    server.script("/v1/claims", Fault(400, code="of-the-proxy"))
+    with running(app):
+        assert server.wait_report(server.add("mail"))["outcome"] == "succeeded"
+
+
+def test_a_lasting_400_from_a_proxy_ends_the_worker_as_unavailable(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wheelsched.worker.running.lanes.REJECTED_S_MAX", {400: 0})
+    app = app_of(server)
+    app.task("mail")(worker_tasks.quick)
+    server.script("/v1/claims", Fault(400, code="of-the-proxy"))
+    with pytest.raises(Unavailable):
+        asyncio.run(asyncio.wait_for(app.serve(), 20))
+
+
+def test_a_node_that_requires_tls_is_given_a_minute() -> None:
+    claimer = Claimer(Lane("shared", ("mail",), 1), ["mail"], strict_order=False)
+    error = InvalidRequest("this port requires TLS; use an https:// URL")
+    assert [claimer.is_hopeless(error, now_s) for now_s in (0, 59, 60)] == [False, False, True]
+
+
 def test_only_an_unbroken_series_of_rejections_is_hopeless() -> None:
     claimer = Claimer(Lane("shared", ("mail",), 1), ["mail"], strict_order=False)
     forbidden, unavailable = Forbidden("no"), Unavailable("later")

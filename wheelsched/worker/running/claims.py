@@ -12,12 +12,12 @@ from typing import Any, Final
 import structlog
 
 from wheelsched.client import AsyncClient, Backoff, ClaimedJob
-from wheelsched.core.errors import OutcomeUnknown, WheelschedError
+from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.worker.attempt.job import mono_ms
 from wheelsched.worker.host.stalls import StallWatch
 from wheelsched.worker.running.attempts import Attempts
-from wheelsched.worker.running.lanes import Claimer, Lane
+from wheelsched.worker.running.lanes import Claimer, Lane, is_invalid_claim
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.running.stop_state import StopState
 
@@ -76,7 +76,8 @@ class ClaimLoops:
                 # A rejection of a claim that carries reports may be due to one of those.
                 if not reports and claimer.is_hopeless(error, asyncio.get_running_loop().time()):
                     log.error("claim_rejected", lane=lane.name, error=str(error), code=error.code)
-                    self._stop.fail(error)
+                    # The exit code for a 400 tells a service manager that a restart cannot help.
+                    self._stop.fail(Unavailable(error.detail) if error.status == 400 and not is_invalid_claim(error) else error)
                     return
                 log.warning("claim_failed", lane=lane.name, error=str(error), code=error.code)
                 await self._stop.pause(self._backoff.wait_s(failures, self._rng, retry_after_s=error.retry_after_s))

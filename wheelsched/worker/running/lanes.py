@@ -8,14 +8,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from wheelsched.client import ClaimedJob
-from wheelsched.core.errors import WheelschedError
+from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.worker.tasks.task import Task
 
 # The server accepts this many queues in one claim.
 CLAIM_QUEUES_MAX: Final = 100
 # For how many seconds claims may be rejected with each status before the worker gives up. A new token may take a while to reach its file,
 # and a proxy may misroute requests during a deploy. Any other error is retried for ever.
-REJECTED_S_MAX: Final = {400: 0.0, 401: 120.0, 403: 10.0, 404: 60.0, 405: 60.0, 415: 60.0}
+REJECTED_S_MAX: Final = {400: 60.0, 401: 120.0, 403: 10.0, 404: 60.0, 405: 60.0, 415: 60.0}
 # How many slots of a lane can be lent at once. Each waiting handler still has its thread or process.
 LOANS_MAX: Final = 100
 
@@ -111,12 +111,19 @@ class Claimer:
 
     def is_hopeless(self, error: WheelschedError, now_s: float) -> bool:
         """Take note of a failed claim, and return True if repeating it cannot help."""
+        if is_invalid_claim(error):
+            return True
         if error.status not in REJECTED_S_MAX:
             self._rejected_since_s = None
             return False
         if self._rejected_since_s is None:
             self._rejected_since_s = now_s
         return now_s - self._rejected_since_s >= REJECTED_S_MAX[error.status]
+
+
+def is_invalid_claim(error: WheelschedError) -> bool:
+    """Return whether a node has rejected the claim itself. A proxy may return a 400 of its own, or use plain HTTP towards a node."""
+    return isinstance(error, InvalidRequest) and "requires TLS" not in error.detail
 
 
 def claimers_of(lane: Lane, *, strict_order: bool) -> list[Claimer]:

@@ -22,7 +22,7 @@ const EMPTY_POLL_MS_MIN = 100;
 const RESPONSE_WAIT_MS = 1_000;
 // For how many seconds claims may be rejected with each status before the worker gives up. A new token may take a while to reach its file,
 // and a proxy may misroute requests during a deploy. Any other error is retried for ever.
-const REJECTED_S_MAX: Record<number, number> = { 400: 0, 401: 120, 403: 10, 404: 60, 405: 60, 415: 60 };
+const REJECTED_S_MAX: Record<number, number> = { 400: 60, 401: 120, 403: 10, 404: 60, 405: 60, 415: 60 };
 
 export interface ClaimSettings {
   queues: readonly string[];
@@ -164,6 +164,8 @@ export class Claimer {
 
   #isHopeless(error: unknown): boolean {
     if (!(error instanceof WheelschedError)) return true; // The client is closed.
+    // A proxy may return a 400 of its own, or use plain HTTP towards a node. Only a node's complaint about the claim itself is final.
+    if (error.code === "invalid-request" && !error.message.includes("requires TLS")) return true;
     const limitS = REJECTED_S_MAX[error.status];
     if (limitS === undefined) {
       this.#rejectedSinceMs = undefined;
