@@ -16,10 +16,11 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.testing.threads import TestThreads
-from wheelsched.worker.attempt.ending import choose_outcome, ending_of
+from wheelsched.worker.attempt.ending import ending_of, predict_outcome
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job, Signs, mono_ms
 from wheelsched.worker.attempt.links import LocalLink
+from wheelsched.worker.attempt.phases import Phase
 from wheelsched.worker.execution.handlers import Coroutines, Starter
 from wheelsched.worker.outcomes import Postponement, StopReason
 from wheelsched.worker.running.attempts import ABANDON_S, timeout_of
@@ -132,7 +133,7 @@ async def run_attempt(
 ) -> Ended:
     """Run the handler of a claimed job, and leave it to the caller to report that."""
     task = task._for_job(claimed)
-    timeout_s = timeout_of(claimed, task)
+    timeout_s = timeout_of(claimed, task.timeout_s)
     shown: list[bytes] = []
     signs = Signs(None if timeout_s is None else mono_ms() + round(timeout_s * 1000), shown.append, link := link or LocalLink("always"))
     signs.cancel_requested = cancel_requested
@@ -148,17 +149,17 @@ async def run_attempt(
             signs.stopped_for = signs.stop_reason(mono_ms()) or StopReason.TIMEOUT
             running.stop()
             await asyncio.wait({running.future})
-        if running.scope.is_active():
-            running.scope.stop()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(ABANDON_S):
-                    await running.scope.wait_inactive()
+        signs.enter(Phase.WINDING_UP)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                await running.scope.wind_up(lambda: limit.reschedule(asyncio.get_running_loop().time() + ABANDON_S))
     finally:
+        signs.enter(Phase.ENDED)
         running.future.cancel()
         starter.close()
     ending = ending_of(job, running.future)
     # After a lost lease a worker reports nothing, but `Ended` needs an outcome.
-    end = choose_outcome(job, ending, timeout_s) or Completion(claimed.lease_token, "retryable_failure", ending.completion.error)
+    end = predict_outcome(job, ending, timeout_s) or Completion(claimed.lease_token, "retryable_failure", ending.completion.error)
     assert isinstance(end, Completion), "only a shutdown releases a job"
     end = task._retry.apply(end, claimed)
     return Ended(

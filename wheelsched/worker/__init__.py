@@ -21,9 +21,7 @@ Guarantees:
   share. Code that does not stop gives up its slot, and is counted.
 - The worker claims only from queues that have a handler, and releases any other job that it receives.
 
-A handler that returns has succeeded, and the value is the job's result. `Fatal` fails the job permanently. `Retry`, `Snooze` and any other
-exception cause a retry and use up an attempt. A stopped handler is reported as cancelled after a cancellation, as a retryable failure after
-a timeout, and as released, which uses no attempt, after a shutdown.
+`attempt/ending.py` chooses each attempt's outcome, and sdk/attempt_outcomes.toml lists the cases.
 
 Each `processes=True` slot has its own subprocess, because a shared pool that loses one process fails all its jobs. The worker has its own
 thread pool, because the threads of `concurrent.futures` keep a process from exiting.

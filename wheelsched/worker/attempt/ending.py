@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from wheelsched.client import Completion
 from wheelsched.worker import outcomes
 from wheelsched.worker.attempt.job import Job, mono_ms
+from wheelsched.worker.attempt.phases import ShutdownStage
 from wheelsched.worker.outcomes import Fatal, GiveBack, Postponement, Retry, Snooze, SoftTimeout, Stopped, StopReason
 
 _STOPS: Final = (Stopped, outcomes.WorkerProcessDied, asyncio.CancelledError)
@@ -63,7 +64,8 @@ def ending_with(job: Job[Any], error: BaseException) -> Ending:
         raised = Raised.CHOICE
     else:
         raised = Raised.INTERRUPTION if isinstance(deciding, (*_STOPS, SoftTimeout)) else Raised.ERROR
-    return Ending(outcomes.failed(job.lease_token, error), raised, _is_retried(error, job._retry_on), error)
+    is_retried = _is_retried(error, job._retry_on) or (job._signs.had_soft_timeout and _is_retried(SoftTimeout(), job._retry_on))
+    return Ending(outcomes.failed(job.lease_token, error), raised, is_retried, error)
 
 
 def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
@@ -77,12 +79,16 @@ def choose_outcome(job: Job[Any], ending: Ending, timeout_s: float | None) -> Co
     signs = job._signs
     if signs.lease_lost:
         return None
-    if signs.lost_programs:
-        ending = ending_with(job, Stopped())
-    elif ending.raised is None:
+    is_unfinished = signs.steps is not None and (signs.steps.skipped or (signs.steps.live() and signs.is_stopping()))
+    if ending.raised is None and not is_unfinished and not signs.lost_programs:
         return ending.completion  # The work is done, even if the handler was asked to stop.
+    reason = signs.stop_reason(mono_ms())
+    if reason is None and signs.shutdown >= ShutdownStage.LATE and signs.has_skipped_steps():
+        reason = StopReason.SHUTDOWN
+    if ending.raised is None or signs.lost_programs:
+        ending = replace(ending_with(job, SoftTimeout() if reason is None else Stopped()), is_retried=True)
 
-    end, reason = ending.completion, signs.stop_reason(mono_ms())
+    end = ending.completion
     if reason is StopReason.CANCEL:
         return Completion(end.token, "cancelled", error=None if ending.raised is Raised.INTERRUPTION else end.error)
     if end.outcome == "fatal_failure":
@@ -107,3 +113,15 @@ def _was_cut_short(job: Job[Any], ending: Ending) -> bool:
     if ending.raised is Raised.CHOICE:
         return job.timed_out and not isinstance(ending.completion, Postponement)
     return ending.raised is Raised.INTERRUPTION or job.timed_out or bool(job._signs.shutdown) or job._signs.is_past_soft_deadline()
+
+
+def predict_outcome(job: Job[Any], ending: Ending, timeout_s: float | None) -> Completion | GiveBack | None:
+    """Return the outcome that a node would record. Unlike a task's timeout, the job's own also ends the attempt on the node."""
+    end, signs = choose_outcome(job, ending, timeout_s), job._signs
+    if end is None or not job.timed_out or timeout_s != job._claimed.timeout_s:
+        return end
+    # A node still accepts an acknowledged attempt's success or snooze, unless something else has acted on the job's death.
+    is_revived = isinstance(end, Postponement) or (isinstance(end, Completion) and end.outcome == "succeeded")
+    if is_revived and signs.is_acknowledged and not (job.schedule or job.flow_run or job.parent or job.children):
+        return end
+    return choose_outcome(job, ending_with(job, Stopped()), timeout_s)

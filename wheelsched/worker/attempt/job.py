@@ -26,6 +26,7 @@ from wheelsched.core.schemas.enums import LogLevelName
 from wheelsched.leasing.clock import mono_ms as mono_ms
 from wheelsched.worker.attempt.checkpoints import Checkpoints
 from wheelsched.worker.attempt.phases import NEXT_PHASES, Phase, ShutdownStage
+from wheelsched.worker.attempt.steps import ENCLOSING, RunningStep, Steps
 from wheelsched.worker.host.waits import PROGRAMS
 from wheelsched.worker.outcomes import SoftTimeout, Stopped, StopReason
 from wheelsched.worker.payloads.checkpoint_codec import CheckpointCodec, encoded_part
@@ -68,6 +69,9 @@ class Link(Protocol):
         """Return whether the calling thread is the one that has to complete such a future."""
         ...
 
+    def refresh(self, job: Job) -> None:
+        """Bring the job's `Signs.shutdown` up to date for a handler in a thread or a pool process."""
+
     def log(self, job: Job, level: str, message: str) -> None: ...
 
 
@@ -89,6 +93,9 @@ class Signs:
     soft_deadline_ms: int | None = None
     had_soft_timeout = False
     log: JobLog | None = None
+    steps: Steps | None = None
+    # Called in the handler's thread before each save.
+    on_save: Callable[[Job], object] | None = None
     # What the handler has passed to `Job.own`.
     owned: list[Any] | None = None
     on_unsaved: Callable[[frozenset[str | None]], object] | None = None
@@ -138,6 +145,12 @@ class Signs:
 
     def is_stopping(self) -> bool:
         return self.stop_reason(mono_ms()) is not None
+
+    def live_steps(self) -> list[RunningStep]:
+        return [] if self.steps is None else self.steps.live()
+
+    def has_skipped_steps(self) -> bool:
+        return self.steps is not None and bool(self.steps.skipped)
 
     def take_soft_timeout(self) -> bool:
         """Clear the soft deadline, and return whether there was one. `SoftTimeout` is raised only once, so that the cleanup can finish."""
@@ -488,8 +501,11 @@ class Job(Generic[P_co]):
         """Call `function` and save its result in the checkpoint, unless an earlier attempt has done so. Await this to get the result.
 
         The result always makes the trip through JSON, so that every attempt sees the same. A step runs again if the worker dies
-        before it is saved. Instead of starting a step, this raises `Stopped` if `should_stop` is True. If the result cannot be saved, this
-        raises, and a failure of the attempt then makes the job DEAD, because a retry would call `function` again.
+        before it is saved. If the result cannot be saved, this raises, and a failure of the attempt then makes the job DEAD, because a
+        retry would call `function` again.
+
+        Instead of starting a step, this raises `Stopped` if `should_stop` is True, or if the attempt is not acknowledged and half the
+        shutdown's grace period is over. The attempt then cannot succeed, even if the handler returns.
 
         Args:
             name: Identifies the step in every attempt. Using it twice in one attempt raises ValueError.
@@ -500,18 +516,26 @@ class Job(Generic[P_co]):
         return self._step(name, function, Schema(kind, is_nested=True))
 
     async def _step(self, name: str, function: Callable[[], Any], schema: Schema) -> Any:
+        async def run(step: RunningStep) -> bytes:
+            returned = function()
+            if inspect.isawaitable(returned):
+                returned = await returned
+            with self._saving_step(step, returned, schema) as result:
+                await _wait(checkpoints.save_step(name, result, self._send))
+            return result
+
         checkpoints = self._own_checkpoints()
         with checkpoints.step(name) as results:
             if name in results:
                 return step_result(name, encode_json(results[name]), schema)
             if self._codec is not None:
                 await self._codec.prepare()
-            self.raise_if_stopped()
-            returned = function()
-            if inspect.isawaitable(returned):
-                returned = await returned
-            with self._signs.saving(name):
-                await _wait(checkpoints.save_step(name, result := encode_step_result(returned, schema), self._send))
+            try:
+                with self._running_step(name) as step:
+                    result = await step.guard(run(step))
+            except Stopped:
+                await asyncio.sleep(0)  # A handler that keeps retrying a refused step must not block the loop.
+                raise
             return step_result(name, result, schema)
 
     @overload
@@ -527,11 +551,52 @@ class Job(Generic[P_co]):
                 return step_result(name, encode_json(results[name]), schema)
             if self._codec is not None:
                 self._codec.prepare_blocking()
-            self.raise_if_stopped()
-            returned = function()
-            with self._signs.saving(name):
-                checkpoints.save_step(name, result := encode_step_result(returned, schema), self._send).result()
+            with self._running_step(name) as step, self._saving_step(step, function(), schema) as result:
+                checkpoints.save_step(name, result, self._send).result()
             return step_result(name, result, schema)
+
+    @contextmanager
+    def _running_step(self, name: str) -> Iterator[RunningStep]:
+        """Make the attempt own a step, unless that must not start. Take note if the worker refuses or interrupts it."""
+        signs = self._signs
+        with _OWNING:
+            steps = signs.steps = signs.steps or Steps()
+        step, had_soft_timeout, is_refused = RunningStep(name, steps, signs.is_stopping), signs.had_soft_timeout, False
+        enclosing = [outer for outer in ENCLOSING.get() if outer in steps.running]
+        # This comes before the checks, so that an attempt which is just ending either waits for the step or refuses it.
+        steps.running.append(step)
+        ENCLOSING.set((*enclosing, step))
+        try:
+            if not enclosing:  # Refusing an inner step would cut the outer one in half.
+                if signs.link is not None:
+                    signs.link.refresh(self)
+                is_refused = signs.shutdown >= ShutdownStage.LATE and not signs.is_acknowledged
+                if is_refused or signs.phase is not Phase.RUNNING:
+                    raise Stopped
+            self.raise_if_stopped()
+            yield step
+        except BaseException as error:
+            if is_refused or step.skipped or signs.is_stopping() or signs.had_soft_timeout != had_soft_timeout:
+                for skipped in (steps.skipped, *(outer.skipped for outer in enclosing)):
+                    skipped.add(name)
+            if not isinstance(error, asyncio.CancelledError):
+                steps.failure_count += 1
+            raise
+        else:
+            for skipped in (steps.skipped, *(outer.skipped for outer in enclosing)):
+                skipped.discard(name)
+        finally:
+            steps.running.remove(step)
+            ENCLOSING.set(tuple(enclosing))
+
+    @contextmanager
+    def _saving_step(self, step: RunningStep, returned: Any, schema: Schema) -> Iterator[bytes]:
+        """Yield the result to save. A step is not saved if the worker has stopped a part of its work."""
+        if step.skipped or self._signs.lost_programs:
+            raise Stopped
+        step.is_saving = True
+        with self._signs.saving(step.name):
+            yield encode_step_result(step.name, returned, schema)
 
     def _own_checkpoints(self) -> Checkpoints:
         with _CREATING_CHECKPOINTS:
@@ -549,6 +614,10 @@ class Job(Generic[P_co]):
     def _send(self, checkpoint: bytes | None) -> concurrent.futures.Future[None]:
         if self._signs.link is None:
             raise RuntimeError("a copy of a job cannot reach the node; use the job that the handler received")
+        if checkpoint is None and self._signs.has_skipped_steps() and not self._signs.is_acknowledged:
+            raise Stopped  # The job has to run again, which an acknowledgement would prevent.
+        if checkpoint is not None and (on_save := self._signs.on_save) is not None:
+            on_save(self)
         if checkpoint is not None and self._codec is not None:
             checkpoint = self._codec.encode(checkpoint)
         return self._signs.link.send(self, checkpoint)

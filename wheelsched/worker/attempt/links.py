@@ -12,11 +12,12 @@ from contextlib import suppress
 from typing import Final, Literal, get_args
 
 from wheelsched.client import AsyncClient, Heartbeat, LogLine
-from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
+from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.core.job_logs import fitted
 from wheelsched.worker.attempt.job import Job, Signs
 from wheelsched.worker.attempt.job_log import JobLog
 from wheelsched.worker.attempt.log_capture import capture_logging
+from wheelsched.worker.attempt.phases import Phase
 from wheelsched.worker.outcomes import Stopped
 
 # Which attempts send their log.
@@ -24,10 +25,11 @@ JobLogs = Literal["failed", "always", "never"]
 LendSlot = Callable[[Job, frozenset[str], float], None]
 JOB_LOGS: Final[tuple[str, ...]] = get_args(JobLogs)
 
-# How long an acknowledgement or a checkpoint is retried. That outlasts a failover, but not a cluster that lacks the format for it.
-RETRY_FOR_S: Final = 60.0
+# A save is retried for as long as the attempt lasts, but only for this long if the cluster's data format is too old for it.
+FORMAT_WAIT_S: Final = 60.0
 RETRY_INTERVAL_S: Final = 0.25
 LOG_INTERVAL_S: Final = 1.0
+_REFRESH_S_MAX: Final = 1.0
 # Full logs of this many attempts fit into the 1 MiB that proxies commonly allow.
 _LOGS_PER_REQUEST: Final = 10
 
@@ -51,6 +53,9 @@ class LocalLink:
 
     def would_deadlock(self) -> bool:
         return False
+
+    def refresh(self, job: Job) -> None:
+        pass
 
     def log(self, job: Job, level: str, message: str) -> None:
         if self.job_logs == "never":
@@ -82,6 +87,13 @@ class ClientLink(LocalLink):
     def would_deadlock(self) -> bool:
         return threading.get_ident() == self._thread_id
 
+    def refresh(self, job: Job) -> None:
+        """Let the loop's thread run. A handler's thread can see a program die of Ctrl-C before Python has called the signal handler."""
+        if asyncio._get_running_loop() is None:
+            with suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe((has_run := threading.Event()).set)
+                has_run.wait(_REFRESH_S_MAX)
+
     async def _send_in_order(self, job: Job, checkpoint: bytes | None) -> None:
         """Wait for the attempt's previous request first, so that an older checkpoint never replaces a newer one."""
         token, own = job.lease_token, asyncio.current_task()
@@ -89,21 +101,24 @@ class ClientLink(LocalLink):
         try:
             if previous is not None:
                 await asyncio.wait((previous,))
-            await self._send(token, job._signs, checkpoint)
+            await self._send(job, checkpoint)
         finally:
             if self._latest.get(token) is own:
                 del self._latest[token]
 
-    async def _send(self, token: str, signs: Signs, checkpoint: bytes | None) -> None:
-        until_s, number, client = self._loop.time() + RETRY_FOR_S, next(self._numbers), self._client
+    async def _send(self, job: Job, checkpoint: bytes | None) -> None:
+        token, signs = job.lease_token, job._signs
+        until_s, number, client = self._loop.time() + FORMAT_WAIT_S, next(self._numbers), self._client
         while not signs.lease_lost:
             try:
                 response = await (client.acknowledge(token) if checkpoint is None else client.checkpoint(token, checkpoint, number=number))
             except StaleLease:
                 signs.lease_lost = True
-            except (Unavailable, OutcomeUnknown):
-                if self._loop.time() >= until_s:
+            except WheelschedError as error:
+                if error.status < 500 or ("needs data format" in error.detail and self._loop.time() >= until_s):
                     raise
+                if signs.phase is Phase.ENDED or job.timed_out:
+                    break
                 await asyncio.sleep(RETRY_INTERVAL_S)
             else:
                 signs.is_acknowledged |= checkpoint is None

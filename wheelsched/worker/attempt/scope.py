@@ -1,8 +1,8 @@
 """What belongs to an attempt, and how it is stopped.
 
-An attempt owns its handler's task or thread, whatever that is waiting for when it is stopped (see `waits.py`), and whatever the handler
-has passed to `Job.own`. It does not own everything that starts while it runs, because libraries start shared tasks, threads and processes
-on first use.
+An attempt owns its handler's task or thread, whatever that is waiting for when it is stopped (see `waits.py`), its running steps, and
+whatever the handler has passed to `Job.own`. It does not own everything that starts while it runs, because libraries start shared tasks,
+threads and processes on first use.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
 from wheelsched.worker.attempt.job import Job
+from wheelsched.worker.attempt.steps import RunningStep
 from wheelsched.worker.host import system, waits
 from wheelsched.worker.host.waits import Waits
 from wheelsched.worker.outcomes import Stopped, message_of
@@ -93,6 +94,7 @@ class Scope:
         """Return True if any code or program of the attempt is still running."""
         return bool(
             self.handler_thread is not None
+            or self._live_steps()
             or self._live_tasks()
             or self._live_calls()
             or any(thread.is_alive() for thread in self._owned(threading.Thread))
@@ -105,6 +107,7 @@ class Scope:
         """Cancel an `async def` handler. What it is waiting for is stopped only after it has ended, so that it can do that itself."""
         if self.handler_task is not None:
             self._cancel(self.handler_task)
+        self._cancel_spared_steps()
 
     def interrupt(self) -> None:
         """Stop whatever a handler in a thread may be waiting for: its programs, or the coroutine that it has returned."""
@@ -113,11 +116,22 @@ class Scope:
             self._cancel(self.main_task)
         elif self.handler_thread is not None:
             self._terminate_programs()
+        self._cancel_spared_steps()
+
+    def _cancel_spared_steps(self) -> None:
+        """Cancel the steps that have outlived a sibling's failure. Their task group would not cancel them a second time."""
+        self._cancel_steps([step for step in self._live_steps() if step.deferred_cancellations])
+
+    def _cancel_steps(self, steps: list[RunningStep]) -> None:
+        for step in steps:
+            if step.task is not None and not step.task.cancelling() and not step.is_saving:
+                self._cancel(step.task)
 
     def stop(self) -> None:
         """Cancel the tasks and the executor calls that have not begun, and terminate the programs. Threads cannot be stopped."""
         for task in self._live_tasks():
             self._cancel(task)
+        self._cancel_steps(self._live_steps())
         for call in self._live_calls():
             call.cancel()
         self._terminate_programs()
@@ -129,14 +143,25 @@ class Scope:
         self._terminated |= system.process_tree([*self._note_threads_waits().pids, *self._live_pids()])
         self._kill_terminated()
 
-    async def wait_inactive(self) -> None:
-        pause_s = 0.001
-        while self.is_active():
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, 0.05)
+    async def wind_up(self, on_stopping: Callable[[], object]) -> None:
+        """Once the handler has ended, let its steps finish. Then call `on_stopping`, stop whatever is left, and wait for that."""
+        await _wait_while(self.waits_for_steps)
+        if self.is_active():
+            on_stopping()
+            self.stop()
+            await _wait_while(self.is_active)
 
-    def end_blocking(self) -> None:
-        """In a pool process, stop what a finished handler owns, and wait until it has ended."""
+    def waits_for_steps(self) -> bool:
+        """Return whether steps are running that may still finish."""
+        return self.job is not None and bool(self._live_steps()) and not self.job.should_stop
+
+    def wait_steps_blocking(self) -> None:
+        while self.waits_for_steps():
+            time.sleep(_LOOK_AGAIN_S)
+
+    def wind_up_blocking(self) -> None:
+        """Wind the attempt up, like `wind_up`, in a pool process."""
+        self.wait_steps_blocking()
         if self.is_active():
             self.stop()
         while self.is_active():
@@ -152,6 +177,9 @@ class Scope:
 
     def _owned(self, kind: Any) -> list[Any]:
         return [] if self.job is None else [thing for thing in self.job._signs.owned or () if isinstance(thing, kind)]
+
+    def _live_steps(self) -> list[RunningStep]:
+        return [] if self.job is None else self.job._signs.live_steps()
 
     def _live_tasks(self) -> list[asyncio.Future[Any]]:
         tasks = (self.handler_task, *self._owned(asyncio.Future))
@@ -215,6 +243,13 @@ class Scope:
     def _kill_terminated(self) -> None:
         running = [process.pid for process in self._terminated if system.is_running(process)]
         system.send_signal(self._terminated | system.process_tree(running), signal.SIGKILL)
+
+
+async def _wait_while(condition: Callable[[], bool]) -> None:
+    pause_s = 0.001
+    while condition():
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, 0.05)
 
 
 def _run_later(delay_s: float, function: Callable[[], None]) -> None:

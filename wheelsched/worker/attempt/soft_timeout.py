@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
+import time
 import types
 from collections.abc import Coroutine, Generator, Iterator
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ from wheelsched.worker.attempt.job import Signs, mono_ms
 from wheelsched.worker.outcomes import SoftTimeout
 
 _SIGNAL: Final = signal.SIGUSR1
+_LOOK_AGAIN_S: Final = 0.05
 
 
 class _SoftCancellation(SoftTimeout, asyncio.CancelledError):
@@ -25,6 +27,13 @@ def _left_s(signs: Signs) -> float:
     return max(0, signs.soft_deadline_ms - mono_ms()) / 1000
 
 
+def _waits_for_steps(signs: Signs) -> bool:
+    """Return whether running steps hold the soft timeout back. They get half the time until the hard one, and the cleanup gets the rest."""
+    if (soft_ms := signs.soft_deadline_ms) is None or not signs.live_steps():
+        return False
+    return signs.deadline_ms is not None and mono_ms() < (soft_ms + signs.deadline_ms) / 2
+
+
 async def in_coroutine(coroutine: Coroutine[Any, Any, Any], signs: Signs) -> Any:
     """Await `coroutine`. At the soft deadline, cancel what it is waiting for, and raise `SoftTimeout` there."""
     task = asyncio.current_task()
@@ -32,7 +41,10 @@ async def in_coroutine(coroutine: Coroutine[Any, Any, Any], signs: Signs) -> Any
     expired: list[bool] = []
 
     def expire() -> None:
-        if not signs.is_stopping() and signs.take_soft_timeout():
+        nonlocal timer
+        if _waits_for_steps(signs):
+            timer = asyncio.get_running_loop().call_later(_LOOK_AGAIN_S, expire)
+        elif not signs.is_stopping() and signs.take_soft_timeout():
             expired.append(task.cancel())
 
     timer = asyncio.get_running_loop().call_later(_left_s(signs), expire)
@@ -74,8 +86,13 @@ def in_main_thread(signs: Signs) -> Iterator[None]:
         if signs.take_soft_timeout():
             raise SoftTimeout
 
+    def expire(thread_id: int) -> None:
+        while _waits_for_steps(signs):
+            time.sleep(_LOOK_AGAIN_S)
+        signal.pthread_kill(thread_id, _SIGNAL)
+
     previous = signal.signal(_SIGNAL, interrupt)
-    timer = threading.Timer(_left_s(signs), signal.pthread_kill, (threading.get_ident(), _SIGNAL))
+    timer = threading.Timer(_left_s(signs), expire, (threading.get_ident(),))
     try:
         timer.start()
         yield

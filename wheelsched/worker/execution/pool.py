@@ -22,6 +22,7 @@ import structlog
 from wheelsched import tracing
 from wheelsched.core.errors import WheelschedError
 from wheelsched.worker.attempt.job import Job, mono_ms
+from wheelsched.worker.attempt.steps import Steps
 from wheelsched.worker.execution import pool_process
 from wheelsched.worker.execution.handlers import Handler, Running
 from wheelsched.worker.execution.pool_process import (
@@ -29,7 +30,9 @@ from wheelsched.worker.execution.pool_process import (
     Call,
     Finished,
     Logged,
+    Message,
     Progress,
+    Refresh,
     Request,
     Setup,
     Unsaved,
@@ -111,6 +114,9 @@ class Processes:
         else:
             self._idle.append(process)
             self._changed.set()
+        if finished.skipped_steps:
+            job._signs.steps = Steps()
+            job._signs.steps.skipped.update(finished.skipped_steps)
         return finished.ending
 
     async def _take_in_time(self, left_s: float) -> _Process:
@@ -224,7 +230,7 @@ class _Process:
             raise WorkerProcessDied(f"the handler's process {await self._describe_exit()}") from None
         return message
 
-    async def _on_message(self, message: Progress | Logged | WaitingForRoom | Unsaved | Request, job: Job) -> None:
+    async def _on_message(self, message: Progress | Message, job: Job) -> None:
         signs = job._signs
         if isinstance(message, Request):
             response = Finished()
@@ -234,7 +240,9 @@ class _Process:
                 response = Finished(error=error)
             await self._loop.sock_sendall(self._socket, frame(response))
             return
-        if isinstance(message, Unsaved):
+        if isinstance(message, Refresh):
+            await self._loop.sock_sendall(self._socket, frame(Finished(shutdown=signs.shutdown)))
+        elif isinstance(message, Unsaved):
             signs.unsaved = set(message.steps)
         elif isinstance(message, Logged) and signs.link is not None:
             signs.link.log(job, message.level, message.message)

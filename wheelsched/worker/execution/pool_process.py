@@ -31,6 +31,7 @@ from wheelsched.worker.attempt.ending import Ending, ending_with
 from wheelsched.worker.attempt.failures import PortableError
 from wheelsched.worker.attempt.hooks import HookReference, Hooks
 from wheelsched.worker.attempt.job import Job
+from wheelsched.worker.attempt.phases import Phase, ShutdownStage
 from wheelsched.worker.attempt.scope import POOL_JOB, Scope, contain
 from wheelsched.worker.execution.loading import LoadableApp, load
 from wheelsched.worker.host import system
@@ -95,8 +96,16 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
+class Refresh:
+    """Asks how far the worker's shutdown has come."""
+
+
+Message = Logged | WaitingForRoom | Unsaved | Request | Refresh
+
+
+@dataclass(frozen=True, slots=True)
 class Finished:
-    """The response to `Setup`, `Call` or `Request`.
+    """The response to `Setup`, `Call`, `Request` or `Refresh`.
 
     Many exceptions cannot be unpickled and many results cannot be pickled, so a call's `ending` has only what the server would get.
     """
@@ -104,6 +113,8 @@ class Finished:
     ending: Ending | None = None
     error: BaseException | None = None
     memory_mb: float = 0.0
+    skipped_steps: frozenset[str] = frozenset()
+    shutdown: ShutdownStage = ShutdownStage.NONE
 
 
 def frame(message: object) -> bytes:
@@ -133,15 +144,16 @@ class _Connection:
         header = self._reader.read(HEADER.size)
         return pickle.loads(self._reader.read(HEADER.unpack(header)[0])) if len(header) == HEADER.size else None
 
-    def exchange(self, job: Job, message: Logged | WaitingForRoom | Unsaved | Request) -> None:
-        """Send a message for the running job. Wait for the response to a `Request`, and raise its error."""
+    def exchange(self, job: Job, message: Message) -> None:
+        """Send a message for the running job. Wait for the response if it has one, and raise its error."""
         with self._sending:
             if self._running is not job:
                 raise Stopped
             self._socket.sendall(frame(message))
-            response = self._read() if isinstance(message, Request) else Finished()
+            response = self._read() if isinstance(message, Request | Refresh) else Finished()
         if response is None:
             raise Stopped
+        job._signs.shutdown = max(job._signs.shutdown, response.shutdown)
         if response.error is not None:
             raise response.error
 
@@ -166,7 +178,7 @@ class _WorkerLink:
     def __init__(self, connection: _Connection, *, keeps_logs: bool) -> None:
         self._connection = connection
         self._keeps_logs = keeps_logs
-        self._messages: queue.SimpleQueue[tuple[Job, Logged | WaitingForRoom | Unsaved | Request, Future[None]]] = queue.SimpleQueue()
+        self._messages: queue.SimpleQueue[tuple[Job, Message, Future[None]]] = queue.SimpleQueue()
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="wheelsched link", daemon=True)
         self._thread.start()
@@ -181,6 +193,10 @@ class _WorkerLink:
     def would_deadlock(self) -> bool:
         return False
 
+    def refresh(self, job: Job) -> None:
+        if os.getpid() == self._pid:
+            self._submit(job, Refresh()).exception()
+
     def log(self, job: Job, level: str, message: str) -> None:
         if self._keeps_logs and os.getpid() == self._pid and threading.current_thread() is not self._thread:
             # Waiting bounds the memory, and the last lines before a crash are not lost.
@@ -194,7 +210,7 @@ class _WorkerLink:
         if os.getpid() == self._pid:
             self._submit(job, Unsaved(steps)).exception()
 
-    def _submit(self, job: Job, message: Logged | WaitingForRoom | Unsaved | Request) -> Future[None]:
+    def _submit(self, job: Job, message: Message) -> Future[None]:
         future: Future[None] = Future()
         future.set_running_or_notify_cancel()
         self._messages.put((job, message, future))
@@ -204,7 +220,7 @@ class _WorkerLink:
         while True:
             self._exchange(*self._messages.get())
 
-    def _exchange(self, job: Job, message: Logged | WaitingForRoom | Unsaved | Request, future: Future[None]) -> None:
+    def _exchange(self, job: Job, message: Message, future: Future[None]) -> None:
         try:
             self._connection.exchange(job, message)
         except Exception as error:
@@ -235,7 +251,9 @@ def main(connected: socket.socket) -> None:
             job._signs.link = link
             job._signs.on_progress = lambda value, job=job: connection.send_progress(job, value)
             job._signs.on_unsaved = partial(link.send_unsaved, job)
-            connection.finish(Finished(contextvars.copy_context().run(_run, call, hooks), memory_mb=system.memory_mb()))
+            ending = contextvars.copy_context().run(_run, call, hooks)
+            skipped = frozenset(job._signs.steps.skipped if job._signs.steps else ())
+            connection.finish(Finished(ending, memory_mb=system.memory_mb(), skipped_steps=skipped))
         hooks.stop_blocking(_event_loop)
     # Python waits for child processes before it exits.
     for child in multiprocessing.active_children():
@@ -278,8 +296,9 @@ def _run(call: Call, hooks: Hooks) -> Ending:
     except BaseException as error:
         return replace(ending_with(job, raised := contain(error)), error=PortableError(raised))
     finally:
-        if job._signs.owned:
-            Scope(job).end_blocking()
+        job._signs.enter(Phase.WINDING_UP)
+        if job._signs.owned or job._signs.steps:
+            Scope(job).wind_up_blocking()
 
 
 @cache

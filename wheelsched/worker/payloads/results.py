@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Generic, TypeVar
 
+import structlog
 from msgspec.structs import asdict
 
 from wheelsched.client import AsyncClient, Job
@@ -11,7 +12,10 @@ from wheelsched.client.codec import require_decoded
 from wheelsched.client.values import to_plain
 from wheelsched.core.errors import NotFound
 from wheelsched.worker.outcomes import ResultUnavailable, encode_result, lost_result_reason
+from wheelsched.worker.payloads.round_trip import find_masked_secret
 from wheelsched.worker.payloads.schema import Schema
+
+log = structlog.get_logger("wheelsched.worker")
 
 T = TypeVar("T")
 
@@ -42,9 +46,22 @@ def as_child(job: Job, schema: Schema | None) -> Job:
     return job if schema is None else Child(**asdict(job), _schema=schema)
 
 
-def encode_step_result(result: Any, schema: Schema) -> bytes:
-    """Return a step's result as JSON. Bytes become base64 if the step has a type that restores them, and are otherwise taken as JSON."""
-    return encode_result(to_plain(result) if isinstance(result, bytes | bytearray) and schema.kind is not Any else result)
+def encode_step_result(name: str, result: Any, schema: Schema) -> bytes:
+    """Return a step's result as JSON. Raise ValueError if that masks a secret, and warn if a typed result changes in another way.
+
+    Bytes become base64 if the step has a type that restores them, and are otherwise taken as JSON.
+    """
+    raw = encode_result(to_plain(result) if isinstance(result, bytes | bytearray) and schema.kind is not Any else result)
+    if (secret := find_masked_secret(result, raw)) is not None:
+        raise ValueError(
+            f"step {name[:100]!r} returned a {secret}, of which only the mask would be saved; return a reference to the secret"
+        )
+    if schema.kind is not Any:
+        try:
+            schema.prepare(result)
+        except Exception as error:  # The work is done, so nothing that a validator raises may prevent the save.
+            log.warning("step_result_changed", step=name[:100], error=str(error))
+    return raw
 
 
 def step_result(name: str, raw: bytes, schema: Schema) -> Any:

@@ -1,7 +1,7 @@
 """Runs a worker's attempts, from the start of a handler to the server's response to its outcome.
 
 An attempt has no task besides its handler's. One loop, `Attempts.run`, collects the handlers that have ended and reports them. Only an
-attempt that was stopped, or whose job is released, gets a task to wind it up.
+attempt that has steps, was stopped or is released gets a task to wind it up.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ _COUNTER_BY_OUTCOME: Final = {
 }
 
 
-def timeout_of(claimed: ClaimedJob, task: Task[Any]) -> float | None:
+def timeout_of(claimed: ClaimedJob, of_task_s: float | None) -> float | None:
     """Return an attempt's time limit: the job's own, or the task's if the job has only the server's default."""
-    if claimed.timeout_s is None or task.timeout_s is None:
-        return task.timeout_s if claimed.timeout_s is None else claimed.timeout_s
-    return min(claimed.timeout_s, task.timeout_s) if claimed.timeout_s == SERVER_TIMEOUT_S else claimed.timeout_s
+    if claimed.timeout_s is None or of_task_s is None:
+        return of_task_s if claimed.timeout_s is None else claimed.timeout_s
+    return min(claimed.timeout_s, of_task_s) if claimed.timeout_s == SERVER_TIMEOUT_S else claimed.timeout_s
 
 
 class _Attempt:
@@ -152,7 +152,7 @@ class Attempts:
         now_ms, report_progress, attempts = mono_ms(), self.heartbeats.report_progress, {}
         for claimed, context in zip(jobs, logs.contexts_for(jobs), strict=True):
             task = self.tasks[claimed.queue]._for_job(claimed)
-            timeout_s = timeout_of(claimed, task)
+            timeout_s = timeout_of(claimed, task.timeout_s)
             deadline_ms = None if timeout_s is None else now_ms + round(timeout_s * 1000)
             signs = Signs(deadline_ms, partial(report_progress, claimed.lease_token), self._link)
             if task.soft_timeout_s is not None:
@@ -262,7 +262,7 @@ class Attempts:
     def _end(self, attempt: _Attempt, now_ms: int) -> None:
         """Report the outcome of a handler that has ended by itself, or start a task for whatever takes longer."""
         signs = attempt.signs
-        if signs.stop_reason(now_ms) is not None or signs.owned:
+        if signs.stop_reason(now_ms) is not None or signs.owned or signs.steps is not None:
             signs.enter(Phase.WINDING_UP)
             self._finish_later(attempt, self._wind_up(attempt))
             return
@@ -299,12 +299,10 @@ class Attempts:
             self.idle.set()
 
     async def _wind_up(self, attempt: _Attempt) -> None:
-        """Stop what the attempt still owns, wait for that until the attempt is abandoned, and then settle the attempt."""
+        """Wait for what the attempt still owns, unless it is abandoned first, and then settle the attempt."""
         future, scope = attempt.future, attempt.running.scope
         if attempt.signs.phase is Phase.WINDING_UP and scope.is_active():
-            scope.stop()
-            self._abandon_later(attempt)
-            attempt.wind_up_wait = asyncio.ensure_future(scope.wait_inactive())
+            attempt.wind_up_wait = asyncio.ensure_future(scope.wind_up(partial(self._abandon_later, attempt)))
             try:
                 await asyncio.wait((attempt.wind_up_wait,))
             finally:

@@ -238,8 +238,10 @@ class Runner:
             await asyncio.wait((idle, self._stop.shutdown), return_when=asyncio.FIRST_COMPLETED)
         finally:
             idle.cancel()
-        if await self._wait_idle(self._settings.grace_s):
-            return
+        for stage in (ShutdownStage.REQUESTED, ShutdownStage.LATE):
+            self._attempts.signal_shutdown(stage)
+            if await self._wait_idle(self._settings.grace_s / 2):
+                return
         self._attempts.stop_all()
         if await self._wait_idle(STOP_S):
             return

@@ -1,0 +1,207 @@
+"""What may interrupt a step, and what becomes of its result."""
+
+import asyncio
+import time
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, SecretStr, field_serializer
+from structlog.testing import capture_logs
+
+from wheelsched.core.errors import Unavailable, WheelschedError
+from wheelsched.model.formats import format_unavailable
+from wheelsched.testing import SyncTestNode, open_test_node, perform
+from wheelsched.worker import App, SoftTimeout, Stopped
+
+pytestmark = pytest.mark.blocking_allowed
+
+
+async def hang():
+    await asyncio.Event().wait()
+
+
+async def fail():
+    await asyncio.sleep(0)
+    raise ConnectionError
+
+
+async def in_group(*works):
+    async with asyncio.TaskGroup() as group:
+        for work in works:
+            group.create_task(work)
+
+
+async def gathered(*works):
+    await asyncio.gather(*works)
+
+
+async def in_body(work, sibling):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(sibling)
+        await work
+        await hang()
+
+
+async def with_timeout(work):
+    async with asyncio.timeout(0.01):
+        await work
+
+
+@pytest.mark.parametrize("together", [in_group, gathered, in_body])
+@pytest.mark.parametrize("has_own_loop", [False, True])
+async def test_a_step_outlives_the_failure_of_another_task(together, has_own_loop):
+    async def handle(job):
+        await together(job.step("charge", lambda: asyncio.to_thread(time.sleep, 0.02)), fail())
+
+    end = await perform((lambda job: asyncio.run(handle(job))) if has_own_loop else handle)
+    assert (end.outcome, end.job.checkpoint) == ("retryable_failure", {"steps": {"charge": None}})
+
+
+@pytest.mark.parametrize(
+    "give_up",
+    [
+        lambda job: with_timeout(job.step("call", hang)),
+        lambda job: with_timeout(in_group(job.step("call", hang))),
+        lambda job: asyncio.wait_for(job.step("call", hang), 0.01),
+        lambda job: job.step("call", lambda: with_timeout(hang())),
+        lambda job: job.step("call", lambda: in_body(hang(), fail())),
+    ],
+    ids=["timeout", "timeout around a group", "wait_for", "timeout inside", "group inside"],
+)
+async def test_the_handler_can_still_cancel_a_step_and_succeed(give_up):
+    async def handle(job):
+        with pytest.raises((TimeoutError, ExceptionGroup)):
+            await give_up(job)
+        return "gave up"
+
+    assert (await perform(handle, timeout_s=30)).result == "gave up"
+
+
+async def test_the_timeout_ends_a_step_that_has_outlived_its_sibling():
+    async def handle(job):
+        await in_group(job.step("call", hang), fail())
+
+    assert (await perform(handle, timeout_s=0.1)).error["type"] == "TimedOut"
+
+
+async def test_a_step_shares_the_task_and_the_context_of_its_caller():
+    variable = ContextVar("variable")
+
+    async def handle(job):
+        await job.step("set", lambda: variable.set(asyncio.current_task()) and None)
+        return variable.get() is asyncio.current_task()
+
+    assert (await perform(handle)).result is True
+
+
+@pytest.fixture
+async def virtual_deadlines(monkeypatch):
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr("time.clock_gettime_ns", lambda _: loop.time_us() * 1000)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(("step_s", "raised_at_s", "outcome"), [(15, 15, "succeeded"), (100, 20, "retryable_failure")])
+async def test_a_soft_timeout_waits_for_a_step_until_halfway_to_the_hard_one(virtual_deadlines, step_s, raised_at_s, outcome):
+    @App().task("q", soft_timeout_s=10, timeout_s=30)
+    async def handle(job):
+        with suppress(SoftTimeout):
+            await job.step("work", lambda: asyncio.sleep(step_s))
+            await hang()
+        job.progress(round(30 - job.remaining_s))
+
+    end = await perform(handle)
+    assert (end.progress, end.outcome) == (raised_at_s, outcome)
+
+
+@pytest.mark.virtual_time
+async def test_a_refused_step_prevents_the_save_of_its_outer_step_and_an_acknowledgement(virtual_deadlines):
+    @App().task("q", soft_timeout_s=10, timeout_s=30)
+    async def handle(job):
+        async def both():
+            for name in ("first", "second"):
+                with suppress(SoftTimeout):
+                    await job.step(name, lambda: asyncio.sleep(11))
+
+        with suppress(Stopped):
+            await job.step("outer", both)
+        await job.acknowledge()
+
+    end = await perform(handle)
+    assert (end.outcome, end.job.checkpoint) == ("retryable_failure", {"steps": {"first": None}})
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("error", "status"),
+    [(Unavailable("down"), "SUCCEEDED"), (WheelschedError("a proxy's 500"), "SUCCEEDED"), (format_unavailable("it", 3, 2), "DEAD")],
+)
+async def test_a_save_outlasts_an_outage_but_not_an_old_data_format(monkeypatch, error, status):
+    app, loop = App(), asyncio.get_running_loop()
+
+    @app.task("q")
+    async def handle(job):
+        await job.step("charge", lambda: 1)
+
+    async with open_test_node() as node:
+
+        async def checkpoint(*args, original=node.client.checkpoint, **options):
+            if loop.time() < 70:
+                raise error
+            return await original(*args, **options)
+
+        monkeypatch.setattr(node.client, "checkpoint", checkpoint)
+        await node.client.jobs.create("q")
+        assert [end.status for end in await node.work_off(app)] == [status]
+
+
+@pytest.mark.parametrize(("of_job", "of_task", "status"), [(1, None, "RETRYING"), (None, 1, "SUCCEEDED")])
+@pytest.mark.slow
+def test_the_test_node_rejects_a_return_after_the_jobs_timeout_as_a_real_node_does(of_job, of_task, status):
+    app = App()
+    app.task("q", timeout_s=of_task)(lambda job: time.sleep(job.remaining_s + 0.01))
+    with SyncTestNode() as node:
+        node.client.jobs.create("q", timeout_s=of_job)
+        assert node.work_off(app)[0].status == status
+
+
+class Login(BaseModel):
+    password: SecretStr
+
+
+class RevealedLogin(Login):
+    @field_serializer("password")
+    def reveal(self, password):
+        return password.get_secret_value()
+
+
+@pytest.mark.parametrize("kind", [list[Login], Any])
+async def test_a_masked_secret_is_an_error_that_is_not_retried(kind):
+    end = await perform(lambda job: job.step_blocking("generate", lambda: [Login(password="made" + "-up")], kind))
+    assert (end.outcome, end.error["type"], end.job.checkpoint) == ("fatal_failure", "CheckpointNotSaved", None)
+    assert "returned a SecretStr" in end.error["message"] and "made-up" not in str(end.error)
+
+
+async def test_a_secret_that_its_model_reveals_is_saved():
+    end = await perform(lambda job: job.step_blocking("generate", lambda: RevealedLogin(password="made-up"), RevealedLogin))
+    assert end.result == {"password": "made-up"}
+
+
+@dataclass
+class Charge:
+    cents: int
+
+
+@dataclass
+class CardCharge(Charge):
+    brand: str
+
+
+@pytest.mark.parametrize(("result", "events"), [(Charge(1), []), (CardCharge(1, "visa"), ["step_result_changed"])])
+async def test_a_result_that_loses_fields_is_saved_with_a_warning(result, events):
+    with capture_logs() as logs:
+        end = await perform(lambda job: job.step_blocking("charge", lambda: result, Charge))
+    assert (end.result, [line["event"] for line in logs]) == ({"cents": 1}, events)

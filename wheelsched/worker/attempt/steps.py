@@ -1,0 +1,121 @@
+"""The steps that an attempt is running, and which cancellations may interrupt them.
+
+A step that is cut in half runs again, so another task's failure must not cancel it. The handler's own `asyncio.timeout` or `Task.cancel`
+still has to. asyncio does not say who cancels a task, so a step waits on a future of its own, which sees the caller of `cancel`.
+Running the step in a shielded task would disable those timeouts, and take it away from its task's database session and context.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import types
+from collections.abc import Callable, Coroutine, Generator
+from contextvars import ContextVar
+from typing import Any, Final
+
+# The steps that the calling code is part of, from the outermost.
+ENCLOSING: Final[ContextVar[tuple[RunningStep, ...]]] = ContextVar("wheelsched_steps", default=())
+# These cancel a task because another one has ended.
+_CANCEL_SIBLINGS: Final = ("asyncio.taskgroups", "asyncio.runners")
+
+
+class RunningStep:
+    """A step, from just before its function is called until its result is saved or it has failed."""
+
+    task: asyncio.Task[Any] | None = None  # None for a blocking step
+    is_saving = False
+    deferred_cancellations = 0
+
+    def __init__(self, name: str, steps: Steps, is_stopping: Callable[[], bool]) -> None:
+        self.name = name
+        # The steps inside this one that were skipped.
+        self.skipped: set[str] = set()
+        self._steps = steps
+        self._failures_before = steps.failure_count
+        self._is_stopping = is_stopping
+
+    async def guard(self, work: Coroutine[Any, Any, bytes]) -> bytes:
+        """Await the step's work, and then deliver the cancellations that have had to wait for it."""
+        self.task = asyncio.current_task()
+        try:
+            return await self._drive(work)
+        finally:
+            if self.task is not None and self.deferred_cancellations and not isinstance(sys.exception(), GeneratorExit):
+                while self.deferred_cancellations:
+                    self.deferred_cancellations -= 1
+                    self.task.cancel()
+                await asyncio.sleep(0)
+
+    @types.coroutine
+    def _drive(self, coroutine: Coroutine[Any, Any, bytes]) -> Generator[Any, None, bytes]:
+        error: BaseException | None = None
+        while True:
+            try:
+                awaited = coroutine.send(None) if error is None else coroutine.throw(error)
+            except StopIteration as end:
+                return bytes(end.value)
+            try:
+                error = None
+                yield from _GuardedWait(self, awaited)
+            except BaseException as thrown:
+                error = thrown
+
+    def defer(self, canceller: str) -> bool:
+        """Hold back a cancellation that comes from the module `canceller`, or return False if it applies at once."""
+        if self.task is None or not (self.is_saving or self._is_due_to_sibling(canceller)):
+            return False
+        self.task.uncancel()  # Otherwise the step's own timeouts and task groups would act on it.
+        self.deferred_cancellations += 1
+        return True
+
+    def _is_due_to_sibling(self, canceller: str) -> bool:
+        if self._is_stopping() or self in ENCLOSING.get():
+            return False
+        if isinstance(sys.exception(), asyncio.CancelledError):
+            # The canceller is only passing on its own cancellation, as a nested task group does.
+            return self._steps.failure_count > self._failures_before
+        return canceller in _CANCEL_SIBLINGS
+
+
+class _GuardedWait(asyncio.Future[None]):
+    """Stands between a task and the future that its step awaits, which is None for `asyncio.sleep(0)`."""
+
+    def __init__(self, step: RunningStep, awaited: asyncio.Future[Any] | None) -> None:
+        super().__init__()
+        self._step = step
+        self._children = () if awaited is None else (awaited,)  # `waits.py` follows this name, which `asyncio.gather` uses too.
+        if awaited is None:
+            self.get_loop().call_soon(self.set_result, None)
+        elif awaited.get_loop() is not self.get_loop():
+            raise RuntimeError(f"step {step.name[:100]!r} awaits a future that is attached to a different loop")
+        else:
+            awaited._asyncio_future_blocking = False
+            awaited.add_done_callback(self._on_done)
+
+    def _on_done(self, awaited: asyncio.Future[Any]) -> None:
+        try:
+            awaited.result()
+        except BaseException as error:  # The task has to throw it, so that `soft_timeout.py` sees a cancellation.
+            self.set_exception(error)
+        else:
+            self.set_result(None)
+
+    def cancel(self, msg: Any = None) -> bool:
+        frame = sys._getframe()
+        while frame.f_back is not None and frame.f_code.co_name == "cancel":
+            frame = frame.f_back
+        return self._step.defer(frame.f_globals.get("__name__", "")) or (bool(self._children) and self._children[0].cancel(msg))
+
+
+class Steps:
+    """The steps of one attempt. `skipped` names those that the worker has refused or interrupted, unless they have succeeded since."""
+
+    def __init__(self) -> None:
+        self.running: list[RunningStep] = []
+        self.failure_count = 0
+        self.skipped: set[str] = set()
+
+    def live(self) -> list[RunningStep]:
+        """Return the running steps, except those that cannot finish because their event loop has stopped."""
+        return [step for step in self.running[:] if step.task is None or step.task.get_loop().is_running()]
