@@ -23,12 +23,28 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from wheelsched import client
+from wheelsched.client.blocking_transport import finished
+from wheelsched.client.durations import seconds
+from wheelsched.client.encoding import decode_json
 from wheelsched.core.errors import InvalidRequest, NotFound
 from wheelsched.core.limits import LABEL_VALUE_LENGTH_MAX
-from wheelsched.django.conf import get_client
-from wheelsched.worker import App, Fatal, Job, ResultUnavailable, Retry, Snooze, Stopped
-from wheelsched.worker.outcomes import ArgumentsMismatch, describe, lost_result_reason
-from wheelsched.worker.tasks.task import DJANGO_LABEL, NAME_LABEL
+from wheelsched.django.conf import get_app, get_client, read_settings
+from wheelsched.worker import App, Fatal, Job, ResultUnavailable, load_app
+from wheelsched.worker.attempt.ending import Ending, ending_with, predict_outcome
+from wheelsched.worker.attempt.scope import Scope
+from wheelsched.worker.outcomes import (
+    ArgumentsMismatch,
+    GiveBack,
+    Postponement,
+    UnstorableResult,
+    describe,
+    lost_result_reason,
+    message_of,
+    worker_lost,
+)
+from wheelsched.worker.payloads.producer import Producer
+from wheelsched.worker.running.attempts import timeout_of
+from wheelsched.worker.tasks.task import DJANGO_LABEL, NAME_LABEL, Kind, Task
 
 # A project may keep using the package after it has moved to Django 6.
 _API: Final = "django_tasks" if django.VERSION < (6,) or "django_tasks" in settings.INSTALLED_APPS else "django.tasks"
@@ -93,35 +109,38 @@ class Backend(_BaseBackend):
         payload = {"task": task.module_path, "args": _normalize_json(args), "kwargs": _normalize_json(kwargs), "priority": task.priority}
         if task.run_after is not None:
             payload |= {"run_after": task.run_after.astimezone(), "enqueued_at": timezone.now().astimezone()}  # naive if USE_TZ is off
-        job = get_client().jobs.create(
-            task.queue_name,
+        producer, sdk = _connect()
+        labels = dict.fromkeys((NAME_LABEL, DJANGO_LABEL), task.module_path[-LABEL_VALUE_LENGTH_MAX:])
+        new = Task(task.queue_name, _TaskRunner(self.alias, str), Kind.THREAD, producer=producer).new(
             payload,
             run_at=payload.get("run_after"),
             priority="critical" if task.priority > 0 else "bulk" if task.priority < 0 else "default",
-            labels=dict.fromkeys((NAME_LABEL, DJANGO_LABEL), task.module_path[-LABEL_VALUE_LENGTH_MAX:]),
+            labels=dict(labels),
             retry=self.options.get("retry"),
             timeout_s=self.options.get("timeout_s"),
         )
+        job = finished(producer.create(sdk, new.replace(labels={**(new.labels or {}), **labels})))
         result = _new_result(task, job.job_id, payload, status="READY", enqueued_at=_local(job.created_at))
         _signals.task_enqueued.send(type(self), task_result=result)
         return result
 
     def get_result(self, result_id: str) -> Any:
         """Return the current state of the job `result_id`."""
-        jobs = get_client().jobs
+        producer, sdk = _connect()
         try:
-            job = jobs.get(result_id)
+            job = finished(sdk.jobs.get(result_id))
             if job.queue not in self.queues or DJANGO_LABEL not in job.labels:
                 raise NotFound(result_id)
-            attempts = jobs.attempts(result_id) if job.attempt else ()
+            attempts = finished(sdk.jobs.attempts(result_id)) if job.attempt else ()
         except (NotFound, InvalidRequest, ValueError):
             raise _exceptions.TaskResultDoesNotExist(result_id) from None
         status = _STATUSES.get(job.status, "READY")
         errors = [_error_of(attempt.error or attempt.outcome) for attempt in attempts if _has_failed(attempt)]
+        payload = job.payload if producer.reader is None else decode_json(producer.reader.payload_blocking(job, bytes(job.payload_raw)))
         result = _new_result(
-            _find_task(job.payload, self.alias, job.queue),
+            _find_task(payload, self.alias, job.queue),
             job.job_id,
-            job.payload,
+            payload,
             status=status,
             enqueued_at=_local(job.created_at),
             started_at=_local(attempts[0].started_at) if attempts else None,
@@ -134,6 +153,13 @@ class Backend(_BaseBackend):
         value = job.result if reason is None else ResultUnavailable(f"{job.job_id} succeeded, but its result was not stored: {reason}")
         object.__setattr__(result, "_return_value", value)
         return result
+
+
+def _connect() -> tuple[Producer, client.AsyncClient]:
+    """Return the producer that has the project's hooks, and a client with its codec, whose coroutines never suspend."""
+    name = read_settings().get("APP")
+    producer = (get_app() if name is None else load_app(name))._producer
+    return producer, get_client()._noun._with_codec(producer.codec)
 
 
 def register_handlers(app: App, aliases: Iterable[str]) -> None:
@@ -174,21 +200,42 @@ class _TaskRunner:
         result = _new_result(task, job.job_id, job.payload, status="RUNNING", worker_ids=worker_ids, **times)
         _signals.task_started.send(type(backend), task_result=result)
         context = [_base.TaskContext(task_result=result)] if task.takes_context else []
+        job._retry_on = None if "retry" in backend.options else ()
         try:
-            value = _normalize_json(task.call(*context, *result.args, **result.kwargs))
-        except (Snooze, Stopped):
+            value = task.call(*context, *result.args, **result.kwargs)
+        except BaseException as error:
+            has_finished = _signal_if_finished(backend, result, job, ending_with(job, error), None)
+            if has_finished and job._retry_on is not None and isinstance(error, SystemExit | KeyboardInterrupt | StopIteration):
+                raise Fatal(describe(error)) from error  # The worker would record it as a RuntimeError.
             raise
-        except BaseException as error:  # also SystemExit, which argparse and some management commands raise
-            may_retry = isinstance(error, Retry) or ("retry" in backend.options and not isinstance(error, Fatal))
-            if may_retry and job.attempt < (job.max_attempts or 1):
-                raise
-            result.errors.append(_error_of(describe(error)))
-            _finish(backend, result, "FAILED", None)
-            if may_retry or isinstance(error, Fatal):
-                raise
-            raise Fatal(describe(error)) from error
-        _finish(backend, result, "SUCCESSFUL", value)
+        job._retry_on = None  # A hook's failure, such as that of a commit, is not the task's.
+        try:
+            value = shown = _normalize_json(value)
+        except Exception as error:
+            value = UnstorableResult(f"the task's return value is not JSON: {message_of(error)}")
+            shown = ResultUnavailable(value.reason)
+        _signal_if_finished(backend, result, job, Ending(client.Completion(job.lease_token, "succeeded")), shown)
         return value
+
+
+def _signal_if_finished(backend: Any, result: Any, job: Job, ending: Ending, value: Any) -> bool:
+    """Send `task_finished` and return True if this attempt ends the job. Receivers expect the task's thread and its exception."""
+    Scope(job).wait_steps_blocking()
+    if ending.raised is not None and job._signs.link is not None:
+        job._signs.link.refresh(job)
+    end = predict_outcome(job, ending, timeout_of(job._claimed, seconds(backend.options.get("timeout_s"))))
+    if end is GiveBack.RELEASE and job._signs.is_acknowledged:
+        end = worker_lost(ending.completion)
+    if not isinstance(end, client.Completion) or isinstance(end, Postponement):
+        return False
+    if end.outcome == "retryable_failure" and job.attempt < (job.max_attempts or 1):
+        return False
+    if end.outcome == "succeeded":
+        _finish(backend, result, "SUCCESSFUL", value)
+    else:
+        result.errors.append(_error_of(end.error or end.outcome if ending.error is None else describe(ending.error)))
+        _finish(backend, result, "FAILED", None)
+    return True
 
 
 def _check_arguments(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
@@ -203,7 +250,7 @@ def _backend(alias: str) -> Any:
 
 
 def _find_task(payload: Any, alias: str, queue: str) -> Any:
-    """Return the task that a payload names. Raise TypeError if it is malformed, and ImportError if this code has no such task.
+    """Return the task that a payload names. Raise TypeError if it is malformed, and ImportError if only a newer version may have it.
 
     Whoever can create a job chooses the name, so it may lead only to a task, and never imports a module from outside the project.
     """
@@ -214,7 +261,9 @@ def _find_task(payload: Any, alias: str, queue: str) -> Any:
             raise TypeError('the payload is not a Django task; expected {"task": "...", "args": [...], "kwargs": {...}}')
     is_installed = any(f"{module}.".startswith(f"{config.name}.") for config in apps.get_app_configs())
     if module not in sys.modules and (not is_installed or module.endswith(".__main__")):
-        raise TypeError(f"{path!r} is not in an installed application; import its module from an application's tasks.py")
+        may_be_new = module and module.partition(".")[0] not in sys.stdlib_module_names and not module.endswith(".__main__")
+        problem = ImportError if may_be_new else TypeError
+        raise problem(f"{path!r} is not in an installed application; import its module from an application's tasks.py")
     task = import_string(path)
     if not isinstance(task, _base.Task):
         raise TypeError(f"{path!r} is not a Django task")

@@ -4,6 +4,7 @@ import asyncio
 import io
 import os
 import sys
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from importlib import import_module
@@ -25,7 +26,7 @@ from wheelsched.django.models import OutboxRow
 from wheelsched.django.outbox import get_outbox
 from wheelsched.outbox import Relay
 from wheelsched.testing import SyncTestNode
-from wheelsched.worker import App, ResultUnavailable, Retry
+from wheelsched.worker import App, ResultUnavailable, Retry, current_job
 
 API = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
 tasks, exceptions, signals = (import_module(API + name) for name in ("", ".exceptions", ".signals"))
@@ -66,6 +67,19 @@ def leave():
 def describe_context(context):
     result = context.task_result
     return [result.enqueued_at.timestamp(), result.task.run_after and result.task.run_after.timestamp(), result.worker_ids]
+
+
+@tasks.task
+def place_order():
+    Order.objects.create()
+    return timezone.now()
+
+
+@tasks.task
+def order_in_steps(is_atomic_outside):
+    with transaction.atomic() if is_atomic_outside else nullcontext():
+        for name in ("first", "second"):
+            current_job().step_blocking(name, transaction.atomic(lambda: Order.objects.create().pk))
 
 
 class WithNode:
@@ -133,6 +147,40 @@ class TasksApi(WithNode, TestCase):
         self.assertEqual(result.status, "SUCCESSFUL")
         with self.assertRaisesRegex(ResultUnavailable, "was not stored"):
             _ = result.return_value
+
+    def test_a_return_value_that_is_not_json_does_not_repeat_the_task(self):
+        with override_settings(TASKS={"default": {"BACKEND": "wheelsched.django.Backend", "OPTIONS": {"retry": {"max_attempts": 4}}}}):
+            result = self.finish(place_order.enqueue())
+            self.node.advance(s=600)
+            self.assertEqual((self.finish(result).status, Order.objects.count()), ("SUCCESSFUL", 1))
+        with self.assertRaisesRegex(ResultUnavailable, "not JSON"):
+            _ = result.return_value
+
+    def test_the_task_of_an_unknown_application_waits_for_a_newer_worker(self):
+        get_client().jobs.create("default", {"task": "loyalty.tasks.award", "args": [], "kwargs": {}})
+        self.assertEqual([end.status for end in self.node.work_off()], ["RETRYING"])
+
+    def test_the_apps_hooks_encode_a_tasks_arguments(self):
+        @app.on_enqueue
+        def encode(job):
+            return job.replace(payload={"hex": job.payload_raw.hex()})
+
+        @app.around
+        def decode(job):
+            job.replace_payload(bytes.fromhex(job.payload["hex"]))
+            yield
+
+        self.addCleanup(app._hooks.on_enqueue.remove, encode)
+        self.addCleanup(app._hooks.around.remove, decode)
+        result = divide.enqueue(6, 4)
+        self.assertEqual(list(get_client().jobs.get(result.id).payload), ["hex"])
+        self.assertEqual((self.finish(result).return_value, divide.get_result(result.id).args), (1.5, [6, 4]))
+
+    def test_a_step_inside_a_transaction_gets_one_warning(self):
+        for is_atomic_outside in (False, True):
+            with capture_logs() as logs:
+                self.assertEqual(self.finish(order_in_steps.enqueue(is_atomic_outside)).status, "SUCCESSFUL")
+            self.assertEqual([line["event"] for line in logs].count("checkpoint_in_transaction"), is_atomic_outside)
 
     def test_a_task_that_exits_fails_at_once(self):
         with self.assertLogs(API, "ERROR"):  # Django logs when it receives task_finished
