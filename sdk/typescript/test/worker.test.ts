@@ -1,6 +1,7 @@
 /** What the conformance suite leaves open: routing, events, and handlers that misbehave. */
 
 import assert from "node:assert/strict";
+import { spawnSync } from "node:child_process";
 import { type TestContext, test } from "node:test";
 import { byName, FatalError, type Handler, RetryError, Snooze, StoppedError, Worker, type WorkerOptions } from "wheelsched";
 import { clientOf, fakeNode, problem, type Received, type Reply, until } from "./fake-node.js";
@@ -223,4 +224,57 @@ test("children and upstream results are read with the attempt's lease", async (t
   };
   const { outcomes } = await work(t, [{ job_id: "j", flow_run: "f", children: {} }], handler, { intercept });
   assert.deepEqual((await outcomes())[0]?.result, [7, 8]);
+});
+
+for (const [source, reply] of [
+  ["a proxy", { status: 400, body: "<h1>400 Bad Request</h1>" }],
+  ["a node that requires TLS", problem(400, "invalid-request", { detail: "this port requires TLS; use an https:// URL" })],
+] as const) {
+  test(`work resumes after a 400 from ${source}`, async (t) => {
+    let claims = 0;
+    const { outcomes, running } = await work(t, [{}], () => 1, { intercept: () => (claims++ < 2 ? reply : undefined) });
+    const [[outcome]] = await Promise.all([outcomes(), running]);
+    assert.equal(outcome?.result, 1);
+  });
+}
+
+test("a save is retried for longer than a minute", async (t) => {
+  const now = performance.now.bind(performance);
+  let tries = 0;
+  t.mock.method(performance, "now", () => now() + (tries > 0 ? 70_000 : 0));
+  const intercept = ({ path }: Received) => (path.endsWith(":checkpoint") && tries++ < 8 ? problem(503, "unavailable") : undefined);
+  const { outcomes } = await work(t, [{}], (job) => job.step("charge", () => 1), { intercept, leaseS: 300 });
+  await until(() => tries > 0);
+  assert.equal((await outcomes())[0]?.result, 1);
+});
+
+test("a step's result that JSON changes is saved, with one warning", async (t) => {
+  const logged = t.mock.method(console, "error", () => {});
+  const handler: Handler = async (job) => [await job.step("a", () => ({ n: [1] })), await job.step("b", () => ({ tags: new Set([1]) }))];
+  const { outcomes } = await work(t, [{}, {}], handler);
+  assert.deepEqual((await outcomes())[0]?.result, [{ n: [1] }, { tags: {} }]);
+  assert.equal(logged.mock.callCount(), 1);
+  assert.match(String(logged.mock.calls[0]?.arguments[1]), /step "b" .* returned an instance of Set/);
+});
+
+test("a step is not saved if a step inside it was refused", async (t) => {
+  const intercept = ({ path }: Received) => (path.endsWith(":checkpoint") ? { body: { cancel_requested: true } } : undefined);
+  const handler: Handler = (job) =>
+    job.step("outer", async () => {
+      for (const name of ["first", "second"]) await job.step(name, () => 1).catch(() => {});
+    });
+  const { outcomes, requests } = await work(t, [{}], handler, { intercept });
+  assert.equal((await outcomes())[0]?.outcome, "cancelled");
+  assert.deepEqual(requests.findLast(({ path }) => path.endsWith(":checkpoint"))?.body.state, { steps: { first: 1 } });
+});
+
+test("a refused step does not end the process, but the application's own unhandled rejection does", () => {
+  const program = `
+    const { withHarmlessStop } = require("./dist/worker/rejections.js");
+    const { StoppedError } = require("./dist/worker/outcomes.js");
+    (async () => await withHarmlessStop(Promise.reject(new StoppedError("shutdown")), () => false))();
+    setImmediate(() => Promise.reject(new Error("its" + " own")));`;
+  const { status, stderr } = spawnSync(process.execPath, ["-e", program], { encoding: "utf8" });
+  assert.equal(status, 1);
+  assert.match(stderr, /Error: its own/);
 });

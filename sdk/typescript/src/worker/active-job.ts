@@ -6,6 +6,7 @@ import { type AnyPayloads, type Job, type JobFilter, NAME_LABEL } from "../jobs.
 import { stringify } from "../json.js";
 import { Checkpoints } from "./checkpoints.js";
 import { checkLevel, type LogLevel } from "./job-log.js";
+import { withHarmlessStop } from "./rejections.js";
 
 /** One attempt of a job. */
 export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobInfo, "payload" | "leaseToken" | "leaseExpiresAt">> {
@@ -31,8 +32,11 @@ export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobIn
    * Calls `run` and saves its result in the checkpoint, unless an earlier attempt has done so. An attempt may use each `name` once.
    *
    * The result always makes the trip through JSON, so that every attempt sees the same. A step runs again if the worker dies before it
-   * is saved, and does not start once the handler's signal is aborted. If the result cannot be saved, this throws, and a failure of the
-   * attempt then makes the job DEAD, because a retry would call `run` again.
+   * is saved. If the result cannot be saved, this throws, and a failure of the attempt then makes the job DEAD, because a retry would
+   * call `run` again.
+   *
+   * No step starts once the handler's signal is aborted, or if the attempt is not acknowledged and half the shutdown's grace period is
+   * over. This then throws `StoppedError`, and the attempt cannot succeed, even if the handler returns.
    */
   step<Result>(name: string, run: () => Result): Promise<Awaited<Result>>;
   /** In a flow, returns the result of another task, or `undefined` unless that task has succeeded. */
@@ -59,7 +63,9 @@ export interface JobServices {
   store(token: string, checkpoint?: string): Promise<void>;
   /** Gives the attempt its checkpoints, because a failed save affects its outcome. Returns them. */
   keep(token: string, checkpoints: Checkpoints): Checkpoints;
-  throwIfStopped(token: string): void;
+  runStep(token: string, name: string, run: () => unknown, save: (returned: unknown) => Promise<unknown>): Promise<unknown>;
+  /** Returns whether the handler has ended or been asked to stop. */
+  isOver(token: string): boolean;
   taskResult(token: string, flowRun: string, task: string): Promise<unknown>;
   iterate(token: string, filter: JobFilter): AsyncIterable<Job>;
 }
@@ -75,6 +81,7 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
     fields.checkpoint = checkpoints.value;
     return result;
   }
+  const harmless = <Result>(work: Promise<Result>) => withHarmlessStop(work, () => services.isOver(leaseToken));
   return Object.assign(fields, {
     payload,
     name: claimed.labels[NAME_LABEL],
@@ -88,14 +95,11 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
       checkLevel(level);
       services.log(leaseToken, level, String(message));
     },
-    acknowledge: () => services.store(leaseToken),
-    saveCheckpoint: (state: unknown) => withCheckpoints((own) => own.save(state)),
+    acknowledge: () => harmless(services.store(leaseToken)),
+    saveCheckpoint: (state: unknown) => harmless(withCheckpoints((own) => own.save(state))),
     step<Result>(name: string, run: () => Result) {
-      const runUnlessStopped = () => {
-        services.throwIfStopped(leaseToken);
-        return run();
-      };
-      return withCheckpoints((own) => own.step(name, runUnlessStopped)) as Promise<Awaited<Result>>;
+      const stepping = withCheckpoints((own) => own.step(name, (save) => services.runStep(leaseToken, name, run, save)));
+      return harmless(stepping) as Promise<Awaited<Result>>;
     },
     async upstream<Result>(task: string) {
       if (claimed.flowRun === undefined) throw new TypeError(`${claimed.jobId} is not part of a flow, so it has no upstream tasks`);

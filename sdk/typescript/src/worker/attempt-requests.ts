@@ -2,14 +2,14 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { WheelschedError } from "../error.js";
-import { OutcomeUnknownError, StaleLeaseError, UnavailableError } from "../generated/errors.js";
+import { StaleLeaseError } from "../generated/errors.js";
 import type { AttemptInfo, HeartbeatResults } from "../generated/models.js";
 import { bodyOf, segment, type Transport } from "../transport.js";
 import type { Attempt } from "./attempt.js";
 import { StoppedError } from "./outcomes.js";
 
-// How long an acknowledgement or a checkpoint is retried. That outlasts a failover, but not a cluster that lacks the format for it.
-const RETRY_FOR_MS = 60_000;
+// A save is retried for as long as the attempt lasts, but only for this long if the cluster's data format is too old for it.
+const FORMAT_WAIT_MS = 60_000;
 const RETRY_INTERVAL_MS = 250;
 // Full logs of this many attempts fit into the 1 MiB that proxies commonly allow.
 const LOGS_PER_REQUEST = 10;
@@ -23,8 +23,10 @@ export async function store(transport: Transport, attempt: Attempt, checkpoint?:
   const path = `/v1/attempts/${segment(attempt.token)}:${checkpoint === undefined ? "acknowledge" : "checkpoint"}`;
   const body = checkpoint === undefined ? undefined : `{"state":${checkpoint}}`;
   const headers = checkpoint === undefined ? undefined : { "Wheelsched-Checkpoint-Number": String(++checkpointCount) };
-  const untilMs = performance.now() + RETRY_FOR_MS;
-  while (attempt.stopReason !== "lease-lost" && !attempt.hasEnded) {
+  const untilMs = performance.now() + FORMAT_WAIT_MS;
+  // The job has to run again, which an acknowledgement would prevent.
+  if (checkpoint === undefined && attempt.hasSkippedStep) throw new StoppedError(attempt.stopReason ?? "shutdown");
+  while (attempt.stopReason !== "lease-lost" && attempt.phase !== "ended") {
     try {
       const { cancelRequested } = bodyOf<AttemptInfo>(await transport.call("POST", path, { body, headers }));
       attempt.isAcknowledged ||= checkpoint === undefined;
@@ -32,9 +34,9 @@ export async function store(transport: Transport, attempt: Attempt, checkpoint?:
       if (cancelRequested && checkpoint === undefined) throw new StoppedError("cancelled");
       return;
     } catch (error) {
-      const isTemporary = error instanceof UnavailableError || error instanceof OutcomeUnknownError;
+      const isTemporary = error instanceof WheelschedError && error.status >= 500;
       if (error instanceof StaleLeaseError) attempt.stop("lease-lost");
-      else if (isTemporary && performance.now() < untilMs) await sleep(RETRY_INTERVAL_MS);
+      else if (isTemporary && (performance.now() < untilMs || !error.message.includes("needs data format"))) await sleep(RETRY_INTERVAL_MS);
       else throw error;
     }
   }

@@ -1,5 +1,6 @@
 /** Runs a handler for one claimed job, and stops it on request. */
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import type { Blobs } from "../blobs.js";
 import type { ClaimedJobInfo } from "../generated/models.js";
 import { parse } from "../json.js";
@@ -14,12 +15,26 @@ const ABANDON_MS: Partial<Record<StopReason, number>> = { timeout: 10_000, "leas
 
 export type Ending = { type: "returned"; result: unknown } | { type: "threw"; error: unknown } | { type: "abandoned" };
 
+/** A step, from just before its function is called until its result is saved or it has failed. */
+interface RunningStep {
+  readonly outer: RunningStep | undefined;
+  hasSkippedStep: boolean;
+}
+
+const currentStep = new AsyncLocalStorage<RunningStep>();
+
 export class Attempt {
   readonly token: string;
   readonly job: ActiveJob;
   /** Why the handler was asked to stop, if it was. A lost lease overrides any earlier reason. */
   stopReason: StopReason | undefined;
+  /** An attempt is winding up when its handler has ended, but not all of its steps. */
+  phase: "running" | "winding-up" | "ended" = "running";
+  /** How far the worker's shutdown has come. It is late once half the grace period is over. */
+  shutdown: "requested" | "late" | undefined;
   isAcknowledged = false;
+  /** Whether the worker has refused or interrupted a step. */
+  hasSkippedStep = false;
   /** Present once the handler has logged something. */
   log: JobLog | undefined;
   /** Present once the handler has used a step or saved a checkpoint. */
@@ -27,7 +42,9 @@ export class Attempt {
   readonly #abort = new AbortController();
   readonly #timers: NodeJS.Timeout[] = [];
   #resume: (() => void) | undefined;
-  #onEnded: ((ending: Ending) => void) | undefined;
+  readonly #onEnded: (ending: Ending) => void;
+  #steps: Set<RunningStep> | undefined;
+  #onStepsEnded: (() => void) | undefined;
 
   constructor(claimed: ClaimedJobInfo, job: ActiveJob, onEnded: (ending: Ending) => void) {
     this.token = claimed.leaseToken;
@@ -36,7 +53,7 @@ export class Attempt {
   }
 
   /**
-   * Calls the handler, and then `onEnded`. Downloading a blob is part of the attempt, so it can fail or be stopped like the handler.
+   * Calls the handler, waits for its steps, and then calls `onEnded`. Downloading a blob can fail or be stopped like the handler.
    *
    * @param needsConfirmation Whether the lease may be over already. The handler then starts only after `confirm`.
    */
@@ -57,11 +74,38 @@ export class Attempt {
     } catch (error) {
       ending = { type: "threw", error };
     }
-    this.#end(ending);
+    if (this.phase === "running" && this.#steps?.size) {
+      this.phase = "winding-up";
+      this.#onStepsEnded = () => this.#end(ending);
+    } else {
+      this.#end(ending);
+    }
   }
 
-  get hasEnded(): boolean {
-    return !this.#onEnded;
+  /** Runs a step and saves its result, unless the step must not start. */
+  async runStep(run: () => unknown, save: (returned: unknown) => Promise<unknown>): Promise<unknown> {
+    this.#steps ??= new Set();
+    const enclosing = currentStep.getStore();
+    const step = { outer: enclosing && this.#steps.has(enclosing) ? enclosing : undefined, hasSkippedStep: false };
+    // Refusing an inner step would cut the outer one in half.
+    const isRefused = !step.outer && this.shutdown === "late" && !this.isAcknowledged;
+    this.#steps.add(step);
+    try {
+      if (this.stopReason || isRefused) throw new StoppedError(this.stopReason ?? "shutdown");
+      if (!step.outer && this.phase !== "running") throw new StoppedError("lease-lost");
+      const returned = await currentStep.run(step, run);
+      if (step.hasSkippedStep) throw new StoppedError(this.stopReason ?? "shutdown");
+      return await save(returned);
+    } catch (error) {
+      if (this.stopReason || isRefused) {
+        this.hasSkippedStep = true;
+        if (step.outer) step.outer.hasSkippedStep = true;
+      }
+      throw error;
+    } finally {
+      this.#steps.delete(step);
+      if (this.#steps.size === 0) this.#onStepsEnded?.();
+    }
   }
 
   confirm(): void {
@@ -69,7 +113,7 @@ export class Attempt {
   }
 
   stop(reason: StopReason): void {
-    if (!this.#onEnded) return;
+    if (this.phase === "ended") return;
     if (this.stopReason === undefined || reason === "lease-lost") this.stopReason = reason;
     const abandonMs = ABANDON_MS[reason];
     if (abandonMs !== undefined) this.#timers.push(setTimeout(() => this.#end({ type: "abandoned" }), abandonMs));
@@ -78,10 +122,10 @@ export class Attempt {
   }
 
   #end(ending: Ending): void {
-    const onEnded = this.#onEnded;
-    this.#onEnded = undefined;
+    if (this.phase === "ended") return;
+    this.phase = "ended";
     for (const timer of this.#timers) clearTimeout(timer);
-    onEnded?.(ending);
+    this.#onEnded(ending);
   }
 }
 

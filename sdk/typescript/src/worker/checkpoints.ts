@@ -36,7 +36,8 @@ export class Checkpoints {
     }
   }
 
-  async step(name: string, run: () => unknown): Promise<unknown> {
+  /** Returns the step's saved result, or else calls `run` with the function that saves one. */
+  async step(name: string, run: (save: (returned: unknown) => Promise<unknown>) => Promise<unknown>): Promise<unknown> {
     if (typeof name !== "string") throw new TypeError(`a step's name must be a string, not ${typeof name}`);
     if (this.#stepNames.has(name)) {
       throw new RangeError(`this attempt already has a step named ${JSON.stringify(name)}; in a loop, add the item's id to the name`);
@@ -45,7 +46,7 @@ export class Checkpoints {
     try {
       const { steps } = this.#stateWithSteps();
       if (Object.hasOwn(steps, name)) return steps[name];
-      return await this.#saveStep(name, await run());
+      return await run((returned) => this.#saveStep(name, returned));
     } catch (error) {
       this.#stepNames.delete(name);
       throw error;
@@ -90,4 +91,17 @@ export class Checkpoints {
 
 function isObject(value: unknown): value is Record<string, unknown> {
   return typeof value === "object" && value !== null && !Array.isArray(value);
+}
+
+/** Names the first part of `value` that comes back from JSON as something else, such as a `Set` or a `Date`. */
+export function changedByJson(value: unknown): string | undefined {
+  const parts = new Set([value]);
+  for (const part of parts) {
+    if (typeof part === "number" && !Number.isFinite(part)) return String(part);
+    if (typeof part !== "object" || part === null) continue;
+    const kind = Object.getPrototypeOf(part)?.constructor?.name ?? "Object";
+    if (kind !== "Object" && kind !== "Array") return `an instance of ${kind}`;
+    for (const inner of Object.values(part)) parts.add(inner);
+  }
+  return undefined;
 }

@@ -117,9 +117,9 @@ export function failed(token: string, error: unknown, stopReason: StopReason | u
   return outcome({ ...retry, error: stopReason === "timeout" ? { type: "TimedOut", message: STOP_MESSAGES.timeout } : describe(error) });
 }
 
-/** Returns the outcome of an acknowledged attempt that has timed out. A retry would repeat its work. */
-export function workerLost(token: string): Outcome {
-  const message = `${STOP_MESSAGES.timeout}. The attempt was acknowledged, so the job runs again only if it is redriven`;
+/** Returns the outcome of an acknowledged attempt that `error` has cut short. A retry would repeat its work. */
+export function workerLost(token: string, error: unknown): Outcome {
+  const message = `${describe(error).message}. The attempt was acknowledged, so the job runs again only if it is redriven`;
   return outcome({ token, outcome: "fatal_failure", error: { type: "worker_lost", message } });
 }
 

@@ -11,29 +11,20 @@ import { checkRange, segment, type Transport } from "../transport.js";
 import { type ActiveJob, activeJobOf, type Handler, type Handlers, type JobServices } from "./active-job.js";
 import { Attempt, type Ending } from "./attempt.js";
 import { sendLogs, store } from "./attempt-requests.js";
+import { changedByJson } from "./checkpoints.js";
 import { Claimer, type ClaimSettings } from "./claimer.js";
+import { chooseOutcome } from "./ending.js";
 import { type HeartbeatSender, startHeartbeats } from "./heartbeat-thread.js";
 import { type HeartbeatNews, nowMs } from "./heartbeats.js";
 import { JobLog } from "./job-log.js";
-import {
-  FatalError,
-  failed,
-  isDeliberate,
-  notSaved,
-  type Outcome,
-  Snooze,
-  StoppedError,
-  stackOf,
-  succeeded,
-  withLog,
-  workerLost,
-} from "./outcomes.js";
+import { type Outcome, StoppedError, stackOf, withLog } from "./outcomes.js";
 import { Reporter } from "./reporter.js";
 
 const CONCURRENCY_MAX = 100_000;
 const GRACE_S_MAX = 86_400;
 // Claims pause while this many outcomes, or twice the concurrency if that is more, are undelivered: the server is behind.
 const REPORTS_PENDING_MAX = 100;
+const CHANGES_SEEN_MAX = 1_000;
 const JOB_LOGS = ["failed", "always", "never"] as const;
 const LOG_INTERVAL_MS = 1_000;
 // The delay of a snooze that asks for none. Without one, releasing an acknowledged attempt would make its job DEAD.
@@ -77,8 +68,9 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   readonly #reporter: Reporter;
   readonly #claimer: Claimer;
   readonly #services: JobServices;
-  /** The attempts whose handlers are running, by lease token. */
+  /** The attempts whose handlers or steps are running, by lease token. */
   readonly #running = new Map<string, Attempt>();
+  readonly #changesSeen = new Set<string>();
   #releasing = 0;
   #logTimer: NodeJS.Timeout | undefined;
   #endedLeases: string[] = [];
@@ -133,9 +125,17 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
         if (attempt) attempt.checkpoints = checkpoints;
         return checkpoints;
       },
-      throwIfStopped: (token) => {
-        const { stopReason } = this.#attemptOf(token);
-        if (stopReason) throw new StoppedError(stopReason);
+      runStep: (token, name, run, save) => {
+        const attempt = this.#attemptOf(token);
+        return attempt.runStep(run, async (returned) => {
+          const result = await save(returned);
+          this.#warnIfChanged(attempt.job, name, returned);
+          return result;
+        });
+      },
+      isOver: (token) => {
+        const attempt = this.#running.get(token);
+        return attempt?.phase !== "running" || attempt.stopReason !== undefined;
       },
       taskResult: (leaseToken, flowRun, task) => client.jobs.taskResult(flowRun, task, { leaseToken }),
       iterate: (leaseToken, filter) => client.jobs.iterate({ ...filter, leaseToken }),
@@ -160,6 +160,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
 
   #beginClose(error?: Error): void {
     this.#isClosing = true;
+    for (const attempt of this.#running.values()) attempt.shutdown ??= "requested";
     this.#fatalError ??= error;
     this.#onChange?.();
   }
@@ -188,7 +189,14 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
       }
     }
     const isIdle = () => this.#running.size === 0;
+    const halfway = setTimeout(
+      () => {
+        for (const attempt of this.#running.values()) attempt.shutdown = "late";
+      },
+      (graceS * 1000) / 2,
+    );
     const [, hasDrained] = await Promise.all([this.#claimer.stop(), this.#waitUntil(isIdle, graceS)]);
+    clearTimeout(halfway);
     if (!hasDrained) for (const attempt of this.#running.values()) attempt.stop("shutdown");
     await this.#waitUntil(isIdle);
     await this.#waitUntil(() => this.#reporter.pending + this.#releasing === 0, Math.max(leaseS, 5));
@@ -277,47 +285,39 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   }
 
   #onEnded(attempt: Attempt, ending: Ending): void {
-    const { token, job, stopReason } = attempt;
+    const { token, job, stopReason, isAcknowledged } = attempt;
     this.#running.delete(token);
-    // Such an attempt has no outcome to carry its log. A node takes the log of an attempt that it has just timed out.
-    if ((ending.type === "abandoned" || stopReason === "lease-lost") && attempt.log) void this.#sendLogs([attempt]);
-    if (ending.type === "abandoned") {
-      // The job is not released while its code still runs. Its lease expires instead.
-      this.#warn(`${titleOf(job)} was abandoned, because its handler ignores the signal`, new StoppedError(stopReason ?? "timeout"));
-      this.#forget(token);
-    } else if (stopReason === "lease-lost") {
-      this.#warn(`${titleOf(job)} was stopped`, new StoppedError(stopReason));
-      this.#forget(token);
-    } else if (ending.type === "returned") {
-      // A result counts even if the handler was asked to stop, because the work is done.
-      this.#report(attempt, succeeded(token, ending.result), false, ending.result);
+    const decision = chooseOutcome(attempt, ending);
+    const finalLog = (hasFailed: boolean) => (this.#sendsLog(attempt, hasFailed) ? attempt : undefined);
+    if (decision.type === "report") {
+      this.#report(attempt, decision.outcome, false, decision.result);
+    } else if (decision.type === "fail") {
+      this.#report(attempt, decision.outcome, true);
+      if (!this.#emit("failed", job, decision.error)) log(`${titleOf(job)} failed: ${stackOf(decision.error)}`);
+    } else if (decision.type === "postpone") {
+      const delayS = Math.max(decision.afterS, isAcknowledged ? SNOOZE_S_MIN : 0);
+      void this.#release(token, { delayS, fallback: () => this.#report(attempt, decision.outcome, false), logOf: finalLog(false) });
+    } else if (decision.type === "release") {
+      void this.#release(token, { logOf: finalLog(isAcknowledged) });
     } else {
-      this.#onThrown(attempt, ending.error);
+      // Such an attempt has no outcome to carry its log. A node takes the log of an attempt that it has just timed out.
+      if (attempt.log) void this.#sendLogs([attempt]);
+      // An abandoned job is not released while its code still runs. Its lease expires instead.
+      const what = decision.type === "abandon" ? "was abandoned, because its handler ignores the signal" : "was stopped";
+      this.#warn(`${titleOf(job)} ${what}`, new StoppedError(stopReason ?? "timeout"));
+      this.#forget(token);
     }
     this.#claimer.wake();
     this.#onChange?.();
   }
 
-  #onThrown(attempt: Attempt, error: unknown): void {
-    const { token, job, stopReason, isAcknowledged } = attempt;
-    const finalLog = (hasFailed: boolean) => (this.#sendsLog(attempt, hasFailed) ? attempt : undefined);
-    // Running the job again would repeat a step whose result was not saved.
-    const mayRunAgain = !attempt.checkpoints?.unsavedSteps.size;
-    const isSnooze = error instanceof Snooze && mayRunAgain;
-    if (stopReason === "shutdown" && !isDeliberate(error) && mayRunAgain) {
-      void this.#release(token, { logOf: finalLog(isAcknowledged) });
-    } else if (isSnooze && !error.count && stopReason !== "cancelled") {
-      const delayS = Math.max(error.afterS, isAcknowledged ? SNOOZE_S_MIN : 0);
-      const fallback = () => this.#report(attempt, failed(token, error, stopReason), false);
-      void this.#release(token, { delayS, fallback, logOf: finalLog(false) });
-    } else {
-      const isLost = isAcknowledged && stopReason === "timeout" && !(error instanceof FatalError);
-      const hasFailed = stopReason !== "cancelled" && !isSnooze;
-      const unsaved = hasFailed && !(error instanceof FatalError) ? unsavedWork(attempt) : undefined;
-      const outcome = unsaved === undefined ? failed(token, error, stopReason) : notSaved(token, error, unsaved);
-      this.#report(attempt, isLost ? workerLost(token) : outcome, hasFailed);
-      if (hasFailed && !this.#emit("failed", job, error)) log(`${titleOf(job)} failed: ${stackOf(error)}`);
-    }
+  /** Warns once for each queue and kind of change. It is no `error` event, because the program may not use the result at all. */
+  #warnIfChanged(job: ActiveJob, step: string, returned: unknown): void {
+    const changed = changedByJson(returned);
+    const key = `${job.queue} ${changed}`;
+    if (changed === undefined || this.#changesSeen.has(key) || this.#changesSeen.size >= CHANGES_SEEN_MAX) return;
+    this.#changesSeen.add(key);
+    log(`step ${JSON.stringify(step.slice(0, 100))} of ${titleOf(job)} returned ${changed}, but the handler gets only its JSON form`);
   }
 
   #report(attempt: Attempt, outcome: Outcome, hasFailed: boolean, result?: unknown): void {
@@ -379,13 +379,6 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     }
     return true;
   }
-}
-
-/** Names what an attempt could not save, if a retry would therefore repeat work that must run once. */
-function unsavedWork({ checkpoints, isAcknowledged }: Attempt): string | undefined {
-  const [step] = checkpoints?.unsavedSteps ?? [];
-  if (step !== undefined) return `the result of step ${JSON.stringify(step.slice(0, 100))}`;
-  return isAcknowledged && checkpoints?.hasUnsavedState ? "the checkpoint" : undefined;
 }
 
 function titleOf(job: ActiveJob): string {

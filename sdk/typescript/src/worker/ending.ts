@@ -1,0 +1,44 @@
+/** Chooses an attempt's outcome, from how its handler ended and what the worker itself has done. See sdk/attempt_outcomes.toml. */
+
+import type { Attempt, Ending } from "./attempt.js";
+import { FatalError, failed, isDeliberate, notSaved, type Outcome, Snooze, StoppedError, succeeded, workerLost } from "./outcomes.js";
+
+export type Decision =
+  | { type: "abandon" | "forget" | "release" }
+  /** A snooze that uses no attempt. `outcome` is reported if the job cannot be released. */
+  | { type: "postpone"; outcome: Outcome; afterS: number }
+  | { type: "report"; outcome: Outcome; result?: unknown }
+  | { type: "fail"; outcome: Outcome; error: unknown };
+
+export function chooseOutcome(attempt: Attempt, ending: Ending): Decision {
+  const { token, isAcknowledged, hasSkippedStep } = attempt;
+  if (ending.type === "abandoned") return { type: "abandon" };
+  if (attempt.stopReason === "lease-lost") return { type: "forget" };
+  // The work is done, even if the handler was asked to stop.
+  if (ending.type === "returned" && !hasSkippedStep) {
+    return { type: "report", outcome: succeeded(token, ending.result), result: ending.result };
+  }
+  const reason = attempt.stopReason ?? (hasSkippedStep ? "shutdown" : undefined);
+  const error = ending.type === "threw" ? ending.error : new StoppedError(reason ?? "shutdown");
+  const outcome = failed(token, error, reason);
+  if (reason === "cancelled") return { type: "report", outcome };
+  if (error instanceof FatalError) return { type: "fail", outcome, error };
+
+  const isPostponed = error instanceof Snooze && !error.count;
+  if (isAcknowledged && reason === "timeout" && !isPostponed) {
+    return { type: "fail", outcome: workerLost(token, new StoppedError(reason)), error };
+  }
+  // A signal for the worker can also reach the handler's programs.
+  if (isAcknowledged && reason === undefined && attempt.shutdown !== undefined && !isDeliberate(error)) {
+    return { type: "fail", outcome: workerLost(token, error), error };
+  }
+  const [step] = attempt.checkpoints?.unsavedSteps ?? [];
+  if (step !== undefined) {
+    return { type: "fail", outcome: notSaved(token, error, `the result of step ${JSON.stringify(step.slice(0, 100))}`), error };
+  }
+  // The server makes an acknowledged attempt's job DEAD instead of releasing it.
+  if (reason === "shutdown" && !isDeliberate(error)) return { type: "release" };
+  if (error instanceof Snooze) return isPostponed ? { type: "postpone", outcome, afterS: error.afterS } : { type: "report", outcome };
+  const isUnsaved = isAcknowledged && attempt.checkpoints?.hasUnsavedState;
+  return { type: "fail", outcome: isUnsaved ? notSaved(token, error, "the checkpoint") : outcome, error };
+}
