@@ -48,6 +48,14 @@ class Run:
     def has(self, kind: str) -> bool:
         return any(event.kind == kind for event in self.events)
 
+    def effects(self) -> set[str]:
+        return {event.step for event in self.events if event.kind == "effect"}
+
+    def has_ended_in_order(self) -> bool:
+        """Return whether its worker reported or released the run without having had to interrupt a step."""
+        first = next((event.kind for event in self.events if event.kind in ("reported", "released", "interrupted")), None)
+        return first in ("reported", "released")
+
     def steps(self, state: str) -> set[str]:
         return {event.step for event in self.events if event.kind == "step" and event.state == state}
 
@@ -105,6 +113,9 @@ def accepted_work_happened(evidence: Evidence) -> Iterator[Finding]:
     for event in evidence.of_kind["expected"]:
         if event.reference not in waived and not any(done[event.reference] >= set(services) for services in event.any_of):
             yield Finding("never happened", event.reference, f"missing: {', '.join(sorted(set(event.any_of[0]) - done[event.reference]))}")
+    for event in evidence.of_kind["effects_due"]:
+        if missing := set(event.steps).difference(*(run.effects() for run in evidence.runs[event.job])):
+            yield Finding("a step was skipped", event.job, ", ".join(sorted(missing)))
     for event in evidence.of_kind["unfinished"]:
         yield Finding("never finished", event.job, f"still {event.error} in {event.queue}")
 
@@ -153,6 +164,8 @@ def repeats_have_causes(evidence: Evidence) -> Iterator[Finding]:
                 continue
             elif first.is_fenced and first.attempt > second.attempt and not evidence.redrives(job, before=max(first.index, second.index)):
                 yield Finding("fencing token fell", job, f"{second.token} in attempt {second.attempt}, {first.token} in {first.attempt}")
+            for step in sorted(earlier.effects() & later.effects()) if earlier.has_ended_in_order() else ():
+                yield Finding("a step's effect was repeated", job, step)
             saved |= earlier.steps("saved")
             for step in sorted(saved & later.steps("started")):
                 yield Finding("a saved step ran again", job, step)

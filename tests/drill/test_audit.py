@@ -128,3 +128,19 @@ def test_a_line_that_a_kill_cut_short_hides_no_other(tmp_path):
     assert record.events() == []
     record.add("ready")
     assert [each.kind for each in record.events()] == ["ready"]
+
+
+@pytest.mark.parametrize(
+    ("ending", "problems"),
+    [
+        (["released"], ["a step was skipped", "a step's effect was repeated"]),
+        (["reported", "interrupted"], ["a step was skipped", "a step's effect was repeated"]),
+        (["interrupted", "released"], ["a step was skipped"]),
+        ([], ["a step was skipped"]),
+    ],
+)
+def test_an_effect_is_never_skipped_and_repeats_only_after_an_interruption(ending, problems):
+    first = [started(1, 1), event("effect", 1, step="a"), *(event(kind, 1) for kind in ending)]
+    events = [*first, started(2, 2), event("effect", 2, step="a"), event("effects_due", steps=["a", "b"])]
+    findings = audit(Evidence([Event(each, index=index) for index, each in enumerate(events)], []))
+    assert [finding.problem for found in findings.values() for finding in found] == problems
