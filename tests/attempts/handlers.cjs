@@ -1,0 +1,38 @@
+// The handler of handlers.py, for Node.js. The argument is the folder of the built SDK.
+const { execFile } = require("node:child_process");
+const { writeFileSync } = require("node:fs");
+const { setTimeout: sleep } = require("node:timers/promises");
+const { promisify } = require("node:util");
+const { Client, Worker } = require(process.argv[2]);
+
+const STEP_MS = 200;
+const SINGLE_STEPS = {
+  return: () => 1,
+  error: () => Promise.reject(new Error("declined")),
+  "failed-save": () => Symbol(),
+  "ctrl-c": (path) => promisify(execFile)("sh", ["-c", ': > "$0"; exec sleep 600', path]),
+};
+
+async function play(job, signal) {
+  const { ending, reaction, is_acknowledged, path } = job.payload;
+  let end;
+  const ended = new Promise((resolve) => (end = resolve));
+  if (is_acknowledged) await job.acknowledge();
+  // Nothing handles this promise, and yet the process must survive if the SDK rejects it.
+  if (reaction === "leave") job.step("left", () => ended.then(() => sleep(STEP_MS)));
+  try {
+    if (ending in SINGLE_STEPS) return await job.step("only", () => SINGLE_STEPS[ending](path));
+    writeFileSync(path, "");
+    for (let number = 0; ; number++) {
+      if (reaction === "finish") await job.saveCheckpoint(await sleep(STEP_MS, null, { signal }));
+      else await job.step(String(number), () => sleep(STEP_MS, null, { signal }));
+    }
+  } catch (cause) {
+    if (reaction === "wrap") throw new Error("the work has failed", { cause });
+    if (reaction !== "swallow" && reaction !== "finish") throw cause;
+  } finally {
+    end();
+  }
+}
+
+new Worker(new Client(), { cells: play, "lost-lease": play }, { concurrency: 10, leaseS: 12, graceS: 6 }).run();
