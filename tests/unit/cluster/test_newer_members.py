@@ -8,9 +8,10 @@ from dataclasses import replace
 import pytest
 
 from tests.harness.certificates import Authority
+from tests.harness.meeting import MeetingNode, network
 from tests.unit.cluster.test_transport import Node, beats, running, tls_of
 from wheelsched.cluster.transport.handshake import KnownMembers, PromotionPeerDenylist
-from wheelsched.cluster.transport.peer import PeerAddress
+from wheelsched.cluster.transport.peer import ClusterInvitation, PeerAddress
 from wheelsched.core.settings import raft_id_of_generation
 
 SECRET = b"s" * 16
@@ -103,3 +104,23 @@ async def test_a_replacement_does_not_take_its_predecessors_id_from_an_outdated_
         blank.knows(stale)
         assert "because it was replaced" in await blank.failures.get()
         assert not blank.transport.offered_raft_id
+
+
+async def test_an_outdated_invitation_does_not_pin_a_replacement_to_its_predecessors_id():
+    node, (old_id, new_id) = MeetingNode("n1"), (raft_id_of_generation("n1", number) for number in (1, 2))
+    async with network(node):
+        node.transport.invitation = ClusterInvitation(9, PeerAddress("n9", "127.0.0.1", 1), old_id)
+        node.transport.offered_raft_id = new_id
+        joining = node.bootstrap()
+        while 9 not in node.transport.peer_ids():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        joining.cancel()
+        await asyncio.wait({joining})
+        assert node.identity.raft_id == new_id
+
+
+async def test_a_member_that_this_node_never_met_must_have_the_data_directory_in_the_table():
+    identity = MeetingNode("n1").identity
+    identity.listed_incarnations = {2: b"a" * 16}
+    assert "different data directory" in await identity.note_peer(2, "n2", b"b" * 16)
+    assert await identity.note_peer(2, "n2", b"a" * 16) is None

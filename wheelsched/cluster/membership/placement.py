@@ -200,7 +200,7 @@ class _ReplicaPlacer:
         A move that would concentrate the group in fewer zones or machines is never chosen.
         """
         state = self._state
-        awaited = set(self._active).difference(self._candidates, state.long_absent, filter(state.lacks_space, self._active))
+        awaited = {node for node in self._active if not state.lacks_space(node)}.difference(self._candidates, state.long_absent)
         if len(self._candidates) < 2 or awaited or state.is_switching:
             return None  # do not rebalance while an active node is down and may return at any time
         loads = self._loads()
