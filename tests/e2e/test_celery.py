@@ -441,6 +441,8 @@ def test_a_cold_shutdown_returns_only_tasks_that_may_run_again(shop, client):
     worker = shop.start_worker()
     ordinary, late = shop.send("hold", "ordinary"), shop.send("hold_late", "late")
     shop.wait_for_runs("ordinary", "late")
+    # Celery cancels only the tasks that it knows to have started, and waits for any other.
+    wait_for(lambda: len((shop.app.control.inspect([worker.name], timeout=WAIT_S).active() or {}).get(worker.name, ())) == 2)
     worker.send_signal(signal.SIGQUIT)
     worker.wait(WAIT_S)
     assert [jobs_of(client, result)[0].status for result in (ordinary, late)] == ["DEAD", "QUEUED"]

@@ -27,6 +27,7 @@ CONTRIBUTING.md says which cluster harness to choose.
 | `proxies.py` | HAProxy and nginx, with the shipped files. |
 | `hosts.py`, `regions.py` | Linked network namespaces; a cluster that spans them. |
 | `releases.py` | The source trees of earlier releases. |
+| `celery_workers.py`, `celery_proxy.py` | Celery workers; a proxy that loses or delays their requests. |
 | `relay.py` | An outbox relay that a test can kill. |
 
 | checkers | what it provides |

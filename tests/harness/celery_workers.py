@@ -18,11 +18,12 @@ from pathlib import Path
 import pytest
 
 from tests.harness.links import free_ports
+from tests.harness.process import size
 from tests.harness.releases import release_tree
 from tests.support.celery_app import make_app
 
 ROOT = Path(__file__).parents[2]
-WAIT_S = 90
+WAIT_S = size("E2E_CELERY_WAIT_S", 90)
 
 
 def wait_for(condition, what="the condition"):
