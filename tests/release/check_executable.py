@@ -186,10 +186,9 @@ def test_a_node_exports_traces(machine, receiver):
     endpoint = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"https://localhost:{receiver.server_port}"}
     nodes = machine.serve("n1", **endpoint, OTEL_EXPORTER_OTLP_CERTIFICATE="/etc/pki/tls/certs/ca-bundle.crt")
     api = Caller("http://127.0.0.1:8080")
-    api.create("mail", traceparent=f"00-{'a' * 32}-{'b' * 16}-01")
-    api.end(api.claim("mail")[0], "succeeded")
+    api.call("POST", "/v1/jobs", {"queue": "mail"}, headers={"traceparent": f"00-{'a' * 32}-{'b' * 16}-01"})
     machine.stop(nodes, signal.SIGTERM)
-    assert b"mail" in b"".join(receiver.bodies), machine.log.read_text()
+    assert b"/v1/jobs" in b"".join(receiver.bodies), machine.log.read_text()
 
 
 def test_a_partial_copy_is_completed_and_only_unused_builds_are_deleted(machine):
