@@ -14,6 +14,8 @@ from aiohttp.abc import AbstractStreamWriter
 
 # Each read holds 1 to 2 MiB in the node. The limit is per tenant, so that one tenant's slow receivers cannot delay the others.
 _READS_MAX: Final = 16
+# The share of its timeout that a call may spend waiting for its first read. The rest belongs to the receiver.
+_WAIT_SHARE: Final = 0.1
 # An upload whose receiver takes nothing for this long gives up its read, and later starts another. The time doubles with each stall,
 # so that a slow receiver causes only a few more reads.
 STALL_S = 1.0
@@ -25,12 +27,17 @@ class BlobUnavailable(Exception):
     """The node could not supply the blob (large payload) that a callback sends. The callback's receiver is not blamed for this failure."""
 
 
+class BlobReadsBusy(Exception):
+    """A callback waited too long for one of its tenant's reads. Nothing was sent, so its job is released without using an attempt."""
+
+
 class ExecutorBlobReader:
     """A reader of any tenant's blobs over the node's socket. It must be created on the event loop."""
 
     def __init__(self, socket: str) -> None:
         self._session = aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket, limit=0), timeout=aiohttp.ClientTimeout())
         self._slots: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
+        self._admission: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def close(self) -> None:
         await self._session.close()
@@ -38,9 +45,29 @@ class ExecutorBlobReader:
     def _slot(self, *owner: str) -> asyncio.Semaphore:
         return self._slots.setdefault(owner, asyncio.Semaphore(_READS_MAX))
 
-    async def pieces(self, tenant: str, ref: str, start: int = 0) -> AsyncGenerator[bytes, None]:
-        """Yield a blob from the offset `start`, or raise `BlobUnavailable`. This holds one of the tenant's reads until it is closed."""
-        async with self._slot(tenant), self._session.get(f"http://node/v1/blobs/{ref}", headers={"Wheelsched-Tenant": tenant}) as response:
+    async def read_to_sign(self, tenant: str, ref: str, update: Callable[[bytes], None], *, timeout_s: float) -> int:
+        """Pass a blob to `update`, and return its size. Raise `BlobReadsBusy` if waiting would use too much of the call's `timeout_s`.
+
+        New calls join the queue for reads one at a time, so that they cannot hold up the uploads of calls that have begun.
+        """
+        slot, size = self._slot(tenant), 0
+        try:
+            async with asyncio.timeout(timeout_s * _WAIT_SHARE), self._admission.setdefault(tenant, asyncio.Lock()):
+                await slot.acquire()
+        except TimeoutError:
+            raise BlobReadsBusy from None
+        try:
+            async with aclosing(self._pieces(tenant, ref)) as pieces:
+                async for piece in pieces:
+                    update(piece)
+                    size += len(piece)
+        finally:
+            slot.release()
+        return size
+
+    async def _pieces(self, tenant: str, ref: str, start: int = 0) -> AsyncGenerator[bytes, None]:
+        """Yield a blob from the offset `start`, or raise `BlobUnavailable`."""
+        async with self._session.get(f"http://node/v1/blobs/{ref}", headers={"Wheelsched-Tenant": tenant}) as response:
             if response.status != 200:
                 raise BlobUnavailable((await response.json(content_type=None))["detail"])
             try:
@@ -58,7 +85,7 @@ class ExecutorBlobReader:
         try:
             async with self._slot(tenant, origin):
                 while True:
-                    async with aclosing(self.pieces(tenant, ref, sent)) as pieces:
+                    async with self._slot(tenant), aclosing(self._pieces(tenant, ref, sent)) as pieces:
                         async for piece in pieces:
                             sent += len(piece)
                             # This is a task, because aiohttp cannot write again after a write has been cancelled.

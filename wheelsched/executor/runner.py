@@ -21,6 +21,7 @@ from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMessage
+from wheelsched.executor.blobs import BlobReadsBusy
 from wheelsched.executor.connect_ahead import ConnectAhead
 from wheelsched.executor.held_reports import HeldReports
 from wheelsched.executor.node_client import UndecodableCallbackJob, claim_callbacks
@@ -192,7 +193,13 @@ class Executor:
     async def _work_on(self, call: _InFlightCallback) -> None:
         job, end = call.job, None
         with LogAndSuppressErrors("callback", job_id=job.job_id), tracing.processing(job) if tracing.is_on() else nullcontext():
-            response = await self._caller.call(job, call.progress)
+            try:
+                response = await self._caller.call(job, call.progress)
+            except BlobReadsBusy:
+                call.task = None
+                await self._give_back(job)
+                self._forget(job.lease_token)
+                return
             end = end_of(
                 job.lease_token,
                 response,

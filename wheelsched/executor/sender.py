@@ -9,7 +9,6 @@ import re
 import socket
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -32,7 +31,7 @@ from wheelsched.core.schemas.executor import ClaimedCallback, ExpectedCall
 from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.core.tracebacks import without_frames
 from wheelsched.executor.address_policy import Network, is_address, may_be_called, plain_host
-from wheelsched.executor.blobs import BlobBody, BlobUnavailable, ExecutorBlobReader
+from wheelsched.executor.blobs import BlobBody, BlobReadsBusy, BlobUnavailable, ExecutorBlobReader
 from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, BoundedResponseHandler, ConnectionLimitingHttpConnector
 from wheelsched.executor.connection_sharing import ConnectionSharing
 from wheelsched.executor.dns import DnsResolver
@@ -239,8 +238,8 @@ class CallbackSender:
     async def call(
         self, job: OutgoingWebhookRequest, progress: HttpRequestProgress | None = None
     ) -> CallbackHttpResponse | CallbackTransportFailure:
-        """Send the request within the job's `timeout_s`. Every failure is returned as `CallbackTransportFailure`; only `CancelledError` is
-        raised. A caller that needs to know how far the request has got passes its own `progress`.
+        """Send the request within the job's `timeout_s`. Every failure is returned as `CallbackTransportFailure`; only `CancelledError` and
+        `BlobReadsBusy` are raised. A caller that needs to know how far the request has got passes its own `progress`.
         """
         progress = progress or HttpRequestProgress(job.tenant)
         _PROGRESS.set(progress)
@@ -254,6 +253,8 @@ class CallbackSender:
                     return await self._call(job, progress)
             finally:
                 self._sharing.end(host)
+        except BlobReadsBusy:
+            raise
         except CallbackSecretError as error:
             return CallbackTransportFailure("secret-missing", str(error))
         except Exception as error:
@@ -341,11 +342,8 @@ class CallbackSender:
             return body
 
         assert self._blobs is not None
-        progress.is_signing_blob, size = True, 0
-        async with aclosing(self._blobs.pieces(job.tenant, job.payload_ref)) as pieces:
-            async for piece in pieces:
-                signer.update(piece)
-                size += len(piece)
+        progress.is_signing_blob = True
+        size = await self._blobs.read_to_sign(job.tenant, job.payload_ref, signer.update, timeout_s=job.timeout_s)
         progress.is_signing_blob = False
         return BlobBody(partial(self._blobs.upload, job.tenant, job.payload_ref, origin_of(job.target.url).name), size)
 

@@ -10,21 +10,27 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from tests.support.receivers import OK, Receiver, a_callback
+from tests.integration.callbacks.test_executor import settings
+from tests.support.receivers import OK, FakeNode, Receiver, a_callback
+from wheelsched.client import AsyncClient
 from wheelsched.executor import blobs
 from wheelsched.executor.address_policy import networks
 from wheelsched.executor.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
+from wheelsched.executor.node_client import ParentNodeHttpTransport
 from wheelsched.executor.outcomes import CallbackHttpResponse
+from wheelsched.executor.runner import Executor
 from wheelsched.executor.sender import CallbackSender
 
 
 @asynccontextmanager
-async def sending(blob, tmp_path):
+async def sending(blob, tmp_path, before_read=None):
     async def download(_request: web.Request) -> web.Response:
+        if before_read:
+            await before_read()
         return web.Response(body=blob)
 
-    app, path = web.Application(), str(tmp_path / "node.sock")
+    app, path = web.Application(), str(tmp_path / "blobs.sock")
     app.router.add_get("/v1/blobs/b", download)
     runner = web.AppRunner(app, shutdown_timeout=0)
     await runner.setup()
@@ -87,3 +93,34 @@ async def test_stuck_uploads_hold_up_no_other_host_and_resume_intact(tmp_path: P
         may_read.set()
         assert [*await uploads, response] == [CallbackHttpResponse(200, b"ok", "text/plain")] * 3
     assert [*are_intact, healthy.received[0].body == blob] == [True] * 3
+
+
+@pytest.mark.slow
+async def test_a_call_that_gets_no_read_in_time_is_released_without_an_outcome(tmp_path, monkeypatch):
+    monkeypatch.setattr(blobs, "_READS_MAX", 1)
+    may_read = asyncio.Event()
+    async with sending(b"abc", tmp_path, may_read.wait) as sender, FakeNode(tmp_path) as node, Receiver() as receiver:
+        reading, waiting = (a_callback(receiver.url, number=timeout_s, payload_ref="b", timeout_s=timeout_s) for timeout_s in (600, 10))
+        executor = Executor(settings(node), AsyncClient(transport=ParentNodeHttpTransport(node.socket)), sender)
+        running = asyncio.create_task(executor.run())
+        await node.give(reading, waiting)
+        await node.until(lambda: node.released or node.ends)
+        may_read.set()
+        await node.until(lambda: reading.lease_token in node.ends)
+        executor.stop()
+        await running
+    assert (node.released, list(node.ends)) == ([waiting.lease_token], [reading.lease_token])
+    assert [request.body for request in receiver.received] == [b"abc"]
+
+
+@pytest.mark.slow
+async def test_an_upload_does_not_wait_until_all_later_calls_are_signed(tmp_path, monkeypatch):
+    monkeypatch.setattr(blobs, "_READS_MAX", 1)
+    delivered_before_read = []
+
+    async def note_read():
+        delivered_before_read.append(len(receiver.received))
+
+    async with sending(b"abc", tmp_path, note_read) as sender, Receiver() as receiver:
+        await asyncio.gather(*(sender.call(a_callback(receiver.url, payload_ref="b", timeout_s=600)) for _ in range(50)))
+    assert len(receiver.received) == 50 and delivered_before_read.count(0) < 25
