@@ -14,6 +14,28 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddown
 
+      # A pod that is deleted or cannot be scheduled has no `up` series, so only its peers miss it. Excludes what other alerts cover.
+      - alert: WheelschedNodeMissing
+        expr: |
+          max by (peer) (wheelsched_peer_up) == 0
+          unless on () count(up{job="wheelsched"} == 0) >= count(max by (peer) (wheelsched_peer_up) == 0)
+          unless on () wheelsched_groups_without_leader > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: 'No node is connected to {{ $labels.peer }} (peer_up is {{ $value }})'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          runbook_url: docs/runbooks.md#wheelschednodemissing
+
+      - alert: WheelschedAbsent
+        expr: absent(up{job="wheelsched"})
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: 'Prometheus finds no node to scrape'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          runbook_url: docs/runbooks.md#wheelschedabsent
+
       # Excludes standby nodes, and the causes that have their own alerts.
       - alert: WheelschedNotReady
         expr: |

@@ -6,6 +6,8 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="wheelsched"}', values: '1x69 0'}
+      - &scraped {series: 'up{job="wheelsched", instance="n1"}', values: '1x200'}
+      - {series: 'wheelsched_peer_up{instance="n1", peer="n2"}', values: '1x67 0 0 1'}
       - {series: 'wheelsched_ready', values: '1x68 0 0'}
       - {series: 'wheelsched_groups_without_leader', values: '0+0x69 3'}
       - {series: 'wheelsched_lateness_seconds_bucket{class="precise", le="1.0"}', values: '0+995x70'}
@@ -48,12 +50,37 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="wheelsched"}', values: '0+0x70'}
+      - {series: 'wheelsched_peer_up{instance="n1", peer="n2"}', values: '0+0x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDown"}', value: 1}]}
+
+  - name: WheelschedNodeMissing, when one node's series vanish
+    interval: 1m
+    input_series:
+      - *scraped
+      - {series: 'up{job="wheelsched", instance="n2"}', values: '1x70'}
+      - {series: 'up{job="wheelsched", instance="n3"}', values: '1x60 stale'}
+      - {series: 'wheelsched_peer_up{instance="n1", peer="n2"}', values: '1x70'}
+      - {series: 'wheelsched_peer_up{instance="n1", peer="n3"}', values: '1x60 0+0x9'}
+      - {series: 'wheelsched_peer_up{instance="n2", peer="n3"}', values: '1x60 0+0x9'}
+      - {series: 'wheelsched_peer_up{instance="n3", peer="n1"}', values: '1x60 stale'}
+      - {series: 'wheelsched_groups_without_leader', values: '0+0x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedNodeMissing"}', value: 1}]}
+
+  - name: WheelschedAbsent, when all series vanish
+    interval: 1m
+    input_series:
+      - {series: 'up{job="wheelsched", instance="n1"}', values: '1x60 stale'}
+      - {series: 'up{job="wheelsched", instance="n2"}', values: '1x60 stale'}
+      - {series: 'wheelsched_peer_up{instance="n1", peer="n2"}', values: '1x60 stale'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedAbsent"}', value: 1}]}
 
   - name: WheelschedNotReady
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_ready', values: '0+0x70'}
       - {series: 'wheelsched_store_writable', values: '1x70'}
       - {series: 'wheelsched_groups_without_leader', values: '0+0x70'}
@@ -63,6 +90,7 @@ tests:
   - name: WheelschedNoLeader
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_groups_without_leader', values: '3x70'}
       - {series: 'wheelsched_ready', values: '0+0x70'}
     promql_expr_test:
@@ -71,6 +99,7 @@ tests:
   - name: WheelschedLate
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_lateness_seconds_bucket{class="precise", le="1.0"}', values: '0+900x70'}
       - {series: 'wheelsched_lateness_seconds_bucket{class="precise", le="5.0"}', values: '0+1000x70'}
       - {series: 'wheelsched_lateness_seconds_bucket{class="precise", le="+Inf"}', values: '0+1000x70'}
@@ -80,6 +109,7 @@ tests:
   - name: WheelschedDispatchLate
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_dispatch_lag_seconds', values: '2x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDispatchLate"}', value: 1}]}
@@ -87,6 +117,7 @@ tests:
   - name: WheelschedNoWorker
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_queue_oldest_age_seconds{tenant="acme", queue="mail"}', values: '200x70'}
       - {series: 'wheelsched_queue_claim_age_seconds{tenant="acme", queue="mail"}', values: '200x70'}
       - {series: 'wheelsched_queue_paused{tenant="acme", queue="mail"}', values: '0+0x70'}
@@ -96,6 +127,7 @@ tests:
   - name: WheelschedCanary
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_canary_success_timestamp_seconds{group="7"}', values: '4000x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedCanary"}', value: 1}]}
@@ -103,6 +135,7 @@ tests:
   - name: WheelschedDiskFull
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_store_writable', values: '0+0x70'}
       - {series: 'wheelsched_ready', values: '0+0x70'}
       - {series: 'wheelsched_disk_free_bytes', values: '1e9x70'}
@@ -112,6 +145,7 @@ tests:
   - name: WheelschedStoreDamaged
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_store_damaged', values: '0x60 1x10'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedStoreDamaged"}', value: 1}]}
@@ -119,6 +153,7 @@ tests:
   - name: WheelschedQueueGrows
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_queue_oldest_age_seconds{tenant="acme", queue="mail"}', values: '700x70'}
       - {series: 'wheelsched_queue_claim_age_seconds{tenant="acme", queue="mail"}', values: '0+0x70'}
     promql_expr_test:
@@ -127,6 +162,7 @@ tests:
   - name: WheelschedJobsDie
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_queue_problem_jobs{tenant="acme", queue="mail", problem="dying"}', values: '11x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedJobsDie"}', value: 1}]}
@@ -134,6 +170,7 @@ tests:
   - name: WheelschedLeasesExpire
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_lease_expired_total', values: '0+10x70'}
       - {series: 'wheelsched_attempts_total', values: '0+100x70'}
     promql_expr_test:
@@ -142,6 +179,7 @@ tests:
   - name: WheelschedDiskFills
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_disk_free_bytes', values: '1e11-1e8x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDiskFills"}', value: 1}]}
@@ -149,6 +187,7 @@ tests:
   - name: WheelschedDiskSlow
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_fsync_seconds_bucket{le="0.05"}', values: '0+900x70'}
       - {series: 'wheelsched_fsync_seconds_bucket{le="5.0"}', values: '0+1000x70'}
       - {series: 'wheelsched_fsync_seconds_bucket{le="+Inf"}', values: '0+1000x70'}
@@ -158,6 +197,7 @@ tests:
   - name: WheelschedNodeDegraded
     interval: 1m
     input_series:
+      - *scraped
       - {series: wheelsched_node_degraded, values: '0x60 1 0 1 1 0 1 1 1 1 0'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedNodeDegraded"}', value: 1}]}
@@ -165,6 +205,7 @@ tests:
   - name: WheelschedClock
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_clock_offset_seconds{peer="n2"}', values: '-1x70'}
       - {series: 'wheelsched_ready', values: '0+0x70'}
     promql_expr_test:
@@ -173,6 +214,7 @@ tests:
   - name: WheelschedReplicaBehind
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_replica_lag_entries', values: '200000x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedReplicaBehind"}', value: 1}]}
@@ -180,6 +222,7 @@ tests:
   - name: WheelschedStandbyBehind
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_standby_lag_seconds', values: '0+60x5'}
     promql_expr_test:
       - {expr: *firing, eval_time: 3m, exp_samples: [{labels: '{alertname="WheelschedStandbyBehind"}', value: 1}]}
@@ -187,6 +230,7 @@ tests:
   - name: WheelschedPlacementRisk
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_groups_at_zone_risk', values: '0+0x70'}
       - {series: 'wheelsched_groups_at_machine_risk', values: '9x70'}
     promql_expr_test:
@@ -195,6 +239,7 @@ tests:
   - name: WheelschedAuditRepairs
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_audit_repairs_total', values: '0+0x65 1x4'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedAuditRepairs"}', value: 1}]}
@@ -202,6 +247,7 @@ tests:
   - name: WheelschedArchiveBehind
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_archive_lag_seconds', values: '0+60x130'}
     promql_expr_test:
       - {expr: *firing, eval_time: 110m, exp_samples: []}
@@ -210,6 +256,7 @@ tests:
   - name: WheelschedBackupBehind
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_backup_lag_seconds', values: '45x70 105+60x20'}
       - {series: 'wheelsched_backup_lag_max_seconds', values: '60x91'}
       - {series: 'wheelsched_backup_success_timestamp_seconds', values: '-200000x91'}
@@ -220,6 +267,7 @@ tests:
   - name: WheelschedBackupOld
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_backup_success_timestamp_seconds', values: '-200000x70'}
       - {series: 'wheelsched_backup_lag_seconds', values: '0x70'}
       - {series: 'wheelsched_backup_lag_max_seconds', values: '0x70'}
@@ -229,6 +277,7 @@ tests:
   - name: WheelschedCertificateExpires
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_certificate_end_timestamp_seconds', values: '86400x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedCertificateExpires"}', value: 1}]}
@@ -236,6 +285,7 @@ tests:
   - name: what the one on call reads
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'wheelsched_ready{instance="n1:8080"}', values: '1x70'}
       - {series: 'wheelsched_queue_oldest_age_seconds{tenant="acme", queue="mail"}', values: '700x70'}
     alert_rule_test:

@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from wheelsched import __version__
 from wheelsched.client import Client
 from wheelsched.core.tokens import new_token
 from wheelsched.runtime.config import check_settings
+from wheelsched.runtime.per_process_settings import process_settings
 from wheelsched.worker.options import WorkerOptions, add_arguments
 
 CHART = ROOT / "conf/helm/wheelsched"
@@ -52,8 +54,8 @@ def helm(*arguments: str, values: dict[str, Any]) -> str:
     return done.stdout
 
 
-def rendered(values: dict[str, Any]) -> list[Any]:
-    return list(yaml.safe_load_all(helm("template", "wheelsched", values=values)))
+def rendered(values: dict[str, Any], *options: str) -> list[Any]:
+    return list(yaml.safe_load_all(helm("template", "wheelsched", *options, values=values)))
 
 
 def the(kind: str, documents: list[Any]) -> Any:
@@ -115,7 +117,7 @@ def test_it_passes_lint_and_its_settings_pass_the_check(name: str, secrets: Any,
 @pytest.mark.parametrize("name", VALUES)
 def test_kubernetes_knows_every_field(name: str) -> None:
     validator = pytest.importorskip("kubernetes_validate", reason="no kubernetes-validate; `make chart` installs it")
-    for document in rendered(VALUES[name]):
+    for document in rendered(VALUES[name], "--is-upgrade"):
         if not document["apiVersion"].startswith(("monitoring.coreos.com", "keda.sh")):
             validator.validate(document, validator.latest_version(), strict=True)
 
@@ -288,6 +290,42 @@ def test_three_pods_form_a_cluster(tls: bool, secrets: Any, make_node: MakeNode,
     with Client(urls[0], retries=20, **access) as first, Client(urls[2], retries=20, **access) as third:
         job = first.jobs.create("mail")
         assert wait_until(lambda: third.claim("mail", wait_s=5))[0].job_id == job.job_id
+
+        def check_before_upgrade() -> subprocess.CompletedProcess[str]:
+            (container,) = hook["spec"]["template"]["spec"]["containers"]
+            environment = {each["name"]: f"{tmp_path}/0{each['value']}" for each in container["env"]} | {"WHEELSCHED_URL": urls[2]}
+            return subprocess.run([sys.executable, *container["command"][1:]], env=environment, capture_output=True, text=True)
+
+        hook = the("Job", rendered(EVERYTHING if tls else {}, "--is-upgrade"))
+        assert hook["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade"
+        # The manual adds a member before the upgrade that creates its pod.
+        new = {"id": "wheelsched-3", "http": f"{OWN_NETWORK}13:8080", "peer": f"{OWN_NETWORK}13:7080"}
+        third.request("POST", "/v1/cluster/nodes", new)
+        wait_until(lambda: check_before_upgrade().returncode == 0, timeout_s=60)
+        nodes[0].kill()
+        refusal = wait_until(lambda: (done := check_before_upgrade()).returncode and done.stderr, timeout_s=60)
+        assert "these members are down: wheelsched-0;" in refusal and "--no-hooks" in refusal
+
+
+@pytest.mark.parametrize(("replicas", "count"), [(3, 2), (3, 4), (1, 3)])
+def test_every_process_is_scraped_and_reachable(replicas: int, count: int, secrets: Any, tmp_path: Path) -> None:
+    documents = rendered(EVERYTHING | {"replicas": replicas, "workers": {}, "settings": {"cluster": {"processes": count}}})
+    *_, file = lay_out_pod(tmp_path, 0, documents, secrets)
+    processes = process_settings(check_settings(Path(file), environment={"WHEELSCHED_NODE__ID": "wheelsched-0"}))
+    members = [member for each in processes for member in each.cluster.nodes if member.id == each.node.id]
+    own_ports, peer_ports = ([int(getattr(member, kind).rpartition(":")[2]) for member in members] for kind in ("http", "peer"))
+    (container,) = the("StatefulSet", documents)["spec"]["template"]["spec"]["containers"]
+    named = {port["name"]: port["containerPort"] for port in container["ports"]}
+    assert [named[each["port"]] for each in the("PodMonitor", documents)["spec"]["podMetricsEndpoints"]] == own_ports
+    allowed = [[each["port"] for each in rule["ports"]] for rule in the("NetworkPolicy", documents)["spec"]["ingress"]]
+    assert allowed == [peer_ports, [8080, *own_ports]]
+
+
+def test_the_nodes_pods_take_labels_and_annotations_but_still_match_their_selector() -> None:
+    labels = {"azure.workload.identity/use": True, "app.kubernetes.io/name": "other"}
+    spec = the("StatefulSet", rendered({"podLabels": labels, "podAnnotations": {"team": "jobs"}}))["spec"]
+    assert spec["template"]["metadata"]["labels"] == spec["selector"]["matchLabels"] | {"azure.workload.identity/use": "true"}
+    assert spec["template"]["metadata"]["annotations"]["team"] == "jobs"
 
 
 def test_backups_get_their_settings_and_credentials() -> None:

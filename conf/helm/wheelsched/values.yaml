@@ -25,7 +25,8 @@ backups:
   url: "" # for example s3://my-bucket/wheelsched/backups. Empty disables them.
   lagMaxSeconds: 60
   keepSeconds: 604800
-  # A Secret whose keys become the nodes' environment variables, such as AWS_ACCESS_KEY_ID. Not needed if the service account has a role.
+  # A Secret whose keys become the nodes' environment variables, such as AWS_ACCESS_KEY_ID. Not needed if the service account has a role;
+  # on Azure, see podLabels too.
   credentialsSecret: ""
 
 # There is no CPU limit, because a throttled node starts jobs late.
@@ -45,6 +46,9 @@ zones:
 nodeSelector: {}
 tolerations: []
 serviceAccountName: ""
+# For the nodes' pods. Besides the service account, Azure's workload identity needs the label azure.workload.identity/use: "true".
+podLabels: {}
+podAnnotations: {}
 env: []
 volumes: []
 volumeMounts: []

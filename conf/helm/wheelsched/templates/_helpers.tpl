@@ -25,6 +25,21 @@ labels: {{- include "wheelsched.labels" . | nindent 2 }}
 {{- define "wheelsched.host" }}{{ include "wheelsched.name" . }}.{{ .Release.Namespace }}.svc{{ end }}
 {{- define "wheelsched.domain" }}{{ include "wheelsched.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}{{ end }}
 
+{{/* With several processes, process k has the peer port 7079 + k, and serves its metrics only on port 8080 + k. */}}
+{{- define "wheelsched.ports" -}}
+{{- $count := (.Values.settings.cluster).processes | int | max 1 | int }}
+peer:
+  - {name: peer, port: 7080}
+  {{- range until $count | rest }}
+  - {name: peer-{{ add1 . }}, port: {{ add 7080 . }}}
+  {{- end }}
+own:
+  {{- range until (ternary $count 0 (gt $count 1)) }}
+  - {name: api-{{ add1 . }}, port: {{ add 8081 . }}}
+  {{- else }} []
+  {{- end }}
+{{- end }}
+
 {{- /* A node gets 30 s more than its callbacks in flight. executor.grace_s is a number of seconds, or a duration such as 5m. */}}
 {{- define "wheelsched.stopSeconds" -}}
 {{- $grace := (.Values.settings.executor).grace_s | default 30 | toString }}

@@ -9,19 +9,21 @@ spec:
   selector:
     matchLabels: {{- include "wheelsched.nodeLabels" . | nindent 6 }}
   podMetricsEndpoints:
-    - port: api
-      scheme: {{ include "wheelsched.scheme" . }}
-      {{- if not (dig "http" "open_metrics" false .Values.settings) }}
+    {{- range (include "wheelsched.ports" . | fromYaml).own | default (list (dict "name" "api")) }}
+    - port: {{ .name }}
+      scheme: {{ include "wheelsched.scheme" $ }}
+      {{- if not (dig "http" "open_metrics" false $.Values.settings) }}
       authorization:
         credentials:
-          name: {{ required "/metrics needs a token: set podMonitor.tokenSecret, or settings.http.open_metrics" .Values.podMonitor.tokenSecret }}
+          name: {{ required "/metrics needs a token: set podMonitor.tokenSecret, or settings.http.open_metrics" $.Values.podMonitor.tokenSecret }}
           key: token
       {{- end }}
-      {{- if .Values.tlsSecret }}
+      {{- if $.Values.tlsSecret }}
       tlsConfig:
-        serverName: {{ include "wheelsched.host" . }}
-        ca: {secret: {name: {{ .Values.tlsSecret }}, key: ca.crt}}
+        serverName: {{ include "wheelsched.host" $ }}
+        ca: {secret: {name: {{ $.Values.tlsSecret }}, key: ca.crt}}
       {{- end }}
+    {{- end }}
 {{- if .Values.workers }}
 ---
 apiVersion: monitoring.coreos.com/v1

@@ -1,4 +1,5 @@
 {{- $name := include "wheelsched.name" . }}
+{{- $ports := include "wheelsched.ports" . | fromYaml }}
 apiVersion: v1
 kind: Service
 metadata: {{- include "wheelsched.metadata" . | nindent 2 }}
@@ -20,7 +21,9 @@ spec:
   selector: {{- include "wheelsched.nodeLabels" . | nindent 4 }}
   ports:
     - {name: api, port: 8080}
-    - {name: peer, port: 7080}
+    {{- range concat $ports.own $ports.peer }}
+    - {name: {{ .name }}, port: {{ .port }}}
+    {{- end }}
 {{- if .Values.ingress.enabled }}
 {{- $host := required "ingress.host is missing: the name by which clients call" .Values.ingress.host | quote }}
 ---
@@ -54,11 +57,18 @@ spec:
     matchLabels: {{- include "wheelsched.nodeLabels" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: 7080}]
+    - ports:
+        {{- range $ports.peer }}
+        - port: {{ .port }}
+        {{- end }}
       from:
         - podSelector:
             matchLabels: {{- include "wheelsched.nodeLabels" . | nindent 14 }}
-    - ports: [{port: 8080}]
+    - ports:
+        - port: 8080
+        {{- range $ports.own }}
+        - port: {{ .port }}
+        {{- end }}
       from:
         - podSelector:
             matchLabels: {{- include "wheelsched.labels" . | nindent 14 }}

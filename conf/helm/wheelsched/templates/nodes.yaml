@@ -1,5 +1,6 @@
 {{- $name := include "wheelsched.name" . }}
 {{- $scheme := include "wheelsched.scheme" . | upper }}
+{{- $ports := include "wheelsched.ports" . | fromYaml }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "wheelsched.metadata" . | nindent 2 }}
@@ -21,7 +22,15 @@ spec:
   template:
     metadata:
       labels: {{- include "wheelsched.nodeLabels" . | nindent 8 }}
+        {{- range $key, $value := .Values.podLabels }}
+        {{- if not (hasKey (include "wheelsched.nodeLabels" $ | fromYaml) $key) }}
+        {{ quote $key }}: {{ quote $value }}
+        {{- end }}
+        {{- end }}
       annotations:
+        {{- range $key, $value := .Values.podAnnotations }}
+        {{ quote $key }}: {{ quote $value }}
+        {{- end }}
         checksum/settings: {{ include "wheelsched.settings" . | sha256sum | quote }}
     spec:
       {{- include "wheelsched.pod" (dict "Values" .Values "terminationGraceSeconds" (include "wheelsched.stopSeconds" .)) | nindent 6 }}
@@ -84,7 +93,9 @@ spec:
           {{- end }}
           ports:
             - {name: api, containerPort: 8080}
-            - {name: peer, containerPort: 7080}
+            {{- range concat $ports.own $ports.peer }}
+            - {name: {{ .name }}, containerPort: {{ .port }}}
+            {{- end }}
           # The port opens once the log has been replayed and, on the first start, once all nodes have connected.
           startupProbe:
             httpGet: {path: /livez, port: api, scheme: {{ $scheme }}}
