@@ -15,6 +15,7 @@ import structlog
 
 from wheelsched import tracing
 from wheelsched.client import AsyncClient
+from wheelsched.core.same_release import release_mismatch
 from wheelsched.core.schemas.executor import ExecutorStartupMessage
 from wheelsched.executor.address_policy import networks
 from wheelsched.executor.blobs import ExecutorBlobReader
@@ -36,6 +37,9 @@ def run(line: bytes) -> None:
     """Send callbacks until SIGTERM. `line` is an `ExecutorStartupMessage` in JSON."""
     settings = msgspec.json.decode(line, type=ExecutorStartupMessage)
     setup_logs(level=settings.log_level, format=settings.log_format)
+    if mismatch := release_mismatch(settings.version):
+        log.error("executor_release_differs", error=mismatch)
+        sys.exit(2)
     tracing.start_export("wheelsched")
     files_max = allow_open_files()  # each request in flight needs a file descriptor
     if files_max < settings.max_concurrency + _OTHER_FILES:

@@ -18,6 +18,7 @@ from typing import Any, Final
 import rocksdict
 from zlib_ng.zlib_ng import crc32
 
+from wheelsched.core.same_release import release_mismatch
 from wheelsched.model.keys import STATE_FAMILIES
 from wheelsched.store.checkpoints import Checkpoint, complete_checkpoint
 from wheelsched.store.idle_work import run_when_idle
@@ -147,5 +148,7 @@ def _open(checkpoint: Checkpoint, file_path: Path) -> CheckpointReader:
 
 
 if __name__ == "__main__":
+    if mismatch := release_mismatch("".join(sys.argv[2:3])):
+        sys.exit(mismatch)
     serve(Path(sys.argv[1]))
     os._exit(0)

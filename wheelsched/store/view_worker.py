@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from wheelsched import __version__
 from wheelsched.store.checkpoints import Checkpoint
 from wheelsched.store.daemon_pool import DaemonThreadPool
 from wheelsched.store.views import ViewFailed
@@ -90,7 +91,7 @@ class ViewWorker:
             if self._is_killed:
                 raise ViewFailed("the view is closed")
             if self._process is None:
-                command = [sys.executable, "-P", "-m", "wheelsched.store.view_process", str(self._file_path)]
+                command = [sys.executable, "-P", "-m", "wheelsched.store.view_process", str(self._file_path), __version__]
                 # The child must find the same modules as this process, wherever those were installed.
                 environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
                 self._process = subprocess.Popen(

@@ -22,6 +22,7 @@ from structlog.testing import capture_logs
 
 from tests.harness.node import make_settings
 from tests.support.receivers import OK, FakeNode, Receiver, a_callback, answer
+from wheelsched import __version__
 from wheelsched.api import ExecutorProcessPool
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import format_instant
@@ -39,7 +40,15 @@ from wheelsched.store.memory import MemoryStore
 
 def settings(node: FakeNode, **changes: Any) -> ExecutorStartupMessage:
     return ExecutorStartupMessage(
-        **{"socket": node.socket, "node": "n1", "max_concurrency": 1_000, "allow_networks": ("127.0.0.0/8",), "drain_s": 3} | changes
+        **{
+            "socket": node.socket,
+            "node": "n1",
+            "max_concurrency": 1_000,
+            "allow_networks": ("127.0.0.0/8",),
+            "drain_s": 3,
+            "version": __version__,
+        }
+        | changes
     )
 
 
@@ -270,7 +279,7 @@ async def process(node: FakeNode, **changes: Any) -> AsyncIterator[asyncio.subpr
 
 @pytest.mark.slow
 async def test_the_process_works_until_sigterm(tmp_path: Path) -> None:
-    async with FakeNode(tmp_path) as node, Receiver() as receiver, process(node, version="9.9") as executor:
+    async with FakeNode(tmp_path) as node, Receiver() as receiver, process(node) as executor:
         await node.give(*(a_callback(receiver.url, number=number) for number in range(500)))
         await node.until(lambda: len(node.ends) == 500)
         for ignored in (signal.SIGINT, signal.SIGHUP):
@@ -283,7 +292,7 @@ async def test_the_process_works_until_sigterm(tmp_path: Path) -> None:
         assert await asyncio.wait_for(executor.stderr.read(), 10) == b""
         assert await executor.wait() == 0
     assert {end["outcome"] for end in node.ends.values()} == {"succeeded"}
-    assert receiver.received[0].headers["User-Agent"] == "wheelsched/9.9"
+    assert receiver.received[0].headers["User-Agent"] == f"wheelsched/{__version__}"
 
 
 @pytest.mark.slow
@@ -390,3 +399,9 @@ async def test_a_report_says_when_the_request_was_sent(tmp_path: Path) -> None:
         await node.give(job := a_callback(receiver.url, reports_send_time=True))
         await node.until(lambda: bool(node.ends))
     assert times_s[0] < node.ends[job.lease_token]["sent_at_s"] < times_s[1]
+
+
+async def test_the_process_refuses_to_work_for_a_node_of_another_release(tmp_path: Path) -> None:
+    async with FakeNode(tmp_path) as node, process(node, version="0.3.0") as executor, asyncio.timeout(60):
+        assert b"a running node of 0.3.0; restart the node" in await executor.stderr.read()
+        assert await executor.wait() == 2
