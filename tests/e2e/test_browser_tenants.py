@@ -123,3 +123,14 @@ async def test_the_first_page_names_every_fault_and_a_tenant_sees_no_other_tenan
         await look_as_operator(page, count, host, job_id)
         flooding.cancel()
         await look_as_tenant(page, url, job_id)
+
+
+async def test_without_a_majority_the_tenants_figures_are_unknown_and_the_page_says_why(cluster):
+    async with open_browser() as browser, open_page(browser) as page:
+        await page.goto(f"{cluster.nodes['n1'].url}/ui/#/tenants")
+        await User(page).write("Token", ADMIN, enter=True)
+        await User(page).sees("Longest wait")
+        for name in ("n2", "n3"):
+            await asyncio.to_thread(cluster.nodes[name].kill)
+        await User(page).sees("because some groups have no leader")
+        await expect(page.get_by_role("cell", name="unknown")).to_have_count(10)

@@ -87,6 +87,8 @@ def _place(trouble: dict[str, Any]) -> str | None:
 
 def _tenant_cells(tenant: dict[str, Any]) -> tuple[object, ...]:
     activity = tenant["activity"]
+    if "usage" not in tenant:  # some groups were not counted
+        return (tenant["name"], *["?"] * (len(_TENANT_COLUMNS) - 2), ", ".join(activity["trouble"]))
     return (
         tenant["name"],
         activity["jobs"]["ready"],

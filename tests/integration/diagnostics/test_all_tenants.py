@@ -179,6 +179,11 @@ async def test_three_nodes_agree_and_say_when_one_is_not_counted(monkeypatch):
             assert found["tenants"] == {job["job_id"]: "bolt"}
         assert sorted([(await scrape(node)).get("queue_problem_jobs acme q no-worker", 0) for node in nodes]) == [0, 0, 20]
 
+        async def unknown_figures():
+            tenants = (await http.call(first, "GET", "/v1/tenants?order=load"))["tenants"]
+            return [tenant["activity"]["trouble"][0] for tenant in tenants if "usage" not in tenant]
+
+        assert await unknown_figures() == []
         ask_node = first.leaders.ask_node
 
         async def as_if_n3_were_older(node, rpc, *arguments, **options):
@@ -189,11 +194,13 @@ async def test_three_nodes_agree_and_say_when_one_is_not_counted(monkeypatch):
         monkeypatch.setattr(first.leaders, "ask_node", as_if_n3_were_older)
         await asyncio.sleep(3)
         assert (None, None, "incomplete") in problems(await http.call(first, "GET", OVERVIEW))
+        assert await unknown_figures() == ["incomplete"] * 3
         await cluster.kill("n2")
         await cluster.kill("n3")
         await asyncio.sleep(3)
         assert {"node-down", "no-leader"} <= {code for _, _, code in problems(await http.call(first, "GET", OVERVIEW))}
         assert len(names(await http.call(first, "GET", "/v1/tenants?order=trouble"))) == 3
+        assert await unknown_figures() == ["no-leader"] * 3
 
 
 @pytest.mark.virtual_time

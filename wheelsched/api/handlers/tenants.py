@@ -19,6 +19,7 @@ from wheelsched.core.limits import NAME_LENGTH_MAX
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_name
 from wheelsched.core.schemas.diagnostics import JobSums, LatenessByTiming, TenantActivity
+from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.core.schemas.tenants import TenantInfo, TenantPage, TenantPut, TenantUsage
@@ -77,13 +78,15 @@ async def _ranked_page(node: Node, request: Request, order: str, search: str, li
     first = int.from_bytes((cursors.position_of(request.query, codec) or b"")[:4])
     view, end = await node.cluster_overview.read(), first + limit
     found = [tenant async for tenant in paced(view.tenants[order]) if search in tenant.name.lower()] if search else view.tenants[order]
-    info = [_with_activity(node, tenant, view.load) async for tenant in paced(found[first:end])]
+    gaps = view.gaps
+    info = [_with_activity(node, tenant, view.load, gaps) async for tenant in paced(found[first:end])]
     return TenantPage(tenants=info, next_cursor=codec.cursor(end.to_bytes(4) if end < len(found) else None))
 
 
-def _with_activity(node: Node, tenant: TenantDiagnosis, cluster_load: int) -> TenantInfo:
+def _with_activity(node: Node, tenant: TenantDiagnosis, cluster_load: int, gaps: list[TroubleCode]) -> TenantInfo:
     info, report = _render(node, tenant.name, tenant.settings), tenant.report
-    info.usage = TenantUsage(creates_per_s=math.ceil(report.created / 60), **report.usage._asdict())
+    if not gaps:
+        info.usage = TenantUsage(creates_per_s=math.ceil(report.created / 60), **report.usage._asdict())
     info.activity = TenantActivity(
         jobs=JobSums(*report.jobs),
         oldest_ready_age_s=age_s(tenant.oldest_due_at_ms, report.at_ms),
@@ -91,7 +94,7 @@ def _with_activity(node: Node, tenant: TenantDiagnosis, cluster_load: int) -> Te
         creates_per_s=round(report.created / 60, 2),
         starts_per_s=round(report.started / 60, 2),
         load_share=round(tenant.load / max(cluster_load, 1), 4),
-        trouble=list(dict.fromkeys(found.code for found in tenant.trouble)),
+        trouble=[*gaps, *dict.fromkeys(found.code for found in tenant.trouble)],
     )
     return info
 

@@ -64,6 +64,11 @@ class ClusterOverview:
     load: int
     is_complete: bool
 
+    @property
+    def gaps(self) -> list[TroubleCode]:
+        """The cluster's problems that leave jobs out of every tenant's figures."""
+        return [found.code for _, found in self.trouble if found.code in ("no-leader", "incomplete")]
+
 
 class ClusterOverviewService:
     """Merges the nodes' reports, and applies the rules of `queue_problems.py` to every tenant."""

@@ -5,6 +5,7 @@ import { duration, number, spaced } from "../format.js";
 import { Badge, Empty, Filter, Loaded, Page, Pager, Table, TenantLink, html } from "../parts.js";
 
 const WARNINGS = ["paused", "at-cap", "dying"];
+const GAPS = { "no-leader": "some groups have no leader", incomplete: "some nodes have not reported" };
 const UNITS = ["B", "kB", "MB", "GB", "TB", "PB"];
 
 function bytes(value) {
@@ -31,7 +32,7 @@ const FIGURES = {
 
 const COLUMNS = [
   { title: "Tenant", look: "long", cell: ({ name, activity }) => html`<${TenantLink} name=${name} />${activity.trouble.map(badge)}` },
-  ...Object.entries(FIGURES).map(([title, cell]) => ({ title, look: "number", cell })),
+  ...Object.entries(FIGURES).map(([title, cell]) => ({ title, look: "number", cell: (row) => (row.usage ? cell(row) : "unknown") })),
 ];
 
 export const TenantTable = ({ label, tenants }) => html`<${Table} label=${label} columns=${COLUMNS} rows=${tenants} rowKey="name" />`;
@@ -49,5 +50,7 @@ export default function Tenants({ query }) {
 
 function list({ tenants, next_cursor }) {
   if (!tenants.length) return html`<${Empty} title="No tenants found">Search for any part of a tenant's name.<//>`;
-  return html`<${TenantTable} label="Tenants" tenants=${tenants} /><${Pager} next=${next_cursor} />`;
+  const gap = GAPS[tenants[0].activity.trouble[0]];
+  const notice = gap && html`<p class="notice bad">The figures are unknown and problems may be missing, because ${gap}.</p>`;
+  return html`${notice}<${TenantTable} label="Tenants" tenants=${tenants} /><${Pager} next=${next_cursor} />`;
 }
