@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import shutil
 import socket
@@ -196,3 +197,26 @@ async def test_with_all_disks_nearly_full_the_backlog_drains(tmp_path, disk):  #
             await application.check_that_each_job_succeeds_in_one_attempt()
             assert b'"n3"' in await application.client.request("GET", "/v1/cluster")
         assert await asyncio.to_thread(cluster.ask, "n1", "/readyz") is None
+
+
+def test_a_backup_outlasts_the_timeout_of_each_proxy(tmp_path, call):
+    cluster, authority = ClusterProcesses(tmp_path, group_count=4, settings={"cluster.snapshot_mib_per_s": 1}), Authority(tmp_path)
+    try:
+        cluster.start()
+        urls, backup_ids = [node.url for node in cluster.nodes.values()], []
+        with Client(urls, retries=20) as client:
+            for _ in range(100):  # six seconds' worth
+                client.jobs.create("mail", os.urandom(31_000).hex())
+            for name in PROXIES:
+                with Proxy(name, tmp_path, authority, edits=[("120s", "2s")]) as proxy:
+                    proxy.route_to(urls)
+                    code, out, error = call("backup", tmp_path / name, "--url", proxy.url, "--ca-file", authority.ca_file, "--json")
+                assert code == 0, out + error
+                assert call("verify", tmp_path / name)[0] == 0
+                backup_ids.append(json.loads(out)["id"])
+                for node in cluster.names:
+                    assert [each["id"] for each in cluster.ask(node, f"/v1/backups?path={tmp_path / name}")["backups"]] == backup_ids[-1:]
+            wait_until(lambda: all(each.encode() in client.request("GET", "/v1/audit") for each in backup_ids), timeout_s=30)
+        assert "upstream timed out" in (tmp_path / "nginx.log").read_text()
+    finally:
+        cluster.kill()

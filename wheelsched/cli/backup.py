@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -12,13 +11,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from wheelsched.cli.backup_request import BackupThread, backups_to
 from wheelsched.cli.continuous_backups import RestoreSource, is_continuous, open_store, rebuild, verify_timelines
 from wheelsched.cli.earlier import with_release_flag
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
-from wheelsched.cli.node_client import NodeConnection
 from wheelsched.cli.options import CommandContext, Timestamp, json_option, remote_options
 from wheelsched.cli.output import Output, advancer
-from wheelsched.core.errors import Unavailable, WheelschedError
+from wheelsched.core.errors import Unavailable
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import Value, load_settings
@@ -29,8 +28,6 @@ if TYPE_CHECKING:
     from wheelsched.services.backup import BackupManifest
 
 _POLL_S: Final = 0.2
-# The response comes only when the backup has finished, which can take days for terabytes of data.
-_TAKE_S: Final = 7 * 86_400.0
 
 
 @click.command()
@@ -53,18 +50,19 @@ def backup(session: CommandContext, path: str, data_dirs: tuple[Path, ...]) -> i
       wheelsched backup /var/backups/wheelsched/2026-11-05
       wheelsched backup /mnt/nfs/nightly --url http://10.0.0.1:8080 --json
       wheelsched backup s3://my-bucket/backups/2026-11-05
-      wheelsched backup /var/backups/wheelsched/survivor --data-dir /var/lib/wheelsched
+      wheelsched backup /var/backups/wheelsched/survivor --data-dir /var/lib/wheelsched/data
     """
     if data_dirs:
         return _back_up_stopped(session.output, data_dirs, path)
     # Resolve a relative path against the user's working directory, because the node's may differ.
     path = path if "://" in path else str(Path(path).absolute())
-    taking = _BackupThread(session.remote.with_timeout(timeout_s=_TAKE_S), path)
+    taking = BackupThread(session.remote, path)
     taking.start()
     with session.output.progress() as bar:
         task = None if bar is None else bar.add_task("groups", total=None)
         while not taking.wait(_POLL_S):
-            if bar is not None and task is not None and (now := _running(session.remote, path)) is not None:
+            if bar is not None and task is not None and (found := backups_to(session.remote, path)):
+                now = found[0]
                 description = f"groups, {now['rows']:,} rows, {_size(now['bytes'])}"
                 bar.update(task, total=now["groups"], completed=now["groups_done"], description=description)
     done = taking.result()
@@ -99,41 +97,6 @@ def _back_up_stopped(output: Output, data_dirs: Sequence[Path], path: str) -> in
     return OK
 
 
-class _BackupThread(threading.Thread):
-    """A thread that sends the backup request on its own connection, so that the command can poll for progress."""
-
-    def __init__(self, remote: NodeConnection, path: str) -> None:
-        super().__init__(daemon=True, name="backup")
-        self._remote = remote
-        self._path = path
-        self._done: dict[str, Any] = {}
-        self._error: Exception | None = None
-
-    def run(self) -> None:
-        try:
-            self._done = self._remote.post("/v1/backups", {"path": self._path})
-        except Exception as error:  # re-raised in the waiting thread
-            self._error = error
-
-    def wait(self, timeout_s: float) -> bool:
-        self.join(timeout_s)
-        return not self.is_alive()
-
-    def result(self) -> dict[str, Any]:
-        if self._error is not None:
-            raise self._error
-        return self._done
-
-
-def _running(remote: NodeConnection, path: str) -> dict[str, Any] | None:
-    """Return the node's status of the backup to `path`, or None if it is unavailable. A failed poll does not end the command."""
-    try:
-        found: list[dict[str, Any]] = remote.get("/v1/backups")["backups"]
-    except (CommandFailed, WheelschedError):
-        return None
-    return next((each for each in found if each["path"] == path), None)
-
-
 def _temporary_folder() -> Path:
     """Return a new directory in TMPDIR that lasts until the command ends."""
     return Path(click.get_current_context().with_resource(tempfile.TemporaryDirectory(prefix="wheelsched-backup-")))
@@ -152,6 +115,11 @@ def _folder_of(output: Output, path: str) -> Path:
     except (Unavailable, OSError) as error:
         raise CommandFailed(f"cannot copy the backup to {folder.parent} (TMPDIR): {error.__cause__ or error}") from error
     return folder
+
+
+def _naming_source(message: str, folder: Path, path: str) -> str:
+    """Return a message about the backup in `folder`, with the URL that it was downloaded from in place of that directory."""
+    return message.replace(str(folder), path.rstrip("/")) if "://" in path else message
 
 
 _timeline_option = click.option("--timeline", metavar="ID", help="Use this timeline of a continuous backup; see `wheelsched backups list`.")
@@ -185,6 +153,7 @@ def verify(output: Output, path: str, timeline: str | None) -> int:
             manifest, faults = verify_backup(folder, on_group=lambda _: advance(1))
         except BackupUnusable as error:
             faults = [str(error)]
+    faults = [_naming_source(fault, folder, path) for fault in faults]
     output.result({"ok": not faults, "faults": faults} | ({} if manifest is None else _summary(manifest)))
     if manifest is not None:
         output.say(
@@ -208,6 +177,7 @@ def verify(output: Output, path: str, timeline: str | None) -> int:
 @click.option("--latest-per-group", is_flag=True, help="Restore each group as far as its backup goes, which mixes different moments.")
 @_timeline_option
 @click.option("--without-blobs", is_flag=True, help="Leave out the blobs in a single node's continuous backup.")
+@click.option("--skip-missing-blobs", is_flag=True, help="Leave out only the blobs that are missing or damaged, and list them.")
 @click.option("--without-later-jobs", is_flag=True, help="Save time by not listing the jobs that ran or were created afterwards.")
 @with_release_flag
 @json_option
@@ -222,6 +192,7 @@ def restore(
     without_blobs: bool,
     latest_per_group: bool,
     without_later_jobs: bool,
+    skip_missing_blobs: bool,
 ) -> int:
     """Restore the backup at PATH into a new cluster of any size.
 
@@ -239,7 +210,7 @@ def restore(
     if settings.store.kind != "rocksdb":
         raise CommandFailed("cannot restore with store.kind memory; set it to rocksdb", exit_code=USAGE)
     if at is None and timeline is None and not is_continuous(path):
-        return _restore(output, _folder_of(output, path), settings, nodes, hold=hold)
+        return _restore(output, _folder_of(output, path), settings, nodes, hold=hold, source=path)
     folder, at_ms = _temporary_folder(), None if at is None else parse_instant(at)
     prepare = partial(
         rebuild,
@@ -249,6 +220,7 @@ def restore(
         at_ms=at_ms,
         latest_per_group=latest_per_group,
         without_blobs=without_blobs,
+        skip_missing_blobs=skip_missing_blobs,
         without_later_jobs=without_later_jobs,
     )
     return _restore(output, folder, settings, nodes, hold=hold, prepare=prepare)
@@ -280,9 +252,10 @@ def _restore(
     nodes: Sequence[str],
     *,
     hold: bool,
+    source: str = "",
     prepare: Callable[[Sequence[Settings], Progress | None], RestoreSource] | None = None,
 ) -> int:
-    """Restore the group files in `path`. For a continuous backup, `prepare` first writes those that are needed."""
+    """Restore the group files in `path`, which came from `source`. For a continuous backup, `prepare` first writes those it needs."""
     from wheelsched.services.backup import BackupUnusable, check_target_groups
     from wheelsched.services.backup.restore_data_dirs import check_backup, check_targets, former_standby_nodes
     from wheelsched.services.backup.restore_data_dirs import restore as restore_backup
@@ -300,7 +273,7 @@ def _restore(
             on_rows = advancer(None if replay else bar, "rows written", manifest.row_count * len(nodes))
             made = restore_backup(path, manifest, settings, nodes, hold=hold, on_rows=on_rows, extras=extras, replay=replay)
     except (BackupUnusable, StoreError) as error:
-        raise CommandFailed(str(error)) from error
+        raise CommandFailed(_naming_source(str(error), path, source)) from error
     except OSError as error:
         raise CommandFailed(f"cannot write to the data directory or to TMPDIR: {error}; nothing was restored there") from error
     # A replay does not count its rows.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -226,17 +227,37 @@ class RestoreReport(NamedTuple):
     at_ms: int | None
     later: LaterJobs | None
     folder: Path
+    earlier: Timeline | None  # the previous timeline of the same cluster name, if the command chose between them
+    may_be_growing: bool
 
     def fields(self) -> dict[str, Any]:
         timeline, later = self.reader.timeline, self.later
         lists = later and {"folder": str(self.folder), "complete_until": format_instant(later.until_ms), "counts": dict(later.counts)}
-        return {"timeline": timeline.id, "lost_files": list(timeline.lost), "later_jobs": lists}
+        return {
+            "timeline": timeline.id,
+            "lost_files": list(timeline.lost),
+            "later_jobs": lists,
+            "missing_blobs": sorted(self.reader.missing_blobs),
+            "began_empty_after": self.earlier.id if self.earlier and self.reader.began_empty else None,
+            "may_be_growing": self.may_be_growing,
+        }
 
     def lines(self) -> Iterator[str]:
         from wheelsched.services.backup.continuous.timelines import summarize
 
         timeline, later = self.reader.timeline, self.later
         yield f"from {timeline.title}"
+        if self.earlier and self.reader.began_empty:
+            yield f"WARNING: this timeline began empty, so it has none of the jobs of the earlier timeline {self.earlier.id}"
+            yield f"to get those, empty the data directory and restore with --timeline {self.earlier.id}; {self.earlier.describe()}"
+        if self.may_be_growing:
+            yield (
+                f"warning: the old cluster was running at {format_instant(timeline.ends_ms[1])}; unless it has stopped since, it is "
+                "running jobs that this restore does not list, so stop it and restore again"
+            )
+        if missing := sorted(self.reader.missing_blobs):
+            yield "warning: these blobs are missing or damaged, so the jobs that need them will fail:"
+            yield from (f"  {ref}" for ref in missing)
         if timeline.lost:
             yield f"warning: {summarize(list(timeline.lost.values()))}; the restore used other files"
         if self.at_ms is None:
@@ -262,6 +283,7 @@ def rebuild(
     at_ms: int | None,
     latest_per_group: bool,
     without_blobs: bool,
+    skip_missing_blobs: bool,
     without_later_jobs: bool,
 ) -> RestoreSource:
     """Prepare the restore of a continuous backup for the processes `targets`, using `folder` for temporary files.
@@ -269,6 +291,7 @@ def rebuild(
     The data groups are normally replayed straight into the data directories. They go through files in `folder` only if they must be
     split, or if they determine which blobs to restore.
     """
+    from wheelsched.services.backup.continuous.empty_start import began_ms, earlier_timeline
     from wheelsched.services.backup.continuous.later_jobs import write_later_jobs
     from wheelsched.services.backup.continuous.rebuild import TimelineReader
     from wheelsched.services.backup.continuous.timelines import choose_timeline, read_timelines
@@ -287,20 +310,23 @@ def rebuild(
 
     objects = open_store(path)
     with reporting_errors(path):
-        timeline = choose_timeline(asyncio.run(read_timelines(objects, only)), at_ms, targets[0].cluster.name)
+        read_at_ms, timelines = time.time_ns() // 1_000_000, asyncio.run(read_timelines(objects, only))
+        timeline = choose_timeline(timelines, at_ms, targets[0].cluster.name)
         if at_ms is None and not latest_per_group:
             at_ms = timeline.latest_ms()
         timeline.require(at_ms)
         if (count := timeline.about.group_count) > targets[0].cluster.group_count:
             raise CommandFailed(f"the backup has {count} groups, which cannot be merged; set cluster.group_count: {count} or more")
-        reader, wants_blobs = TimelineReader(objects, timeline), timeline.about.has_blobs and not without_blobs
+        reader = TimelineReader(objects, timeline, skips_missing_blobs=skip_missing_blobs)
+        wants_blobs = timeline.about.has_blobs and not without_blobs
         later = None
         if at_ms is not None and not without_later_jobs:
             starts = (timeline.start_of(group, at_ms) for group in range(count))
             reader.on_bytes = advancer(bar, "bytes searched for later jobs", sum(chain.bytes_from(base) for chain, base in starts))
             later = asyncio.run(write_later_jobs(reader, at_ms, folder / LATER_JOBS_NAME))
         extras = [folder / LATER_JOBS_NAME] if later is not None and later.counts else []
-        report = RestoreReport(reader, at_ms, later, data_dir(targets[0]) / LATER_JOBS_NAME)
+        earlier = earlier_timeline(timelines, timeline.about.cluster, began_ms(timeline.recorded[META_GROUP]) or 0)
+        report = RestoreReport(reader, at_ms, later, data_dir(targets[0]) / LATER_JOBS_NAME, earlier, timeline.may_be_growing(read_at_ms))
         if count == targets[0].cluster.group_count and not (wants_blobs and asyncio.run(reader.blob_names())):
             return RestoreSource(asyncio.run(reader.rebuild([META_GROUP], at_ms, folder)), extras, replay, report)
         groups = groups_needed(count, targets)
@@ -318,7 +344,7 @@ def _suggesting_without_blobs() -> Iterator[None]:
     try:
         yield
     except BackupUnusable as error:
-        raise BackupUnusable(f"{error}; --without-blobs restores everything but the blobs") from error
+        raise BackupUnusable(f"{error}; --skip-missing-blobs restores everything else, and --without-blobs leaves out all blobs") from error
 
 
 async def _fetch_blobs(reader: TimelineReader, folder: Path, settings: Settings, bar: Progress | None) -> Path | None:
@@ -331,13 +357,15 @@ async def _fetch_blobs(reader: TimelineReader, folder: Path, settings: Settings,
         raise CommandFailed("the backup has blobs, which a cluster keeps in blobs.url; set that, or use --without-blobs", exit_code=USAGE)
     with _suggesting_without_blobs():
         advance, local = advancer(bar, "blobs", len(names)), ObjectStore(folder.as_uri(), "TMPDIR")
+        copied = []
         for name in names:
-            await reader.copy_blob(name, local)
+            if await reader.copy_blob(name, local):
+                copied.append(name)
             advance(1)
     if has_local_blobs(settings):
-        return folder
+        return folder if copied else None
     shared = ObjectStore(settings.blobs.url, "blobs.url")
-    for name in names:
+    for name in copied:
         with (folder / name).open("rb") as file:
             await shared.put(name, file)
     return None

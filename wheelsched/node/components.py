@@ -33,6 +33,7 @@ from wheelsched.scheduler.remote.limit_shares import LimitShareClient
 from wheelsched.services.attempts import AttemptService
 from wheelsched.services.backup.backup_requests import BackupService, read_at_leaders
 from wheelsched.services.backup.continuous.service import ContinuousBackupService
+from wheelsched.services.backup.detached import DetachedBackups
 from wheelsched.services.blobs.job_archive import ArchivingPurger
 from wheelsched.services.blobs.service import BlobService
 from wheelsched.services.broadcasts.service import BroadcastService
@@ -191,6 +192,7 @@ class NodeComponents:
         self.blobs = BlobService(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold, lambda: self.upgrade.format)
         self.archive = dispatcher.purger if isinstance(dispatcher.purger, ArchivingPurger) else None
         self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
+        self.detached_backups = DetachedBackups(self.backups, leaders)
 
         # Tenants.
         propose_meta_later = partial(leaders.propose_later, keys.META_GROUP)
@@ -258,6 +260,7 @@ class NodeComponents:
             "time zones": self.zones.run,
             "blobs": self.blobs.run,
             "backups": self.continuous_backups.run,
+            "requested backups": self.detached_backups.run,
             "sinks": self.sinks.run,
             "broadcasts": self.broadcasts.run,
             "files": self.files.run,

@@ -19,7 +19,18 @@ AT_CAP_MS: Final = 10_000
 LIMIT_GRACE_MS: Final = 2_000
 # These codes are only warnings: the condition is intentional, or jobs still start on time.
 _WARNINGS: Final = frozenset(
-    {"paused", "at-cap", "dying", "clock-off", "node-degraded", "zone-risk", "machine-risk", "standby-behind", "backup-behind"}
+    {
+        "paused",
+        "at-cap",
+        "dying",
+        "clock-off",
+        "node-degraded",
+        "zone-risk",
+        "machine-risk",
+        "standby-behind",
+        "backup-behind",
+        "began-empty",
+    }
 )
 
 

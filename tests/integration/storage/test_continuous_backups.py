@@ -348,3 +348,10 @@ def test_an_unusable_url_is_rejected_without_quoting_it(settings, problem):
     with pytest.raises(SettingsError, match=problem) as rejected:
         load_settings(None, overrides=settings)
     assert "hunter2" not in str(rejected.value)
+
+
+def test_a_url_without_a_backup_is_named_instead_of_the_download_directory(call, restore, tmp_path):
+    (tmp_path / "typo").mkdir()
+    url = (tmp_path / "typo").as_uri()
+    assert f"{url} has no manifest.json" in restore(url)[2]
+    assert f"{url} has no manifest.json" in call("verify", url)[1]

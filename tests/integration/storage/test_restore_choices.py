@@ -4,6 +4,7 @@ import asyncio
 import json
 import random
 import shutil
+import time
 from contextlib import closing
 
 import pytest
@@ -365,3 +366,61 @@ def test_a_later_upload_does_not_change_what_a_time_restores(backup, restore):
     for head in set(backup.glob("*/heads/*/*")) - files:
         head.unlink()
     assert restore(at_ms=at_ms)[0] == later == early
+
+
+@pytest.mark.parametrize(("old_name", "is_restored"), [("prod", False), ("prod", True), ("staging", False)])
+def test_only_a_cluster_that_began_empty_after_one_of_its_name_is_warned_of(backup, restore, tmp_path, old_name, is_restored):
+    earlier, _ = asyncio.run(run_cluster(backup, old_name, 0, 100))
+    is_warned = old_name == "prod" and not is_restored
+    settings, start_ms = {"backups": {"url": backup.as_uri()}, "cluster": {"name": "prod", "group_count": 2}}, START_MS + 150_000
+
+    async def warnings(node):
+        for _ in range(2):  # the search follows an upload
+            await wait_current(node)
+        status, overview = [json.loads(await node.client.request("GET", path)) for path in ("/v1/backups/continuous", "/v1/overview")]
+        return earlier in (status["warning"] or ""), "began-empty" in [each["code"] for each in overview["trouble"]]
+
+    async def run():
+        async with open_test_node(settings={"cluster": {"group_count": 2}}) as node:
+            await back_up(node, tmp_path / "one-off")
+        async with (
+            restored_node(tmp_path / "one-off", now_ms=start_ms, settings=settings)
+            if is_restored
+            else open_test_node(settings=settings, start_ms=start_ms)
+        ) as node:
+            assert await warnings(node) == (is_warned, is_warned)
+            moved = (backup / f"timeline-{earlier}").rename(tmp_path / "moved")
+            await node.advance(s=20)
+            assert await warnings(node) == (False, False)
+        moved.rename(backup / f"timeline-{earlier}")
+
+    asyncio.run(run())
+    restored, out = restore(at_ms=start_ms + 10_000)
+    assert restored == set() and ("WARNING: this timeline began empty" in out, f"--timeline {earlier}" in out) == (is_warned, is_warned)
+    assert "began empty" not in restore("--timeline", earlier)[1]
+
+
+@pytest.mark.parametrize(("age_s", "is_warned"), [(50, True), (-5, True), (600, False)])
+def test_a_restore_warns_if_the_old_cluster_may_still_be_running(backup, restore, monkeypatch, age_s, is_warned):
+    asyncio.run(run_cluster(backup, "prod", 0, 100))
+    monkeypatch.setattr(time, "time_ns", lambda: (START_MS + (100 + age_s) * 1_000) * 1_000_000)
+    assert ("so stop it and restore again" in restore()[1]) == is_warned
+
+
+@pytest.mark.parametrize("lost_count", [1, 2])
+@pytest.mark.parametrize("is_damaged", [False, True], ids=["missing", "damaged"])
+def test_everything_but_the_lost_blobs_can_be_restored_and_those_are_listed(backup, restore, tmp_path, lost_count, is_damaged):
+    async def record():
+        async with backed_up(backup.as_uri()) as node:
+            jobs = [await node.client.jobs.create("q", payload_ref=await node.client.put_blob(blob)) for blob in (b"1", b"2")]
+            await wait_current(node)
+            return {job.job_id for job in jobs}
+
+    job_ids, copies = asyncio.run(record()), sorted(backup.glob("*/blobs/*/*/*"))
+    for copy in copies[:lost_count]:
+        copy.write_bytes(b"damaged") if is_damaged else copy.unlink()
+    restored, error = restore()
+    assert restored is None and "--skip-missing-blobs" in error
+    restored, out = restore("--skip-missing-blobs")
+    assert restored == job_ids and [copy for copy in copies if copy.name in out] == copies[:lost_count]
+    assert [blob.name for blob in tmp_path.glob("data/blobs/*/*/*")] == [copy.name for copy in copies[lost_count:]]

@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import instants
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.cluster import BackupInfo, BackupList, BackupRequest, ContinuousBackupInfo, GroupBackupInfo, HoldReleased
+from wheelsched.core.schemas.cluster import BackupList, BackupRequest, ContinuousBackupInfo, GroupBackupInfo, HoldReleased
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node import Node
-from wheelsched.services.backup.backup_requests import BackupRunStatus
 
 
 async def take(node: Node, request: Request) -> Response:
     model = strict_json.decode(BackupRequest, request.body)
-    record = await node.backups.take(model.path)
-    await node.audit.note(request.author, "", record.id)
-    return Response(201, encode(_info(record)))
+    info = await node.detached_backups.take(model.path, partial(node.audit.note, request.author, ""))
+    return Response(201, encode(info))
 
 
 async def list_backups(node: Node, request: Request) -> Response:
-    return ok(BackupList(backups=[_info(record) for record in node.backups.recent()]))
+    if paths := request.query.get("path"):
+        return ok(BackupList(backups=await node.detached_backups.find(paths[0])))
+    return ok(BackupList(backups=[record.info() for record in node.backups.recent()]))
 
 
 async def get_continuous(node: Node, request: Request) -> Response:
@@ -64,19 +66,3 @@ def _instant(at_ms: int) -> str | None:
 
 async def release_hold(node: Node, request: Request) -> Response:
     return ok(HoldReleased(was_held=await node.release_hold(request.author)))
-
-
-def _info(record: BackupRunStatus) -> BackupInfo:
-    progress = record.progress
-    return BackupInfo(
-        id=record.id,
-        path=record.path,
-        state=record.state,
-        groups=progress.groups,
-        groups_done=progress.groups_done,
-        rows=progress.rows,
-        bytes=progress.bytes,
-        began_at=instants.format_instant(record.began_at_ms),
-        ended_at=instants.format_instant(record.ended_at_ms) if record.ended_at_ms else None,
-        error=record.error or None,
-    )

@@ -53,6 +53,7 @@ TroubleCode = Literal[
     "machine-risk",
     "standby-behind",
     "backup-behind",
+    "began-empty",
 ]
 
 # The last part of an event's `type`.

@@ -20,6 +20,7 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, Unavailable, WheelschedError
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.instants import format_instant
+from wheelsched.core.schemas.cluster import BackupInfo
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.settings import Settings
 from wheelsched.core.urls import check_store_url
@@ -54,6 +55,20 @@ class BackupRunStatus:
     ended_at_ms: int = 0
     error: str = ""
     manifest: BackupManifest | None = field(default=None, repr=False)
+
+    def info(self) -> BackupInfo:
+        return BackupInfo(
+            id=self.id,
+            path=self.path,
+            state=self.state,
+            groups=self.progress.groups,
+            groups_done=self.progress.groups_done,
+            rows=self.progress.rows,
+            bytes=self.progress.bytes,
+            began_at=format_instant(self.began_at_ms),
+            ended_at=format_instant(self.ended_at_ms) if self.ended_at_ms else None,
+            error=self.error or None,
+        )
 
 
 def read_at_leaders(store: Store, leaders: LeaderRouter) -> Read:

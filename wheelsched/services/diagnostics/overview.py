@@ -102,7 +102,7 @@ class OverviewService:
         name_of: Callable[[int], str],
         is_clock_off: Callable[[], bool],
         membership: Callable[[], MembershipService | None],
-        backup_trouble: Callable[[], tuple[int, str] | None],
+        backup_trouble: Callable[[], Iterator[tuple[TroubleCode, int, str]]],
     ) -> None:
         self._store = store
         self._dispatcher = dispatcher
@@ -263,8 +263,8 @@ class OverviewService:
         if behind := [lag_ms for condition in conditions.values() for lag_ms in condition.standby_lags_ms if lag_ms >= BEHIND_MS]:
             detail = f"the standby copies of {len(behind)} groups are up to {max(behind) // 1_000} s behind; a forced promotion loses that"
             yield "standby-behind", 0, len(behind), detail
-        if backup := self._backup_trouble():
-            yield "backup-behind", 0, *backup
+        for code, count, detail in self._backup_trouble():
+            yield code, 0, count, detail
 
 
 def _is_idle(queue: QueueState) -> bool:

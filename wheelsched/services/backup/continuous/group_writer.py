@@ -249,6 +249,7 @@ class GroupBackupWriter:
             has_blobs=context.blobs is not None,
             chains=self._chains,
             keep_s=context.settings.backups.keep_s,
+            lag_max_s=context.settings.backups.lag_max_s,
         )
         self._head_number = max(self._head_number + 1, context.clock.wall_ms() // layout.HEAD_NUMBER_MS if head.restorable else 0)
         name = layout.head_name(context.timeline, self.group, self.term, self._head_number, self._id)

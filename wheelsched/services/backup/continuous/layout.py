@@ -101,6 +101,7 @@ class GroupHead(msgspec.Struct, kw_only=True):
     has_blobs: bool
     chains: list[LogChain]
     keep_s: int = 604_800  # the cluster's `backups.keep_s`, which release 0.3 did not record
+    lag_max_s: int = 60  # its `backups.lag_max_s`, which is recorded since release 0.5
 
     @property
     def restorable(self) -> list[LogChain]:

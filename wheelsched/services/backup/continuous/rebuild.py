@@ -35,6 +35,7 @@ from wheelsched.raft import Configuration, Entry, EntryKind, InstallSnapshot
 from wheelsched.services.backup.capture import SLICE_BYTES
 from wheelsched.services.backup.continuous import layout
 from wheelsched.services.backup.continuous.blob_mirror import is_blob
+from wheelsched.services.backup.continuous.empty_start import began_empty
 from wheelsched.services.backup.continuous.group_writer import entry_bytes
 from wheelsched.services.backup.continuous.layout import BaseCopy, BasePart, DamagedFile, LogChain, LogSegment
 from wheelsched.services.backup.continuous.timelines import Timeline, summarize, without_files
@@ -90,6 +91,9 @@ class TimelineReader:
     on_bytes: Callable[[int], None] = lambda _: None
     blob_refs: set[str] = field(default_factory=set)  # those that the replayed groups refer to
     on_file: Callable[[str, bytes], None] | None = None  # gets the name and content of each intact file that a replay reads
+    skips_missing_blobs: bool = False
+    missing_blobs: set[str] = field(default_factory=set)  # the references of those that were skipped
+    began_empty: bool = False  # known once the meta group has been rebuilt
     _replicated_refs: set[str] | None = None
 
     # Restoring.
@@ -117,6 +121,7 @@ class TimelineReader:
                 replayed = await self._replay(store, group, at_ms, first_ms - _CLOCKS_APART_MS)
                 if group == keys.META_GROUP:
                     deleted = _deleted_tenants(replayed)
+                    self.began_empty = began_empty(store, replayed.replica.state)
                 entries.append(await _write_group_file(replayed, folder))
                 formats.append(replayed.replica.state.format)
         # Nodes are restored separately, and form a cluster only if this id shows that they have the same data.
@@ -227,10 +232,12 @@ class TimelineReader:
         return _ReplayedGroup(store, AppliedGroupState(group, state))
 
     async def check_blobs(self) -> list[str]:
-        """Return the names of the copies of `blob_refs`. Raise `BackupUnusable` if one is missing."""
+        """Return the names of the copies of `blob_refs`. Raise `BackupUnusable` if one is missing, unless those are skipped."""
         names = [name for name in await self.blob_names() if name.rpartition("/")[2] in self.blob_refs]
         if missing := sorted(await self.without_replicated(self.blob_refs.difference(name.rpartition("/")[2] for name in names))):
-            raise BackupUnusable(summarize([f"{ref} is missing from {layout.blobs_folder(self.timeline.id)}" for ref in missing]))
+            if not self.skips_missing_blobs:
+                raise BackupUnusable(summarize([f"{ref} is missing from {layout.blobs_folder(self.timeline.id)}" for ref in missing]))
+            self.missing_blobs.update(missing)
         return names
 
     async def without_replicated(self, refs: set[str]) -> set[str]:
@@ -248,8 +255,17 @@ class TimelineReader:
                         self._replicated_refs.update(key.split(b"\0")[-2].decode() for key, _ in rows if key.startswith(prefix))
         return refs.difference(self._replicated_refs or ())
 
-    async def copy_blob(self, name: str, target: ObjectStore) -> None:
-        await target.put(name, io.BytesIO(await self.read_blob(name)))
+    async def copy_blob(self, name: str, target: ObjectStore) -> bool:
+        """Copy a blob, or return False if it is damaged and such blobs are skipped."""
+        try:
+            content = await self.read_blob(name)
+        except DamagedFile:
+            if not self.skips_missing_blobs:
+                raise
+            self.missing_blobs.add(name.rpartition("/")[2])
+            return False
+        await target.put(name, io.BytesIO(content))
+        return True
 
     async def blob_names(self) -> list[str]:
         folder = layout.blobs_folder(self.timeline.id)

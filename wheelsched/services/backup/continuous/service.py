@@ -24,6 +24,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import NotLeader, Unavailable, WheelschedError
 from wheelsched.core.instants import format_instant
+from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.core.settings import Settings
 from wheelsched.model.backups import TIMELINE_KEY, timeline_id
 from wheelsched.model.commands import SwitchBackupTimeline
@@ -35,6 +36,7 @@ from wheelsched.runtime.metrics import Samples
 from wheelsched.services.backup.continuous import layout
 from wheelsched.services.backup.continuous.base_copies import BaseCopyUploader
 from wheelsched.services.backup.continuous.blob_mirror import BlobMirror
+from wheelsched.services.backup.continuous.empty_start import EarlierTimelineFinder, began_empty
 from wheelsched.services.backup.continuous.group_writer import READ_BYTES, BackupContext, ForeignHistory, GroupBackupWriter
 from wheelsched.services.backup.continuous.timelines import read_heads
 from wheelsched.services.backup.format import BackupUnusable, group_name
@@ -80,6 +82,7 @@ class GroupBackupReport(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     warning: str = ""  # a problem that does not keep the present from being restored
     head: str = ""  # the name of the newest head
+    earlier_timeline: str = ""  # set for the meta group if the cluster began empty, although its name had this timeline
 
 
 REPORTS: Final[Rpc[list[GroupBackupReport]]] = Rpc("backup_reports", tuple[()], list[GroupBackupReport], is_safe=True)
@@ -126,6 +129,7 @@ class ContinuousBackupService:
         self._bases = BaseCopyUploader(store)
         self._context: BackupContext | None = None
         self._mirror: BlobMirror | None = None
+        self._earlier: EarlierTimelineFinder | None = None
         self._writers: dict[int, tuple[GroupBackupWriter, asyncio.Task[None]]] = {}
         self._reports = {group: GroupBackupReport(group=group) for group in self._groups}
         self._errors: dict[int | None, str] = {}  # by group; None stands for base copies
@@ -300,6 +304,7 @@ class ContinuousBackupService:
             on_stored=self._count_stored,
             on_change=self._base_due.set,
         )
+        self._earlier = EarlierTimelineFinder(self._context.objects, timeline)
 
     def _count_stored(self, size: int) -> None:
         self._stored_bytes += size
@@ -321,9 +326,16 @@ class ContinuousBackupService:
             next_s = loop.time() + self._interval_s
             if not await self._upload(writer):
                 next_s = loop.time() + min(_RETRY_S, self._interval_s)
+            elif writer.group == META_GROUP:
+                await self._look_for_earlier_timeline(writer)
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(next_s):
                     await writer.wake.wait()
+
+    async def _look_for_earlier_timeline(self, writer: GroupBackupWriter) -> None:
+        with self._skipping_failed_checks():
+            if self._earlier and writer.published and began_empty(self._store, self._replicas.group_state(META_GROUP)):
+                await self._earlier.update(writer.published, self._clock.wall_ms())
 
     async def _upload(self, writer: GroupBackupWriter) -> bool:
         is_done = False
@@ -462,6 +474,8 @@ class ContinuousBackupService:
         if len(writer.missing) > 1:
             lost += f", and so are {len(writer.missing) - 1:,} more files"
         report = replace(report, head=writer.head_name, warning=lost or self._pruning_error)
+        if group == META_GROUP and self._earlier is not None:
+            report = replace(report, earlier_timeline=self._earlier.found)
         if (usable := writer.usable) is not None:
             chain, bases = usable
             report = replace(report, from_ms=bases[0].time_ms, until_ms=chain.until_ms, base_ms=bases[-1].time_ms)
@@ -526,16 +540,20 @@ class ContinuousBackupService:
 
     def warning_of(self, reports: Sequence[GroupBackupReport]) -> str:
         """Return a problem that affects only earlier times or the backup's size, or an empty string if there is none."""
-        return next((f"{report.node}: {report.warning}" for report in reports if report.node and report.warning), "")
+        warnings = (f"{report.node}: {report.warning}" for report in reports if report.node and report.warning)
+        return next(warnings, "") or _describe_empty_start(reports)
 
-    def trouble(self) -> tuple[int, str] | None:
-        """Return how many groups were clearly behind at the last poll, and a message that names no bucket or path. None means none were."""
+    def trouble(self) -> Iterator[tuple[TroubleCode, int, str]]:
+        """Yield the problems as of the last poll, each with its number of groups and a message that names no bucket or path."""
         if not self.is_on or self.is_held() or self._is_standby():
-            return None
+            return
         reports = [self._report_on(group) if self._is_leader(group) else known for group, known in self._reports.items()]
         limit_s = 2 * self._settings.backups.lag_max_s
         late = [report for report in reports if self.lag_s(report) > limit_s and (report.until_ms or report.error or not report.node)]
-        return (len(late), f"the backup of {len(late)} groups is behind; `wheelsched backups status` shows why") if late else None
+        if late:
+            yield "backup-behind", len(late), f"the backup of {len(late)} groups is behind; `wheelsched backups status` shows why"
+        if detail := _describe_empty_start(reports):
+            yield "began-empty", self._settings.cluster.group_count, detail
 
     def state_of(self, reports: Sequence[GroupBackupReport]) -> Literal["off", "held", "starting", "current", "behind"]:
         if not self.is_on:
@@ -557,6 +575,14 @@ class ContinuousBackupService:
         yield "backup_lag_max_seconds", (), self._settings.backups.lag_max_s if self.is_on else 0
         yield "backup_groups_failing", (), sum(bool(report.error) for report in own)
         yield "backup_uploaded_bytes_total", (), self._stored_bytes
+
+
+def _describe_empty_start(reports: Sequence[GroupBackupReport]) -> str:
+    earlier = next((report.earlier_timeline for report in reports if report.earlier_timeline), "")
+    return earlier and (
+        f"this cluster began empty, but its name has the earlier backup timeline {earlier}; if jobs are missing, check node.data_dir or "
+        "restore that timeline, and otherwise move it out of backups.url"
+    )
 
 
 def _describe(error: Exception) -> str:

@@ -87,6 +87,10 @@ class Timeline:
         ends = [head.restorable[-1].until_ms for head in self.recorded.values()]
         return min(ends), max(ends)
 
+    def may_be_growing(self, now_ms: int) -> bool:
+        """Return whether the last upload is so recent that the cluster may still be running. Its clock may be ahead of `now_ms`."""
+        return abs(now_ms - self.ends_ms[1]) < 2_000 * self.about.lag_max_s
+
     def covers(self, at_ms: int) -> bool:
         return any(first <= at_ms <= last for first, last in self.ranges)
 
