@@ -200,12 +200,12 @@ async def test_with_all_disks_nearly_full_the_backlog_drains(tmp_path, disk):  #
 
 
 def test_a_backup_outlasts_the_timeout_of_each_proxy(tmp_path, call):
-    cluster, authority = ClusterProcesses(tmp_path, group_count=4, settings={"cluster.snapshot_mib_per_s": 1}), Authority(tmp_path)
+    cluster, authority = ClusterProcesses(tmp_path, group_count=1, settings={"cluster.snapshot_mib_per_s": 1}), Authority(tmp_path)
     try:
         cluster.start()
         urls, backup_ids = [node.url for node in cluster.nodes.values()], []
         with Client(urls, retries=20) as client:
-            for _ in range(100):  # six seconds' worth
+            for _ in range(160):  # enough for the rate limit to pause the backup for four seconds
                 client.jobs.create("mail", os.urandom(31_000).hex())
             for name in PROXIES:
                 with Proxy(name, tmp_path, authority, edits=[("120s", "2s")]) as proxy:

@@ -401,6 +401,7 @@ async def test_a_report_says_when_the_request_was_sent(tmp_path: Path) -> None:
     assert times_s[0] < node.ends[job.lease_token]["sent_at_s"] < times_s[1]
 
 
+@pytest.mark.slow
 async def test_the_process_refuses_to_work_for_a_node_of_another_release(tmp_path: Path) -> None:
     async with FakeNode(tmp_path) as node, process(node, version="0.3.0") as executor, asyncio.timeout(60):
         assert b"a running node of 0.3.0; restart the node" in await executor.stderr.read()

@@ -380,6 +380,11 @@ def test_only_a_cluster_that_began_empty_after_one_of_its_name_is_warned_of(back
         status, overview = [json.loads(await node.client.request("GET", path)) for path in ("/v1/backups/continuous", "/v1/overview")]
         return earlier in (status["warning"] or ""), "began-empty" in [each["code"] for each in overview["trouble"]]
 
+    async def wait_until_warned(node, expected):
+        async with asyncio.timeout(60):
+            while await warnings(node) != (expected, expected):  # noqa: ASYNC110  # the overview is cached
+                await asyncio.sleep(0.1)
+
     async def run():
         async with open_test_node(settings={"cluster": {"group_count": 2}}) as node:
             await back_up(node, tmp_path / "one-off")
@@ -388,10 +393,10 @@ def test_only_a_cluster_that_began_empty_after_one_of_its_name_is_warned_of(back
             if is_restored
             else open_test_node(settings=settings, start_ms=start_ms)
         ) as node:
-            assert await warnings(node) == (is_warned, is_warned)
+            await wait_until_warned(node, is_warned)
             moved = (backup / f"timeline-{earlier}").rename(tmp_path / "moved")
             await node.advance(s=20)
-            assert await warnings(node) == (False, False)
+            await wait_until_warned(node, False)
         moved.rename(backup / f"timeline-{earlier}")
 
     asyncio.run(run())
