@@ -114,7 +114,7 @@ async def measure_burst(cluster: ClusterProcesses, load: TenantLoad, *, setup: S
     elif is_callback and not earlier_count:
         await for_each(range(tenants), load.add_receiver)
     # The CPU time includes the work that the nodes do ahead.
-    quiet_ms, ahead_ms = (10_000, 10_000) if kind == "https" else (3_000, 500)
+    quiet_ms, ahead_ms = (12_000, 12_000) if kind == "https" else (3_000, 500)
     due_ms = (
         math.ceil(now_ms() / 1000 + 4 + setup.slack * setup.nodes * (0.15 * jobs + tenants * (2 + jobs / 5_000)) / 1000) * 1000 + quiet_ms
     )

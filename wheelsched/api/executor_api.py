@@ -189,7 +189,7 @@ class ExecutorRequestHandler:
             signing = await self._signing_keys({call.tenant for call in some})
             for call in some:
                 for key in signing.get(call.tenant, ()):
-                    host_secret(key.key, origin_of(call.origin).host)
+                    host_secret(key.key, origin_of(call.url).host)
 
     async def _signing_keys(self, tenants: set[str]) -> dict[str, Sequence[SigningKey]]:
         """Return the keys with which these tenants' callbacks are signed. Omit any tenant whose keys are not available in time.

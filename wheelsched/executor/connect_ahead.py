@@ -25,7 +25,7 @@ from wheelsched.executor.sender import CallbackSender
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 
 # The time planned for each connection, and the time by which the last should have begun before the crowd is due.
-_CONNECTION_S, _MARGIN_S = 0.004, 1.0
+_CONNECTION_S, _MARGIN_S = 0.006, 1.0
 # A round begins at most this many connections, a few in each step, so that the calls that are due meanwhile are not delayed.
 _ROUND_S, _STEPS, _ROUND_MAX = 0.25, 25, 150
 # The executor opens its extra claims this long before the crowd is due. It begins no round after that.

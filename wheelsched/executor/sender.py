@@ -199,7 +199,7 @@ class CallbackSender:
 
     def key_ahead(self, call: ExpectedCall) -> ConnectionKey | None:
         """Return the pool's key for the connection that a call will need, or None if none may be opened ahead."""
-        request = self._reusable(call.tenant, call.origin) if call.may_connect else None
+        request = self._reusable(call.tenant, call.url) if call.may_connect else None
         return None if request is None else request.connection_key
 
     def _reusable(self, tenant: str, url: str) -> aiohttp.ClientRequest | None:
@@ -220,9 +220,9 @@ class CallbackSender:
         _PROGRESS.set(HttpRequestProgress(call.tenant))
         try:
             async with asyncio.timeout(timeout_s):
-                if call.may_connect and (request := self._reusable(call.tenant, call.origin)) is not None:
+                if call.may_connect and (request := self._reusable(call.tenant, call.url)) is not None:
                     return await self.pool.open_ahead(request, self._kept.timeout)
-                if self._proxy is None and not (place := _destination_of(call.origin)).address:
+                if self._proxy is None and not (place := _destination_of(call.url)).address:
                     await self._names.addresses(call.tenant, place.host)
         except Exception as error:
             without_frames(error)

@@ -33,7 +33,7 @@ from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 
 # Each second is examined this many seconds ahead. The later look finds the jobs and leaderships that have arrived since the first.
-LEADS_S: Final = (3, 10)
+LEADS_S: Final = (3, 12)
 # A second is crowded if it has this many jobs more than twice the median of the `_USUAL_OF_S` seconds before it.
 CROWD_MIN: Final = 100
 _USUAL_OF_S: Final = 9
@@ -153,7 +153,7 @@ class CrowdForecast:
                 host = tenant, origin_of(url).name
                 if of_host[host] < self._targets.healthy_window(*host, queue.settings.max_concurrency):
                     of_host[host] += 1
-                    calls.setdefault(tenant, []).append(ExpectedCall(*host, not queue.settings.connect_when_due))
+                    calls.setdefault(tenant, []).append(ExpectedCall(tenant, url, not queue.settings.connect_when_due))
         by_turns = filter(None, chain.from_iterable(zip_longest(*calls.values())))
         crowd.calls = list(islice(by_turns, int((self._targets.free + self._targets.in_flight) * _CALLS_SHARE)))
         return crowd

@@ -55,7 +55,7 @@ def expected(receiver, tenant="default", **options):
 
 
 async def status_of(sender, call, **options):
-    return (await sender.call(a_callback(call.origin, timeout_s=60, **options))).status
+    return (await sender.call(a_callback(call.url, timeout_s=60, **options))).status
 
 
 async def until(holds):
@@ -112,7 +112,7 @@ async def test_a_connection_that_the_host_closes_is_replaced_once(shop, monkeypa
         assert await status_of(sender, expected(receiver)) == 200
 
 
-@pytest.mark.parametrize(("left_s", "ports"), [(9, []), (3, range(1, 65)), (1, range(1, 151))])
+@pytest.mark.parametrize(("left_s", "ports"), [(9, []), (4, range(1, 44)), (1, range(1, 151))])
 async def test_connections_are_opened_late_at_an_even_pace_and_to_impatient_hosts_last(shop, left_s, ports):
     async with shop.sender() as sender:
         calls = [ExpectedCall("default", f"https://{HOST}:{port}") for port in (9_999, *range(1, 501))]

@@ -78,10 +78,10 @@ async def test_a_forecast_lists_the_calls_that_can_start_and_tenants_take_turns(
         await calling.create("flexible", delay_s=15, window_s=1)
         await asyncio.sleep(7)
         (first,) = await node.dispatcher.forecast.wait_newer(0, 0)
-        assert Counter((each.origin, each.may_connect) for each in first.calls) == {
-            ("http://usual:80", True): 10,
-            ("http://limited:80", True): 2,
-            ("http://off:80", False): 10,
+        assert Counter((each.url, each.may_connect) for each in first.calls) == {
+            ("http://usual/", True): 10,
+            ("http://limited/", True): 2,
+            ("http://off/", False): 10,
         }
         await calling.create(tenant="latecomer", delay_s=8)
         (second,) = await node.dispatcher.forecast.wait_newer(first.number, 8)

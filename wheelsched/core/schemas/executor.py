@@ -74,10 +74,10 @@ class ClaimedCallbackInfo(ClaimedJobInfo, kw_only=True):
 
 
 class ExpectedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A callback that will soon be due. `origin` is `scheme://host:port`, and `may_connect` is False if its queue forbids that."""
+    """A callback that will soon be due. `may_connect` is False if its queue forbids that."""
 
     tenant: str
-    origin: str
+    url: str
     may_connect: bool = True
 
 

@@ -18,8 +18,10 @@ from typing import Final
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.scheduler.claims.broker import ClaimBroker
 from wheelsched.scheduler.ready.queues import ClaimWaiter, QueueState
-from wheelsched.scheduler.remote.offers import GATHER_S, OfferAcceptance
+from wheelsched.scheduler.remote.offers import OfferAcceptance
 
+# How long jobs wait for those of a slower leader. Any that come later probably find their poll gone, and must be released and offered.
+GATHER_S: Final = 0.4
 # The most polls that are answered in one event loop iteration, and that are examined in one queue.
 _POLLS_MAX: Final = 256
 

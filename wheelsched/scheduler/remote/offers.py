@@ -47,7 +47,7 @@ DELIVER_RETRY_MS: Final = 50
 STARVED_MS: Final = 1_000
 # Long polls are booked this long before a crowd is due. A booking that no sweep has used ends as long after that.
 BOOK_AHEAD_MS: Final = 300
-# How long booked jobs wait for those of a slower group, and then for those of a slower leader.
+# How long booked jobs wait for those of a slower group.
 GATHER_S: Final = 0.2
 # Stands for this node among the ids of the others.
 LOCAL: Final = -1
