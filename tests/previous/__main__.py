@@ -34,8 +34,10 @@ def assemble(release: Path, tree: Path) -> None:
     selection = Selection(release)
     for path in (ROOT / "tests").rglob("*.py"):
         relative = path.relative_to(ROOT)
+        if path.name.startswith("test_") or "programs" in relative.parts:
+            continue
         is_harness = relative.parts[1] in ("harness", "previous") or not (release / relative).exists()
-        if not path.name.startswith("test_") and (is_harness or not selection.are_public(Module(release / relative).statements)):
+        if is_harness or not selection.are_public(Module(release / relative).statements):
             (tree / relative).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(path, tree / relative)
 

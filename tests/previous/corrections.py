@@ -3,4 +3,37 @@
 A better default or a new name is no reason for an entry. A Python test is written `FILE::NAME`, and a TypeScript test by its title.
 """
 
-CORRECTIONS = {"7d1717f1": {}}
+CORRECTIONS = {
+    "7d1717f1": {},
+    # Release 0.4.0 promises the opposite of each of these, so no code can pass the tests of both.
+    "7bbb9fb4": {
+        "Callbacks that reached a failing handler used no attempt, so it ran more than max_attempts times.": [
+            "test_callback_processes.py::test_a_node_that_stops_gives_back_what_it_broke_off",
+            "test_targets.py::test_an_endpoint_that_hangs_until_the_deadline_kills_no_job_either",
+            "test_targets.py::test_a_broken_url_does_not_hold_up_the_others_of_its_host",
+            "test_targets.py::test_failed_probes_are_recorded_without_the_response_body",
+            "test_targets.py::test_a_failed_probe_or_trial_call_does_not_meet_the_start_deadline",
+        ],
+        "A job's log showed records that the application's log handlers drop.": [
+            "test_checkpoints_and_logs.py::test_a_flood_of_log_lines_leaves_the_worker_and_the_node_with_bounded_memory",
+            "test_checkpoints_and_logs.py::test_an_acknowledged_job_is_dead_when_its_pool_process_dies_and_keeps_its_last_lines",
+            "test_steps_and_logs.py::test_the_log_has_what_the_application_s_filters_let_through",
+        ],
+        "A long log or a full quota made the node reject an outcome or a checkpoint, so finished work was repeated.": [
+            "test_checkpoints_and_logs.py::test_input_beyond_a_limit_is_rejected_and_nothing_is_stored",
+            "test_checkpoints_and_logs.py::test_a_tenant_whose_storage_is_full_cannot_add_to_it_but_can_finish_its_jobs",
+        ],
+        "A Celery task without a priority did not keep the place that its old broker gave it.": [
+            "test_celery_transport.py::test_priorities_keep_the_order_of_the_old_broker"
+        ],
+        "Idle tasks kept their metrics for ever, and used up the limit on series.": [
+            "test_task_view.py::test_a_deleted_queue_takes_its_tasks_and_their_metrics_along"
+        ],
+        "No result was wrong: these expect a limit that 0.4.0 changed, or the absence of something that it added.": [
+            "test_api.py::test_a_bad_field_is_named_alone_and_in_a_batch[fields25-/timeout_s-above 43200]",
+            "test_checkpoints_and_logs.py::test_a_long_log_keeps_its_first_and_last_lines_and_counts_the_rest",
+            "test_blobs.py::test_without_a_store_calls_name_the_setting",
+            "test_commands.py::test_version_and_doctor_speak_json",
+        ],
+    },
+}

@@ -3,6 +3,8 @@
 import ast
 import functools
 import re
+import textwrap
+from contextlib import suppress
 from pathlib import Path
 
 from tests.public.record import snapshots
@@ -47,7 +49,7 @@ class Module:
         return found
 
     def needed_by_test(self, name):
-        return self.needed_by(name, *self._automatic_fixtures)
+        return self.needed_by(name, "pytestmark", *self._automatic_fixtures)
 
     @functools.cached_property
     def _automatic_fixtures(self):
@@ -68,7 +70,7 @@ class Selection:
     def are_public(self, statements):
         for statement in statements:
             if statement not in self._verdicts:
-                self._verdicts[statement] = not any(map(self._is_internal, ast.walk(statement)))
+                self._verdicts[statement] = not self._has_internal_part(statement)
         return all(self._verdicts[statement] for statement in statements)
 
     def public_source(self, path):
@@ -85,11 +87,17 @@ class Selection:
                     kept[first : statement.end_lineno] = lines[first : statement.end_lineno]
         return "\n".join(kept)
 
+    def _has_internal_part(self, tree):
+        return any(map(self._is_internal, ast.walk(tree)))
+
     def _is_internal(self, node):
         if isinstance(node, ast.Attribute):
             return getattr(node.value, "id", "") not in ("self", "os") and bool(INTERNAL_ATTRIBUTES.fullmatch(node.attr))
         if isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "setattr":
             return any(str(getattr(argument, "value", "")).startswith(("wheelsched.", "_")) for argument in node.args[:2])
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and "\n" in node.value:
+            with suppress(SyntaxError, ValueError):  # The text may be a program that the test runs.
+                return self._has_internal_part(ast.parse(textwrap.dedent(node.value)))
         return any(map(self._is_internal_import, _imports(node)))
 
     def _is_internal_import(self, dotted):
@@ -108,7 +116,10 @@ def unchanged_tests(old: Module, new: Module):
 
 @functools.cache
 def _names_in(statement):
-    return {getattr(node, "id", None) or node.arg for node in ast.walk(statement) if isinstance(node, ast.Name | ast.arg)}
+    nodes = list(ast.walk(statement))
+    calls = [node for node in nodes if isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "usefixtures"]
+    names = {getattr(node, "id", None) or node.arg for node in nodes if isinstance(node, ast.Name | ast.arg)}
+    return names | {argument.value for call in calls for argument in call.args}
 
 
 def _imports(node):
