@@ -29,7 +29,7 @@ def wide_flow_spec(width):
 
 
 class GateWriter(Writer):
-    """Each private method that takes no argument and returns None, here or in `Writer`, is a scenario."""
+    """Each private method that needs no argument and returns None, here or in `Writer`, is a scenario."""
 
     def enter(self, group, *commands):
         """Leave out the commands that the last release could not decode."""
@@ -126,7 +126,9 @@ def gate_logs(format_version, released_format):
     """Return each scenario's first fencing token and its entries, by name, shortest first."""
     logs = {}
     for name, method in inspect.getmembers(GateWriter, inspect.isfunction):
-        if name.startswith("_") and str(inspect.signature(method)).replace("'", "") == "(self) -> None":
+        signature = inspect.signature(method)
+        required = [each.name for each in signature.parameters.values() if each.default is each.empty]
+        if name.startswith("_") and required == ["self"] and str(signature.return_annotation) == "None":
             writer = GateWriter(format_version)
             writer.released_format = released_format
             for group in (META, DATA):

@@ -128,7 +128,7 @@ class Writer:
             self._store_blobs()
             self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(retry_on=(404, 409)))))
         if self._format > 4:
-            self._claim_on_create(job_key="new")
+            self._claim_keyed_jobs_on_create()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -445,6 +445,9 @@ class Writer:
         for _ in range(2):
             self._now_ms += 2_000
             self.enter(DATA, *creates, c.ClaimJobsOnCreate([create.job_id for create in creates], "a", "q", 45_000, "w"))
+
+    def _claim_keyed_jobs_on_create(self) -> None:
+        self._claim_on_create(job_key="new")
 
     def _delete_finished(self) -> None:
         """Delete finished jobs of each status, and purge a job with a short-lived key when it is kept no longer."""
