@@ -94,7 +94,7 @@ soak: $(VENV)/.extra-test $(if $(NODE_STAMP),benchmarks/peers/node_modules/.inst
 	HYPOTHESIS_PROFILE=thorough WHEELSCHED_TEST_ALL=1 WHEELSCHED_TEST_ZONES=1 $(PYTHON) -m pytest --maxfail=5 $(LANES) tests/unit tests/integration tests/contract tests/sim
 	E2E_CRASH_ROUNDS=$(or $(ROUNDS),60) E2E_SCHEMA_EXAMPLES=100 E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 E2E_SOCKET_ROUNDS=20000 \
 	  E2E_FLOW_KILLS=20 WHEELSCHED_TEST_ALL=1 $(PYTHON) -m pytest --maxfail=5 tests/e2e
-	WHEELSCHED_TEST_ALL=1 $(PYTHON) -m pytest --maxfail=5 -m soak tests/drill
+	WHEELSCHED_TEST_ALL=1 $(PYTHON) -m pytest --maxfail=5 -m soak tests/attempts tests/drill
 
 # make demo DEMO=cluster: three nodes, and the one that leads most is killed.
 # DEMO=region: all three are killed, and three standby nodes take over. DEMO=watch: the node stays, for a look at its console.

@@ -37,3 +37,6 @@ CORRECTIONS = {
         ],
     },
 }
+
+# These have a race in the test itself. Today's suite has each with the same assertions, and without the race.
+RACES = ["test_celery.py::test_a_cold_shutdown_returns_only_tasks_that_may_run_again"]

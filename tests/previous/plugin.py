@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.previous.corrections import CORRECTIONS
+from tests.previous.corrections import CORRECTIONS, RACES
 
 PLAN = json.loads(Path("previous.json").read_text())
 CORRECTED = [test for tests in CORRECTIONS.get(PLAN["release"], {}).values() for test in tests]
@@ -16,7 +16,7 @@ def pytest_collection_modifyitems(config, items):
     unchanged, kept, left_out = set(PLAN["unchanged"]), [], []
     for item in items:
         is_repeat = item.get_closest_marker("slow") and f"{item.parent.nodeid}::{item.originalname}" in unchanged
-        is_corrected = any(f"{item.path.name}::{name}" in CORRECTED for name in (item.name, item.originalname))
+        is_corrected = any(f"{item.path.name}::{name}" in CORRECTED + RACES for name in (item.name, item.originalname))
         (left_out if is_repeat or is_corrected else kept).append(item)
     config.hook.pytest_deselected(items=left_out)
     items[:] = kept
