@@ -136,7 +136,9 @@ class ExecutorRequestHandler:
 
     async def _claim(self, _name: str, raw: bytes) -> Response:
         claim = _decoded(raw, CallbackClaimRequest)
-        jobs = await self._service.claim(jobs_max=claim.max, wait_ms=ms_of(claim.wait_s, 0), worker=claim.worker)
+        jobs = await self._service.claim(
+            jobs_max=claim.max, wait_ms=ms_of(claim.wait_s, 0), worker=claim.worker, precise_only=claim.precise_only is True
+        )
         try:
             signing = await self._signing_keys({job.state.tenant for job in jobs})
         except BaseException:

@@ -34,9 +34,11 @@ class _ClaimedRaw(msgspec.Struct):
     jobs: tuple[msgspec.Raw, ...]
 
 
-async def claim_callbacks(client: AsyncClient, *, worker: str, jobs_max: int) -> tuple[ClaimedCallback | UndecodableCallbackJob, ...]:
+async def claim_callbacks(
+    client: AsyncClient, *, worker: str, jobs_max: int, precise_only: bool = False
+) -> tuple[ClaimedCallback | UndecodableCallbackJob, ...]:
     """Claim up to `jobs_max` due callbacks. Return an empty tuple if none becomes due within `WAIT_S`."""
-    body = msgspec.json.encode(CallbackClaimRequest(max=jobs_max, wait_s=WAIT_S, worker=worker))
+    body = msgspec.json.encode(CallbackClaimRequest(max=jobs_max, wait_s=WAIT_S, worker=worker, precise_only=precise_only or msgspec.UNSET))
     answer = await client.request("POST", "/v1/claims", body, repeat=Repeat.NEVER)
     try:
         return decoded(answer, _Claimed).jobs

@@ -149,7 +149,8 @@ class Executor:
                 continue
             asked_at_s = time.monotonic()
             self._asked_count += capacity
-            jobs = await self._claim_once(capacity)
+            # A crowd's extra claims must not fill this process with flexible calls just before the crowd is due.
+            jobs = await self._claim_once(capacity, precise_only=until_s < math.inf)
             self._asked_count -= capacity
             if self._stopping.is_set():
                 await self._release(jobs)
@@ -166,10 +167,10 @@ class Executor:
             failures += 1
             await self._wait_stopping(self._backoff.wait_s(failures, self._rng))
 
-    async def _claim_once(self, jobs_max: int) -> Sequence[ClaimedCallback | UndecodableCallbackJob]:
+    async def _claim_once(self, jobs_max: int, *, precise_only: bool) -> Sequence[ClaimedCallback | UndecodableCallbackJob]:
         with LogAndSuppressErrors("callback claim"):
             try:
-                return await claim_callbacks(self._client, worker=self._worker, jobs_max=jobs_max)
+                return await claim_callbacks(self._client, worker=self._worker, jobs_max=jobs_max, precise_only=precise_only)
             except WheelschedError as error:
                 log.warning("claim_failed", error=str(error), code=error.code)
         return ()

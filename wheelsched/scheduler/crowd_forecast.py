@@ -120,6 +120,8 @@ class CrowdForecast:
             start, end = (keys.job_range(group, TimingLane.PRECISE, at_s * 1_000) for at_s in (second, second + 1))
             await pace()
             for rows in islice(scan_slices(self._store, keys.JOBS, start, end, size=_SLICE_ROWS), math.ceil(group_rows_max / _SLICE_ROWS)):
+                if group not in self._led:
+                    break
                 yield rows
                 if (rows_max := rows_max - len(rows)) <= 0:
                     return

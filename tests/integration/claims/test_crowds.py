@@ -88,6 +88,14 @@ async def test_a_forecast_lists_the_calls_that_can_start_and_tenants_take_turns(
         assert {each.tenant for each in second.calls[:2]} == {"default", "latecomer"}
 
 
+async def test_the_extra_claims_for_a_crowd_take_no_flexible_job():
+    async with open_calling(lambda *_: OK, claims=0) as calling:
+        await calling.create(window_s=1)
+        precise = await calling.create(delay_s=2)
+        jobs = await calling.service.claim(jobs_max=10, wait_ms=5_000, worker="executor", precise_only=True)
+        assert [job.state.job_id for job in jobs] == precise
+
+
 async def test_steady_traffic_is_no_crowd():
     async with open_calling(lambda *_: OK) as calling:
         for second in range(1, 40):

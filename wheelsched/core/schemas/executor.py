@@ -107,6 +107,7 @@ class CallbackClaimRequest(msgspec.Struct, forbid_unknown_fields=True):
     max: int = 1
     wait_s: float = 0.0
     worker: str = ""
+    precise_only: bool | UnsetType = UNSET
 
 
 class CallbackCompletion(msgspec.Struct, forbid_unknown_fields=True):

@@ -231,14 +231,14 @@ class CallbackJobDispatcher:
             if not waiter.done():
                 waiter.set_result(None)
 
-    async def claim(self, *, jobs_max: int, wait_ms: int, worker: str) -> list[ClaimedJob]:
+    async def claim(self, *, jobs_max: int, wait_ms: int, worker: str, precise_only: bool = False) -> list[ClaimedJob]:
         """Lease up to `jobs_max` callbacks whose targets have capacity, waiting up to `wait_ms` for the first.
 
         The caller must call `end` for each job that it receives.
         """
         deadline = self._loop.time() + wait_ms / 1000
         while True:
-            reserved = self._take(jobs_max)
+            reserved = self._take(jobs_max, precise_only)
             if not reserved:
                 if not await self._wait(jobs_max, deadline):
                     return []
@@ -262,7 +262,7 @@ class CallbackJobDispatcher:
 
     # Fair selection.
 
-    def _take(self, jobs_max: int) -> list[tuple[QueueState, ReadyJobReservation]]:
+    def _take(self, jobs_max: int, precise_only: bool = False) -> list[tuple[QueueState, ReadyJobReservation]]:
         """Reserve up to `jobs_max` callbacks: precise before flexible, then divided among tenants and priorities by their weights."""
         precise, flexible = self._ready
         if not self._claims.is_open or not (precise or flexible) or self._is_draining:
@@ -271,7 +271,7 @@ class CallbackJobDispatcher:
         reserved: list[tuple[QueueState, ReadyJobReservation]] = []
         taken = self._take_lane(TimingLane.PRECISE, precise, jobs_max, reserved) if precise else 0
         left = min(jobs_max, self.targets.free - self._headroom) - taken
-        if left > 0 and flexible:
+        if left > 0 and flexible and not precise_only:
             budget, has_turn, self._has_turn = self._budget, self._has_turn, False
             if not budget.is_paused and (has_turn or budget.allows(self)):
                 self._take_lane(TimingLane.FLEXIBLE, flexible, left, reserved)

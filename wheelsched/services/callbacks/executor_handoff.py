@@ -75,10 +75,10 @@ class CallbackExecutorSession:
         self._uncounted: set[tuple[bytes, int]] = set()  # failed probes whose release is not in the log yet
         self.request_count = 0  # grows while the executor is responsive
 
-    async def claim(self, *, jobs_max: int, wait_ms: int, worker: str) -> list[ClaimedJob]:
+    async def claim(self, *, jobs_max: int, wait_ms: int, worker: str, precise_only: bool = False) -> list[ClaimedJob]:
         """Lease callback jobs for the executor (see `CallbackJobDispatcher.claim`) and track them as in flight."""
         self._end_forgotten()
-        jobs = await self._callbacks.claim(jobs_max=jobs_max, wait_ms=wait_ms, worker=worker)
+        jobs = await self._callbacks.claim(jobs_max=jobs_max, wait_ms=wait_ms, worker=worker, precise_only=precise_only)
         now_s = time.monotonic()
         for job in jobs:
             self._held[job.state.job_id, job.state.fencing] = (job.state.attempt, now_s)
