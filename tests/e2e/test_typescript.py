@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from sdk.conformance import check_worker
 from tests.harness.certificates import Authority
@@ -24,7 +25,10 @@ from tests.harness.pages import ROOT, blocks_of
 from tests.harness.process import MakeNode, NodeProcess
 from tests.harness.releases import RELEASES, release_tree
 from tests.harness.typescript import SDK, install_packed, need_node, run
-from wheelsched.client import Client
+from tests.integration.sdk.test_codec import recording_proxy
+from tests.integration.sdk.test_tasks import working
+from tests.support.vault import CARD
+from wheelsched.client import AsyncClient, Client, Codec
 from wheelsched.core.errors import OutcomeUnknown, StaleLease
 from wheelsched.core.tokens import new_token
 from wheelsched.worker import App, Job
@@ -270,3 +274,42 @@ def test_the_sdk_works_with_the_previous_release(project: Path, make_node: MakeN
     node = make_node()
     node.release = release_tree(RELEASES[-1])
     assert run("node", "-e", ROUND_TRIP, json.dumps({"urls": node.start()}), cwd=project).splitlines()[-1] == "0,1,2"
+
+
+async def test_python_and_typescript_read_each_others_encrypted_data(project: Path, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    cipher = AESGCM(bytes(32))
+    codec = Codec(
+        lambda data: (nonce := os.urandom(12)) + cipher.encrypt(nonce, data, None), lambda data: cipher.decrypt(data[:12], data[12:], None)
+    )
+    async with recording_proxy(url) as (proxied, streams), AsyncClient(proxied, codec=codec) as client:
+        monkeypatch.setenv("WHEELSCHED_URL", proxied)
+        app = App(codec=codec)
+        app.task("python")(lambda job: job.payload.strip())
+        half_done = await client.jobs.create("echo", "the step must not run again")
+        (claimed,) = await client.claim("echo", wait_s=30)
+        await client.checkpoint(claimed.lease_token, {"steps": {"charge": {"card": CARD}}})
+        await client.release(claimed.lease_token)
+        large = await client.jobs.create("echo", CARD + " " * 60_000)
+        async with working(app):
+            printed = await asyncio.to_thread(run, "node", "codec.js", cwd=project)
+        assert [(await client.jobs.wait(job)).result for job in (half_done, large)] == [CARD] * 2
+    traffic = b"".join(streams)
+    assert b'"readable"' in traffic and CARD.encode() not in traffic and "no thread" not in printed
+
+
+def test_fan_outs_that_fill_every_slot_and_the_quota_still_finish(project: Path, url: str) -> None:
+    program = """
+    const { Client, Worker } = require("wheelsched");
+    const client = new Client(), totals = [];
+    async function addChildren(parent) {
+      for (const _ of [1, 2, 3]) await parent.addMany(Array(50).fill({ queue: "children" }));
+    }
+    const monthly = (_, signal) => client.jobs.fanOut("parents", null, addChildren, { signal });
+    const parents = (job) => void (totals.push(job.children.succeeded) === 4 && worker.close());
+    const worker = new Worker(client, { monthly, parents, children() {} }, { concurrency: 4 });
+    worker.run().then(() => console.log(totals.join()));
+    """
+    with Client(url) as client:
+        client.tenants.put("default", max_pending=100)
+        client.jobs.create_many([{"queue": "monthly", "retry": {"max_attempts": 1}}] * 4)
+    assert run("node", "-e", program, cwd=project) == "150,150,150,150\n"

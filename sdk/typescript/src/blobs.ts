@@ -2,6 +2,7 @@
 
 import { warnOfUnsendable } from "./callback-warnings.js";
 import { decode, encode } from "./codec.js";
+import { sealBytes, unsealBytes } from "./envelopes.js";
 import { NotFoundError, PayloadTooLargeError } from "./generated/errors.js";
 import { BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT } from "./generated/limits.js";
 import type { BlobInfo } from "./generated/models.js";
@@ -25,14 +26,18 @@ export class Blobs {
   }
 
   /** Uploads 1 byte to 64 MiB in any format, and returns the `payloadRef`. Attach it to a job or schedule within 24 hours. */
-  put(data: Uint8Array | string): Promise<string> {
-    return upload(this.#transport, data);
+  async put(data: Uint8Array | string): Promise<string> {
+    return upload(this.#transport, sealBytes(this.#transport.codec, data));
   }
 
   async get(payloadRef: string, options: { signal?: AbortSignal | undefined } = {}): Promise<Buffer> {
-    const timeoutS = this.#transport.longTimeoutS;
-    return (await this.#transport.call("GET", `/v1/blobs/${segment(payloadRef)}`, { timeoutS, signal: options.signal })).body;
+    return unsealBytes(this.#transport.codec, await download(this.#transport, payloadRef, options.signal));
   }
+}
+
+/** Returns a blob as it is stored. */
+export async function download(transport: Transport, payloadRef: string, signal?: AbortSignal): Promise<Buffer> {
+  return (await transport.call("GET", `/v1/blobs/${segment(payloadRef)}`, { timeoutS: transport.longTimeoutS, signal })).body;
 }
 
 /** Encodes a job, a schedule or a change to one, after uploading its large payloads as blobs. */

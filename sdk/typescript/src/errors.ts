@@ -57,6 +57,15 @@ export class BatchFailedError extends WheelschedError {
   }
 }
 
+/** A codec has thrown, or a value is encoded and the client has no codec that decodes it. */
+export class CodecError extends WheelschedError {
+  override readonly name = "CodecError";
+
+  constructor(message: string, cause?: unknown) {
+    super(message, { code: "codec-error", status: 400, cause });
+  }
+}
+
 /** The fields of a problem document, any of which a proxy's response may lack. */
 export type PartialProblem = Partial<Omit<Problem, "code">> & { code?: string | undefined };
 

@@ -9,11 +9,19 @@ import type { AnyPayloads, Job, JobOptions, Jobs, NewJob } from "./jobs.js";
 const CHILDREN_AT_ONCE = 1000;
 // The pause before children that a quota has rejected are sent again. It grows by this much each time, up to five times as long.
 const ROOM_PAUSE_MS = 500;
+const TRIES_BEFORE_WARNING = 5;
+
+/** Lends a handler's slot to other jobs while it waits for room. */
+export type SlotLender = (childQueues: readonly string[], waitMs: number) => void;
+/** Each running worker adds a function that recognises the signals of its handlers. */
+export const slotLenderFinders = new Set<(signal: AbortSignal | undefined) => SlotLender | undefined>();
 
 /** How long children may wait for room under a quota. */
 export interface WaitLimit {
   untilMs: number;
   signal: AbortSignal | undefined;
+  lendSlot?: SlotLender | undefined;
+  hasWarned?: boolean;
 }
 
 /** Adds children to a parent. The parent is closed only once every call has ended, even one that was not awaited. */
@@ -43,17 +51,8 @@ export class FanOut<Payloads = AnyPayloads> {
     payload: Payloads[Queue],
     options: JobOptions = {},
   ): Promise<Job<Payloads[Queue]>> {
-    const add = async () => {
-      for (let tries = 1; ; tries++) {
-        try {
-          return await this.#jobs.create(queue, payload, { ...options, parent: this.jobId });
-        } catch (error) {
-          if (!this.#canWait(options, error)) throw error;
-        }
-        await this.#waitForRoom(tries);
-      }
-    };
-    return this.#track(add());
+    const create = () => this.#jobs.create(queue, payload, { ...options, parent: this.jobId });
+    return this.#track(createWhenRoom(this.#limit, { ...options, queue }, create));
   }
 
   /**
@@ -86,23 +85,44 @@ export class FanOut<Payloads = AnyPayloads> {
       for (const [position, [index]] of unsent.entries()) results[index] = created[position] as Job | WheelschedError;
       unsent = unsent.filter(([index]) => results[index] instanceof WheelschedError);
       if (unsent.length === 0) return batch.length;
-      if (!unsent.every(([index, child]) => this.#canWait(child, results[index]))) throw new BatchFailedError(results);
-      await this.#waitForRoom(tries);
+      if (!unsent.every(([index, child]) => canWait(this.#limit, child, results[index]))) throw new BatchFailedError(results);
+      await waitForRoom(this.#limit, tries, batch, results);
     }
   }
+}
 
-  /** Returns whether `error` is a quota that may have room for `child` before the parent must be closed. */
-  #canWait(child: JobOptions, error: unknown): boolean {
-    if (!(error instanceof QuotaExceededError) || performance.now() >= this.#limit.untilMs) return false;
-    // A child with a fixed time would ask for the same full minute again.
-    if (error.quota === "max_due_per_minute") return child.runAt === undefined;
-    return error.quota === "max_pending" || error.quota === "creates_per_s";
+/** Calls `create`, and again whenever a quota that has rejected `job` may have room. */
+export async function createWhenRoom<T>(limit: WaitLimit, job: JobOptions & { queue: string }, create: () => Promise<T>): Promise<T> {
+  for (let tries = 1; ; tries++) {
+    try {
+      return await create();
+    } catch (error) {
+      if (!canWait(limit, job, error)) throw error;
+      await waitForRoom(limit, tries, [job], [error]);
+    }
   }
+}
 
-  async #waitForRoom(tries: number): Promise<void> {
-    await pause(ROOM_PAUSE_MS * Math.min(tries, 5));
-    this.#limit.signal?.throwIfAborted();
+/** Returns whether `error` is a quota that may have room for `child` before the parent must be closed. */
+function canWait(limit: WaitLimit, child: JobOptions, error: unknown): boolean {
+  if (!(error instanceof QuotaExceededError) || performance.now() >= limit.untilMs) return false;
+  // A child with a fixed time would ask for the same full minute again.
+  if (error.quota === "max_due_per_minute") return child.runAt === undefined;
+  return error.quota === "max_pending" || error.quota === "creates_per_s";
+}
+
+async function waitForRoom(limit: WaitLimit, tries: number, jobs: ReadonlyArray<{ queue: string }>, results: unknown[]): Promise<void> {
+  const waitMs = ROOM_PAUSE_MS * Math.min(tries, 5);
+  if (results.some((result) => result instanceof QuotaExceededError && result.quota === "max_pending")) {
+    limit.lendSlot?.([...new Set(jobs.map((job) => job.queue))], waitMs);
+    if (tries === TRIES_BEFORE_WARNING && !limit.hasWarned) {
+      limit.hasWarned = true;
+      const advice = limit.lendSlot ? "" : "; in a handler, pass its signal to fanOut, so that the children can use its slot";
+      process.emitWarning(`a fan-out is waiting for room under max_pending${advice}`, "WheelschedWarning");
+    }
   }
+  await pause(waitMs);
+  limit.signal?.throwIfAborted();
 }
 
 /** Returns whether children were rejected only because of a quota. */

@@ -5,8 +5,9 @@
 export type { Backoff } from "./backoff.js";
 export type { Blobs } from "./blobs.js";
 export { Client, type RequestOptions } from "./client.js";
+export type { Codec } from "./envelopes.js";
 export { type ErrorCode, WheelschedError } from "./error.js";
-export { BatchFailedError, JobFailedError, UnreachableError, WaitTimeoutError } from "./errors.js";
+export { BatchFailedError, CodecError, JobFailedError, UnreachableError, WaitTimeoutError } from "./errors.js";
 export type { FanOut } from "./fan-out.js";
 export * from "./generated/errors.js";
 export type * as api from "./generated/models.js";

@@ -4,9 +4,11 @@ import { pause } from "./backoff.js";
 import { encodeWithBlobs } from "./blobs.js";
 import { encode } from "./codec.js";
 import { CreateBatcher } from "./create-batcher.js";
+import { createOnce, sealNewPayload } from "./envelope-repeats.js";
+import { failOnRead, sealWork, unsealBytes, unsealResponse } from "./envelopes.js";
 import { WheelschedError } from "./error.js";
-import { BatchFailedError, JobFailedError, WaitTimeoutError } from "./errors.js";
-import { addAllChildren, type FanOut, isOverQuota } from "./fan-out.js";
+import { BatchFailedError, CodecError, JobFailedError, WaitTimeoutError } from "./errors.js";
+import { addAllChildren, createWhenRoom, type FanOut, isOverQuota, slotLenderFinders } from "./fan-out.js";
 import { InvalidRequestError, OutcomeUnknownError, UnavailableError } from "./generated/errors.js";
 import type * as api from "./generated/models.js";
 import { parse } from "./json.js";
@@ -18,6 +20,7 @@ export const NAME_LABEL = "task";
 const FINAL_STATUSES: ReadonlySet<JobStatus> = new Set(["SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"]);
 // One long poll for a result. It is shorter than the idle timeout of most proxies.
 const WAIT_STEP_S = 20;
+const WAIT_FAILURES_BEFORE_WARNING = 5;
 const WAIT_GRACE_MS = 2_000;
 const NAME_LOOKUP_MS = 2_000;
 const CLOSE_WITHIN_S_DEFAULT = 3_600;
@@ -42,7 +45,7 @@ export interface JobOptions extends Omit<api.JobCreate, "queue" | "payload"> {
 }
 
 export interface FanOutOptions extends JobOptions {
-  /** Ends the wait for room under a quota. In a handler, pass the handler's signal. */
+  /** Ends the wait for room under a quota. In a handler, pass the handler's signal, which also frees its slot during that wait. */
   signal?: AbortSignal | undefined;
 }
 
@@ -130,10 +133,18 @@ export class Jobs<Payloads = AnyPayloads> {
     if (typeof queue !== "string") throw new TypeError(`queue must be a string, not ${typeof queue}`);
     if (idempotencyKey !== undefined) checkKey(idempotencyKey);
     if (name !== undefined) fields.labels = { ...fields.labels, [NAME_LABEL]: name };
-    const json = await encodeWithBlobs(this.#transport, { ...fields, queue, payload });
+    const { codec } = this.#transport;
     // The response to a batch omits the tasks of a flow, and quotes around a key count in a batch but not in a header.
     const isAlone = fields.tasks !== undefined || idempotencyKey?.startsWith('"');
-    const job = await (isAlone ? batcher.createAlone(json, idempotencyKey) : batcher.create(json, idempotencyKey, caller));
+    const send = async (body: object) => {
+      const json = await encodeWithBlobs(this.#transport, body);
+      return unsealResponse(
+        codec,
+        await (isAlone ? batcher.createAlone(json, idempotencyKey) : batcher.create(json, idempotencyKey, caller)),
+      );
+    };
+    const body = { ...fields, queue, payload };
+    const job = await (codec ? createOnce(this.#transport, sealWork(codec, body), send) : send(body));
     if (job.payloadRef !== undefined && payload !== undefined && !job.conflict) job.payload = payload;
     const wanted = fields.labels?.[NAME_LABEL];
     if (fields.jobKey !== undefined && wanted !== undefined) await this.#keyConflicts.check(job, wanted, job.labels[NAME_LABEL]);
@@ -170,10 +181,16 @@ export class Jobs<Payloads = AnyPayloads> {
     if (options.onConflict === "keep") {
       throw new TypeError("fanOut cannot be used with onConflict keep, because it might close or cancel another producer's parent");
     }
-    const { jobId } = await this.create(queue, payload, { ...options, waitForChildren: true });
-    const untilMs = performance.now() + 1000 * (options.closeWithinS ?? CLOSE_WITHIN_S_DEFAULT);
+    const withinMs = 1000 * (options.closeWithinS ?? CLOSE_WITHIN_S_DEFAULT);
+    const lendSlot = Array.from(slotLenderFinders, (find) => find(signal)).find(Boolean);
+    // In a handler the parent waits too, or the job would use up its attempts while other fan-outs fill the quota.
+    const limit = { untilMs: lendSlot ? performance.now() + withinMs : 0, signal, lendSlot };
+    const { jobId } = await createWhenRoom(limit, { ...options, queue }, () =>
+      this.create(queue, payload, { ...options, waitForChildren: true }),
+    );
+    limit.untilMs = performance.now() + withinMs;
     try {
-      await addAllChildren(this, jobId, addChildren, { untilMs, signal });
+      await addAllChildren(this, jobId, addChildren, limit);
     } catch (error) {
       // A parent that stays open never runs, and becomes DEAD at its close deadline.
       if (options.idempotencyKey === undefined && !isOverQuota(error)) await this.cancel(jobId).catch(() => {});
@@ -194,10 +211,12 @@ export class Jobs<Payloads = AnyPayloads> {
   ): Promise<Job<Payload, Result>> {
     const found = await this.#transport.json<Job<Payload, Result>>("GET", pathOf(job), { headers: leaseHeaders(options.leaseToken) });
     if (found.payloadRef !== undefined && options.fetchBlob !== false) {
-      const bytes = await this.payloadBytes(job);
+      const bytes = await this.#storedPayload(job);
       try {
-        found.payload = parse(bytes.toString()) as Payload;
-      } catch {
+        const { codec } = this.#transport;
+        found.payload = parse((codec ? unsealBytes(codec, bytes) : bytes).toString()) as Payload;
+      } catch (error) {
+        if (error instanceof CodecError) failOnRead(found, "payload", error);
         // A blob can have any format. The job then has only its `payloadRef`.
       }
     }
@@ -206,6 +225,10 @@ export class Jobs<Payloads = AnyPayloads> {
 
   /** Returns a job's payload as the bytes that were sent. */
   async payloadBytes(job: JobRef): Promise<Buffer> {
+    return unsealBytes(this.#transport.codec, await this.#storedPayload(job));
+  }
+
+  async #storedPayload(job: JobRef): Promise<Buffer> {
     return (await this.#transport.call("GET", `${pathOf(job)}/payload`, { timeoutS: this.#transport.longTimeoutS })).body;
   }
 
@@ -229,6 +252,7 @@ export class Jobs<Payloads = AnyPayloads> {
       throw new WaitTimeoutError((typeof job === "string" ? { jobId: job } : job) as Job, timeoutS);
     });
     let canPoll = true;
+    let failures = 0;
     while (!FINAL_STATUSES.has(current.status)) {
       const waitS = Math.min(Math.ceil(untilMs - performance.now()) / 1000, WAIT_STEP_S);
       if (waitS <= 0 && canPoll) throw new WaitTimeoutError(current, timeoutS);
@@ -236,9 +260,12 @@ export class Jobs<Payloads = AnyPayloads> {
       canPoll = true;
       try {
         current = await get(polls ? { query: { waitS }, timeoutS: waitS + transport.timeoutS } : {});
+        failures = 0;
       } catch (error) {
         const isOldNode: boolean = polls && error instanceof InvalidRequestError; // Release 0.1.0 does not know wait_s.
         if (!(isOldNode || error instanceof UnavailableError || error instanceof OutcomeUnknownError)) throw error;
+        if (++failures === WAIT_FAILURES_BEFORE_WARNING)
+          process.emitWarning(`still waiting for ${current.jobId}: ${error}`, "WheelschedWarning");
         canPoll = !isOldNode;
         await pause(Math.max(0, Math.min(untilMs - performance.now(), 1000)), signal);
       }
@@ -249,7 +276,7 @@ export class Jobs<Payloads = AnyPayloads> {
 
   /** Changes a SCHEDULED job. With `ifVersion`, throws `VersionMismatchError` unless the job still has that version. */
   async update(job: JobRef, changes: api.JobPatch, options: { ifVersion?: number } = {}): Promise<Job> {
-    const body = await encodeWithBlobs(this.#transport, changes);
+    const body = await encodeWithBlobs(this.#transport, await sealNewPayload(this.#transport, pathOf(job), changes));
     return this.#transport.json("PATCH", pathOf(job), { body, ...atVersion(options.ifVersion) });
   }
 

@@ -2,6 +2,8 @@
 
 import { encodeWithBlobs } from "./blobs.js";
 import { encode } from "./codec.js";
+import { createOnce, sealNewPayload, sealSchedule } from "./envelope-repeats.js";
+import { sealWork } from "./envelopes.js";
 import type * as api from "./generated/models.js";
 import type { Job, PageOptions } from "./jobs.js";
 import { atVersion, segment, type Transport } from "./transport.js";
@@ -15,13 +17,13 @@ export class Schedules {
 
   /** Creates or replaces a schedule. An unchanged definition has no effect, so this is safe to call at every start. */
   async put(name: string, definition: api.SchedulePut, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
-    const body = await encodeWithBlobs(this.#transport, definition);
+    const body = await encodeWithBlobs(this.#transport, await sealSchedule(this.#transport, pathOf(name), definition));
     return this.#transport.json("PUT", pathOf(name), { body, ...atVersion(options.ifVersion) });
   }
 
   /** Replaces only the given fields. `null` resets a field to its default. */
   async update(name: string, changes: api.SchedulePatch, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
-    const body = await encodeWithBlobs(this.#transport, changes);
+    const body = await encodeWithBlobs(this.#transport, sealWork(this.#transport.codec, changes));
     return this.#transport.json("PATCH", pathOf(name), { body, ...atVersion(options.ifVersion) });
   }
 
@@ -55,7 +57,9 @@ export class Schedules {
   /** Starts a manual run. */
   async run(name: string, { idempotencyKey, ...run }: api.RunCreate & { idempotencyKey?: string } = {}): Promise<Job> {
     const headers = this.#transport.onceHeaders(idempotencyKey);
-    return this.#transport.json("POST", `${pathOf(name)}/runs`, { body: await encodeWithBlobs(this.#transport, run), headers });
+    const send = async (body: object) =>
+      this.#transport.json<Job>("POST", `${pathOf(name)}/runs`, { body: await encodeWithBlobs(this.#transport, body), headers });
+    return createOnce(this.#transport, await sealNewPayload(this.#transport, pathOf(name), run), send);
   }
 
   /** Returns one page of a schedule's runs, newest first. */

@@ -10,6 +10,7 @@ import { Access, type AccessOptions, type Address, checkHeaderValue } from "./ac
 import { type Backoff, backoffMs, pause, RETRY_AFTER_S_MAX } from "./backoff.js";
 import { checkFields, decode, snakeCase } from "./codec.js";
 import { Connections, type HttpRequest, type HttpResponse } from "./connections.js";
+import { type Codec, checkCodec, unsealResponse } from "./envelopes.js";
 import { WheelschedError } from "./error.js";
 import { errorOf, type PartialProblem, UnreachableError } from "./errors.js";
 import { ERROR_BY_CODE, OutcomeUnknownError, QuotaExceededError, UnauthenticatedError, UnavailableError } from "./generated/errors.js";
@@ -45,6 +46,8 @@ export interface ClientOptions extends AccessOptions {
   retries?: number | undefined;
   /** The delay between tries, 0.1 s doubling to 5 s by default. A `Retry-After` of up to 30 s is added. */
   backoff?: Backoff | undefined;
+  /** Encodes the payloads, results and checkpoints that the client and its workers send, and decodes those that they receive. */
+  codec?: Codec | undefined;
 }
 
 /** When a request may be sent again: `always` if repeating it is harmless, or else only `if-rejected`, when nothing was accepted. */
@@ -82,6 +85,7 @@ export class Transport {
   readonly retries: number;
   readonly backoff: Backoff;
   readonly uploads = new Semaphore(UPLOADS_MAX);
+  readonly #codec: Codec | undefined;
   readonly #access: Access;
   readonly #connections: Connections;
   readonly #places = new Map<string, { place: string; expiresAtMs: number }>();
@@ -93,6 +97,8 @@ export class Transport {
     this.longTimeoutS = this.timeoutS * LONG_TIMEOUT_FACTOR;
     this.retries = checkRange("retries", options.retries ?? 4, 0, Number.POSITIVE_INFINITY);
     this.backoff = options.backoff ?? { initialS: 0.1, capS: 5 };
+    this.#codec = checkCodec(options.codec);
+    if (this.#codec) this.options = { ...options, codec: undefined }; // A worker copies them to a thread, which takes no functions.
     this.#access = new Access(options);
     this.#connections = new Connections(this.#access);
     this.#index = Math.floor(Math.random() * this.#access.addresses.length);
@@ -102,6 +108,10 @@ export class Transport {
 
   get #address(): Address {
     return this.#access.addresses[this.#index] as Address;
+  }
+
+  get codec(): Codec | undefined {
+    return this.#codec;
   }
 
   get isClosed(): boolean {
@@ -146,7 +156,7 @@ export class Transport {
 
   /** Sends a request and returns its decoded JSON response. */
   async json<T>(method: string, path: string, options?: CallOptions): Promise<T> {
-    return bodyOf<T>(await this.call(method, path, options));
+    return unsealResponse(this.#codec, bodyOf<T>(await this.call(method, path, options)));
   }
 
   /** Returns the result or the error of each item of a batch, and moves on if this node could not reach a leader for one of them. */

@@ -1,6 +1,7 @@
 /** Sends what a running handler stores on the node: its acknowledgement, its checkpoints and its log. */
 
 import { setTimeout as sleep } from "node:timers/promises";
+import { sealBytes } from "../envelopes.js";
 import { WheelschedError } from "../error.js";
 import { StaleLeaseError } from "../generated/errors.js";
 import type { AttemptInfo, HeartbeatResults } from "../generated/models.js";
@@ -21,7 +22,7 @@ let checkpointCount = 0;
 /** Stores a checkpoint, given as JSON, or acknowledges the attempt if there is none. Throws `StoppedError` if the handler must stop. */
 export async function store(transport: Transport, attempt: Attempt, checkpoint?: string): Promise<void> {
   const path = `/v1/attempts/${segment(attempt.token)}:${checkpoint === undefined ? "acknowledge" : "checkpoint"}`;
-  const body = checkpoint === undefined ? undefined : `{"state":${checkpoint}}`;
+  const body = checkpoint === undefined ? undefined : `{"state":${sealBytes(transport.codec, checkpoint)}}`;
   const headers = checkpoint === undefined ? undefined : { "Wheelsched-Checkpoint-Number": String(++checkpointCount) };
   const untilMs = performance.now() + FORMAT_WAIT_MS;
   // The job has to run again, which an acknowledgement would prevent.

@@ -57,7 +57,7 @@ export class Attempt {
    *
    * @param needsConfirmation Whether the lease may be over already. The handler then starts only after `confirm`.
    */
-  async run(handler: Handler, blobs: Blobs, needsConfirmation: boolean): Promise<void> {
+  async run(handler: Handler, blobs: Pick<Blobs, "get">, needsConfirmation: boolean): Promise<void> {
     const { job } = this;
     const { signal } = this.#abort;
     this.#timers.push(setTimeout(() => this.stop("timeout"), job.timeoutS * 1000));
@@ -106,6 +106,10 @@ export class Attempt {
       this.#steps.delete(step);
       if (this.#steps.size === 0) this.#onStepsEnded?.();
     }
+  }
+
+  get signal(): AbortSignal {
+    return this.#abort.signal;
   }
 
   confirm(): void {

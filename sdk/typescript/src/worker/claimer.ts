@@ -18,6 +18,8 @@ const CLAIMS_IN_FLIGHT_MAX = 4;
 const BACKOFF = { initialS: 0.2, capS: 1 };
 // An empty response that comes sooner than this was not a long poll: the node may be draining. Polling again at once would spin.
 const EMPTY_POLL_MS_MIN = 100;
+// A poll for lent slots must not outlast the loan by much.
+const LOAN_POLL_S = 0.5;
 // How long a stopping worker waits for the response to a claim that the server should answer at once.
 const RESPONSE_WAIT_MS = 1_000;
 // For how many seconds claims may be rejected with each status before the worker gives up. A new token may take a while to reach its file,
@@ -35,6 +37,8 @@ export interface ClaimSettings {
 export interface ClaimOwner {
   /** Returns how many more jobs the worker can take, not counting claims in flight. */
   freeSlots(): number;
+  /** Returns the only queues to claim from, if the free slots are lent ones. */
+  borrowers(): string[] | undefined;
   /** Returns the thread that sends long polls, if there is one. */
   longPolls(): LongPollSender | undefined;
   onClaimed(jobs: ClaimedJobInfo[], askedAtMs: number): void;
@@ -119,8 +123,10 @@ export class Claimer {
   async #send(claim: Claim, reports: Report[]): Promise<void> {
     const transport = this.#transport;
     const { name, leaseS } = this.#settings;
-    const waitS = claim.isLongPoll ? this.#settings.waitS : 0;
-    const fields = JSON.stringify({ queues: [...this.#queues], max: claim.slots, lease_s: leaseS, wait_s: waitS, worker: name });
+    const borrowers = this.#owner.borrowers();
+    const waitS = !claim.isLongPoll ? 0 : borrowers ? LOAN_POLL_S : this.#settings.waitS;
+    const queues = [...this.#queues].filter((queue) => borrowers?.includes(queue) ?? true);
+    const fields = JSON.stringify({ queues, max: claim.slots, lease_s: leaseS, wait_s: waitS, worker: name });
     const body = reports.length > 0 ? `${fields.slice(0, -1)},"completions":${completionsJson(reports)}}` : fields;
     const askedAtMs = nowMs();
     let jobs: ClaimedJobInfo[];

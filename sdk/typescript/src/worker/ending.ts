@@ -1,5 +1,6 @@
 /** Chooses an attempt's outcome, from how its handler ended and what the worker itself has done. See sdk/attempt_outcomes.toml. */
 
+import type { Codec } from "../envelopes.js";
 import type { Attempt, Ending } from "./attempt.js";
 import { FatalError, failed, isDeliberate, notSaved, type Outcome, Snooze, StoppedError, succeeded, workerLost } from "./outcomes.js";
 
@@ -10,13 +11,13 @@ export type Decision =
   | { type: "report"; outcome: Outcome; result?: unknown }
   | { type: "fail"; outcome: Outcome; error: unknown };
 
-export function chooseOutcome(attempt: Attempt, ending: Ending): Decision {
+export function chooseOutcome(attempt: Attempt, ending: Ending, codec?: Codec): Decision {
   const { token, isAcknowledged, hasSkippedStep } = attempt;
   if (ending.type === "abandoned") return { type: "abandon" };
   if (attempt.stopReason === "lease-lost") return { type: "forget" };
   // The work is done, even if the handler was asked to stop.
   if (ending.type === "returned" && !hasSkippedStep) {
-    return { type: "report", outcome: succeeded(token, ending.result), result: ending.result };
+    return { type: "report", outcome: succeeded(token, ending.result, codec), result: ending.result };
   }
   const reason = attempt.stopReason ?? (hasSkippedStep ? "shutdown" : undefined);
   const error = ending.type === "threw" ? ending.error : new StoppedError(reason ?? "shutdown");

@@ -2,6 +2,8 @@
 
 import { inspect } from "node:util";
 import { encode } from "../codec.js";
+import { type Codec, sealBytes } from "../envelopes.js";
+import { CodecError } from "../errors.js";
 import { BACKOFF_S_MAX, ERROR_BYTES_MAX, PAYLOAD_BYTES_MAX } from "../generated/limits.js";
 import type { BatchCompletion } from "../generated/models.js";
 import { stringify } from "../json.js";
@@ -89,11 +91,12 @@ function outcome(completion: BatchCompletion): Outcome {
   return { token: completion.token, kind: completion.outcome, json: encode(completion) };
 }
 
-export function succeeded(token: string, result: unknown): Outcome {
+export function succeeded(token: string, result: unknown, codec?: Codec): Outcome {
   let text: string;
   try {
-    text = result == null ? "" : stringify(result);
+    text = result == null ? "" : sealBytes(codec, stringify(result));
   } catch (error) {
+    if (error instanceof CodecError) return withoutResult(token, error.message);
     return withoutResult(token, `the handler's result is not JSON: ${describe(error).message}`);
   }
   const size = Buffer.byteLength(text);

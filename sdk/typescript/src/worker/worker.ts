@@ -2,7 +2,10 @@ import { EventEmitter } from "node:events";
 import { hostname } from "node:os";
 import { type Client, transportOf } from "../client.js";
 import { encode } from "../codec.js";
+import { isEnvelope, unseal } from "../envelopes.js";
 import { WheelschedError } from "../error.js";
+import { CodecError } from "../errors.js";
+import { type SlotLender, slotLenderFinders } from "../fan-out.js";
 import { StaleLeaseError } from "../generated/errors.js";
 import { CLAIM_QUEUES_MAX, LEASE_S_MAX, LEASE_S_MIN, WAIT_S_MAX } from "../generated/limits.js";
 import type { ClaimedJobInfo } from "../generated/models.js";
@@ -17,8 +20,9 @@ import { chooseOutcome } from "./ending.js";
 import { type HeartbeatSender, startHeartbeats } from "./heartbeat-thread.js";
 import { type HeartbeatNews, nowMs } from "./heartbeats.js";
 import { JobLog } from "./job-log.js";
-import { type Outcome, StoppedError, stackOf, withLog } from "./outcomes.js";
+import { type Outcome, Snooze, StoppedError, stackOf, withLog } from "./outcomes.js";
 import { Reporter } from "./reporter.js";
+import { SlotLoans } from "./slot-loans.js";
 
 const CONCURRENCY_MAX = 100_000;
 const GRACE_S_MAX = 86_400;
@@ -29,6 +33,7 @@ const JOB_LOGS = ["failed", "always", "never"] as const;
 const LOG_INTERVAL_MS = 1_000;
 // The delay of a snooze that asks for none. Without one, releasing an acknowledged attempt would make its job DEAD.
 const SNOOZE_S_MIN = 0.001;
+const UNDECODED_DELAY_S = 30;
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;
 // A signal to a process group arrives twice if a launcher such as `npm run` also forwards it. A repeat this soon is the same request.
 const SAME_SIGNAL_MS = 500;
@@ -71,6 +76,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   /** The attempts whose handlers or steps are running, by lease token. */
   readonly #running = new Map<string, Attempt>();
   readonly #changesSeen = new Set<string>();
+  readonly #loans = new SlotLoans();
   #releasing = 0;
   #logTimer: NodeJS.Timeout | undefined;
   #endedLeases: string[] = [];
@@ -106,6 +112,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     this.#reporter = new Reporter(this.#transport);
     this.#claimer = new Claimer(this.#transport, this.#reporter, this.#settings, {
       freeSlots: () => this.#freeSlots(),
+      borrowers: () => this.#borrowers(),
       longPolls: () => this.#heartbeats?.longPolls,
       onClaimed: (jobs, askedAtMs) => this.#onClaimed(jobs, askedAtMs),
       onClaimFailed: (error, isHopeless) => (isHopeless ? this.#beginClose(error) : this.#warn("a claim failed", error)),
@@ -179,9 +186,11 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
         (news) => this.#onHeartbeatNews(news),
         (error) => this.#beginClose(error),
       );
+      slotLenderFinders.add(this.#findSlotLender);
       this.#claimer.wake();
       await this.#waitUntil(() => this.#isClosing);
     } finally {
+      slotLenderFinders.delete(this.#findSlotLender);
       // With the listeners gone, a second signal ends the process at once.
       for (const name of SIGNALS) {
         if (name === received) setTimeout(() => process.off(name, onSignal), SAME_SIGNAL_MS).unref();
@@ -222,8 +231,45 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   #freeSlots(): number {
     const { concurrency } = this.#settings;
     const isServerBehind = this.#reporter.pending + this.#releasing >= Math.max(REPORTS_PENDING_MAX, 2 * concurrency);
-    return this.#isClosing || isServerBehind ? 0 : concurrency - this.#running.size;
+    return this.#isClosing || isServerBehind ? 0 : concurrency - this.#running.size + (this.#borrowers()?.length ? this.#loans.count : 0);
   }
+
+  #borrowers(): string[] | undefined {
+    const { concurrency, queues } = this.#settings;
+    return this.#loans.count > 0 && this.#running.size >= concurrency ? this.#loans.borrowers(queues) : undefined;
+  }
+
+  readonly #findSlotLender = (signal: AbortSignal | undefined): SlotLender | undefined => {
+    const attempt = [...this.#running.values()].find((each) => each.signal === signal);
+    if (!attempt) return undefined;
+    return (childQueues, waitMs) => {
+      this.#loans.lend(attempt.token, attempt.job.queue, childQueues, waitMs);
+      this.#claimer.wake();
+    };
+  };
+
+  /** Decodes a job's payload and checkpoint in place. If that fails, puts the job off for a worker that has its key, and returns false. */
+  #decode(claimed: ClaimedJobInfo): boolean {
+    try {
+      if (isEnvelope(claimed.payload)) claimed.payload = unseal(this.#transport.codec, claimed.payload);
+      if (isEnvelope(claimed.checkpoint)) claimed.checkpoint = unseal(this.#transport.codec, claimed.checkpoint);
+      return true;
+    } catch (error) {
+      this.#warn(`${claimed.jobId} was snoozed, because it cannot be decoded`, error as Error);
+      void this.#release(claimed.leaseToken, { delayS: UNDECODED_DELAY_S });
+      return false;
+    }
+  }
+
+  /** Downloads payloads for attempts, and puts off a job whose blob cannot be decoded. */
+  readonly #blobs = {
+    get: (payloadRef: string, options?: { signal?: AbortSignal | undefined }) =>
+      this.#client.blobs.get(payloadRef, options).catch((error) => {
+        if (!(error instanceof CodecError)) throw error;
+        this.#warn(`the job with ${payloadRef} was snoozed, because it cannot be decoded`, error);
+        throw new Snooze(UNDECODED_DELAY_S, { count: false });
+      }),
+  };
 
   #onClaimed(jobs: ClaimedJobInfo[], askedAtMs: number): void {
     const { leaseS, waitS } = this.#settings;
@@ -243,9 +289,10 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
         void this.#release(claimed.leaseToken);
         continue;
       }
+      if (!this.#decode(claimed)) continue;
       const attempt: Attempt = new Attempt(claimed, activeJobOf(claimed, this.#services), (ending) => this.#onEnded(attempt, ending));
       this.#running.set(attempt.token, attempt);
-      void attempt.run(handler, this.#client.blobs, needsConfirmation);
+      void attempt.run(handler, this.#blobs, needsConfirmation);
     }
   }
 
@@ -287,7 +334,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   #onEnded(attempt: Attempt, ending: Ending): void {
     const { token, job, stopReason, isAcknowledged } = attempt;
     this.#running.delete(token);
-    const decision = chooseOutcome(attempt, ending);
+    const decision = chooseOutcome(attempt, ending, this.#transport.codec);
     const finalLog = (hasFailed: boolean) => (this.#sendsLog(attempt, hasFailed) ? attempt : undefined);
     if (decision.type === "report") {
       this.#report(attempt, decision.outcome, false, decision.result);

@@ -1,0 +1,109 @@
+/**
+ * Keeps requests idempotent although a codec may encode the same payload differently each time.
+ *
+ * The server compares bytes, and sending it a digest of the plain text would let anyone test guesses. So the client reads what is stored,
+ * compares the decoded payloads, and sends the stored envelope in place of its own. The server then compares everything else, as usual.
+ */
+
+import { isDeepStrictEqual } from "node:util";
+import { download } from "./blobs.js";
+import { isEnvelope, sealWork, unseal, type Work } from "./envelopes.js";
+import { CodecError } from "./errors.js";
+import { ForbiddenError, IdempotencyKeyReusedError, NotFoundError } from "./generated/errors.js";
+import type { Job } from "./jobs.js";
+import { parse } from "./json.js";
+import { bodyOf, type Transport } from "./transport.js";
+
+type Create = Work & { queue?: string; jobKey?: string; onConflict?: string };
+
+/** Sends an encoded create. If it repeats an earlier one, returns that job. What the client cannot read counts as equal. */
+export async function createOnce(transport: Transport, body: object, send: (body: object) => Promise<Job>): Promise<Job> {
+  try {
+    return await send(body);
+  } catch (error) {
+    const wanted: Create = body;
+    const hasEncodedTasks = Object.values(wanted.tasks ?? {}).some((task) => isEnvelope(task.payload));
+    if (!(error instanceof IdempotencyKeyReusedError && (hasEncodedTasks || isEnvelope(wanted.payload)))) throw error;
+    const jobId = /^job_[0-9a-f]{32}/.exec(error.message)?.[0];
+    if (jobId === undefined) return keptJob(transport, wanted, error);
+    let stored: Create;
+    try {
+      stored = await read(transport, `/v1/jobs/${jobId}`);
+    } catch (failure) {
+      if (failure instanceof ForbiddenError) return { jobId, queue: wanted.queue, status: "SCHEDULED", labels: {} } as Job;
+      throw failure instanceof NotFoundError ? error : failure;
+    }
+    const payload = await storedPayload(transport, stored);
+    if ((wanted.queue ?? stored.queue) !== stored.queue || isSame(transport, payload, wanted.payload ?? null) === false) throw error;
+    // The server does not show the payloads of a flow's tasks, and a payload from before the codec must not be sent again.
+    return hasEncodedTasks || !isEnvelope(payload) ? transport.json("GET", `/v1/jobs/${jobId}`) : send(withPayloadOf(wanted, stored));
+  }
+}
+
+/** Returns the newest job with the request's job key. The first request stored no payload, because it kept another job. */
+async function keptJob(transport: Transport, { queue, jobKey, onConflict }: Create, error: Error): Promise<Job> {
+  if (onConflict !== "keep") throw error;
+  const found = await transport.json<{ jobs: Job[] }>("GET", "/v1/jobs:search", { query: { text: jobKey, queue } }).catch(ifUnreadable);
+  const newest = found?.jobs.filter((job) => job.jobKey === jobKey).sort((a, b) => Date.parse(b.createdAt) - Date.parse(a.createdAt))[0];
+  if (!newest) throw error;
+  return Object.assign(await transport.json<Job>("GET", `/v1/jobs/${newest.jobId}`), { conflict: "kept" });
+}
+
+/** Encodes a schedule, and keeps the envelopes that are stored at `path` wherever they hold the same payloads. */
+export async function sealSchedule(transport: Transport, path: string, definition: object): Promise<object> {
+  const sealed: Work = sealWork(transport.codec, definition);
+  const stored = transport.codec && (await read(transport, path).catch(ifUnreadable))?.jobTemplate;
+  if (!stored || !sealed.jobTemplate) return sealed;
+  const jobTemplate = await keepUnchanged(transport, sealed.jobTemplate, stored);
+  const { tasks = {} } = jobTemplate;
+  for (const [name, task] of Object.entries(tasks)) tasks[name] = await keepUnchanged(transport, task, stored.tasks?.[name] ?? {});
+  return { ...sealed, jobTemplate };
+}
+
+/** Encodes a request that gives the job or schedule at `path` another payload. Only what is stored says whether it is a callback. */
+export async function sealNewPayload(transport: Transport, path: string, body: object): Promise<object> {
+  const wanted: Work = body;
+  if (!transport.codec || (wanted.payload == null && !wanted.payloadRef)) return body;
+  const stored = await read(transport, path);
+  const { target, tasks } = stored.jobTemplate ?? stored;
+  const { payload } = sealWork(transport.codec, { ...wanted, target, tasks });
+  // A job would lose its checkpoint if the same payload arrived in another envelope.
+  return keepUnchanged(transport, { ...wanted, payload }, stored);
+}
+
+async function keepUnchanged(transport: Transport, wanted: Work, stored: Work): Promise<Work> {
+  const payload = isEnvelope(wanted.payload) && (await storedPayload(transport, stored));
+  return isEnvelope(payload) && isSame(transport, payload, wanted.payload) ? withPayloadOf(wanted, stored) : wanted;
+}
+
+/** Returns whether two payloads are equal once they are decoded, or `undefined` if that cannot be known. */
+function isSame({ codec }: Transport, stored: unknown, wanted: unknown): boolean | undefined {
+  try {
+    return stored === undefined ? undefined : isDeepStrictEqual(unseal(codec, stored), unseal(codec, wanted));
+  } catch (error) {
+    return ifUnreadable(error);
+  }
+}
+
+async function read(transport: Transport, path: string): Promise<Create> {
+  return bodyOf(await transport.call("GET", path));
+}
+
+async function storedPayload(transport: Transport, { payload, payloadRef }: Work): Promise<unknown> {
+  if (!payloadRef) return payload;
+  const blob = await download(transport, payloadRef).catch(ifUnreadable);
+  try {
+    return blob && parse(blob.toString());
+  } catch {
+    return blob; // A blob can have any format.
+  }
+}
+
+function withPayloadOf(wanted: Work, { payload, payloadRef }: Work): Work {
+  return payloadRef ? { ...wanted, payload: undefined, payloadRef } : { ...wanted, payload };
+}
+
+function ifUnreadable(error: unknown): undefined {
+  if (error instanceof ForbiddenError || error instanceof NotFoundError || error instanceof CodecError) return undefined;
+  throw error;
+}
