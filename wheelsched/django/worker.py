@@ -92,6 +92,8 @@ def _register_backends(app: App) -> None:
     # Other backends are left alone, because ours can be imported only if the Tasks API is installed.
     ours = [alias for alias, path in paths.items() if hasattr(import_string(path), "wheelsched_queues")]
     if ours:
+        if app._producer.codec is not None and all(read_settings().get(key) is None for key in ("APP", "CODEC")):
+            raise ImproperlyConfigured("the app has a codec that Django's tasks would be enqueued without; name it in WHEELSCHED['APP']")
         from wheelsched.django.backend import register_handlers
 
         register_handlers(app, ours)
