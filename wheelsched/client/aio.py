@@ -18,7 +18,7 @@ from wheelsched.client.broadcasts import Broadcasts
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error
 from wheelsched.client.cluster import Promotion
-from wheelsched.client.codec import MARK, Codec, checked_codec, is_envelope, seal, unseal, unseal_or_keep
+from wheelsched.client.codec import Codec, checked_codec, is_envelope, seal, unseal, unseal_or_keep
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.earlier import EarlierAsyncClient, also_dataclass
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
@@ -30,7 +30,17 @@ from wheelsched.client.schedules import Schedules
 from wheelsched.client.tasks import Tasks
 from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Repeat, Transport, urls_of
-from wheelsched.client.types import ClaimedJob, Completed, Forecast, Lease, LogLine, RunningAttempt, UndecodedJob, ZonesReloaded
+from wheelsched.client.types import (
+    ClaimedJob,
+    Completed,
+    Forecast,
+    Lease,
+    LogLine,
+    RunningAttempt,
+    UndecodedJob,
+    ZonesReloaded,
+    may_hold_envelopes,
+)
 from wheelsched.client.workers import Workers
 from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
@@ -397,7 +407,7 @@ class AsyncClient(EarlierAsyncClient):
 
     async def _claimed(self, answer: bytes, fetch_blobs: bool) -> tuple[ClaimedJob, ...]:
         jobs = decoded(answer, _Claimed).jobs
-        if MARK in answer:
+        if may_hold_envelopes(jobs):
             jobs = tuple(map(_marked_if_undecoded, jobs))
         return tuple([await self._with_blob(job, job.payload_ref) if job.payload_ref else job for job in jobs]) if fetch_blobs else jobs
 

@@ -280,7 +280,7 @@ class Transport(ABC):
             request = Request(method, target, body, self._access.headers() | sent, try_s, is_claim, is_long_poll, until_s)
             address = self._addresses[self._base_index]
             try:
-                if tries == 1 and failed is not None:
+                if failed is not None and tries == 1:
                     raise failed
                 status, content = await self._try(address, request)
                 return Answer(status, content, unknown is not None, address.url)

@@ -6,26 +6,30 @@ Timestamps are datetimes in UTC. A `status` is the name that the API uses, such 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import struct
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import date, datetime
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 from msgspec import field
 
-from wheelsched.client.codec import value_of
+from wheelsched.client.codec import require_decoded, value_of
 from wheelsched.client.encoding import decode_json
 from wheelsched.core.schemas.enums import FINAL
 
 T = TypeVar("T")
 
 _NULL: Final = msgspec.Raw(b"null")
+_first_byte: Final = struct.Struct("c").unpack_from
 
 
 def _payload(raw: msgspec.Raw, ref: str | None) -> Any:
     if ref is not None and raw is _NULL:
         raise LookupError(f"the payload is the blob {ref}, which was not downloaded; use client.jobs.get or client.get_blob")
-    return value_of(raw)
+    if type(value := decode_json(raw)) is list:  # This is `value_of`, without the cost of a call for every job.
+        require_decoded(raw)
+    return value
 
 
 class _Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -354,6 +358,14 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
 
 class UndecodedJob(ClaimedJob, frozen=True, kw_only=True, gc=False):
     """A claimed job whose payload or checkpoint the client could not decode, so that no handler may run for it."""
+
+
+def may_hold_envelopes(jobs: Iterable[ClaimedJob]) -> bool:
+    """Return whether any job has a checkpoint, or a list as its payload. Searching a claim's text would cost a worker 5% more work."""
+    for job in jobs:  # noqa: SIM110
+        if job.checkpoint_raw is not _NULL or _first_byte(job.payload_raw) == (b"[",):
+            return True
+    return False
 
 
 class RunningAttempt(_Record, frozen=True, kw_only=True):

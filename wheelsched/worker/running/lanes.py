@@ -98,6 +98,8 @@ class Claimer:
     @property
     def queues(self) -> list[str]:
         """The queues in the order of preference for the next claim."""
+        if not self.lane.loans:
+            return list(self._order)
         borrowers = self.lane.borrowers()
         return [queue for queue in self._order if queue in borrowers] or list(self._order)
 

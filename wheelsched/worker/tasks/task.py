@@ -64,6 +64,8 @@ class Kind(Enum):
     THREAD = "thread"
     PROCESS = "process"
 
+    __hash__ = object.__hash__  # Every attempt looks up its kind, and Enum's own hash is written in Python.
+
 
 def kind_of(handler: Callable[[Job], Any], *, processes: bool) -> Kind:
     """Raises ValueError for what cannot run in a process of its own."""
