@@ -298,6 +298,7 @@ _RATE_STEP_S: Final = 10
 _ERROR_SHOWN_MAX: Final = 500
 # One long poll for a result. It is shorter than the idle timeout of most proxies.
 _WAIT_STEP_S: Final = 20.0
+_WAIT_FAILURES_BEFORE_WARNING: Final = 5
 _WAIT_GRACE_S: Final = 2.0
 # The pause before children that a quota has rejected are sent again. It grows by this much each time, up to five times as long.
 _ROOM_PAUSE_S: Final = 0.5
@@ -515,9 +516,10 @@ class Jobs:
                 cluster needs the `blobs.url` setting for that.
         """
         new = NewJob(queue, payload, **options)
-        codec = self._calls.codec
-        body = whole = new._encode() if codec is None else seal_request(codec, new._encode())
-        if len(body) > PAYLOAD_BYTES_DEFAULT:
+        body = new._encode()
+        if (codec := self._calls.codec) is not None:
+            body = seal_request(codec, body)
+        if len(whole := body) > PAYLOAD_BYTES_DEFAULT:
             body = await by_reference(self._calls, body)
         try:
             if not tracing.is_on():
@@ -530,7 +532,7 @@ class Jobs:
             job = await original_job(self._calls, codec, whole, error, partial(self._send, new, is_traced=False))
         if new.job_key is not None:
             await self._key_conflicts.check([(task_in(new.labels), job)])
-        return as_sent(job, payload, codec)
+        return job if job.payload_ref is None else as_sent(job, payload, codec)
 
     def _send(self, new: NewJob, body: bytes, *, is_traced: bool) -> Awaitable[Job]:
         key = None if new.idempotency_key is None else self._calls.key(new.idempotency_key)
@@ -636,7 +638,7 @@ class Jobs:
             if time.monotonic() < until_s:
                 raise
             raise TimeoutError(f"the status of {job_id} is still unknown after {timeout_s:g} s: {error.detail}") from error
-        can_poll = True
+        can_poll, failures = True, 0
         while not current.is_final:
             wait_s = min(until_s - time.monotonic(), _WAIT_STEP_S)
             if wait_s <= 0 and can_poll:
@@ -644,11 +646,14 @@ class Jobs:
             polls, can_poll = can_poll, True
             try:
                 current = await (get(query=[("wait_s", f"{wait_s:.3f}")], timeout_s=wait_s + transport.timeout_s) if polls else get())
+                failures = 0
             except (Unavailable, OutcomeUnknown, InvalidRequest) as error:
                 if isinstance(error, InvalidRequest):  # A node of release 0.1.0 does not know wait_s.
                     if not polls:
                         raise
                     can_poll = False
+                if (failures := failures + 1) == _WAIT_FAILURES_BEFORE_WARNING:
+                    log.warning("still waiting for %s: %s", job_id, error.detail)
                 await transport.pause(max(0.0, min(until_s - time.monotonic(), 1.0)))
         if current.status != "SUCCEEDED":
             raise JobFailed(current)

@@ -80,7 +80,7 @@ class Watchdog:
 
     def readiness_problem(self) -> str | None:
         """Return why the worker is not taking jobs, or not relaying its outbox."""
-        if not self.has_started:
+        if not self.has_started or (runner := self.app._runner) is None or not runner._claims.has_begun:
             return "the worker is starting"
         failed_at_s = self._claim_failed_at_s
         is_recent = failed_at_s is not None and time.monotonic() - failed_at_s < CLAIMS_HEALTHY_AFTER_S

@@ -253,6 +253,37 @@ def test_a_worker_that_cannot_claim_is_alive_but_not_ready(worker: Worker) -> No
     assert worker.get("/livez")[0] == 200
 
 
+@pytest.mark.slow
+def test_a_worker_is_not_ready_while_a_start_hook_waits_or_its_relay_makes_no_progress(worker: Worker) -> None:
+    stuck = """
+import sqlalchemy as sa
+from wheelsched.outbox import Outbox, deadlines, relay
+from wheelsched.worker.attempt import hooks
+hooks.SLOW_HOOK_S, relay._STALLED_S, deadlines.TRANSACTION_S_MAX = 1, 1, 600
+outbox = Outbox(engine := sa.create_engine("sqlite:///db"))
+outbox.create_table()
+
+@sa.event.listens_for(engine, "begin")
+def freeze(connection):
+    while not os.path.exists("thaw"):
+        time.sleep(0.01)
+
+@app.on_start
+async def connect():
+    while not os.path.exists("connected"):
+        await asyncio.sleep(0.01)
+"""
+    (worker.folder / "tasks.py").write_text(TASKS.format(setup="") + stuck)
+    worker.start("--monitor", "0", "--outbox", "tasks:outbox", "--blocked-after", "10m")
+    until(lambda: "hook_slow" in worker.log)
+    assert worker.get("/readyz") == (503, "the worker is starting\n")
+    (worker.folder / "connected").touch()
+    until(lambda: "has made no progress" in worker.get("/readyz")[1])
+    assert worker.get("/livez")[0] == 200
+    (worker.folder / "thaw").touch()
+    until(lambda: worker.get("/readyz")[0] == 200)
+
+
 def is_running(pid: int) -> bool:
     """An orphan stays a zombie in a container whose first process does not reap."""
     try:

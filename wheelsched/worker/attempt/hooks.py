@@ -7,6 +7,7 @@ import concurrent.futures
 import contextvars
 import inspect
 import pickle
+import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -39,6 +40,7 @@ HookKind = Literal["on_start", "on_stop", "around", "on_enqueue"]
 # Returns the event loop on which synchronous code runs its coroutines. A pool process starts one only when it is first needed.
 GetLoop = Callable[[], asyncio.AbstractEventLoop]
 
+SLOW_HOOK_S: Final = 30.0
 _KINDS: Final[tuple[HookKind, ...]] = ("on_start", "on_stop", "around", "on_enqueue")
 
 
@@ -90,12 +92,13 @@ class Hooks:
     async def start(self) -> None:
         """Run the start hooks in the worker. An exception propagates, and the remaining hooks do not run."""
         for hook in self.on_start:
-            await resolve(self._call_lifecycle_hook(hook))
+            with _warning_if_slow(hook):
+                await resolve(self._call_lifecycle_hook(hook))
 
     async def stop(self) -> None:
         """Run the stop hooks in the worker, in reverse order. An exception is logged, and the remaining hooks still run."""
         for hook in reversed(self.on_stop):
-            with _logging_failure(hook):
+            with _logging_failure(hook), _warning_if_slow(hook):
                 await resolve(self._call_lifecycle_hook(hook))
 
     def _call_lifecycle_hook(self, hook: Hook) -> Any:
@@ -282,6 +285,18 @@ def _stand_in(claimed: ClaimedJob, payload: bytes) -> Job:
 
 def _manager_of(generator: Any) -> Any:
     return (asynccontextmanager if inspect.isasyncgen(generator) else contextmanager)(lambda: generator)()
+
+
+@contextmanager
+def _warning_if_slow(hook: Hook) -> Iterator[None]:
+    """Log a hook that holds up the worker's start or exit. The timer is a thread, because the hook may block the event loop."""
+    timer = threading.Timer(SLOW_HOOK_S, lambda: log.warning("hook_slow", hook=_name_of(hook), waited_s=SLOW_HOOK_S))
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 @contextmanager

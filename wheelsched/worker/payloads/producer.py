@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final, Protocol, TypeAlias, TypeVar
+
+import structlog
 
 from wheelsched.client import AsyncClient, Client, Codec, Job, NewJob
 from wheelsched.client.access import AccessOptions
@@ -14,7 +17,11 @@ from wheelsched.client.blocking_transport import finished
 from wheelsched.core.errors import IdempotencyKeyReused
 from wheelsched.worker.payloads.enqueue_hooks import EnqueueHook
 
+log = structlog.get_logger("wheelsched.worker")
+
 T = TypeVar("T")
+
+LOOP_CHECK_S: Final = 10.0
 
 # One or more requests, written once for both kinds of client. It must await nothing but the client's methods.
 Call: TypeAlias = Callable[[AsyncClient], Coroutine[Any, Any, T]]
@@ -117,4 +124,19 @@ class Producer:
             raise RuntimeError(
                 f"{blocking_method or method + '_blocking'} would deadlock the event loop; await `{method}`, or call it in a thread"
             )
-        return asyncio.run_coroutine_threadsafe(call(client), loop).result()
+        return _result_from(loop, asyncio.run_coroutine_threadsafe(call(client), loop))
+
+
+def _result_from(loop: asyncio.AbstractEventLoop, future: concurrent.futures.Future[T]) -> T:
+    """Wait for a call on another thread's loop. The call's own timeouts need that loop, so warn if it stalls, and raise if it is closed."""
+    done, responded = threading.Event(), threading.Event()
+    future.add_done_callback(lambda _: done.set())
+    responded.set()
+    while not done.wait(LOOP_CHECK_S):
+        if loop.is_closed():
+            raise RuntimeError("the event loop of the client in app.using was closed during this call, which may have taken effect")
+        if not responded.is_set():
+            log.warning("client_loop_blocked", waited_s=LOOP_CHECK_S)
+        responded.clear()
+        loop.call_soon_threadsafe(responded.set)
+    return future.result()

@@ -48,6 +48,7 @@ class ClaimLoops:
         self._backoff = Backoff(initial_s=0.2, cap_s=1.0)
         self._rng = Random()
         self.started_count = 0
+        self.has_begun = False
         self.stalls = StallWatch(client._transport.reset_claims, lease_s=settings.lease_s)
 
     async def run(self, claimer: Claimer, claiming: asyncio.TaskGroup) -> None:
@@ -57,6 +58,7 @@ class ClaimLoops:
         others, so it long-polls out of turn, for a single job.
         """
         lane, failures, has_jobs = claimer.lane, 0, True
+        self.has_begun = True
         while not self._stop.stopping.done():
             in_turn, reports = claimer.is_alone or has_jobs, False
             try:
