@@ -39,6 +39,7 @@ async def in_coroutine(coroutine: Coroutine[Any, Any, Any], signs: Signs) -> Any
     task = asyncio.current_task()
     assert task is not None
     expired: list[bool] = []
+    timer: asyncio.TimerHandle
 
     def expire() -> None:
         nonlocal timer

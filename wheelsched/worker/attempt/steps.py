@@ -84,6 +84,7 @@ class _GuardedWait(asyncio.Future[None]):
     def __init__(self, step: RunningStep, awaited: asyncio.Future[Any] | None) -> None:
         super().__init__()
         self._step = step
+        self._cancel_awaited: Callable[[Any], bool] = (lambda _: False) if awaited is None else awaited.cancel
         self._children = () if awaited is None else (awaited,)  # `waits.py` follows this name, which `asyncio.gather` uses too.
         if awaited is None:
             self.get_loop().call_soon(self.set_result, None)
@@ -105,7 +106,7 @@ class _GuardedWait(asyncio.Future[None]):
         frame = sys._getframe()
         while frame.f_back is not None and frame.f_code.co_name == "cancel":
             frame = frame.f_back
-        return self._step.defer(frame.f_globals.get("__name__", "")) or (bool(self._children) and self._children[0].cancel(msg))
+        return self._step.defer(frame.f_globals.get("__name__", "")) or self._cancel_awaited(msg)
 
 
 class Steps:

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from wheelsched.client import ClaimedJob, Codec, CodecError, Completion
 from wheelsched.client.codec import seal
 from wheelsched.client.encoding import encode_json
-from wheelsched.worker.outcomes import Snooze, without_result
+from wheelsched.leasing.report import without_result
+from wheelsched.worker.outcomes import Snooze
 
 log = structlog.get_logger("wheelsched.worker")
 
