@@ -119,6 +119,7 @@ class HttpServer:
                 capacity=self._handshake_capacity,
                 handshake_timeout_s=self.arrive_s,
                 shutdown_timeout_s=LINGER_S,
+                listeners=self._listeners,
             )
         # The own port comes first: a process that cannot have it must never take connections from the shared one.
         self._listeners.append(await self._loop.create_server(make, host, own_port or port, backlog=_BACKLOG))

@@ -11,7 +11,8 @@ import re
 import select
 import socket
 import ssl
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final, cast
 
@@ -115,6 +116,7 @@ def _elements(der: bytes) -> list[tuple[int, bytes]]:
 # A handshake takes half a millisecond. When a node fails, thousands of clients reconnect to the others at once, on the same event loop that
 # drives Raft. If handshakes blocked that loop for a second, the node would lose leadership of its groups.
 HANDSHAKES_PER_ITERATION: Final = 4
+ACCEPTS_PER_ITERATION: Final = 64
 # The first byte of a TLS connection is the record type "handshake" (RFC 8446, 5.1).
 _HANDSHAKE: Final = b"\x16"
 _VERSION: Final = 0xA0
@@ -131,8 +133,8 @@ class TlsAcceptor:
     listener does not limit such connections, so anyone who can reach the port could use up all descriptors. This class closes the oldest
     pending connection when a new one would exceed the limit.
 
-    A client that has hung up gets no handshake. After a stall, such connections fill the queue, and serving them would make the clients
-    behind them time out too.
+    After a stall, the queue is full of clients that have hung up or are about to, and serving them would make those behind them time out
+    too. So the newest client goes first, and one that has hung up gets no handshake.
     """
 
     def __init__(
@@ -144,6 +146,7 @@ class TlsAcceptor:
         handshake_timeout_s: float,
         shutdown_timeout_s: float | None = None,
         make_plain: Callable[[], asyncio.Protocol] | None = None,
+        listeners: Sequence[asyncio.Server] = (),
     ) -> None:
         """Create the acceptor.
 
@@ -151,6 +154,7 @@ class TlsAcceptor:
         `context` is called for each connection, so that new certificates need no new listener.
         `capacity` returns how many handshakes may be pending.
         `make_plain`, if given, creates the protocol for a client that does not speak TLS.
+        `listeners` are the servers that use this factory, which the caller may add later. Their connections are accepted in batches.
         """
         self._make = make
         self._make_plain = make_plain
@@ -159,16 +163,52 @@ class TlsAcceptor:
         self._handshake_timeout_s = handshake_timeout_s
         self._shutdown_timeout_s = shutdown_timeout_s
         self._handshakes: dict[asyncio.Task[None], None] = {}  # oldest first
-        # Each handshake holds this semaphore for one event loop iteration before it starts.
-        self._rate_limit = asyncio.Semaphore(HANDSHAKES_PER_ITERATION)
+        self._turns: dict[asyncio.Event, None] = {}  # of the handshakes that are ready to start, oldest first
+        self._is_turn_scheduled = False
+        self._listeners = listeners
 
     def __call__(self) -> asyncio.Protocol:
-        return _SocketHandoff(self._accept)
+        return _SocketHandoff(self._accept_batch)
 
     def close(self) -> None:
         """Close the connections that have not completed their handshake."""
         for task in self._handshakes:
             task.cancel()
+
+    def _accept_batch(self, connection: socket.socket, caller: str) -> None:
+        """Take a connection and those that wait behind it. uvloop accepts only one in each iteration, which is too few for a busy loop."""
+        port = 0
+        with suppress(OSError):  # some systems forget the address of a connection that was reset
+            port = connection.getsockname()[1]
+        self._accept(connection, caller)
+        for listening in (each for server in self._listeners for each in server.sockets if each.getsockname()[1] == port):
+            with suppress(OSError), socket.socket(fileno=os.dup(listening.fileno())) as backlog:
+                backlog.setblocking(False)
+                for _ in range(min(ACCEPTS_PER_ITERATION, self._capacity() - len(self._handshakes))):
+                    connection, address = backlog.accept()
+                    connection.setblocking(False)
+                    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    self._accept(connection, address[0])
+
+    async def _wait_turn(self) -> None:
+        turn = asyncio.Event()
+        self._turns[turn] = None
+        self._schedule_turns()
+        try:
+            await turn.wait()
+        finally:
+            self._turns.pop(turn, None)
+
+    def _schedule_turns(self) -> None:
+        if self._turns and not self._is_turn_scheduled:
+            self._is_turn_scheduled = True
+            asyncio.get_running_loop().call_soon(self._give_turns)
+
+    def _give_turns(self) -> None:
+        self._is_turn_scheduled = False
+        for _ in range(min(HANDSHAKES_PER_ITERATION, len(self._turns))):
+            self._turns.popitem()[0].set()
+        self._schedule_turns()
 
     def _accept(self, connection: socket.socket, caller: str) -> None:
         if _is_abandoned(connection):
@@ -209,10 +249,9 @@ class TlsAcceptor:
                 await _wait_readable(connection)
                 if self._make_plain is not None and connection.recv(1, socket.MSG_PEEK) != _HANDSHAKE:
                     return False
-                async with self._rate_limit:
-                    if _is_abandoned(connection):
-                        raise ConnectionAbortedError("the client hung up before the handshake")
-                    await asyncio.sleep(0)
+                await self._wait_turn()
+                if _is_abandoned(connection):
+                    raise ConnectionAbortedError("the client hung up before the handshake")
                 return True
         except BaseException:
             connection.close()

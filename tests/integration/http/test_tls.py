@@ -11,6 +11,7 @@ import socket
 import ssl
 import subprocess
 from collections import Counter
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -336,3 +337,23 @@ async def test_clients_that_hung_up_during_a_stall_get_no_handshake(authority: A
     writer.close()
     listener.close()
     assert context.session_stats()["accept"] == 1
+
+
+@on_both_loops
+async def test_after_a_stall_the_newest_clients_go_first(authority: Authority, tls: dict[str, str]) -> None:
+    context, listeners, loop = client_port_context(HttpTlsSettings(**tls)), [], asyncio.get_running_loop()
+    served: asyncio.Queue[int] = asyncio.Queue()
+    context.sni_callback = lambda _connection, name, _context: served.put_nowait(int(name.removeprefix("client")))
+    acceptor = TlsAcceptor(Hello, lambda: context, capacity=lambda: 100, handshake_timeout_s=60, listeners=listeners)
+    listeners.append(await loop.create_server(acceptor, "127.0.0.1", 0))
+    client_context = authority.client_context()
+    with ExitStack() as clients:
+        for number in range(20):  # the loop does not run meanwhile
+            outgoing = ssl.MemoryBIO()
+            with pytest.raises(ssl.SSLWantReadError):
+                client_context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=f"client{number}").do_handshake()
+            clients.enter_context(socket.create_connection(listeners[0].sockets[0].getsockname())).sendall(outgoing.read())
+        order = [await served.get() for _ in range(20)]
+    acceptor.close()
+    listeners[0].close()
+    assert order.index(19) < order.index(10) < order.index(2)
