@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from tests.drill.disasters import DISASTERS
+from tests.drill.incidents import INCIDENTS
 from tests.drill.run import ACTION_NAMES
 from tests.harness.releases import ROOT
 from tests.harness.typescript import need_node
@@ -41,8 +42,15 @@ def drill(tmp_path, *arguments):
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_the_books_balance_with_a_fixed_seed(seed, tmp_path):
-    """To save time, the two seeds divide the actions between them."""
-    code, _ = drill(tmp_path, "--seed", str(seed), "--minutes", "0", "--only", *ACTION_NAMES[seed - 1 :: 2])
+    """To save time, the two seeds divide the actions between them, and leave the long incidents to the next test."""
+    names = [name for name in ACTION_NAMES if name not in INCIDENTS]
+    code, _ = drill(tmp_path, "--seed", str(seed), "--minutes", "0", "--only", *names[seed - 1 :: 2])
+    assert code == 0
+
+
+@pytest.mark.soak
+def test_the_books_balance_through_the_clusters_own_incidents(tmp_path):
+    code, _ = drill(tmp_path, "--seed", "1", "--minutes", "0", "--only", *INCIDENTS)
     assert code == 0
 
 
