@@ -39,7 +39,7 @@ from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.member_table import MemberTable
 from wheelsched.cluster.replication import file_snapshot_sources
 from wheelsched.cluster.transport import setup
-from wheelsched.core.errors import InvalidRequest, NameTaken, OutcomeUnknown, Unavailable
+from wheelsched.core.errors import InvalidRequest, NameTaken, NotFound, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.core.settings import Settings
 from wheelsched.model.cluster import MemberRow
@@ -145,7 +145,7 @@ class ChangingCluster(VirtualRegions):
     async def _ask(self, method: str, path: str, body: Any = None) -> None:
         """Send an operator's request, which the cluster may reject."""
         if at := self.leader(META_GROUP):
-            with suppress(InvalidRequest, NameTaken, Unavailable, OutcomeUnknown):
+            with suppress(InvalidRequest, NameTaken, NotFound, Unavailable, OutcomeUnknown):
                 await self.call(at, method, f"/v1/cluster/{path}", body)
 
     async def add_node(self, name: str) -> None:
