@@ -167,6 +167,7 @@ RUNS = [
         measured("last run claimable after", "other jobs meanwhile late by, max") | {"schedules": 200},
         soak=True,
     ),
+    Run("recovery --freeze-s 1 --flood-s 2 --watch-s 3 --cpu-share 1 --rate 10", measured("capacity", "flood"), soak=True),
     # This run has `--check`, because its limits describe how a worker must behave, and hold on a busy machine too.
     Run("worker_faults --jobs 2000 --abandon-s 1 --check", measured("jobs that had to fail") | {"jobs with the wrong outcome": 0}),
     Run(
