@@ -13,13 +13,12 @@ import pytest
 from http_calls import wait_until
 
 from tests.harness.browser import CHROMIUM, User, open_browser, open_page
-from tests.harness.certificates import need_openssl
-from tests.harness.pages import OWN_NETWORK, ROOT, Reader, blocks_of, reading
+from tests.harness.pages import ROOT, Reader, blocks_of, reading
 from wheelsched.client import Client
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
 
-WITH_OWN_TEST = ("deploying", "frameworks", "security", "typescript")
+WITH_OWN_TEST = ("frameworks", "schedules", "security", "typescript")
 PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if page.stem not in WITH_OWN_TEST and any(blocks_of(page))]
 
 # In a process of its own, because Sentry patches many libraries. Its transport prints events instead of sending them.
@@ -92,16 +91,14 @@ def test_the_page_on_security_shows_no_token(reader: Reader) -> None:
         assert token.startswith("wst_") and token not in reader.shown
 
 
-@pytest.mark.slow
-@pytest.mark.linux
-def test_the_first_start_on_three_machines_ends_with_a_job_done(reader: Reader) -> None:
-    """One folder stands for its three copies."""
-    need_openssl()
-    Path("conf/three-machines.yaml").rename("three-machines.yaml")
-    reader.follow(ROOT / "docs/deploying.md")
-    with Client(f"https://{OWN_NETWORK}2:8080", ca_file="ca.pem", token_file="shop-token") as shop:
-        job = wait_until(lambda: next(iter(shop.jobs.list(queue="mail", status="SUCCEEDED")), None), timeout_s=60)
-    assert job.result == "sent to ada"
+def test_the_first_schedules_of_their_guide_run_their_function(reader: Reader) -> None:
+    reader.follow(ROOT / "docs/schedules.md")
+    results = {"reports.reports.digest": "sent to everyone", "digest": "sent to sales"}
+    with Client(reader.url) as client:
+        wait_until(lambda: results.keys() <= {schedule.name for schedule in client.schedules.list()}, timeout_s=60)
+        for name, result in results.items():
+            run = client.jobs.wait(client.schedules.run(name), timeout_s=60)
+            assert (run.status, run.result) == ("SUCCEEDED", result)
 
 
 @pytest.mark.parametrize("block", ["sh\nfalse | cat\ntrue", "python\n1 / 0", "yaml\nhttp: {prot: 1}", "json\n{", "\ntrue"])

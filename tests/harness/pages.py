@@ -8,6 +8,7 @@ json    Parsed.
 text    Skipped, like `mermaid`, because it shows output or a diagram.
 
 Any other block must follow `<!-- not run: the reason -->`. If a page uses a node but does not start one, one is started for it.
+Blocks that change a machine have such a remark, and only `tests/e2e/test_systemd_procedures.py` runs them.
 """
 
 from __future__ import annotations
@@ -60,12 +61,17 @@ class Block(NamedTuple):
 
 def blocks_of(page: Path) -> Iterator[Block]:
     """Yield the page's code blocks that must be run."""
+    return (
+        block for block in all_blocks_of(page) if block.language not in ("text", "mermaid") and not block.remark.startswith("not run: ")
+    )
+
+
+def all_blocks_of(page: Path) -> Iterator[Block]:
     text = page.read_text(encoding="utf-8")
     for found in _BLOCK.finditer(text):
         remark, _, language, code = found.groups("")
-        if language not in ("text", "mermaid") and not remark.startswith("not run: "):
-            line = text.count("\n", 0, found.start(3)) + 1
-            yield Block(f"{page.name}:{line}", language, code, remark)
+        line = text.count("\n", 0, found.start(3)) + 1
+        yield Block(f"{page.name}:{line}", language, code, remark)
 
 
 @contextmanager
@@ -186,13 +192,13 @@ class Reader:
 
 
 class Terminal:
-    """A new bash shell whose output goes to the file `screen`."""
+    """A new bash shell whose output goes to the file `screen`. `wrapper` is a command that runs the shell."""
 
-    def __init__(self, screen: Path) -> None:
+    def __init__(self, screen: Path, wrapper: tuple[str, ...] = ()) -> None:
         self._screen = screen
         with screen.open("w") as shown:
             self._shell = subprocess.Popen(
-                ["bash", "--norc"],
+                [*wrapper, "bash", "--norc"],
                 env={**os.environ, "HOME": str(screen.parent)},
                 start_new_session=True,
                 bufsize=0,

@@ -1,4 +1,4 @@
-# Number of nodes. To change it later, also run `wheelsched cluster add` or `remove`; see docs/deploying.md.
+# Number of nodes. To change it later, also run `wheelsched cluster add` or `remove`; see docs/kubernetes.md.
 replicas: 3
 
 image:

@@ -1,0 +1,129 @@
+"""Runs the manual's installation, upgrade and restore as written, on machines that are private namespaces; see `stand_ins/`."""
+
+import itertools
+import os
+import re
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+import pytest
+from http_calls import wait_until
+
+from tests.harness.certificates import need_openssl
+from tests.harness.hosts import open_hosts
+from tests.harness.pages import ROOT, Terminal, all_blocks_of
+from tests.harness.releases import RELEASES, release_tree
+from wheelsched import __version__
+from wheelsched.client import Client
+from wheelsched.core.exact_json import read
+from wheelsched.core.instants import format_instant
+from wheelsched.model.formats import NEWEST_FORMAT
+
+pytestmark = [pytest.mark.linux, pytest.mark.timeout(900)]
+
+ON_MACHINES = "not run: except on "
+
+
+class Operator:
+    """Has a root shell on each machine. They share the home directory `home`, which stands for copying the secrets."""
+
+    def __init__(self, home, shells):
+        self._home, self._shells, self._numbers = home, shells, itertools.count()
+
+    def follow(self, page, at=""):
+        """Paste a page's commands. Only the machine's own facts and the time to restore to are filled in."""
+        blocks = [block for block in all_blocks_of(ROOT / page) if block.remark.startswith(ON_MACHINES)]
+        assert blocks
+        everywhere = list(self._shells)
+        turns = {"one test machine": [[1]], "each test machine": [everywhere], "each test machine in turn": [[n] for n in everywhere]}
+        for block in blocks:
+            for machines in turns[block.remark.removeprefix(ON_MACHINES)]:
+                self.run(block.text.replace("2026-11-05T09:00:00Z", at), machines)
+
+    def run(self, commands, machines=None):
+        mark = f"finished step {next(self._numbers)}."
+        if len(self._shells) == 1:
+            commands = re.sub(r",https://\S+", "", commands).replace("three-machines", "production")
+        for number in machines or self._shells:
+            own = commands.replace("NODE=n1 ADDRESS=10.0.0.1", f"NODE=n{number} ADDRESS=10.0.0.{number}")
+            self._shells[number].paste(f"{{ {own}\n}} </dev/null\necho {mark}\n")
+        for number in machines or self._shells:
+            self._shells[number].wait_for(re.escape(mark))
+
+    def client(self, token, **options):
+        secrets = self._home / "wheelsched-secrets"
+        return Client("https://10.0.0.1:8080", ca_file=secrets / "ca.pem", token_file=secrets / token, retries=20, **options)
+
+
+@contextmanager
+def installed(home, machine_count, tree):
+    """Install the package of a source tree by today's manual, and yield the operator and an admin's client."""
+    need_openssl()
+    if os.geteuid():
+        pytest.skip("running the units as their users needs root")
+    for name in ("backups", "clone"):
+        (home / name).mkdir()
+    for target in (tree / "wheelsched", ROOT / "conf", ROOT / "requirements.lock"):
+        (home / "clone" / target.name).symlink_to(target)
+    needed = sorted({home, ROOT, tree / "wheelsched", Path(sys.prefix), Path(sys.base_prefix)})
+    script = (Path(__file__).with_name("stand_ins") / "machine.sh", home / "backups", sys.executable, *needed, "--")
+    wrapper = ("unshare", "--mount", "--pid", "--kill-child", "--mount-proc", "bash", *map(str, script))
+    with open_hosts(["site"]) as hosts, hosts.inside("site"), ExitStack() as stack:
+        shells = {}
+        for number in range(1, machine_count + 1):
+            subprocess.run(hosts.command("site", "ip", "addr", "add", f"10.0.0.{number}/32", "dev", "lo"), check=True)
+            shells[number] = stack.enter_context(closing(Terminal(home / f"machine-{number}", wrapper)))
+        operator = Operator(home, shells)
+        operator.run("cd ~/clone")
+        operator.follow("docs/deploying.md")
+        assert "the backup is intact" in shells[1].shown
+        with operator.client("prometheus-token") as scraper:
+            assert b"wheelsched_ready" in scraper.request("GET", "/metrics")
+        with operator.client("admin-token", tenant="acme") as client:
+            (job,) = client.jobs.list(queue="mail")
+            assert client.jobs.wait(job, timeout_s=120).result == "sent to ada"
+            yield operator, client
+        assert [shell.shown for shell in shells.values() if "Traceback" in shell.shown] == []
+
+
+def enqueue_for_tomorrow(client):
+    return client.jobs.create("mail", {"to": "bob"}, delay_s=86_400).job_id
+
+
+def check_that_it_runs(client, job_id):
+    client.jobs.run(job_id)
+    assert client.jobs.wait(job_id, timeout_s=120).result == "sent to bob"
+
+
+@pytest.mark.parametrize("machine_count", [1, pytest.param(3, marks=pytest.mark.soak)])
+def test_a_restore_brings_back_a_cancelled_job_and_does_not_repeat_a_finished_one(tmp_path, machine_count):
+    with installed(tmp_path, machine_count, ROOT) as (operator, client):
+        cancelled, finished = enqueue_for_tomorrow(client), enqueue_for_tomorrow(client)
+        at_ms = time.time_ns() // 1_000_000 + 1
+        wait_until(lambda: time.time_ns() // 1_000_000 > at_ms + 1)
+        check_that_it_runs(client, finished)
+        client.jobs.cancel(cancelled)
+        operator.follow("docs/backups.md", at=format_instant(at_ms))
+        assert client.jobs.get(finished).status == "CANCELLED"
+        check_that_it_runs(client, cancelled)
+
+
+@pytest.mark.parametrize(("machine_count", "is_link"), [(3, True), pytest.param(1, False, marks=pytest.mark.soak)])
+def test_an_upgrade_from_the_last_release_keeps_the_jobs_and_switches_the_format(tmp_path, machine_count, is_link):
+    with installed(tmp_path, machine_count, release_tree(RELEASES[-1])) as (operator, client):
+
+        def versions():
+            cluster = read(client.request("GET", "/v1/cluster"))
+            return {node["release"] for node in cluster["nodes"]}, cluster["format"]
+
+        assert __version__ not in versions()[0]
+        job_id = enqueue_for_tomorrow(client)
+        if not is_link:  # as the manual had it before 0.5.0
+            operator.run("rm /opt/wheelsched; cp -a $RELEASE /opt/wheelsched")
+        operator.run(f"cd '{ROOT}'")
+        operator.follow("docs/upgrading.md")
+        wait_until(lambda: versions() == ({__version__}, NEWEST_FORMAT), timeout_s=120)
+        check_that_it_runs(client, job_id)
