@@ -22,7 +22,7 @@ IS_SUPPORTED := $(filter $(PYTHON_VERSION),$(PYTHONS))
 LOCK_URL = $(shell $(PYTHON3) -c 'import pathlib; print(pathlib.Path("requirements.lock").resolve().as_uri())')
 LOCKED = $(if $(IS_SUPPORTED),PIP_CONSTRAINT=$(LOCK_URL) PIP_BUILD_CONSTRAINT=$(LOCK_URL))
 BUILD_INPUTS := pyproject.toml requirements.lock $(wildcard setup.py native/*.pyx native/*.pxd)
-TESTS := $(wildcard tests/e2e tests/sim tests/public tests/unit tests/integration tests/contract tests/drill examples)
+TESTS := $(wildcard tests/e2e tests/sim tests/public tests/unit tests/integration tests/contract tests/attempts tests/drill examples)
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
 PURE_TESTS := tests/integration/claims/test_long_polls.py tests/integration/scheduler/test_rebuild.py tests/integration/sdk/test_test_node.py
 # Four workers keep two cores busy, because tests that start processes mostly wait.
