@@ -11,10 +11,11 @@ import sys
 import time
 from contextlib import suppress
 
-import uvloop
-
 from wheelsched.client import AsyncClient
 from wheelsched.core.errors import WheelschedError
+
+# A handshake costs the client more than the node. With more connections, this process would be the bottleneck.
+CONNECTIONS_MAX = 300
 
 
 async def create(client: AsyncClient) -> None:
@@ -32,7 +33,7 @@ async def keep_creating(client: AsyncClient) -> None:
 
 async def main(rate: float, client_count: int) -> None:
     # Without batches, each client stands for many separate producers.
-    clients = [AsyncClient(auto_batch=False) for _ in range(client_count)]
+    clients = [AsyncClient(auto_batch=False, connections_max=CONNECTIONS_MAX // client_count) for _ in range(client_count)]
     if not rate:
         await asyncio.gather(*map(keep_creating, clients))
     began_s = time.monotonic()
@@ -44,6 +45,5 @@ async def main(rate: float, client_count: int) -> None:
 
 
 if __name__ == "__main__":
-    # The clients must not be the bottleneck, and a TLS connection costs much less on uvloop.
     gc.set_threshold(70_000, 20, 100)
-    uvloop.run(main(float(sys.argv[1]), int(sys.argv[2])))
+    asyncio.run(main(float(sys.argv[1]), int(sys.argv[2])))

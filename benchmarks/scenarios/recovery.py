@@ -124,8 +124,8 @@ def measure(arguments: argparse.Namespace) -> Iterator[Figure]:
         if not capacity:
             raise BenchmarkFailed("no job was created; raise --cpu-share")
         yield Figure("capacity", capacity, "jobs/s", note="with 60 creates in flight")
-        rate = arguments.rate or capacity / 4
-        with load(cluster, arguments.clients, rate, 9) as read:
+        rate = arguments.rate
+        with load(cluster, arguments.clients, rate, 3) as read:
             time.sleep(sample_s / 2)
             before = list(watch(read, sample_s).values())
             yield Figure(
@@ -155,8 +155,8 @@ def main() -> int:
     parser.add_argument("--freeze-s", type=float, default=10.0, help="how long the nodes are frozen (10)")
     parser.add_argument("--flood-s", type=float, default=60.0, help="how long the flood lasts (60)")
     parser.add_argument("--watch-s", type=float, default=30.0, help="how long to watch after each (30)")
-    parser.add_argument("--rate", type=float, default=0.0, help="the steady load in jobs a second (a quarter of the capacity)")
-    parser.add_argument("--cpu-share", type=float, default=0.2, help="the share of the time for which the nodes run (0.2)")
+    parser.add_argument("--rate", type=float, default=15.0, help="the steady load in jobs a second (15)")
+    parser.add_argument("--cpu-share", type=float, default=0.25, help="the share of the time for which the nodes run (0.25)")
     parser.add_argument("--clients", default=RELEASES[-1], metavar="COMMIT", help="the clients' release (the latest)")
     parser.add_argument("--nodes", default="", metavar="COMMIT", help="run this release's nodes instead, without compiled code")
     parser.add_argument("--check", action="store_true", help="exit 1 if a bound is broken")
