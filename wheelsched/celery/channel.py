@@ -22,7 +22,7 @@ from wheelsched.celery.messages import Envelope, Message
 from wheelsched.celery.polling import Subscription, control_subscriptions
 from wheelsched.celery.publishing import OutgoingJob, kombu_errors, remember_failure, take_earlier_jobs
 from wheelsched.celery.routing import Routing, channel_of, is_control
-from wheelsched.core.errors import NotFound, WheelschedError
+from wheelsched.core.errors import InvalidRequest, NotFound, PayloadTooLarge, WheelschedError
 from wheelsched.core.limits import PAGE_MAX
 from wheelsched.core.names import valid_name
 
@@ -165,8 +165,9 @@ class Channel(virtual.Channel):
                 if len(stored) < len(queues) or not queues:
                     groups.flush()
                     self._broker.client.broadcasts.publish(channel_of(exchange), messages.to_payload(message))
-            except WheelschedError:
-                remember_failure(message, jobs)
+            except WheelschedError as error:
+                if not isinstance(error, InvalidRequest | PayloadTooLarge):  # After these, the next try may be a corrected message.
+                    remember_failure(message, jobs)
                 raise
 
     def _route(self, message: Envelope, exchange: str, routing_key: str) -> list[str]:

@@ -117,13 +117,13 @@ class Leases:
             return delivery.may_be_running
 
     def acknowledge(self, delivery: Delivery, then: Callable[[bool], None]) -> None:
-        """Acknowledge an attempt. Another thread calls `then` with whether its task may start."""
+        """Acknowledge an attempt. Another thread calls `then` with whether its task may start, unless its job has been returned."""
 
         def on_response(renewal: Renewal) -> None:
             delivery.is_acknowledged |= renewal.state is LeaseState.RENEWED
             then(renewal.state is LeaseState.RENEWED and not renewal.cancel_requested)
 
-        self.reports.acknowledge(delivery.job.lease_token, on_response)
+        self.reports.acknowledge(delivery.job.lease_token, lambda: not delivery.is_settled, on_response)
 
     def complete(self, delivery: Delivery, outcome: OutcomeName, *, error: Mapping[str, str] | None = None, result: Any = None) -> None:
         """Report a delivery's outcome, unless it already has one. A job that may be retried is due again at once."""

@@ -1,7 +1,7 @@
 """Sends a consumer's acknowledgements, outcomes and releases, and repeats each until the node has given a final response.
 
 One thread sends each acknowledgement at once, together with any new outcomes, so that a slot's last and next tasks share a request and an
-fsync. A second thread sends whatever has failed, and then the releases. Neither those nor a group without a leader can hold up the first.
+fsync. A second thread sends whatever has failed, and then the releases, so that neither holds up new work.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ T = TypeVar("T")
 
 class _Acknowledgement(NamedTuple):
     token: str
+    is_needed: Callable[[], bool]
     on_response: Callable[[Renewal], None]
 
 
@@ -74,9 +75,10 @@ class ReportSender:
         threading.Thread(target=self._send_new, name="wheelsched reports", daemon=True).start()
         threading.Thread(target=self._send_in_background, name="wheelsched retries", daemon=True).start()
 
-    def acknowledge(self, token: str, on_response: Callable[[Renewal], None]) -> None:
+    def acknowledge(self, token: str, is_needed: Callable[[], bool], on_response: Callable[[Renewal], None]) -> None:
+        """Acknowledge an attempt. Once `is_needed` returns False, the request is dropped without a response."""
         with self._lock:
-            self._new.acknowledgements.append(_Acknowledgement(token, on_response))
+            self._new.acknowledgements.append(_Acknowledgement(token, is_needed, on_response))
             self._new.filled.notify()
 
     def complete(self, completion: Completion) -> None:
@@ -119,7 +121,7 @@ class ReportSender:
                 if self._is_done():
                     return None
                 queues.filled.wait(5.0)
-            return _take(queues.acknowledgements), take_batch(queues.outcomes, _BATCH_MAX)
+            return [each for each in _take(queues.acknowledgements) if each.is_needed()], take_batch(queues.outcomes, _BATCH_MAX)
 
     def _send_new(self) -> None:
         queues = self._new

@@ -435,7 +435,7 @@ def test_a_consumers_threads_outlast_an_unexpected_exception(app, client, monkey
         return await exchange(self, address, request)
 
     monkeypatch.setattr(BlockingTransport, "exchange", fail_once)
-    app.conf.broker_transport_options = {"lease_s": 1 if verb == "heartbeat" else 60}
+    app.conf.broker_transport_options = {"lease_s": 6 if verb == "heartbeat" else 60}
     app.send_task("t")
     with app.connection_for_read() as connection:
         message = connection.default_channel.basic_get(app.conf.task_default_queue)
