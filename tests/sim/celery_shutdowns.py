@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 from contextlib import redirect_stdout
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from sdk.conformance.proxy import Effect
@@ -27,6 +27,27 @@ from wheelsched.client import Client
 
 # What can go wrong in the application: a method of the task's request raises, or `throws` is a list.
 MISTAKES = ("on_accepted", "on_success", "on_failure", "on_retry", "throws")
+CHOICES = {
+    "pool": ["prefork", "prefork", "prefork", "threads", "solo", "gevent", "eventlet"],
+    "slots": [1, 2, 3, 30],
+    "prefetch": [1, 2, 5],
+    "late_share": [0, 0.5, 1],
+    "signal": ["SIGTERM", "SIGTERM", "SIGINT", "SIGQUIT", "SIGQUIT", "SIGQUIT", "SIGKILL"],
+    "signal_after_s": [-5, -0.1, 0.1, 0.5, 2],
+    "tasks_per_process": [None, None, 1, 3],
+    "process_init_s": [0, 3],
+    "mistake_share": [0, 0, 0.5],
+    "loss_share": [0, 0, 0.15],
+    "delay_s": [0, 0.02, 0.3],
+}
+# Independent choices seldom strain one mechanism, so half of the seeds narrow them: to a deep prefetch from a slow node, to processes
+# that are being replaced, or to an application that is full of mistakes.
+STRAINS = (
+    {"pool": ["threads", "gevent", "eventlet"], "slots": [30], "prefetch": [5], "delay_s": [0.3], "signal_after_s": [-5, -5, 0.5]},
+    {"pool": ["prefork"], "tasks_per_process": [1], "process_init_s": [3], "signal_after_s": [0.5, 2]},
+    {"mistake_share": [1]},
+    *[{}] * 3,
+)
 
 
 @dataclass(frozen=True)
@@ -47,20 +68,9 @@ class Plan:
 
     @classmethod
     def draw(cls, rng):
-        pool = rng.choice(["prefork", "prefork", "prefork", "threads", "solo", "gevent", "eventlet"])
-        return cls(
-            pool=pool,
-            slots=rng.choice({"solo": [1], "prefork": [1, 2, 3]}.get(pool, [3, 30])),
-            prefetch=rng.choice([1, 5, 5]),
-            late_share=rng.choice([0, 0.5, 1]),
-            signal=rng.choice(["SIGTERM", "SIGTERM", "SIGINT", "SIGQUIT", "SIGQUIT", "SIGQUIT", "SIGKILL"]),
-            signal_after_s=round(rng.choice([-4, -0.1, 0.1, 1, 2]) * rng.uniform(0.3, 1), 3),
-            tasks_per_process=rng.choice([None, 1, 1, 3]) if pool == "prefork" else None,
-            process_init_s=rng.choice([0, 2, 2]),
-            mistake_share=rng.choice([0, 0.5]),
-            loss_share=rng.choice([0, 0, 0.15]),
-            delay_s=rng.choice([0, 0.02, 0.3, 0.3]),
-        )
+        plan = cls(**{name: rng.choice(values) for name, values in (CHOICES | rng.choice(STRAINS)).items()})
+        slots = min(plan.slots, {"solo": 1, "prefork": 3}.get(plan.pool, plan.slots))
+        return replace(plan, slots=slots, signal_after_s=round(plan.signal_after_s * rng.uniform(0.5, 1), 3))
 
 
 class Trial:
