@@ -95,6 +95,12 @@ RUNS = [
         soak=True,
         need=need_program("redis-server"),
     ),
+    Run(
+        "celery_costs --tasks 20 --turns 1 --cluster",
+        measured("published per s", "members of a group per s", "run per s", "latency, ms", "requests per run"),
+        soak=True,
+        need=need_program("redis-server"),
+    ),
     Run("conversion --jobs 5000", measured("elapsed time", "CPU time")),
     Run(
         "cpu_per_job --nodes 1 --rounds 1 --scale 0.02",
