@@ -44,7 +44,7 @@ CHOICES = {
 # that are being replaced, or to an application that is full of mistakes.
 STRAINS = (
     {"pool": ["threads", "gevent", "eventlet"], "slots": [30], "prefetch": [5], "delay_s": [0.3], "signal_after_s": [-5, -5, 0.5]},
-    {"pool": ["prefork"], "tasks_per_process": [1], "process_init_s": [3], "signal_after_s": [0.5, 2]},
+    {"pool": ["prefork"], "tasks_per_process": [1], "process_init_s": [5], "signal_after_s": [0.5, 4]},
     {"mistake_share": [1]},
     *[{}] * 3,
 )
