@@ -67,7 +67,7 @@ class Run:
         self.case, self.job, self.worker, self.number = case, job, worker, len(case.runs)
         limit_s = (SOFT_TIMEOUT_S + job.remaining_s) / 2 if job.queue == "soft" else job.remaining_s
         self.cut_at_s = now_s() + limit_s - 0.002  # the worker counts in whole milliseconds
-        self.is_acknowledged = False
+        self.is_acknowledged = self.has_lost_lease = False
         self.declined = set()
         self.try_blocks = []
         if case.runs and case.runs[-1].is_acknowledged and not case.runs[-1].declined:
@@ -113,7 +113,8 @@ class Run:
             if self.number < failures:
                 self.declined.add(name)
                 raise Declined
-            if name in self.case.may_repeat and not self.case.may_repeat[name]():
+            # A run that has unknowingly lost its lease may overlap with its successor.
+            if not self.has_lost_lease and name in self.case.may_repeat and not self.case.may_repeat[name]():
                 self.case.problems.append("a step was repeated")
             self.case.may_repeat[name] = lambda: may_repeat() if ended_s < math.inf else now_s() >= self.cut_at_s
             await asyncio.sleep(seconds / 2)
@@ -173,7 +174,7 @@ class Worker:
         token, is_cancelled = run.job.lease_token, self.rng.random() < 0.4
         with suppress(WheelschedError):
             await (self.node.client.jobs.cancel(run.job.job_id) if is_cancelled else self.node.client.release(token))
-            run.cut_at_s = min(run.cut_at_s, now_s())
+            run.cut_at_s, run.has_lost_lease = min(run.cut_at_s, now_s()), not is_cancelled
             await asyncio.sleep(self.rng.uniform(0, 1))
             self.owner.on_cancel_requested(token) if is_cancelled else self.owner.on_lease_lost(token, "stale")
 
