@@ -128,6 +128,7 @@ class Writer:
             self._store_blobs()
             self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(retry_on=(404, 409)))))
         if self._format > 4:
+            self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(count_every_response=True, connect_when_due=True))))
             self._claim_keyed_jobs_on_create()
         for command in self._of_upkeep():
             self.enter(DATA, command)
