@@ -419,6 +419,13 @@ def test_demo_shows_jobs_that_wait_for_a_failing_receiver_apart_from_the_total(c
     assert "circuit breaker" in shown
 
 
+@pytest.mark.parametrize(("killed_after_s", "late_s", "expected"), [(1, 0.5, False), (1, 5, True), (-1, 3, True), (-9, 3, False)])
+def test_demo_blames_the_outage_only_for_jobs_that_waited_through_it(killed_after_s, late_s, expected) -> None:
+    job = finished()
+    job.runs, killed_s = [HandlerStart(job.job_id, 1, job.fire_at_s + late_s)], job.fire_at_s + killed_after_s
+    assert DemoResults([job], Outage(killed_s, killed_s + 2, killed_s + 3), 0, 0, 0, 0, {}).during_outage(job) is expected
+
+
 def test_demo_plan_is_the_same_every_time_and_its_keys_differ() -> None:
     first, second = (list(planned_jobs(1_000.0, {"called by URL": "http://127.0.0.1:9/"})) for _ in range(2))
     assert first == second

@@ -72,7 +72,7 @@ def demo(output: Output, output_dir: Path, is_cluster: bool, is_region: bool, is
             if watch:
                 _wait_for_interrupt(output, f"console: {show.console_url}; Ctrl-C ends the demo")
             else:
-                output.say(f"the console was at {show.console_url}; use `make demo DEMO=watch` or --watch to keep it running")
+                output.say(f"the console was at {show.console_url}; use --watch (or `make demo DEMO=watch`) to keep it running")
     except BaseException:
         click.echo(f"logs and data are kept in {data}", err=True)
         raise
@@ -101,7 +101,7 @@ def _report(account: DemoResults, output: Output, picture: Path) -> None:
     else:
         print_report(account, console())
     drawn = draw_lateness(account, picture)
-    output.say(f"chart: {picture}" if drawn else "no chart: matplotlib is missing; pip install 'wheelsched[plot]'")
+    output.say(f"chart: {picture}" if drawn else "no chart: it needs the Python package with matplotlib (pip install 'wheelsched[plot]')")
 
 
 def _wait_for_interrupt(output: Output, words: str) -> None:

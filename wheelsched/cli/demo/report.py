@@ -153,7 +153,10 @@ class DemoResults:
         return [attempt["outcome"] for one in self.finished if one.job_id == job_id for attempt in one.attempts]
 
     def during_outage(self, one: JobOutcome) -> bool:
-        return one.job is not None and self.outage.killed_s - 0.5 <= one.fire_at_s <= self.outage.ready_s
+        """Return whether the job was due during the outage, which includes one that had not started when the outage began."""
+        return (
+            one.job is not None and one.fire_at_s <= self.outage.ready_s and one.fire_at_s + (one.lateness_s or 0) >= self.outage.killed_s
+        )
 
     def lateness(self, jobs: Iterable[JobOutcome], *, during_outage: bool) -> list[float]:
         """Return the sorted lateness, in seconds, of the jobs that were due during the outage, or of the others."""
@@ -312,7 +315,7 @@ def _timeline(account: DemoResults) -> Panel:
     for one in account.finished:
         late = one.lateness_s
         if late is not None and one.kind is not FAILING_CALLBACK:
-            second = int(one.fire_at_s - account.start_s)
+            second = int(one.fire_at_s + late - account.start_s)
             worst[second] = max(worst.get(second, 0.0), late)
         for run in one.runs:
             starts[int(run.at_s - account.start_s)] += 1
