@@ -95,6 +95,8 @@ class Selection:
             return getattr(node.value, "id", "") not in ("self", "os") and bool(INTERNAL_ATTRIBUTES.fullmatch(node.attr))
         if isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "setattr":
             return any(str(getattr(argument, "value", "")).startswith(("wheelsched.", "_")) for argument in node.args[:2])
+        if isinstance(node, ast.JoinedStr):
+            node = ast.Constant("".join(part.value if isinstance(part, ast.Constant) else "None" for part in node.values))
         if isinstance(node, ast.Constant) and isinstance(node.value, str) and "\n" in node.value:
             with suppress(SyntaxError, ValueError):  # The text may be a program that the test runs.
                 return self._has_internal_part(ast.parse(textwrap.dedent(node.value)))
