@@ -112,7 +112,8 @@ def threads_by_call() -> dict[Future[Any], threading.Thread]:
 
 def is_executor_thread(thread: threading.Thread) -> bool:
     """Return True for a thread of `concurrent.futures`. Python ends it at exit, as soon as it has no call to run."""
-    return getattr(getattr(thread, "_target", None) or type(thread), "__module__", "").startswith("concurrent.futures.")
+    module = getattr(getattr(thread, "_target", None) or type(thread), "__module__", None)  # A built-in method has None.
+    return (module or "").startswith("concurrent.futures.")
 
 
 def _frames_of(thread_id: int | None) -> list[FrameType]:
