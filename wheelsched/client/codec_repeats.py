@@ -47,6 +47,8 @@ async def original_job(
         return Job(job_id=named[0], queue=queue or "", status="SCHEDULED", fire_at=datetime.now(UTC), parent=_field(wanted, "parent"))
     if queue not in (None, _field(stored, "queue")):
         raise error
+    if queue is not None and fields_of(wanted.get("tasks")).keys() != fields_of(stored.get("tasks")).keys():
+        raise error
     with suppress(CodecError):
         if payload is not None and not is_same_json(unseal(codec, payload), unseal(codec, _payload(wanted))):
             raise error

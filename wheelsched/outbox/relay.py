@@ -254,7 +254,7 @@ class Relay:
 
     def _unless_repeat(self, body: bytes, error: WheelschedError | None) -> WheelschedError | None:
         """Return a row's error, or None if its job exists already with the same payload in another encoding."""
-        if not isinstance(error, IdempotencyKeyReused) or MARK not in body:
+        if not isinstance(error, IdempotencyKeyReused) or self._calls.codec is None or MARK not in body:
             return error
         try:
             finished(original_job(self._calls, self._calls.codec, body, error, partial(create_as_item, self._calls, None, b"")))

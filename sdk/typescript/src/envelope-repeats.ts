@@ -35,6 +35,8 @@ export async function createOnce(transport: Transport, body: object, send: (body
     }
     const payload = await storedPayload(transport, stored);
     if ((wanted.queue ?? stored.queue) !== stored.queue || isSame(transport, payload, wanted.payload ?? null) === false) throw error;
+    const namesOf = (work: Work) => new Set(Object.keys(work.tasks ?? {}));
+    if (wanted.queue !== undefined && !isDeepStrictEqual(namesOf(wanted), namesOf(stored))) throw error;
     // The server does not show the payloads of a flow's tasks, and a payload from before the codec must not be sent again.
     return hasEncodedTasks || !isEnvelope(payload) ? transport.json("GET", `/v1/jobs/${jobId}`) : send(withPayloadOf(wanted, stored));
   }

@@ -320,3 +320,10 @@ def test_the_testing_tools_see_decoded_payloads(node):
     node.assert_created(sealed.call.new(card=CARD), count=1)
     with sealed.app.running_eagerly():
         assert sealed.call.wait_blocking(sealed.call.delay(CARD)) == CARD
+
+
+def test_a_reused_key_is_rejected_for_other_steps_and_by_a_relay_that_cannot_compare(node, client, relay):
+    client.jobs.create("q", tasks={"a": {"payload": CARD}}, idempotency_key="flow")
+    with pytest.raises(IdempotencyKeyReused):
+        client.jobs.create("q", tasks={"b": {"payload": CARD}}, idempotency_key="flow")
+    assert relay(node.client, *(sealed.echo.new(card, idempotency_key="k") for card in (CARD, "other"))) == ["idempotency-key-reused"]
