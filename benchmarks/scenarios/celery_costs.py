@@ -45,6 +45,11 @@ GOALS: Final = (
 )
 
 
+def kill_group(pid: int) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(pid, signal.SIGKILL)
+
+
 class Side:
     """A broker, a producer and a worker, which use the code in `tree`. The worker's figures are those of its main process."""
 
@@ -63,7 +68,7 @@ class Side:
         arguments, pipes = [sys.executable, "-m", *map(str, command)], pipes or dict.fromkeys(("stdout", "stderr"), subprocess.DEVNULL)
         process = subprocess.Popen(arguments, cwd=self._folder, env=self._environment, text=True, start_new_session=True, **pipes)
         self._stack.enter_context(process)
-        self._stack.callback(os.killpg, process.pid, signal.SIGKILL)
+        self._stack.callback(kill_group, process.pid)
         self._pids.setdefault(role, []).append(process.pid)
         return process
 
@@ -75,13 +80,12 @@ class Side:
     def with_nodes(self, count: int) -> Side:
         if count == 1:
             (port,) = free_ports(1)
-            commands = {f"http://127.0.0.1:{port}": ("dev", "--data-dir", "data", "--port", port)}
+            commands = {f"http://127.0.0.1:{port}": ("dev", "--data-dir", "data", "--port", port, "--log-level", "warning")}
         else:
             commands = {node.url: node.command for node in ClusterProcesses(self._folder, count).nodes.values()}
-        for command in commands.values():
-            self._spawn("broker", "wheelsched.cli", *command, "--log-level", "warning")
+        nodes = [self._spawn("broker", "wheelsched.cli", *command) for command in commands.values()]
         self._node_urls, give_up_s = list(commands), time.monotonic() + 120
-        while time.monotonic() < give_up_s:
+        while time.monotonic() < give_up_s and all(node.poll() is None for node in nodes):
             with suppress(OSError):
                 self._read("/readyz")
                 return self._with_application(";".join(commands).replace("http", "wheelsched"))
