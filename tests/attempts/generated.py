@@ -68,7 +68,9 @@ class Run:
         limit_s = (SOFT_TIMEOUT_S + job.remaining_s) / 2 if job.queue == "soft" else job.remaining_s
         self.cut_at_s = now_s() + limit_s - 0.002  # the worker counts in whole milliseconds
         self.is_acknowledged = self.has_lost_lease = False
+        self.soft_at_s = now_s() + SOFT_TIMEOUT_S - 0.002 if job.queue == "soft" else math.inf
         self.declined = set()
+        self.soft_timed_out = set()
         self.try_blocks = []
         if case.runs and case.runs[-1].is_acknowledged and not case.runs[-1].declined:
             case.problems.append("acknowledged work was repeated")
@@ -121,12 +123,18 @@ class Run:
 
         try:
             await self.job.step(name, work)
+        except BaseException:
+            # The other steps now have half the remaining time.
+            self.cut_at_s = min(self.cut_at_s, now_s() + self.job.remaining_s / 2 - 0.002)
+            if now_s() >= self.soft_at_s:
+                self.soft_timed_out.add(name)
+            raise
         finally:
             ended_s = now_s()
 
     def skipped(self):
-        """Return the steps that never had their effect, except those that the handler gave up after a failure of its own."""
-        given_up = {name for block in self.try_blocks if block & self.declined for name in block}
+        """Return the steps that never had their effect, except those that the handler gave up after its own failure or a soft timeout."""
+        given_up = {name for block in self.try_blocks if block & (self.declined | self.soft_timed_out) for name in block}
         return steps_in(self.case.program) - given_up - self.case.may_repeat.keys()
 
 

@@ -14,7 +14,9 @@ from structlog.testing import capture_logs
 from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.model.formats import format_unavailable
 from wheelsched.testing import SyncTestNode, open_test_node, perform
-from wheelsched.worker import App, SoftTimeout, Stopped
+from wheelsched.worker import App, Fatal, SoftTimeout, Stopped, current_job
+from wheelsched.worker.attempt.phases import ShutdownStage
+from wheelsched.worker.execution.handlers import Coroutines
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -80,11 +82,40 @@ async def test_the_handler_can_still_cancel_a_step_and_succeed(give_up):
     assert (await perform(handle, timeout_s=30)).result == "gave up"
 
 
-async def test_the_timeout_ends_a_step_that_has_outlived_its_sibling():
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("together", [in_group, gathered, in_body])
+@pytest.mark.parametrize("outcome", ["succeeded", "fatal_failure"])
+async def test_a_step_that_hangs_does_not_change_the_outcome_that_its_handler_chose(virtual_deadlines, together, outcome):
     async def handle(job):
-        await in_group(job.step("call", hang), fail())
+        with suppress(Exception):
+            await together(job.step("call", hang), fail())
+        if outcome == "fatal_failure":
+            raise Fatal
 
-    assert (await perform(handle, timeout_s=0.1)).error["type"] == "TimedOut"
+    end = await perform(handle, timeout_s=20)
+    assert (end.outcome, round(end.job.remaining_s)) == (outcome, 10)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("together", [in_group, gathered, in_body])
+async def test_a_step_that_a_shutdown_refuses_cancels_a_coroutine_and_spares_its_other_steps(together):
+    reached = []
+
+    async def handle(job):
+        async def late():
+            await asyncio.sleep(1)
+            job._signs.shutdown = ShutdownStage.LATE
+            await job.step("late", lambda: reached.append("late"))
+
+        try:
+            await together(job.step("early", lambda: asyncio.sleep(2)), late())
+            reached.append("the end")
+        except Exception:
+            reached.append("compensation")
+
+    running = Coroutines().start(handle, job := current_job(or_local=True))
+    await asyncio.sleep(5)
+    assert (running.future.cancelled(), reached, job.checkpoint) == (True, [], {"steps": {"early": None}})
 
 
 async def test_a_step_shares_the_task_and_the_context_of_its_caller():
@@ -104,8 +135,8 @@ async def virtual_deadlines(monkeypatch):
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize(("step_s", "raised_at_s", "outcome"), [(15, 15, "succeeded"), (100, 20, "retryable_failure")])
-async def test_a_soft_timeout_waits_for_a_step_until_halfway_to_the_hard_one(virtual_deadlines, step_s, raised_at_s, outcome):
+@pytest.mark.parametrize(("step_s", "raised_at_s"), [(15, 15), (100, 20)])
+async def test_a_soft_timeout_waits_for_a_step_until_halfway_to_the_hard_one(virtual_deadlines, step_s, raised_at_s):
     @App().task("q", soft_timeout_s=10, timeout_s=30)
     async def handle(job):
         with suppress(SoftTimeout):
@@ -114,17 +145,17 @@ async def test_a_soft_timeout_waits_for_a_step_until_halfway_to_the_hard_one(vir
         job.progress(round(30 - job.remaining_s))
 
     end = await perform(handle)
-    assert (end.progress, end.outcome) == (raised_at_s, outcome)
+    assert (end.progress, end.outcome) == (raised_at_s, "succeeded")
 
 
 @pytest.mark.virtual_time
-async def test_a_refused_step_prevents_the_save_of_its_outer_step_and_an_acknowledgement(virtual_deadlines):
-    @App().task("q", soft_timeout_s=10, timeout_s=30)
+async def test_an_interrupted_step_prevents_the_save_of_its_outer_step_and_an_acknowledgement(virtual_deadlines):
+    @App().task("q", timeout_s=30)
     async def handle(job):
         async def both():
             for name in ("first", "second"):
-                with suppress(SoftTimeout):
-                    await job.step(name, lambda: asyncio.sleep(11))
+                with suppress(asyncio.CancelledError):
+                    await job.step(name, lambda: asyncio.sleep(20))
 
         with suppress(Stopped):
             await job.step("outer", both)

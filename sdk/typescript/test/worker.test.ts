@@ -278,3 +278,15 @@ test("a refused step does not end the process, but the application's own unhandl
   assert.equal(status, 1);
   assert.match(stderr, /Error: its own/);
 });
+
+test("a step that hangs does not change the outcome that its handler chose", async (t) => {
+  const handler: Handler = (job) => {
+    void job.step("slow", () => new Promise(() => {}));
+    if (job.payload) throw new FatalError("declined");
+  };
+  const { outcomes } = await work(t, [{ timeout_s: 1 }, { timeout_s: 1, payload: true }], handler);
+  assert.deepEqual(
+    (await outcomes()).map(({ outcome }) => outcome),
+    ["succeeded", "fatal_failure"],
+  );
+});

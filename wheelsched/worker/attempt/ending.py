@@ -79,14 +79,13 @@ def choose_outcome(job: Job[Any], ending: Ending, timeout_s: float | None) -> Co
     signs = job._signs
     if signs.lease_lost:
         return None
-    is_unfinished = signs.steps is not None and (signs.steps.skipped or (signs.steps.live() and signs.is_stopping()))
-    if ending.raised is None and not is_unfinished and not signs.lost_programs:
+    if ending.raised is None and not signs.lost_programs and (signs.steps is None or not signs.steps.skipped):
         return ending.completion  # The work is done, even if the handler was asked to stop.
     reason = signs.stop_reason(mono_ms())
     if reason is None and signs.shutdown >= ShutdownStage.LATE and signs.has_skipped_steps():
         reason = StopReason.SHUTDOWN
     if ending.raised is None or signs.lost_programs:
-        ending = replace(ending_with(job, SoftTimeout() if reason is None else Stopped()), is_retried=True)
+        ending = ending_with(job, Stopped())
 
     end = ending.completion
     if reason is StopReason.CANCEL:

@@ -69,6 +69,10 @@ class Link(Protocol):
         """Return whether the calling thread is the one that has to complete such a future."""
         ...
 
+    def refuse_step(self) -> BaseException:
+        """Return what a step raises late in a shutdown. `except Exception` must not catch it where it would not catch the final stop."""
+        ...
+
     def refresh(self, job: Job) -> None:
         """Bring the job's `Signs.shutdown` up to date for a handler in a thread or a pool process."""
 
@@ -504,8 +508,8 @@ class Job(Generic[P_co]):
         before it is saved. If the result cannot be saved, this raises, and a failure of the attempt then makes the job DEAD, because a
         retry would call `function` again.
 
-        Instead of starting a step, this raises `Stopped` if `should_stop` is True, or if the attempt is not acknowledged and half the
-        shutdown's grace period is over. The attempt then cannot succeed, even if the handler returns.
+        Instead of starting a step, this raises `Stopped` if `should_stop` is True. It also stops a handler that has not acknowledged,
+        once half the shutdown's grace period is over. The attempt then cannot succeed, even if the handler returns.
 
         Args:
             name: Identifies the step in every attempt. Using it twice in one attempt raises ValueError.
@@ -533,8 +537,9 @@ class Job(Generic[P_co]):
             try:
                 with self._running_step(name) as step:
                     result = await step.guard(run(step))
-            except Stopped:
-                await asyncio.sleep(0)  # A handler that keeps retrying a refused step must not block the loop.
+            except (Stopped, asyncio.CancelledError) as error:
+                if isinstance(error, Stopped) or (self._signs.shutdown and self._signs.has_skipped_steps()):
+                    await asyncio.sleep(0)  # A handler that keeps retrying a refused step must not block the loop.
                 raise
             return step_result(name, result, schema)
 
@@ -560,8 +565,8 @@ class Job(Generic[P_co]):
         """Make the attempt own a step, unless that must not start. Take note if the worker refuses or interrupts it."""
         signs = self._signs
         with _OWNING:
-            steps = signs.steps = signs.steps or Steps()
-        step, had_soft_timeout, is_refused = RunningStep(name, steps, signs.is_stopping), signs.had_soft_timeout, False
+            steps = signs.steps = signs.steps or Steps(signs.deadline_ms)
+        step, is_refused = RunningStep(name, steps, signs.is_stopping), False
         enclosing = [outer for outer in ENCLOSING.get() if outer in steps.running]
         # This comes before the checks, so that an attempt which is just ending either waits for the step or refuses it.
         steps.running.append(step)
@@ -571,20 +576,21 @@ class Job(Generic[P_co]):
                 if signs.link is not None:
                     signs.link.refresh(self)
                 is_refused = signs.shutdown >= ShutdownStage.LATE and not signs.is_acknowledged
-                if is_refused or signs.phase is not Phase.RUNNING:
+                if is_refused and signs.link is not None:
+                    raise signs.link.refuse_step()
+                if signs.phase is not Phase.RUNNING:
                     raise Stopped
             self.raise_if_stopped()
             yield step
         except BaseException as error:
-            if is_refused or step.skipped or signs.is_stopping() or signs.had_soft_timeout != had_soft_timeout:
-                for skipped in (steps.skipped, *(outer.skipped for outer in enclosing)):
-                    skipped.add(name)
-            if not isinstance(error, asyncio.CancelledError):
+            if is_refused or signs.is_stopping():
+                if signs.phase is Phase.RUNNING:  # A handler that has ended did not need the step.
+                    steps.skipped.add(name)
+                for outer in enclosing:
+                    outer.has_skipped_inner_step = True
+            if is_refused or not isinstance(error, asyncio.CancelledError):
                 steps.failure_count += 1
             raise
-        else:
-            for skipped in (steps.skipped, *(outer.skipped for outer in enclosing)):
-                skipped.discard(name)
         finally:
             steps.running.remove(step)
             ENCLOSING.set(tuple(enclosing))
@@ -592,7 +598,7 @@ class Job(Generic[P_co]):
     @contextmanager
     def _saving_step(self, step: RunningStep, returned: Any, schema: Schema) -> Iterator[bytes]:
         """Yield the result to save. A step is not saved if the worker has stopped a part of its work."""
-        if step.skipped or self._signs.lost_programs:
+        if step.has_skipped_inner_step or self._signs.lost_programs:
             raise Stopped
         step.is_saving = True
         with self._signs.saving(step.name):

@@ -14,10 +14,12 @@ from typing import Final, Literal, get_args
 from wheelsched.client import AsyncClient, Heartbeat, LogLine
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.core.job_logs import fitted
+from wheelsched.worker.attempt import scope
 from wheelsched.worker.attempt.job import Job, Signs
 from wheelsched.worker.attempt.job_log import JobLog
 from wheelsched.worker.attempt.log_capture import capture_logging
 from wheelsched.worker.attempt.phases import Phase
+from wheelsched.worker.attempt.steps import cancel_between_steps
 from wheelsched.worker.outcomes import Stopped
 
 # Which attempts send their log.
@@ -53,6 +55,16 @@ class LocalLink:
 
     def would_deadlock(self) -> bool:
         return False
+
+    def refuse_step(self) -> BaseException:
+        task = None if (attempt := scope.current()) is None else attempt.handler_task or attempt.main_task
+        if task is None:
+            return Stopped()
+        if task.get_loop() is asyncio._get_running_loop():
+            cancel_between_steps(task)
+        else:
+            task.get_loop().call_soon_threadsafe(cancel_between_steps, task)
+        return asyncio.CancelledError()
 
     def refresh(self, job: Job) -> None:
         pass

@@ -23,7 +23,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
-from wheelsched.worker.attempt.job import Job
+from wheelsched.worker.attempt.job import Job, mono_ms
 from wheelsched.worker.attempt.steps import RunningStep
 from wheelsched.worker.host import system, waits
 from wheelsched.worker.host.waits import Waits
@@ -63,6 +63,7 @@ class Scope:
     # The task that runs the coroutine which a handler in a thread has returned, if there is one.
     main_task: asyncio.Task[Any] | None = None
     is_interrupted = False
+    _gives_up_at_ms = 0.0
     # The executor calls and the programs that the handler was waiting for when it was stopped.
     calls: tuple[Future[Any], ...] = ()
     _programs: tuple[Any, ...] = ()
@@ -152,8 +153,14 @@ class Scope:
             await _wait_while(self.is_active)
 
     def waits_for_steps(self) -> bool:
-        """Return whether steps are running that may still finish."""
-        return self.job is not None and bool(self._live_steps()) and not self.job.should_stop
+        """Return whether steps are running that may still finish. Give up those that have outlived the handler for too long."""
+        if self.job is None or (steps := self.job._signs.steps) is None or self.job.should_stop:
+            return False
+        self._gives_up_at_ms = self._gives_up_at_ms or mono_ms() + steps.patience_s() * 1000
+        if mono_ms() >= self._gives_up_at_ms:
+            for step in steps.live():
+                step.give_up()
+        return bool(steps.live())
 
     def wait_steps_blocking(self) -> None:
         while self.waits_for_steps():

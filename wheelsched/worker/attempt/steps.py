@@ -14,10 +14,19 @@ from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
 from typing import Any, Final
 
+from wheelsched.leasing.clock import mono_ms
+
 # The steps that the calling code is part of, from the outermost.
 ENCLOSING: Final[ContextVar[tuple[RunningStep, ...]]] = ContextVar("wheelsched_steps", default=())
-# These cancel a task because another one has ended.
-_CANCEL_SIBLINGS: Final = ("asyncio.taskgroups", "asyncio.runners")
+# These cancel a task because another one has ended, or because its step was refused.
+_CANCEL_SIBLINGS: Final = ("asyncio.taskgroups", "asyncio.runners", __name__)
+PATIENCE_S_MAX: Final = 30.0
+
+
+def cancel_between_steps(task: asyncio.Task[Any]) -> None:
+    """Cancel a handler, but let its running steps finish first."""
+    if not task.cancelling():
+        task.cancel()
 
 
 class RunningStep:
@@ -25,12 +34,13 @@ class RunningStep:
 
     task: asyncio.Task[Any] | None = None  # None for a blocking step
     is_saving = False
+    has_skipped_inner_step = False
     deferred_cancellations = 0
+    is_given_up = False
+    _timer: asyncio.TimerHandle | None = None
 
     def __init__(self, name: str, steps: Steps, is_stopping: Callable[[], bool]) -> None:
         self.name = name
-        # The steps inside this one that were skipped.
-        self.skipped: set[str] = set()
         self._steps = steps
         self._failures_before = steps.failure_count
         self._is_stopping = is_stopping
@@ -41,6 +51,8 @@ class RunningStep:
         try:
             return await self._drive(work)
         finally:
+            if self._timer is not None:
+                self._timer.cancel()
             if self.task is not None and self.deferred_cancellations and not isinstance(sys.exception(), GeneratorExit):
                 while self.deferred_cancellations:
                     self.deferred_cancellations -= 1
@@ -67,10 +79,23 @@ class RunningStep:
             return False
         self.task.uncancel()  # Otherwise the step's own timeouts and task groups would act on it.
         self.deferred_cancellations += 1
+        self._timer = self._timer or self.task.get_loop().call_later(self._steps.patience_s(), self.give_up)
         return True
 
+    def give_up(self) -> None:
+        """Stop waiting for the step, and cancel it if possible, unless only its save is left. Any thread may call this."""
+        if not self.is_saving and not self.is_given_up:
+            self.is_given_up = True
+            if self.task is not None:
+                self.task.get_loop().call_soon_threadsafe(self._cancel_now)
+
+    def _cancel_now(self) -> None:
+        if self.task is not None and self in self._steps.running:
+            self.deferred_cancellations = max(0, self.deferred_cancellations - 1)
+            self.task.cancel()
+
     def _is_due_to_sibling(self, canceller: str) -> bool:
-        if self._is_stopping() or self in ENCLOSING.get():
+        if self.is_given_up or self._is_stopping() or self in ENCLOSING.get():
             return False
         if isinstance(sys.exception(), asyncio.CancelledError):
             # The canceller is only passing on its own cancellation, as a nested task group does.
@@ -110,13 +135,18 @@ class _GuardedWait(asyncio.Future[None]):
 
 
 class Steps:
-    """The steps of one attempt. `skipped` names those that the worker has refused or interrupted, unless they have succeeded since."""
+    """The steps of one attempt. `skipped` names those that the worker has refused or interrupted."""
 
-    def __init__(self) -> None:
+    def __init__(self, deadline_ms: int | None = None) -> None:
+        self._deadline_ms = deadline_ms
         self.running: list[RunningStep] = []
         self.failure_count = 0
         self.skipped: set[str] = set()
 
+    def patience_s(self) -> float:
+        """Return how long to wait for a step that the handler no longer needs. It may hang, and the outcome must precede the timeout."""
+        return PATIENCE_S_MAX if self._deadline_ms is None else min(PATIENCE_S_MAX, (self._deadline_ms - mono_ms()) / 2000)
+
     def live(self) -> list[RunningStep]:
-        """Return the running steps, except those that cannot finish because their event loop has stopped."""
-        return [step for step in self.running[:] if step.task is None or step.task.get_loop().is_running()]
+        """Return the running steps, except those that were given up or whose event loop has stopped."""
+        return [step for step in self.running[:] if not step.is_given_up and (step.task is None or step.task.get_loop().is_running())]

@@ -193,6 +193,9 @@ class _WorkerLink:
     def would_deadlock(self) -> bool:
         return False
 
+    def refuse_step(self) -> BaseException:
+        return asyncio.CancelledError()
+
     def refresh(self, job: Job) -> None:
         if os.getpid() == self._pid:
             self._submit(job, Refresh()).exception()

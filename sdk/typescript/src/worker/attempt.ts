@@ -7,11 +7,14 @@ import { parse } from "../json.js";
 import type { ActiveJob, Handler } from "./active-job.js";
 import type { Checkpoints } from "./checkpoints.js";
 import type { JobLog } from "./job-log.js";
-import { StoppedError, type StopReason } from "./outcomes.js";
+import { FatalError, StoppedError, type StopReason } from "./outcomes.js";
 
 // How long a handler may run on after it was stopped, before the worker stops waiting for it. After a cancellation there is no such
 // limit, because the attempt still belongs to this worker and a success would count.
 const ABANDON_MS: Partial<Record<StopReason, number>> = { timeout: 10_000, "lease-lost": 10_000, shutdown: 5_000 };
+
+// How long to wait for the steps of a handler that has ended. They also get only half the time that is left until the timeout.
+const PATIENCE_MS_MAX = 30_000;
 
 export type Ending = { type: "returned"; result: unknown } | { type: "threw"; error: unknown } | { type: "abandoned" };
 
@@ -19,6 +22,7 @@ export type Ending = { type: "returned"; result: unknown } | { type: "threw"; er
 interface RunningStep {
   readonly outer: RunningStep | undefined;
   hasSkippedStep: boolean;
+  isSaving: boolean;
 }
 
 const currentStep = new AsyncLocalStorage<RunningStep>();
@@ -43,8 +47,9 @@ export class Attempt {
   readonly #timers: NodeJS.Timeout[] = [];
   #resume: (() => void) | undefined;
   readonly #onEnded: (ending: Ending) => void;
+  #ending: Ending | undefined;
   #steps: Set<RunningStep> | undefined;
-  #onStepsEnded: (() => void) | undefined;
+  #onStepEnded: (() => void) | undefined;
 
   constructor(claimed: ClaimedJobInfo, job: ActiveJob, onEnded: (ending: Ending) => void) {
     this.token = claimed.leaseToken;
@@ -61,6 +66,7 @@ export class Attempt {
     const { job } = this;
     const { signal } = this.#abort;
     this.#timers.push(setTimeout(() => this.stop("timeout"), job.timeoutS * 1000));
+    const deadlineMs = performance.now() + job.timeoutS * 1000;
     let ending: Ending;
     try {
       if (needsConfirmation) {
@@ -76,7 +82,17 @@ export class Attempt {
     }
     if (this.phase === "running" && this.#steps?.size) {
       this.phase = "winding-up";
-      this.#onStepsEnded = () => this.#end(ending);
+      const steps = this.#steps;
+      let isOverdue = false;
+      this.#onStepEnded = () => {
+        if (isOverdue ? ![...steps].some((step) => step.isSaving) : steps.size === 0) this.#end(ending);
+      };
+      const giveUp = () => {
+        isOverdue = true;
+        this.#onStepEnded?.();
+      };
+      this.#ending = ending;
+      this.#timers.push(setTimeout(giveUp, Math.max(0, Math.min(PATIENCE_MS_MAX, (deadlineMs - performance.now()) / 2))));
     } else {
       this.#end(ending);
     }
@@ -86,7 +102,7 @@ export class Attempt {
   async runStep(run: () => unknown, save: (returned: unknown) => Promise<unknown>): Promise<unknown> {
     this.#steps ??= new Set();
     const enclosing = currentStep.getStore();
-    const step = { outer: enclosing && this.#steps.has(enclosing) ? enclosing : undefined, hasSkippedStep: false };
+    const step = { outer: enclosing && this.#steps.has(enclosing) ? enclosing : undefined, hasSkippedStep: false, isSaving: false };
     // Refusing an inner step would cut the outer one in half.
     const isRefused = !step.outer && this.shutdown === "late" && !this.isAcknowledged;
     this.#steps.add(step);
@@ -95,16 +111,17 @@ export class Attempt {
       if (!step.outer && this.phase !== "running") throw new StoppedError("lease-lost");
       const returned = await currentStep.run(step, run);
       if (step.hasSkippedStep) throw new StoppedError(this.stopReason ?? "shutdown");
+      step.isSaving = true;
       return await save(returned);
     } catch (error) {
       if (this.stopReason || isRefused) {
-        this.hasSkippedStep = true;
+        this.hasSkippedStep ||= this.phase === "running"; // A handler that has ended did not need the step.
         if (step.outer) step.outer.hasSkippedStep = true;
       }
       throw error;
     } finally {
       this.#steps.delete(step);
-      if (this.#steps.size === 0) this.#onStepsEnded?.();
+      this.#onStepEnded?.();
     }
   }
 
@@ -120,9 +137,16 @@ export class Attempt {
     if (this.phase === "ended") return;
     if (this.stopReason === undefined || reason === "lease-lost") this.stopReason = reason;
     const abandonMs = ABANDON_MS[reason];
-    if (abandonMs !== undefined) this.#timers.push(setTimeout(() => this.#end({ type: "abandoned" }), abandonMs));
+    if (abandonMs !== undefined) this.#timers.push(setTimeout(() => this.#abandon(), abandonMs));
     if (!this.#abort.signal.aborted) this.#abort.abort(new StoppedError(reason));
     this.#resume?.();
+  }
+
+  /** Stops waiting. A handler's success or fatal error stands, because its job will not run beside the step that it has left. */
+  #abandon(): void {
+    const ending = this.#ending;
+    const isFinal = ending?.type === "threw" ? ending.error instanceof FatalError : !this.hasSkippedStep;
+    this.#end(ending && isFinal ? ending : { type: "abandoned" });
   }
 
   #end(ending: Ending): void {
