@@ -154,9 +154,9 @@ class DemoResults:
 
     def during_outage(self, one: JobOutcome) -> bool:
         """Return whether the job was due during the outage, which includes one that had not started when the outage began."""
-        return (
-            one.job is not None and one.fire_at_s <= self.outage.ready_s and one.fire_at_s + (one.lateness_s or 0) >= self.outage.killed_s
-        )
+        if one.job is None or one.kind is FAILING_CALLBACK:  # The latter waits for its receiver anyway.
+            return False
+        return one.fire_at_s <= self.outage.ready_s and one.fire_at_s + (one.lateness_s or 0) >= self.outage.killed_s
 
     def lateness(self, jobs: Iterable[JobOutcome], *, during_outage: bool) -> list[float]:
         """Return the sorted lateness, in seconds, of the jobs that were due during the outage, or of the others."""
