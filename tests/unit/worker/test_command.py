@@ -320,3 +320,15 @@ def test_reload_runs_the_changed_code_and_survives_a_syntax_error(worker: Worker
     supervisor.send_signal(ending)
     assert supervisor.wait(WAIT_S) == (0 if ending == signal.SIGINT else -ending)
     until(lambda: not is_running(pid))
+
+
+@pytest.mark.slow
+def test_the_shutdown_is_not_logged_as_part_of_the_job_that_its_signal_interrupts(worker: Worker) -> None:
+    worker.write("import signal")
+    with (worker.folder / "tasks.py").open("a") as file:
+        file.write('@app.task("stop")\nasync def stop(job):\n    signal.raise_signal(signal.SIGTERM)\n')
+    process = worker.start()
+    worker.run_jobs("stop")
+    assert process.wait(WAIT_S) == 0
+    (line,) = [line for line in worker.log.splitlines() if "worker_stopping" in line]
+    assert "job_id" not in line

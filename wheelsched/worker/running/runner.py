@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from collections import Counter
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
@@ -92,6 +93,7 @@ class Runner:
         lanes = lanes_of(tasks.values(), settings.slots)
         self._claimers = [claimer for lane in lanes for claimer in claimers_of(lane, strict_order=settings.strict_order)]
         self._loop = asyncio.get_running_loop()
+        self._context = contextvars.copy_context()  # A signal may arrive in a job's context, which would label the shutdown's log.
         self._pool = Processes(
             cache(
                 lambda: Setup(
@@ -128,7 +130,7 @@ class Runner:
             self._stop_asked_at_ms = mono_ms()
             self._attempts.signal_shutdown(ShutdownStage.REQUESTED)
         with suppress(RuntimeError):  # the loop is closed: it has ended already
-            self._loop.call_soon_threadsafe(self._stop.begin_shutdown)
+            self._loop.call_soon_threadsafe(self._stop.begin_shutdown, context=self._context)
 
     def kill_children(self) -> None:
         """Kill the pool processes and the programs of running handlers, because the worker is about to exit."""
