@@ -223,6 +223,12 @@ def creates(monkeypatch):
     return creates
 
 
+@pytest.fixture(autouse=True)
+def without_tracing(monkeypatch):
+    """Other test files import OpenTelemetry, which would turn off the fast paths for publishing."""
+    monkeypatch.setattr("wheelsched.tracing.is_on", lambda: False)
+
+
 def raising(error, condition=lambda request: True):
     def hook(request):
         if condition(request):
