@@ -24,7 +24,7 @@ from wheelsched.client.durations import seconds
 from wheelsched.client.types import UndecodedJob
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.leasing.heartbeats import Heartbeats
-from wheelsched.leasing.lease import needs_confirmation
+from wheelsched.leasing.lease import is_lost, needs_confirmation
 from wheelsched.leasing.reporter import Answer, Reporter
 from wheelsched.worker.attempt import logs
 from wheelsched.worker.attempt.ending import choose_outcome, ending_of, ending_with
@@ -499,9 +499,9 @@ class Attempts:
             self._counts["stale" if attempt.signs.lease_lost else "unreported"] += 1
             log.warning("outcome_unreported", **attempt.facts(), outcome=outcome)
         elif isinstance(answer, WheelschedError):
-            self._counts["stale" if isinstance(answer, StaleLease) else "unreported"] += 1
+            self._counts["stale" if is_lost(answer) else "unreported"] += 1
             may_be_timeout = outcome == "retryable_failure" or (outcome == "fatal_failure" and attempt.signs.is_acknowledged)
-            if not (isinstance(answer, StaleLease) and may_be_timeout and attempt.timeout_error()):
+            if not (is_lost(answer) and may_be_timeout and attempt.timeout_error()):
                 log.warning("outcome_refused", **attempt.facts(), outcome=outcome, code=answer.code, error=answer.detail)
         else:
             self._counts[_COUNTER_BY_OUTCOME[outcome]] += 1
