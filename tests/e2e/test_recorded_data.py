@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -196,6 +197,8 @@ def test_a_single_node(format_version, source, tmp_path):
         config = tmp_path / "node.yaml"
         config.write_text(yaml.safe_dump({"cluster": {"group_count": 8}, "node": {"data_dir": str(node.data_dir)}}))
         restore(tmp_path / "recorded" / source, config)
+    if source == "backup" and format_version >= 4:  # A one-off backup lacks a single node's blobs, so the manual says to copy them.
+        shutil.copytree(tmp_path / "recorded/n1/blobs", node.data_dir / "blobs")
     try:
         api = Caller(node.start())
         check_formats(api)
@@ -265,6 +268,8 @@ def test_the_data_of_dev_is_split_into_32_groups_on_three_nodes(source, tmp_path
             node.kill()
     cluster = three_nodes(tmp_path / "restored", group_count=32)
     restore(backup, cluster.file)
+    for node in cluster.nodes.values():
+        node.settings["blobs.url"] = (tmp_path / "recorded/n1/blobs").as_uri()
     api = Caller(cluster.nodes["n1"].url)
     try:
         set_clock([cluster.clock_file(name) for name in cluster.names], story["ended_ms"])
