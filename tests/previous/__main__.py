@@ -9,6 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.harness.pages import blocks_of
 from tests.harness.releases import RELEASES, ROOT, release_tree
 from tests.previous.selection import Module, Selection, unchanged_tests
 
@@ -55,6 +56,16 @@ def select_tests(release: Path, tree: Path) -> tuple[list[str], list[str]]:
     return files, unchanged
 
 
+def unchanged_pages(release: Path) -> list[str]:
+    """Return the tests of the release's pages whose examples today's manual has, and runs, in the same order."""
+
+    def examples(tree: Path, name: str) -> list[tuple[str, ...]]:
+        return [block[1:] for page in sorted(tree.glob(f"docs/**/{name}.md")) for block in blocks_of(page)]
+
+    names = [page.stem for page in release.glob("docs/**/*.md") if examples(release, page.stem) == examples(ROOT, page.stem)]
+    return [f"tests/e2e/test_pages.py::test_every_block_works_where_it_stands[{name}]" for name in names]
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--release", default=RELEASES[-1], help="The release's commit.")
@@ -66,7 +77,11 @@ def main() -> int:
         os.chmod(folder, 0o755)  # Some tests run a server as another user.
         assemble(release, tree)
         files, unchanged = select_tests(release, tree)
-        plan = {"release": options.release, "source": str(release), "unchanged": [] if options.all else unchanged}
+        plan = {
+            "release": options.release,
+            "source": str(release),
+            "unchanged": [] if options.all else unchanged + unchanged_pages(release),
+        }
         (tree / "previous.json").write_text(json.dumps(plan))
         command = [sys.executable, "-m", "pytest", "-p", "tests.previous.plugin", *pytest_options, "tests/previous/checks.py", *files]
         return subprocess.run(command, cwd=tree, check=False).returncode

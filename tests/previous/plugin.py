@@ -15,8 +15,9 @@ CORRECTED = [test for tests in CORRECTIONS.get(PLAN["release"], {}).values() for
 def pytest_collection_modifyitems(config, items):
     unchanged, kept, left_out = set(PLAN["unchanged"]), [], []
     for item in items:
-        is_repeat = item.get_closest_marker("slow") and f"{item.parent.nodeid}::{item.originalname}" in unchanged
-        is_corrected = any(f"{item.path.name}::{name}" in CORRECTED + RACES for name in (item.name, item.originalname))
+        names = item.name, item.originalname
+        is_repeat = item.get_closest_marker("slow") and any(f"{item.parent.nodeid}::{name}" in unchanged for name in names)
+        is_corrected = any(f"{item.path.name}::{name}" in CORRECTED + RACES for name in names)
         (left_out if is_repeat or is_corrected else kept).append(item)
     config.hook.pytest_deselected(items=left_out)
     items[:] = kept
