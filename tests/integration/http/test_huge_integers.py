@@ -17,6 +17,7 @@ HOOK = {"type": "http", "url": "http://127.0.0.1:9/"}
 BODIES = {route: body for route, (_, body) in SAMPLES.items()} | {
     "POST /v1/jobs": JOB,
     "POST /v1/claims": {"queues": ["q"]},
+    "POST /v1/attempts:acknowledge": {"acknowledgements": [{"token": "att_" + "0" * 56}]},
     "POST /v1/schedules:preview": {"cron": "* * * * *"},
 }
 QUERIES = {"GET /v1/broadcasts": "channel=c&"}
@@ -70,7 +71,9 @@ async def test_every_numeric_field_rejects_a_huge_number(tmp_path):
                             requests.append((f"?{parameter['name']}", f"{path}?{QUERIES.get(route, '')}{parameter['name']}={number}", None))
                     for pointer, target, body in requests:
                         response = await api.call(method.upper(), target, body)
-                        results = response.json.get("results", ()) if response.status == 200 else ()
+                        results = (
+                            response.json.get("completion_results", response.json.get("results", ())) if response.status == 200 else ()
+                        )
                         checked.add(f"{route} {pointer}")
                         status = results[0]["status"] if results else response.status
                         is_rejected = status in (400, 422) and re.findall("[a-z_]+", pointer)[-1] in response.text
