@@ -150,6 +150,7 @@ async def test_the_no_worker_alert_fires_for_the_9000th_queue(tmp_path):
             await callers.node.advance(s=150)
         assert len(set(re.findall(r'queue="(\w+)"', text))) == QUEUE_LABELS_MAX + 2
     series = [{"series": name, "values": " ".join(seen.get(name, "_") for seen in scrapes)} for name in scrapes[-1]]
+    series.append({"series": 'up{job="wheelsched"}', "values": "1x4"})
     firing = {
         "expr": 'count by (alertname, tenant, queue) (ALERTS{alertstate="firing"})',
         "eval_time": "10m",
