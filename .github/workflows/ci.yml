@@ -14,9 +14,7 @@ permissions:
 jobs:
   checks:
     runs-on: ubuntu-latest
-    timeout-minutes: 300
-    env:
-      CI_START_WITHIN_MINUTES: 300 # Run every check, however slow the machine is.
+    timeout-minutes: ${{ github.event_name == 'schedule' && 300 || 90 }}
     container:
       image: python:3.11-bookworm
       options: --privileged --init # The tests create network namespaces and mount file systems.
