@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tomllib
 
-from codegen.regions import ROOT, GeneratedFiles, markdown_file
+from codegen.regions import ROOT, GeneratedFiles, markdown_file, markdown_table
 
 
 def files() -> GeneratedFiles:
@@ -16,12 +16,8 @@ def files() -> GeneratedFiles:
         for name, each in table["outcomes"].items()
     ]
     parts = (
-        _markdown(["what happens, and the handler…", *reactions.values()], cells),
-        _markdown(["outcome", "the job becomes", "uses an attempt"], outcomes),
+        markdown_table(["what happens, and the handler…", *reactions.values()], cells),
+        markdown_table(["outcome", "the job becomes", "uses an attempt"], outcomes),
         "\n".join(f"- {difference['reason']}" for difference in table["differences"]),
     )
     yield markdown_file("docs/reference/worker.md", {"outcomes": "\n\n".join(parts)})
-
-
-def _markdown(header: list[str], rows: list[list[str]]) -> str:
-    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))

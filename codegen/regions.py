@@ -35,6 +35,10 @@ def markdown_file(file: str, regions: Mapping[str, str]) -> tuple[Path, str]:
     return ROOT / file, with_regions((ROOT / file).read_text(encoding="utf-8"), padded, file)
 
 
+def markdown_table(header: list[str], rows: list[list[str]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
+
+
 def python_file(file: str, regions: Mapping[str, str], imports: Iterable[str] = ()) -> tuple[Path, str]:
     """Return a module's path, and its formatted text with these regions. Those of the `imports` that the module uses are added."""
     text = with_regions((ROOT / file).read_text(encoding="utf-8"), {name: f"{content}\n" for name, content in regions.items()}, file)

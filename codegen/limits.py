@@ -1,0 +1,45 @@
+"""Writes the manual's table of limits from the constants that the node enforces."""
+
+from __future__ import annotations
+
+from codegen.regions import GeneratedFiles, markdown_file, markdown_table
+from wheelsched.core import limits
+from wheelsched.services.queues import QUEUES_OF_TENANT_MAX
+
+_DAY_S = 86_400
+
+
+def files() -> GeneratedFiles:
+    rows = [
+        [
+            "A payload, result or checkpoint, as JSON",
+            f"{_size(limits.PAYLOAD_BYTES_DEFAULT)}. `limits.payload_bytes` can raise it to {_size(limits.PAYLOAD_BYTES_MAX)}.",
+        ],
+        [
+            "A [blob](../jobs.md#large-payloads)",
+            f"{_size(limits.BLOB_BYTES_MAX)}, or {_size(limits.REPLICATED_BLOB_BYTES_MAX)} on a cluster without `blobs.url`",
+        ],
+        ["A request", f"{_size(limits.REQUEST_BYTES_MAX)}, and {_size(limits.HEADER_BYTES_MAX)} of headers"],
+        ["A batch request", f"{_size(limits.BATCH_BYTES_MAX)} and {limits.BATCH_ITEMS_MAX:,} items"],
+        ["Nesting of JSON", f"{limits.DEPTH_MAX} levels"],
+        ["A job's delay", f"{limits.DELAY_S_MAX / _DAY_S:g} days"],
+        ["A job's labels", f"{limits.LABELS_MAX}"],
+        ["An attempt's timeout", f"{limits.TIMEOUT_S_MAX / _DAY_S:g} days"],
+        ["An attempt's progress", _size(limits.PROGRESS_BYTES_MAX)],
+        ["An attempt's error", f"{_size(limits.ERROR_BYTES_MAX)}. A longer one is truncated."],
+        [
+            "An attempt's log",
+            f"{_size(limits.LOG_BYTES_MAX)}, counting {limits.LOG_LINE_OVERHEAD_BYTES} bytes more for each line, "
+            f"and {_size(limits.LOG_MESSAGE_BYTES_MAX)} for one message. A longer log or message loses its middle.",
+        ],
+        ["A flow's tasks", f"{limits.FLOW_TASKS_MAX}, and {_size(limits.FLOW_BYTES_MAX)} in total"],
+        ["A parent's children", f"{limits.CHILDREN_MAX:,}"],
+        ["A tenant's queues", f"{QUEUES_OF_TENANT_MAX:,}"],
+        ["A tenant's tokens", f"{limits.TOKENS_MAX:,}"],
+        ["A tenant's sinks", f"{limits.SINKS_MAX:,}"],
+    ]
+    yield markdown_file("docs/reference/limits.md", {"limits": markdown_table(["item", "limit"], rows)})
+
+
+def _size(size_bytes: int) -> str:
+    return f"{size_bytes / 2**20:g} MiB" if size_bytes >= 2**20 else f"{size_bytes / 2**10:g} KiB"
