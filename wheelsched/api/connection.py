@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from email.utils import formatdate
 from http import HTTPStatus
 from itertools import chain
@@ -192,7 +192,7 @@ class HttpConnection(BaseProtocol):
 
     Attributes:
         deadline_s: The loop time after which the server closes the connection by calling `expire`, or 0 for no deadline.
-        refusal: If set, the first request gets this error and the connection closes.
+        refusal: If set, it returns the error for the first request, given its headers. The connection then closes.
         is_over_limit: The connection was opened beyond `http.connections_max`, and gets only one response.
     """
 
@@ -224,7 +224,12 @@ class HttpConnection(BaseProtocol):
         "task",
     )
 
-    def __init__(self, server: HttpServerInterface, loop: asyncio.AbstractEventLoop, refusal: WheelschedError | None = None) -> None:
+    def __init__(
+        self,
+        server: HttpServerInterface,
+        loop: asyncio.AbstractEventLoop,
+        refusal: Callable[[Mapping[str, str]], WheelschedError] | None = None,
+    ) -> None:
         super().__init__(loop, _make_parser(self, loop))
         self._server = server
         self._api = server.api
@@ -419,7 +424,7 @@ class HttpConnection(BaseProtocol):
             return False
         self._message, self._payload = _, payload = item, item.payload
         self.deadline_s = 0.0
-        refusal = self.refusal
+        refusal = None if self.refusal is None else self.refusal(item.headers)
         if item.parsed is not None:
             self._take_parsed(item.parsed)
             refusal = _fault_of_headers(item.parsed) or refusal

@@ -8,7 +8,7 @@ import contextvars
 import os
 import socket
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -19,7 +19,7 @@ from wheelsched.api.connection import IDLE_BEHIND_PROXY_S, IDLE_S, LINGER_S, REF
 from wheelsched.api.context.metrics import HttpServerCounters
 from wheelsched.api.context.request import OWN_PORT_INSTEAD
 from wheelsched.api.executor_api import ExecutorRequestHandler
-from wheelsched.api.undelivered_claims import UndeliveredJobReleaser, within_give_back_limit
+from wheelsched.api.undelivered_claims import UndeliveredJobReleaser, came_through_proxy, within_give_back_limit
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node
@@ -63,6 +63,13 @@ async def serve_executor(node: Node, service: CallbackExecutorSession, path: str
     server = HttpServer(node, ExecutorRequestHandler(node, service), service)
     await server._listen_unix(path)
     return server
+
+
+def _tls_required(headers: Mapping[str, str]) -> InvalidRequest | Unavailable:
+    """Return the error for plain HTTP on a TLS port. If that is a proxy's mistake, the client should retry until it has been repaired."""
+    if came_through_proxy(headers):
+        return Unavailable("this port requires TLS; make the proxy use HTTPS to reach the nodes", retry_after_s=1)
+    return InvalidRequest("this port requires TLS; use an https:// URL")
 
 
 class HttpServer:
@@ -115,7 +122,7 @@ class HttpServer:
             make = self._tls_acceptor = TlsAcceptor(
                 make,
                 lambda: followed.value,
-                make_plain=partial(make, InvalidRequest("this port requires TLS; use an https:// URL")),
+                make_plain=partial(make, _tls_required),
                 capacity=self._handshake_capacity,
                 handshake_timeout_s=self.arrive_s,
                 shutdown_timeout_s=LINGER_S,

@@ -123,6 +123,11 @@ export class Transport {
     this.#connections.close();
   }
 
+  /** The URL of the node that gets the next request. */
+  get url(): string {
+    return this.#address.url;
+  }
+
   /** Moves on from the node at `url`. Many requests fail together when a node goes down, and only the first of them has an effect. */
   leave(url: string): void {
     if (this.#address.url === url) this.#index = (this.#index + 1) % this.#access.addresses.length;

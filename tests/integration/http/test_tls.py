@@ -20,8 +20,10 @@ import pytest
 from tests.harness.certificates import Authority
 from tests.harness.serving import ServedNode, Serving, on_both_loops, serving
 from wheelsched.cluster.transport.setup import read_tls
+from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import HttpTlsSettings, PeerTlsSettings
 from wheelsched.runtime.tls import HANDSHAKES_PER_ITERATION, TlsAcceptor, certificate_end_s, client_port_context
+from wheelsched.worker import App
 
 ROUNDS = int(os.environ.get("WHEELSCHED_TEST_ROUNDS", "50"))
 LOOPBACK = "IP:127.0.0.1"
@@ -54,6 +56,17 @@ def test_the_end_of_a_certificate_is_told(tmp_path: Path) -> None:
         assert certificate_end_s(made.cert_file) == certificate_end_s(made.both_file) == expected
     (tmp_path / "cut").write_text(Path(made.cert_file).read_text()[:200] + "\n-----END CERTIFICATE-----\n")
     assert [certificate_end_s(file) for file in (made.key_file, str(tmp_path / "gone"), __file__, str(tmp_path / "cut"))] == [0] * 4
+
+
+@pytest.mark.blocking_allowed
+async def test_plain_http_ends_a_worker_at_once_unless_it_comes_from_a_proxy(tls: dict[str, str]) -> None:
+    async with serving(node_with(tls)) as api, asyncio.timeout(20):
+        app = App(f"http://127.0.0.1:{api.server.port}")
+        app.task("mail")(lambda job: None)
+        with pytest.raises(InvalidRequest, match="use an https:// URL"):
+            await app.serve()
+        proxied = await api.call("POST", "/v1/claims", {"queues": ["mail"]}, X_Forwarded_For="127.0.0.1")
+        assert proxied.status == 503 and "make the proxy use HTTPS" in proxied.json["detail"]
 
 
 @on_both_loops

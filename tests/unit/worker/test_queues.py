@@ -13,7 +13,7 @@ from tests.support.fake_server import FakeServer, Fault
 from tests.unit.worker.test_worker import app_of, running, wait
 from wheelsched.core.errors import Forbidden, InvalidRequest, Unavailable
 from wheelsched.worker import Job
-from wheelsched.worker.running.lanes import Claimer, Lane
+from wheelsched.worker.running.lanes import Claimer, Lane, is_invalid_claim
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -109,9 +109,10 @@ def test_a_lasting_400_from_a_proxy_ends_the_worker_as_unavailable(server: FakeS
         asyncio.run(asyncio.wait_for(app.serve(), 20))
 
 
-def test_a_node_that_requires_tls_is_given_a_minute() -> None:
+def test_a_proxy_that_drops_tls_is_given_a_minute() -> None:
     claimer = Claimer(Lane("shared", ("mail",), 1), ["mail"], strict_order=False)
     error = InvalidRequest("this port requires TLS; use an https:// URL")
+    assert not is_invalid_claim(error, "https://proxy")
     assert [claimer.is_hopeless(error, now_s) for now_s in (0, 59, 60)] == [False, False, True]
 
 

@@ -75,11 +75,12 @@ class ClaimLoops:
             except WheelschedError as error:
                 failures += 1
                 self._counts["claim_errors"] += 1
+                is_invalid = is_invalid_claim(error, self._client._transport.url)
                 # A rejection of a claim that carries reports may be due to one of those.
-                if not reports and claimer.is_hopeless(error, asyncio.get_running_loop().time()):
+                if not reports and (is_invalid or claimer.is_hopeless(error, asyncio.get_running_loop().time())):
                     log.error("claim_rejected", lane=lane.name, error=str(error), code=error.code)
                     # The exit code for a 400 tells a service manager that a restart cannot help.
-                    self._stop.fail(Unavailable(error.detail) if error.status == 400 and not is_invalid_claim(error) else error)
+                    self._stop.fail(Unavailable(error.detail) if error.status == 400 and not is_invalid else error)
                     return
                 log.warning("claim_failed", lane=lane.name, error=str(error), code=error.code)
                 await self._stop.pause(self._backoff.wait_s(failures, self._rng, retry_after_s=error.retry_after_s))

@@ -112,9 +112,7 @@ class Claimer:
                     self._order[job.queue] = self._order.pop(job.queue)
 
     def is_hopeless(self, error: WheelschedError, now_s: float) -> bool:
-        """Take note of a failed claim, and return True if repeating it cannot help."""
-        if is_invalid_claim(error):
-            return True
+        """Take note of a failed claim, and return True if claims have been rejected for too long."""
         if error.status not in REJECTED_S_MAX:
             self._rejected_since_s = None
             return False
@@ -123,9 +121,9 @@ class Claimer:
         return now_s - self._rejected_since_s >= REJECTED_S_MAX[error.status]
 
 
-def is_invalid_claim(error: WheelschedError) -> bool:
-    """Return whether a node has rejected the claim itself. A proxy may return a 400 of its own, or use plain HTTP towards a node."""
-    return isinstance(error, InvalidRequest) and "requires TLS" not in error.detail
+def is_invalid_claim(error: WheelschedError, url: str) -> bool:
+    """Return whether a claim failed by the worker's own mistake. A proxy may return a 400 of its own, or forward HTTPS as plain HTTP."""
+    return isinstance(error, InvalidRequest) and not (url.startswith("https:") and "requires TLS" in error.detail)
 
 
 def claimers_of(lane: Lane, *, strict_order: bool) -> list[Claimer]:

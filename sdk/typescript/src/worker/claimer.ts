@@ -170,8 +170,9 @@ export class Claimer {
 
   #isHopeless(error: unknown): boolean {
     if (!(error instanceof WheelschedError)) return true; // The client is closed.
-    // A proxy may return a 400 of its own, or use plain HTTP towards a node. Only a node's complaint about the claim itself is final.
-    if (error.code === "invalid-request" && !error.message.includes("requires TLS")) return true;
+    // A proxy may return a 400 of its own, or forward HTTPS as plain HTTP. Only the worker's own mistake is final.
+    const hasLostTls = this.#transport.url.startsWith("https:") && error.message.includes("requires TLS");
+    if (error.code === "invalid-request" && !hasLostTls) return true;
     const limitS = REJECTED_S_MAX[error.status];
     if (limitS === undefined) {
       this.#rejectedSinceMs = undefined;
