@@ -118,6 +118,17 @@ async def test_a_step_that_a_shutdown_refuses_cancels_a_coroutine_and_spares_its
     assert (running.future.cancelled(), reached, job.checkpoint) == (True, [], {"steps": {"early": None}})
 
 
+async def test_a_thread_starts_steps_until_the_grace_period_is_over():
+    def handle(job):
+        job._signs.shutdown = ShutdownStage.LATE
+        try:
+            return job.step_blocking("ship", lambda: "shipped")
+        except Exception:
+            return "refunded"
+
+    assert (await perform(handle)).result == "shipped"
+
+
 async def test_a_step_shares_the_task_and_the_context_of_its_caller():
     variable = ContextVar("variable")
 

@@ -226,17 +226,31 @@ test("children and upstream results are read with the attempt's lease", async (t
   assert.deepEqual((await outcomes())[0]?.result, [7, 8]);
 });
 
-for (const [source, reply] of [
-  ["a proxy", { status: 400, body: "<h1>400 Bad Request</h1>" }],
-  ["a node that requires TLS", problem(400, "invalid-request", { detail: "this port requires TLS; use an https:// URL" })],
-] as const) {
-  test(`work resumes after a 400 from ${source}`, async (t) => {
-    let claims = 0;
-    const { outcomes, running } = await work(t, [{}], () => 1, { intercept: () => (claims++ < 2 ? reply : undefined) });
-    const [[outcome]] = await Promise.all([outcomes(), running]);
-    assert.equal(outcome?.result, 1);
-  });
-}
+test("work resumes after a 400 from a proxy", async (t) => {
+  let claims = 0;
+  const intercept = () => (claims++ < 2 ? { status: 400, body: "<h1>400 Bad Request</h1>" } : undefined);
+  const { outcomes, running } = await work(t, [{}], () => 1, { intercept });
+  const [[outcome]] = await Promise.all([outcomes(), running]);
+  assert.equal(outcome?.result, 1);
+});
+
+test("an http:// URL for a TLS port ends the worker at once", async (t) => {
+  const intercept = () => problem(400, "invalid-request", { detail: "this port requires TLS; use an https:// URL" });
+  const { running, requests } = await work(t, [], () => 1, { intercept });
+  await assert.rejects(Promise.race([running, until(() => requests.length > 2)]), /requires TLS/);
+});
+
+test("steps start until the grace period is over", async (t) => {
+  const handler: Handler = async (job) => {
+    void worker.close();
+    // Timers fire in order, so this one precedes the end of the grace period even on a busy machine.
+    await new Promise((resolve) => setTimeout(resolve, 150));
+    return job.step("ship", () => "shipped").catch(() => "refunded");
+  };
+  const { worker, running, requests } = await work(t, [{}], handler, { graceS: 0.2 });
+  await running;
+  assert.ok(requests.some(({ path }) => path.endsWith(":checkpoint")));
+});
 
 test("a save is retried for longer than a minute", async (t) => {
   const now = performance.now.bind(performance);

@@ -69,8 +69,8 @@ class Link(Protocol):
         """Return whether the calling thread is the one that has to complete such a future."""
         ...
 
-    def refuse_step(self) -> BaseException:
-        """Return what a step raises late in a shutdown. `except Exception` must not catch it where it would not catch the final stop."""
+    def refuse_step(self) -> BaseException | None:
+        """Return what a step raises late in a shutdown, or None if it may start. `except Exception` must not take it for a failure."""
         ...
 
     def refresh(self, job: Job) -> None:
@@ -508,8 +508,8 @@ class Job(Generic[P_co]):
         before it is saved. If the result cannot be saved, this raises, and a failure of the attempt then makes the job DEAD, because a
         retry would call `function` again.
 
-        Instead of starting a step, this raises `Stopped` if `should_stop` is True. It also stops a handler that has not acknowledged,
-        once half the shutdown's grace period is over. The attempt then cannot succeed, even if the handler returns.
+        Instead of starting a step, this raises `Stopped` if `should_stop` is True. It also stops a coroutine or pool process that has
+        not acknowledged, once half the shutdown's grace period is over. The attempt then cannot succeed, even if the handler returns.
 
         Args:
             name: Identifies the step in every attempt. Using it twice in one attempt raises ValueError.
@@ -575,9 +575,9 @@ class Job(Generic[P_co]):
             if not enclosing:  # Refusing an inner step would cut the outer one in half.
                 if signs.link is not None:
                     signs.link.refresh(self)
-                is_refused = signs.shutdown >= ShutdownStage.LATE and not signs.is_acknowledged
-                if is_refused and signs.link is not None:
-                    raise signs.link.refuse_step()
+                    if signs.shutdown >= ShutdownStage.LATE and not signs.is_acknowledged and (refusal := signs.link.refuse_step()):
+                        is_refused = True
+                        raise refusal
                 if signs.phase is not Phase.RUNNING:
                     raise Stopped
             self.raise_if_stopped()

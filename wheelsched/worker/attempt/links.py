@@ -56,10 +56,10 @@ class LocalLink:
     def would_deadlock(self) -> bool:
         return False
 
-    def refuse_step(self) -> BaseException:
+    def refuse_step(self) -> BaseException | None:
         task = None if (attempt := scope.current()) is None else attempt.handler_task or attempt.main_task
         if task is None:
-            return Stopped()
+            return None  # The end of the grace period does not interrupt a thread's step, so the thread can use all of it.
         if task.get_loop() is asyncio._get_running_loop():
             cancel_between_steps(task)
         else:

@@ -28,5 +28,5 @@ class ShutdownStage(IntEnum):
 
     NONE = 0
     REQUESTED = auto()
-    LATE = auto()  # Half the grace period is over, so only acknowledged attempts start further steps.
+    LATE = auto()  # Half the grace period is over, so only threads and acknowledged attempts start further steps.
     GRACE_OVER = auto()

@@ -35,8 +35,8 @@ export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobIn
    * is saved. If the result cannot be saved, this throws, and a failure of the attempt then makes the job DEAD, because a retry would
    * call `run` again.
    *
-   * No step starts once the handler's signal is aborted, or if the attempt is not acknowledged and half the shutdown's grace period is
-   * over. This then throws `StoppedError`, and the attempt cannot succeed, even if the handler returns.
+   * No step starts once the handler's signal is aborted. This then throws `StoppedError`, and the attempt cannot succeed, even if the
+   * handler returns.
    */
   step<Result>(name: string, run: () => Result): Promise<Awaited<Result>>;
   /** In a flow, returns the result of another task, or `undefined` unless that task has succeeded. */

@@ -34,8 +34,7 @@ export class Attempt {
   stopReason: StopReason | undefined;
   /** An attempt is winding up when its handler has ended, but not all of its steps. */
   phase: "running" | "winding-up" | "ended" = "running";
-  /** How far the worker's shutdown has come. It is late once half the grace period is over. */
-  shutdown: "requested" | "late" | undefined;
+  isWorkerClosing = false;
   isAcknowledged = false;
   /** Whether the worker has refused or interrupted a step. */
   hasSkippedStep = false;
@@ -103,18 +102,16 @@ export class Attempt {
     this.#steps ??= new Set();
     const enclosing = currentStep.getStore();
     const step = { outer: enclosing && this.#steps.has(enclosing) ? enclosing : undefined, hasSkippedStep: false, isSaving: false };
-    // Refusing an inner step would cut the outer one in half.
-    const isRefused = !step.outer && this.shutdown === "late" && !this.isAcknowledged;
     this.#steps.add(step);
     try {
-      if (this.stopReason || isRefused) throw new StoppedError(this.stopReason ?? "shutdown");
+      if (this.stopReason) throw new StoppedError(this.stopReason);
       if (!step.outer && this.phase !== "running") throw new StoppedError("lease-lost");
       const returned = await currentStep.run(step, run);
       if (step.hasSkippedStep) throw new StoppedError(this.stopReason ?? "shutdown");
       step.isSaving = true;
       return await save(returned);
     } catch (error) {
-      if (this.stopReason || isRefused) {
+      if (this.stopReason) {
         this.hasSkippedStep ||= this.phase === "running"; // A handler that has ended did not need the step.
         if (step.outer) step.outer.hasSkippedStep = true;
       }

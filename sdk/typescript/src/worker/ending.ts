@@ -19,7 +19,7 @@ export function chooseOutcome(attempt: Attempt, ending: Ending, codec?: Codec): 
   if (ending.type === "returned" && !hasSkippedStep) {
     return { type: "report", outcome: succeeded(token, ending.result, codec), result: ending.result };
   }
-  const reason = attempt.stopReason ?? (hasSkippedStep ? "shutdown" : undefined);
+  const reason = attempt.stopReason;
   const error = ending.type === "threw" ? ending.error : new StoppedError(reason ?? "shutdown");
   const outcome = failed(token, error, reason);
   if (reason === "cancelled") return { type: "report", outcome };
@@ -30,7 +30,7 @@ export function chooseOutcome(attempt: Attempt, ending: Ending, codec?: Codec): 
     return { type: "fail", outcome: workerLost(token, new StoppedError(reason)), error };
   }
   // A signal for the worker can also reach the handler's programs.
-  if (isAcknowledged && reason === undefined && attempt.shutdown !== undefined && !isDeliberate(error)) {
+  if (isAcknowledged && reason === undefined && attempt.isWorkerClosing && !isDeliberate(error)) {
     return { type: "fail", outcome: workerLost(token, error), error };
   }
   const [step] = attempt.checkpoints?.unsavedSteps ?? [];

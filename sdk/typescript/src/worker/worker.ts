@@ -167,7 +167,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
 
   #beginClose(error?: Error): void {
     this.#isClosing = true;
-    for (const attempt of this.#running.values()) attempt.shutdown ??= "requested";
+    for (const attempt of this.#running.values()) attempt.isWorkerClosing = true;
     this.#fatalError ??= error;
     this.#onChange?.();
   }
@@ -198,14 +198,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
       }
     }
     const isIdle = () => this.#running.size === 0;
-    const halfway = setTimeout(
-      () => {
-        for (const attempt of this.#running.values()) attempt.shutdown = "late";
-      },
-      (graceS * 1000) / 2,
-    );
     const [, hasDrained] = await Promise.all([this.#claimer.stop(), this.#waitUntil(isIdle, graceS)]);
-    clearTimeout(halfway);
     if (!hasDrained) for (const attempt of this.#running.values()) attempt.stop("shutdown");
     await this.#waitUntil(isIdle);
     await this.#waitUntil(() => this.#reporter.pending + this.#releasing === 0, Math.max(leaseS, 5));
