@@ -106,6 +106,7 @@ class Relay:
         self._calls = (client or Client())._noun._calls
         self._poll_s, self._batch_size, self._lease_s = poll_s, batch_size, lease_s
         self._has_leases: bool | None = None  # whether the table has the lease column; None until it has been looked at
+        self._has_found_table = False
         self._stopping = threading.Event()
 
     def flush(self) -> int:
@@ -131,7 +132,9 @@ class Relay:
                         self._has_leases = None  # look again, because a migration may have been reverted
                     log.warning("outbox_relay_failed", table=self._table, error=f"{type(error).__name__}: {error}")
                     wait_s = _BACKOFF.wait_s(failures, rng, retry_after_s=getattr(error, "retry_after_s", None))
-                    is_working = isinstance(error, QuotaExceeded)
+                    # Django relays an outbox by default, even for a project that does not use it and has never created its table.
+                    may_be_unused = not self._has_found_table and not isinstance(error, TimeoutError)
+                    is_working = may_be_unused or isinstance(error, QuotaExceeded)
                 else:
                     failures, wait_s, is_working = 0, self._poll_s, True
                 if is_working:
@@ -139,7 +142,7 @@ class Relay:
                 self._stopping.wait(wait_s)
 
     def _readiness_problem(self) -> str | None:
-        """Return why the running relay counts as stalled. An empty table and a wait for a quota are no reasons."""
+        """Return why the running relay counts as stalled. An empty table, one never found, and a wait for a quota do not count."""
         stalled_s = time.monotonic() - self._progress_due_s
         return f"the relay of {self._table} has made no progress for {stalled_s:.0f} s" if stalled_s >= _STALLED_S else None
 
@@ -167,6 +170,7 @@ class Relay:
         """Relay batches until the table holds only rows that other relays have leased, or that have failed for the moment."""
         if self._has_leases is None:
             self._has_leases = LEASE_COLUMN in transact(lambda rows: rows.column_names())
+            self._has_found_table = True
             if not self._has_leases:
                 log.info("outbox_table_outdated", table=self._table, remedy=f"add the column {LEASE_COLUMN} bigint; in Django, run migrate")
         scans = (UnkeyedScan(self._batch_size), KeyedScan(self._batch_size))

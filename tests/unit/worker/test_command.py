@@ -14,12 +14,14 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.fake_server import FakeServer, Fault
+from wheelsched.outbox import Outbox, Relay
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -282,6 +284,27 @@ async def connect():
     assert worker.get("/livez")[0] == 200
     (worker.folder / "thaw").touch()
     until(lambda: worker.get("/readyz")[0] == 200)
+
+
+@pytest.mark.slow
+def test_a_missing_outbox_table_makes_a_worker_unready_only_if_it_has_existed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import sqlalchemy as sa
+
+    engine, clock = sa.create_engine(f"sqlite:///{tmp_path}/db"), [0.0]
+    monkeypatch.setattr("wheelsched.outbox.relay.time", SimpleNamespace(monotonic=lambda: clock[0], time_ns=time.time_ns))
+    relay = Relay(outbox := Outbox(engine))
+    stalled, steps = [], [outbox.create_table, lambda: sa.Table(outbox.table, sa.MetaData()).drop(engine), relay.stop]
+
+    def between_rounds(_wait_s: float) -> None:
+        stalled.append(relay._readiness_problem() is not None)
+        steps.pop(0)()
+        clock[0] += 60
+
+    monkeypatch.setattr(relay._stopping, "wait", between_rounds)
+    clock[0] += 60
+    relay.run()
+    engine.dispose()
+    assert stalled == [False, False, True]
 
 
 def is_running(pid: int) -> bool:
