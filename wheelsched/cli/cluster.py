@@ -344,7 +344,10 @@ def _follow(session: CommandContext, node: str, watch: bool, is_done: Callable[[
     found = _watch_until(session, lambda now: _progress(now, node), lambda now: is_done(now, node), MoveEstimate(node))
     session.output.result(found)
     _show_warnings(session, found)
-    session.output.say("done")
+    if awaited := ", ".join(_awaited_members(found, node)):
+        session.output.say(f"{node} has joined, but balancing waits until these members return or are replaced or removed: {awaited}")
+    else:
+        session.output.say("done")
     return OK
 
 
@@ -410,6 +413,16 @@ def _has_joined(found: Cluster, node: str) -> bool:
     if not all(row["up"] for row in others):
         return bool(found.get("settled", True))
     return bool(max(row["holds"] for row in others) - rows[0]["holds"] < 2)
+
+
+def _awaited_members(found: Cluster, node: str) -> list[str]:
+    """Return the members that are down, and so keep an active node from getting its share of replicas."""
+    active = {row["id"]: row for row in found["nodes"] if row["state"] == "active"}
+    if (own := active.get(node)) is None:
+        return []
+    side = [row for row in active.values() if row.get("standby") == own.get("standby")]
+    lacks_share = max(row["holds"] for row in side) - own["holds"] >= 2
+    return [row["id"] for row in side if lacks_share and not row["up"] and row["holds"]]
 
 
 def _is_drained(found: Cluster, node: str) -> bool:

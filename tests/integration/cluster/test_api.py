@@ -302,6 +302,16 @@ def test_watching_a_new_node_waits_for_its_replicas_while_another_is_dead(
     assert out.splitlines()[-2:] == ["n4: active, leads 0, holds 5 groups", "done"]
 
 
+def test_watching_a_new_node_names_the_member_that_its_replicas_wait_for(fake: ScriptedNode, call: Call) -> None:
+    document = a_document(n1=("active", 0, 5), n2=("active", 5, 5), n4=("active", 0, 0)) | {"settled": True}
+    document["nodes"][0]["up"] = False
+    fake.answers["POST", "/v1/cluster/nodes"] = (202, {})
+    fake.answers["GET", "/v1/cluster"] = (200, document)
+    code, out, _ = call("cluster", "add", "n4", "--http", "n4:80", "--peer", "n4:70", "--watch", "--url", fake.url)
+    assert code == 0
+    assert out.splitlines()[-1] == "n4 has joined, but balancing waits until these members return or are replaced or removed: n1"
+
+
 def test_a_forced_promotion_shows_what_was_kept_and_waits_for_leaders(
     fake: ScriptedNode, call: Call, monkeypatch: pytest.MonkeyPatch
 ) -> None:
