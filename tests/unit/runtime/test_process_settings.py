@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from wheelsched.cli.errors import CommandFailed
+from wheelsched.cli.processes.supervisor import ProcessSupervisor
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.placement import plan_changes
 from wheelsched.cluster.membership.placement_risks import outgrown_groups
@@ -125,3 +128,14 @@ async def test_a_system_without_port_sharing_is_rejected(monkeypatch: pytest.Mon
     monkeypatch.setattr(preflight, "_has_port_sharing", lambda: False)
     with pytest.raises(CommandFailed, match="needs Linux"):
         await preflight.prepare_machine(load(node__data_dir=tmp_path))
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+@pytest.mark.blocking_allowed
+async def test_a_process_refuses_to_work_for_a_parent_of_another_release(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr("wheelsched.cli.processes.child.__version__", "0.3.0")
+    monkeypatch.chdir(tmp_path)
+    machine = load(processes=2)
+    with pytest.raises(CommandFailed, match=r"a running node of 0\.3\.0; restart the node"):
+        await asyncio.wait_for(ProcessSupervisor(machine, lambda: machine, without=(), on_started=lambda: None).run(), 60)

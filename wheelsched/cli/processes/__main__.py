@@ -21,10 +21,11 @@ def main() -> int:
     import msgspec
     import structlog
 
-    from wheelsched.cli.errors import failure_of
+    from wheelsched.cli.errors import USAGE, CommandFailed, failure_of
     from wheelsched.cli.output import Output
-    from wheelsched.cli.processes.child import REMOVED
+    from wheelsched.cli.processes.child import RELEASE_VARIABLE, REMOVED
     from wheelsched.cli.serve import run_node
+    from wheelsched.core.same_release import release_mismatch
     from wheelsched.core.settings import Settings
     from wheelsched.runtime.system_calls import notify_systemd
 
@@ -32,6 +33,8 @@ def main() -> int:
         return msgspec.json.decode(lines[-1], type=Settings)
 
     try:
+        if mismatch := release_mismatch(os.environ.get(RELEASE_VARIABLE, "")):
+            raise CommandFailed(mismatch, exit_code=USAGE)
         return run_node(load(), load, Output(as_json=False), without=tuple(sys.argv[2:]), if_removed=REMOVED)
     except Exception as error:
         if (failure := failure_of(error)) is None:

@@ -18,11 +18,14 @@ from typing import Final
 import msgspec
 import structlog
 
+from wheelsched import __version__
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.logs import PROCESS_VARIABLE
 
 # The exit code of a process that has stopped because it is no longer a member of the cluster.
 REMOVED: Final = 3
+# The environment variable that tells a process its parent's release.
+RELEASE_VARIABLE: Final = "_WHEELSCHED_PARENT_RELEASE"
 # A process is killed after this many checks in a row without a sign of life. Checks are counted instead of time, so that a pause of the
 # whole machine is not blamed on the process.
 CHECK_S: Final = 0.5
@@ -58,7 +61,7 @@ class ChildProcess:
             *(sys.executable, "-P", "-m", "wheelsched.cli.processes", self.name, *self._without),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.DEVNULL,
-            env=os.environ | {"NOTIFY_SOCKET": self._notify_address, PROCESS_VARIABLE: self.name},
+            env=os.environ | {"NOTIFY_SOCKET": self._notify_address, PROCESS_VARIABLE: self.name, RELEASE_VARIABLE: __version__},
             start_new_session=True,
         )
         self.pid = process.pid
