@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import time
 from collections import Counter
 from contextlib import closing, suppress
@@ -16,7 +17,7 @@ from http_calls import Http, wait_until
 
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import size
-from tests.harness.releases import release_tree
+from tests.harness.releases import FORMAT_OF_RELEASE, RELEASES, release_tree
 from tests.harness.seaweed import BUCKET, run_seaweed
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import format_instant, parse_instant
@@ -52,12 +53,16 @@ def start(tmp_path):
 
 @pytest.fixture
 def restore(tmp_path, call):
-    def restore(source, *options):
+    def restore(source, *options, release=None):
         file, data = tmp_path / "restored.yaml", tmp_path / "restored"
         shutil.rmtree(data, ignore_errors=True)
         file.write_text(yaml.safe_dump({"cluster": {"group_count": 4}, "node": {"data_dir": str(data)}}))
-        code, _, error = call("restore", tmp_path / source, "-c", file, *options)
-        assert code == 0, error
+        arguments = ("restore", tmp_path / source, "-c", file, *options)
+        if release:
+            subprocess.run([sys.executable, "-m", "wheelsched.cli", *arguments], cwd=release_tree(release), check=True)
+        else:
+            code, _, error = call(*arguments)
+            assert code == 0, error
         with closing(RocksStore(data, StoreSettings(), identity=None)) as store:
             return {format_job_id(decode_state(row).job_id) for _, row in store.scan(keys.STATE, b"", b"", 100_000)}
 
@@ -111,6 +116,13 @@ def test_a_slow_rsync_of_a_live_backup_is_restored_to_a_time_before_it_began(sta
             time.sleep(0.1)
     assert rsync.returncode in (0, 24)  # the second means that some heads were pruned meanwhile
     assert restore("offsite", "--at", at) == job_ids if rsync.returncode == 0 else restore("offsite") <= job_ids
+
+
+def test_the_last_release_restores_a_backup_that_is_held_at_its_format(start, restore):
+    cluster = start(1, {"backups.lag_max_s": 1, "cluster.format_max": FORMAT_OF_RELEASE[RELEASES[-1]]})
+    job_ids = create(cluster, 20)
+    assert cluster.nodes["n1"].terminate()[0] == 0
+    assert restore("backup", release=RELEASES[-1]) == job_ids
 
 
 @pytest.mark.parametrize("node_count", [1, pytest.param(3, marks=pytest.mark.soak)])

@@ -30,7 +30,7 @@ async def wait_current(cluster, *, other_than=None):
 
 @asynccontextmanager
 async def backed_up_cluster(monkeypatch, lag_max_s):
-    in_memory(monkeypatch)
+    in_memory(monkeypatch).kept = dict.fromkeys(NAMES)
     bucket, settings, backups = SimulatedBucket(), SocketCluster.settings, BackupSettings(url="s3://bucket", lag_max_s=lag_max_s)
     bucket.delay_s = 0.1
     monkeypatch.setattr(service, "open_bucket", lambda _url: bucket)
@@ -51,6 +51,16 @@ async def test_an_orderly_stop_completes_the_backup_without_a_warning(monkeypatc
     reader = await bucket.frozen()
     assert (await rebuild_all(reader, tmp_path, reader.timeline.latest_ms())).job_ids == job_ids
     assert "backup_incomplete" not in {entry["event"] for entry in logs}
+    assert not reader.timeline.may_be_growing(reader.timeline.latest_ms())
+
+
+async def test_a_rolling_restart_is_not_taken_for_the_end_of_the_backup(monkeypatch):
+    async with backed_up_cluster(monkeypatch, 60) as (cluster, bucket):
+        for name in NAMES:
+            await cluster.stop(name)
+            assert not any(head.is_stopping for head in (await bucket.frozen()).timeline.heads.values())
+            await cluster.start(name, NAMES)
+            await cluster.wait(lambda view: all(member.is_up for member in view.members))
 
 
 async def test_a_node_that_stops_without_a_majority_warns_of_what_the_backup_lacks(monkeypatch):

@@ -405,8 +405,12 @@ def test_only_a_cluster_that_began_empty_after_one_of_its_name_is_warned_of(back
     assert "began empty" not in restore("--timeline", earlier)[1]
 
 
-@pytest.mark.parametrize(("age_s", "is_warned"), [(50, True), (-5, True), (600, False)])
-def test_a_restore_warns_if_the_old_cluster_may_still_be_running(backup, restore, monkeypatch, age_s, is_warned):
+@pytest.mark.parametrize(
+    ("age_s", "has_stopped", "is_warned"), [(50, False, True), (-5, False, True), (600, False, False), (5, True, False)]
+)
+def test_a_restore_warns_if_the_old_cluster_may_still_be_running(backup, restore, monkeypatch, age_s, has_stopped, is_warned):
+    if not has_stopped:
+        monkeypatch.setattr("wheelsched.services.backup.continuous.stopped_nodes.StoppedNodes.end_majority", lambda *_: False)
     asyncio.run(run_cluster(backup, "prod", 0, 100))
     monkeypatch.setattr(time, "time_ns", lambda: (START_MS + (100 + age_s) * 1_000) * 1_000_000)
     assert ("so stop it and restore again" in restore()[1]) == is_warned

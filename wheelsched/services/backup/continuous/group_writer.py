@@ -71,6 +71,7 @@ class BackupContext:
         blobs: Copies the node's blobs, or None if they are not part of the backup.
         on_stored: Called with the size of each file that was written.
         on_change: Called when a base copy may have become due.
+        is_stopping: Returns whether so many of a group's voters are stopping that it cannot continue.
     """
 
     settings: Settings
@@ -83,6 +84,7 @@ class BackupContext:
     blobs: BlobMirror | None
     on_stored: Callable[[int], None]
     on_change: Callable[[], None]
+    is_stopping: Callable[[int], bool]
 
     def new_tag(self) -> str:
         return f"{self.rng.getrandbits(48):012x}"
@@ -250,6 +252,7 @@ class GroupBackupWriter:
             chains=self._chains,
             keep_s=context.settings.backups.keep_s,
             lag_max_s=context.settings.backups.lag_max_s,
+            is_stopping=context.is_stopping(self.group),
         )
         self._head_number = max(self._head_number + 1, context.clock.wall_ms() // layout.HEAD_NUMBER_MS if head.restorable else 0)
         name = layout.head_name(context.timeline, self.group, self.term, self._head_number, self._id)

@@ -91,7 +91,10 @@ class LogChain(msgspec.Struct, kw_only=True):
 
 
 class GroupHead(msgspec.Struct, kw_only=True):
-    """Everything that a backup holds of one group. `has_blobs` says that the timeline has copies of the blobs."""
+    """Everything that a backup holds of one group. `has_blobs` says that the timeline has copies of the blobs.
+
+    Earlier releases ignore unknown fields, so one that a restore can do without needs no new format.
+    """
 
     release: str
     cluster: str
@@ -102,6 +105,7 @@ class GroupHead(msgspec.Struct, kw_only=True):
     chains: list[LogChain]
     keep_s: int = 604_800  # the cluster's `backups.keep_s`, which release 0.3 did not record
     lag_max_s: int = 60  # its `backups.lag_max_s`, which is recorded since release 0.5
+    is_stopping: bool = False  # a clean stop was about to end the group's majority
 
     @property
     def restorable(self) -> list[LogChain]:

@@ -38,6 +38,7 @@ from wheelsched.services.backup.continuous.base_copies import BaseCopyUploader
 from wheelsched.services.backup.continuous.blob_mirror import BlobMirror
 from wheelsched.services.backup.continuous.empty_start import EarlierTimelineFinder, began_empty
 from wheelsched.services.backup.continuous.group_writer import READ_BYTES, BackupContext, ForeignHistory, GroupBackupWriter
+from wheelsched.services.backup.continuous.stopped_nodes import StoppedNodes
 from wheelsched.services.backup.continuous.timelines import read_heads
 from wheelsched.services.backup.format import BackupUnusable, group_name
 from wheelsched.services.blobs.service import BlobService
@@ -126,6 +127,7 @@ class ContinuousBackupService:
         self.is_on = bool(settings.backups.url)
         self._groups = (*range(settings.cluster.group_count), META_GROUP)
         self._interval_s = settings.backups.lag_max_s * _INTERVAL_SHARE
+        self._stopped = StoppedNodes(replicas, leaders)
         self._bases = BaseCopyUploader(store)
         self._context: BackupContext | None = None
         self._mirror: BlobMirror | None = None
@@ -163,6 +165,7 @@ class ContinuousBackupService:
             self._tasks = tasks
             try:
                 while True:
+                    await self._stopped.forget_restarted()
                     is_loaded = await self._review()
                     await asyncio.sleep(min(_REVIEW_S if is_loaded else _RETRY_S, self._interval_s / 4))
             finally:
@@ -194,6 +197,7 @@ class ContinuousBackupService:
         left = set(self._groups)
         with suppress(TimeoutError):
             async with asyncio.timeout(_FLUSH_S):
+                await self._stopped.announce()
                 for _ in range(_FLUSH_TRIES):
                     left -= await self._upload_everywhere(sorted(left))
                     if not left:
@@ -303,6 +307,7 @@ class ContinuousBackupService:
             blobs=self._mirror,
             on_stored=self._count_stored,
             on_change=self._base_due.set,
+            is_stopping=self._stopped.end_majority,
         )
         self._earlier = EarlierTimelineFinder(self._context.objects, timeline)
 

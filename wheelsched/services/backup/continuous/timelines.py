@@ -88,8 +88,9 @@ class Timeline:
         return min(ends), max(ends)
 
     def may_be_growing(self, now_ms: int) -> bool:
-        """Return whether the last upload is so recent that the cluster may still be running. Its clock may be ahead of `now_ms`."""
-        return abs(now_ms - self.ends_ms[1]) < 2_000 * self.about.lag_max_s
+        """Return whether a group has uploaded recently, and has not stopped cleanly. Its clock may be ahead of `now_ms`."""
+        running = (head for head in self.recorded.values() if not head.is_stopping)
+        return any(abs(now_ms - head.restorable[-1].until_ms) < 2_000 * head.lag_max_s for head in running)
 
     def covers(self, at_ms: int) -> bool:
         return any(first <= at_ms <= last for first, last in self.ranges)
