@@ -291,10 +291,10 @@ def test_three_pods_form_a_cluster(tls: bool, secrets: Any, make_node: MakeNode,
         job = first.jobs.create("mail")
         assert wait_until(lambda: third.claim("mail", wait_s=5))[0].job_id == job.job_id
 
-        def check_before_upgrade() -> subprocess.CompletedProcess[str]:
+        def check_before_upgrade(**changed: str) -> subprocess.CompletedProcess[str]:
             (container,) = hook["spec"]["template"]["spec"]["containers"]
             environment = {each["name"]: f"{tmp_path}/0{each['value']}" for each in container["env"]} | {"WHEELSCHED_URL": urls[2]}
-            return subprocess.run([sys.executable, *container["command"][1:]], env=environment, capture_output=True, text=True)
+            return subprocess.run([sys.executable, *container["command"][1:]], env=environment | changed, capture_output=True, text=True)
 
         hook = the("Job", rendered(EVERYTHING if tls else {}, "--is-upgrade"))
         assert hook["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade"
@@ -302,6 +302,8 @@ def test_three_pods_form_a_cluster(tls: bool, secrets: Any, make_node: MakeNode,
         new = {"id": "wheelsched-3", "http": f"{OWN_NETWORK}13:8080", "peer": f"{OWN_NETWORK}13:7080"}
         third.request("POST", "/v1/cluster/nodes", new)
         wait_until(lambda: check_before_upgrade().returncode == 0, timeout_s=60)
+        (new_token_file := tmp_path / "new-token").write_text(new_token())
+        assert check_before_upgrade(WHEELSCHED_TOKEN_FILE=str(new_token_file)).returncode == 0
         nodes[0].kill()
         refusal = wait_until(lambda: (done := check_before_upgrade()).returncode and done.stderr, timeout_s=60)
         assert "these members are down: wheelsched-0;" in refusal and "--no-hooks" in refusal

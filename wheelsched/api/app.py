@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Final, Protocol
-from urllib.parse import unquote, unquote_plus
+from urllib.parse import parse_qs, unquote, unquote_plus
 
 import structlog
 from msgspec import Raw
@@ -238,6 +238,8 @@ class Api:
                 self._check_accept(", ".join(headers.getall("Accept")))
             if query:
                 request.query = _query(query, route)
+        elif query and route.query:
+            request.query = parse_qs(query)
         traceparent = headers.get("traceparent")
         if traceparent is not None and _TRACEPARENT.match(traceparent) is not None:
             # An invalid traceparent is neither stored nor echoed (W3C Trace Context, 4.3).

@@ -172,7 +172,7 @@ class Route:
         body: The schema of the request body. `bytes` means a stream of any content, and None means no body.
         responses: The schema of the response for each status. `bytes` means any content.
         errors: The error statuses that this route adds to those that any route can return.
-        strict: Whether to validate the query and the `Accept` header. Probes ignore both.
+        strict: Whether to validate the query and the `Accept` header. Probes reject neither.
         plain: Whether the response is plain text.
         patience_s: How long to wait for the leader's response to a forwarded request.
         since: The data format that the route needs. It returns 503 until the cluster has switched to that format.
@@ -388,6 +388,11 @@ _FORCE: Final = RouteParameter(
     "force",
     {"type": "boolean", "default": False},
     "Remove a node that is permanently gone, even if its groups are left with fewer replicas.",
+)
+_LAST_RESORT: Final = RouteParameter(
+    "last_resort",
+    {"type": "boolean", "default": False},
+    "Also return 200 if no node is ready, and this one only has a nearly full disk or is on hold.",
 )
 _BY_CONTENT: Final = RouteParameter(
     "by_content",
@@ -913,7 +918,7 @@ ROUTES: Final = (
     Route(method="GET", path="/readyz", scope=None,
           handler=admin.readyz, tag="node", operation_id="node_readyz", lane=RequestCategory.PROBES,
           summary="Check that the node is ready, or get the reasons why it is not.",
-          responses={200: Ready, 503: Ready}, strict=False,
+          responses={200: Ready, 503: Ready}, query=(_LAST_RESORT,), strict=False,
           description="Use this as a readiness probe. A node is ready if it is not cut off from the cluster, has loaded its timers, can "
                       "write to its store and has an accurate clock. Otherwise it returns 503."),
     Route(method="GET", path="/status", scope=_READ, level=RouteAccessLevel.NODE,

@@ -31,6 +31,7 @@ from wheelsched.model.commands import AnyCommand, Reply, ResumeDispatchAfterRest
 from wheelsched.node.components import NodeComponents
 from wheelsched.node.damage_check import DamageChecker
 from wheelsched.node.health_checks import hand_over_leaderships, release_workers, watch_disk, watch_leader_health
+from wheelsched.node.last_resort import LastResort
 from wheelsched.node.vitals import VitalsSampler
 from wheelsched.runtime.pacer import pacing
 from wheelsched.scheduler.firing.due_row_reader import DueRowReader
@@ -74,6 +75,7 @@ class Node(NodeComponents):
         self.failure = ""  # if the node stopped itself because of its disk, the message for the operator
         self.checker = DamageChecker(self, lambda: self.cluster.view(), self._fail)  # `join` replaces `cluster`
         self.vitals = VitalsSampler(self)
+        self.last_resort = LastResort(self.clock, lambda: self.cluster.view())
         self._hands_over = True
         self.promotion: ForcedPromotionCoordinator | None = None  # set by `join`
         self.certificate_ends_s: list[Callable[[], int]] = []  # for each TLS port, returns the earliest expiry of the certificates in use

@@ -30,7 +30,8 @@ async def readyz(node: Node, request: Request) -> Response:
     if request.shared.draining:
         is_ready = False
         reasons.append("the node is shutting down")
-    return Response(200 if is_ready else 503, encode(Ready(ready=is_ready, reasons=reasons)))
+    passes = is_ready or (request.query.get("last_resort") == ["true"] and await node.last_resort.applies(reasons))
+    return Response(200 if passes else 503, encode(Ready(ready=is_ready, reasons=reasons)))
 
 
 async def status(node: Node, request: Request) -> Response:

@@ -104,8 +104,9 @@ spec:
           livenessProbe:
             httpGet: {path: /livez, port: api, scheme: {{ $scheme }}}
             timeoutSeconds: 5
+          # If all disks are nearly full or a restore is on hold, the Service must still let workers, KEDA and operators through.
           readinessProbe:
-            httpGet: {path: /readyz, port: api, scheme: {{ $scheme }}}
+            httpGet: {path: "/readyz?last_resort=true", port: api, scheme: {{ $scheme }}}
             periodSeconds: 3
             timeoutSeconds: 3
           # Kubernetes removes the pod from its Service while it stops the pod, not before. Keep serving until that has propagated.
