@@ -123,7 +123,7 @@ def test_an_upgrade_from_the_last_release_keeps_the_jobs_and_switches_the_format
         job_id = enqueue_for_tomorrow(client)
         if not is_link:  # as the manual had it before 0.5.0
             operator.run("rm /opt/wheelsched; cp -a $RELEASE /opt/wheelsched")
-        operator.run(f"cd '{ROOT}'")
+        operator.run(f"rm /usr/local/sbin/as-wheelsched; cd '{ROOT}'")
         operator.follow("docs/upgrading.md")
         wait_until(lambda: versions() == ({__version__}, NEWEST_FORMAT), timeout_s=120)
         check_that_it_runs(client, job_id)
