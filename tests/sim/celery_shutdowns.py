@@ -120,6 +120,7 @@ class Trial:
         time.sleep(abs(plan.signal_after_s))
         second()
         wait_for(lambda: worker.poll() is not None, "the worker to exit")
+        assert plan.signal == "SIGKILL" or worker.returncode >= 0, f"the worker crashed with signal {-worker.returncode}"
         before = shop.runs()
         shop.start_worker(pool="threads", concurrency=16)
         self.wait_until_idle("the next worker to finish the tasks")

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import _thread
 import atexit
 import logging
 import os
-import sys
 import threading
 import time
 import weakref
@@ -17,6 +15,7 @@ from typing import Any, Final
 from wheelsched.celery.broker import Broker
 from wheelsched.celery.lease_keeper import LeaseKeeper
 from wheelsched.celery.messages import Message, job_key_of
+from wheelsched.celery.native_thread import NativeThread
 from wheelsched.celery.reports import ReportSender
 from wheelsched.client import ClaimedJob, Client, Completion, Heartbeat
 from wheelsched.core.errors import WheelschedError
@@ -77,8 +76,9 @@ class Leases:
         self._heartbeat_error: Exception | None = None
         self.reports = ReportSender(broker, self._on_reported, self._is_done)
         self.pid = os.getpid()
+        self._heartbeats = NativeThread(self._send_heartbeats)
+        self._heartbeats.start()
         _all.add(self)
-        _start_native_thread(self._send_heartbeats)
 
     def share_with(self, keeper: LeaseKeeper) -> None:
         """Let another process renew the later leases too."""
@@ -175,8 +175,7 @@ class Leases:
         """Renew each lease when that is due. This takes no lock and logs nothing, since gevent's locks belong to one thread."""
         lease_s = self._broker.lease_s
         with self._broker.new_client(timeout_s=max(lease_s / 4, 1.0), retries=0) as client:
-            while not self._is_done():
-                time.sleep(min(lease_s / 10, 1.0))
+            while not self._is_done() and self._heartbeats.sleep(min(lease_s / 10, 1.0)):
                 try:
                     now_ms = mono_ms()
                     _renew(client, [each for each in list(self._held.values()) if each.lease.is_renewal_due(now_ms)])
@@ -200,18 +199,9 @@ def _renew(client: Client, deliveries: list[Delivery]) -> None:
             delivery.cancel_seen_s = time.monotonic()
 
 
-def _start_native_thread(target: Callable[[], None]) -> None:
-    """Start an operating system thread even under gevent or eventlet, where a task that never yields would stop a green thread."""
-    start = _thread.start_new_thread
-    if (monkey := sys.modules.get("gevent.monkey")) is not None and monkey.is_module_patched("threading"):
-        start = monkey.get_original("_thread", "start_new_thread")
-    elif (patcher := sys.modules.get("eventlet.patcher")) is not None and patcher.is_monkey_patched("thread"):
-        start = patcher.original("_thread").start_new_thread
-    start(target, ())
-
-
 @atexit.register
-def _flush_at_exit() -> None:
+def _finish_at_exit() -> None:
     for leases in list(_all):
         if not leases._is_closed:
             leases.flush()
+        leases._heartbeats.stop()
