@@ -155,7 +155,7 @@ class Channel(virtual.Channel):
                 return
             queues = self._route(message, exchange, routing_key)
             stored = [queue for queue in queues if not (exchange and self._is_subscriber(queue, exchange))]
-            jobs, may_defer = take_earlier_jobs(message), message["headers"].get("group") and options.get("timeout") is None
+            jobs, may_defer = take_earlier_jobs(self._broker, message), message["headers"].get("group") and options.get("timeout") is None
             try:
                 for queue in stored:
                     job = jobs[queue] = jobs.get(queue) or self._job_for(queue, message)

@@ -9,13 +9,15 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
 from typing import Any, Final
 
 import msgspec
 from celery import signals
+from celery.exceptions import SoftTimeLimitExceeded
 from kombu.exceptions import OperationalError
 from kombu.utils.functional import retry_over_time
 
@@ -72,8 +74,18 @@ class GroupSender:
             self._waiting.append((job, body))
             self._changed.notify_all()
             while len(self._waiting) >= _WAITING_MAX and self._is_sending:
-                self._changed.wait()
+                with self._failing_for_good():
+                    self._changed.wait()
         return True
+
+    @contextmanager
+    def _failing_for_good(self) -> Iterator[None]:
+        """Send nothing more after an exception. It may be a time limit that has interrupted a wait, which `flush` must not resume."""
+        try:
+            yield
+        except Exception as error:
+            self._error, self._is_sending = error, False
+            raise
 
     def _may_batch(self) -> bool:
         # Those who are told that a task was sent may rely on its being stored. A caller's own limits apply to each publish.
@@ -105,14 +117,11 @@ class GroupSender:
         """Wait until every deferred member is durable. If one cannot be created, this and every later call raises its error."""
         if self._error is not None:
             raise self._error
-        with self._changed:
-            self._changed.wait_for(lambda: not (self._waiting and self._is_sending))
-        try:
+        with self._failing_for_good():
+            with self._changed:
+                self._changed.wait_for(lambda: not (self._waiting and self._is_sending))
             while self._waiting:
                 self._send_alone(self._waiting.pop(0)[0])
-        except Exception as error:
-            self._error = error
-            raise
 
     def _send_alone(self, job: OutgoingJob) -> None:
         """Create a member's job. kombu's call has already returned, so this applies the application's retry policy itself."""
@@ -165,6 +174,8 @@ def in_batches(apply_async: Callable[..., Any]) -> Callable[..., Any]:
         token = _current.set(sender := GroupSender(self, options))
         try:
             result = apply_async(self, *args, **options)
+        except SoftTimeLimitExceeded:
+            raise
         except Exception:
             sender.flush()  # The members before the one that failed are sent, as they are without batches.
             raise

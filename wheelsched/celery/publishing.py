@@ -109,8 +109,8 @@ def remember_failure(message: Envelope, jobs: dict[str, OutgoingJob]) -> None:
     _last_failure.set(_FailedPublish(message["headers"], message["properties"], messages.task_of(message).id, jobs))
 
 
-def take_earlier_jobs(message: Envelope) -> dict[str, OutgoingJob]:
-    """Return the jobs of this message's previous try, if it has had one.
+def take_earlier_jobs(broker: Broker, message: Envelope) -> dict[str, OutgoingJob]:
+    """Return the jobs of this message's previous try on this broker, if it has had one.
 
     kombu's tries share their properties. Celery's tries share only their headers, which an application may reuse for other messages.
     """
@@ -118,4 +118,5 @@ def take_earlier_jobs(message: Envelope) -> dict[str, OutgoingJob]:
         return {}
     _last_failure.set(None)
     is_same_task = failed.headers is message["headers"] and failed.task_id is not None and failed.task_id == messages.task_of(message).id
-    return failed.jobs if is_same_task or failed.properties is message["properties"] else {}
+    is_same_message = is_same_task or failed.properties is message["properties"]
+    return {queue: job for queue, job in failed.jobs.items() if is_same_message and job.broker == broker}

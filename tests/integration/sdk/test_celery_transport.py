@@ -14,7 +14,7 @@ import kombu
 import kombu.pools
 import pytest
 from celery import Celery, group, signals
-from celery.exceptions import ImproperlyConfigured
+from celery.exceptions import ImproperlyConfigured, SoftTimeLimitExceeded
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
@@ -268,6 +268,16 @@ def test_only_a_task_that_is_published_again_after_a_failure_keeps_its_job(app, 
     assert len(client.jobs.list(queue=app.conf.task_default_queue).items) == job_count
 
 
+def test_a_task_that_has_failed_on_one_broker_can_be_published_to_another(app, node, client, creates):
+    message = {"body": [[7], {}, {}], "routing_key": app.conf.task_default_queue, "headers": {"task": "t", "id": "a"}}
+    with kombu.Connection(broker_url(node.url) + "/default") as first, app.producer_or_acquire() as second:
+        creates.before = raising(transport.Unreachable("refused"), lambda request: "Wheelsched-Tenant" in request.headers)
+        with pytest.raises(BrokerUnavailable):
+            first.Producer().publish(**message)
+        second.publish(**message)
+    assert stored_arguments(app, client) == [7]
+
+
 @pytest.mark.parametrize(
     "options", [{}, {"countdown": 0.0001}, {"countdown": 10**9}, {"priority": 5, "retries": 2}, {"serializer": "pickle"}]
 )
@@ -343,6 +353,36 @@ def test_a_group_raises_if_the_node_rejects_one_member(app, monkeypatch):
     monkeypatch.setattr(OutgoingJob, "plain_body", lambda job: plain_body(job).replace(b'"job_key":"invalid"', b'"job_key":""'))
     with pytest.raises(OperationalError, match="job_key"):
         group([app.signature("t", task_id=name) for name in ("a", "b", "c", "invalid", "d")], app=app).delay()
+
+
+@pytest.mark.parametrize(("error", "is_waiting"), [(SoftTimeLimitExceeded, False), (SoftTimeLimitExceeded, True), (RuntimeError, True)])
+def test_a_time_limit_interrupts_a_group_whose_batch_is_stuck(app, creates, monkeypatch, error, is_waiting):
+    interrupted, has_given_up, wait = threading.Event(), [], threading.Condition.wait
+    caller = threading.current_thread()
+
+    def hang(request):
+        if request.target.endswith("batch") and not interrupted.wait(10):
+            has_given_up.append(True)
+            interrupted.set()
+
+    def interrupt_once(condition, timeout=None):
+        if threading.current_thread() is not caller:
+            return wait(condition, timeout)
+        monkeypatch.setattr(threading.Condition, "wait", wait)
+        raise error
+
+    def numbers():
+        yield from range(10)
+        if not is_waiting:
+            raise error
+        monkeypatch.setattr(threading.Condition, "wait", interrupt_once)
+        yield from range(300)
+
+    creates.before = hang
+    with pytest.raises(error):
+        group_of(app, numbers()).delay()
+    interrupted.set()
+    assert not has_given_up
 
 
 def test_a_member_is_stored_before_after_task_publish_is_sent(app, client):
@@ -448,6 +488,35 @@ def test_a_consumers_threads_outlast_an_unexpected_exception(app, client, monkey
         {"complete": message.ack, "release": message.channel.basic_recover}.get(verb, lambda: None)()
         wait_for(lambda: len(tries) > 1, "another try")
     assert "ZeroDivisionError" in caplog.text
+
+
+GREEN_CONSUMER = """
+import sys
+from time import sleep
+
+import eventlet
+
+eventlet.monkey_patch()
+import kombu
+
+import wheelsched.celery
+
+
+class SlowExit:
+    def __del__(self, sleep=sleep):
+        sleep(0.3)
+
+
+connection = kombu.Connection(sys.argv[1], transport_options={"lease_s": 1})
+connection.default_channel.basic_get(sys.argv[2])
+eventlet.sleep(0.6)
+sys.modules["slow_exit"] = SlowExit()
+"""
+
+
+def test_a_consumer_under_eventlet_exits_without_a_crash(app):
+    app.send_task("t")
+    subprocess.run([sys.executable, "-c", GREEN_CONSUMER, app.conf.broker_url, app.conf.task_default_queue], check=True)
 
 
 def test_revocations_can_be_read_from_a_node_that_needs_ten_seconds(app, monkeypatch):
