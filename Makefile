@@ -25,8 +25,8 @@ BUILD_INPUTS := pyproject.toml requirements.lock $(wildcard setup.py native/*.py
 TESTS := $(wildcard tests/e2e tests/sim tests/public tests/unit tests/integration tests/contract tests/attempts tests/drill examples)
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
 PURE_TESTS := tests/integration/claims/test_long_polls.py tests/integration/scheduler/test_rebuild.py tests/integration/sdk/test_test_node.py
-# Four workers keep two cores busy, because tests that start processes mostly wait.
-LANES := -n 4 --dist loadgroup
+# Five workers keep two cores busy, because tests that start processes mostly wait.
+LANES := -n 5 --dist loadgroup
 PIP_INSTALL = $(LOCKED) $(PYTHON) -m pip install --quiet --disable-pip-version-check --no-input
 # Names of package hosts are nobody's business in a build log.
 WITHOUT_HOSTS := 2>&1 | sed -E '/is ignored: it is neither/d; s,(https?|file)://[^ ]*,(index),g' >&2

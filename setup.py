@@ -28,4 +28,4 @@ def native_modules() -> list[Extension]:
     return modules
 
 
-setup(ext_modules=native_modules())
+setup(ext_modules=native_modules(), options={"build_ext": {"parallel": os.cpu_count()}})
