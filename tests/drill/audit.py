@@ -116,6 +116,13 @@ def accepted_work_happened(evidence: Evidence) -> Iterator[Finding]:
     for event in evidence.of_kind["effects_due"]:
         if missing := set(event.steps).difference(*(run.effects() for run in evidence.runs[event.job])):
             yield Finding("a step was skipped", event.job, ", ".join(sorted(missing)))
+    for event in evidence.of_kind["entries_due"]:
+        # A receiver that checks fencing tokens sees the runs in this order, however late a stale one arrives.
+        runs = sorted((run.token, run.number) for run in evidence.of_kind["entry_started"] if run.account == event.account)
+        numbers = [number for _, number in runs]
+        applied = dict.fromkeys(run.number for run in evidence.of_kind["entry_applied"] if run.account == event.account)
+        if numbers != sorted(numbers) or list(applied) != list(range(event.count)):
+            yield Finding("a ledger was not applied in order", event.account, f"started {numbers}, applied {list(applied)}")
     for event in evidence.of_kind["unfinished"]:
         yield Finding("never finished", event.job, f"still {event.error} in {event.queue}")
 

@@ -16,6 +16,8 @@ It is identified by `job` and `token`, its fencing token. A Celery task has its 
 | `step` | run, `step`, `state` | A step was `started` or `saved`, or its result was `rejected`. |
 | `effect`, `interrupted` | run, `step` | A step did work that is not idempotent, or was told to stop while it ran. |
 | `effects_due` | `job`, `steps` | The job has finished, so each of these steps must have had its effect. |
+| `entry_started`, `entry_applied` | `account`, `number`, `token` | A handler began or applied a numbered entry of an account. |
+| `entries_due` | `account`, `count` | The account's jobs have finished, so this many entries must have been applied. |
 | `fault` | run, `point`, `fault`, `pid` | The drill made this handler or receiver misbehave. |
 | `reported`, `released` | run, `outcome` | The load balancer saw a node confirm the run's outcome, or saw its worker give the job back. |
 | `dead` | `job`, `queue`, `error`, `max_attempts`, `timeouts` | The operator found it dead, after that many attempts ran out of time. |

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from tests.drill import celery_actions, incidents, step_actions  # noqa: F401 (importing a module registers its actions)
+from tests.drill import celery_actions, incidents, ledger_actions, step_actions  # noqa: F401 (importing a module registers its actions)
 from tests.drill.actions import LANES, Action, Scene, name_of, upgrade
 from tests.drill.audit import Evidence
 from tests.drill.deployment import TENANTS, Deployment

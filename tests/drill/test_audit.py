@@ -144,3 +144,14 @@ def test_an_effect_is_never_skipped_and_repeats_only_after_an_interruption(endin
     events = [*first, started(2, 2), event("effect", 2, step="a"), event("effects_due", steps=["a", "b"])]
     findings = audit(Evidence([Event(each, index=index) for index, each in enumerate(events)], []))
     assert [finding.problem for found in findings.values() for finding in found] == problems
+
+
+@pytest.mark.parametrize(
+    ("runs", "applied", "is_wrong"),
+    [([0, 0, 1], [0, 0, 1], False), ([0, 1, 0, 1], [0, 1], True), ([0, 1], [1, 0], True), ([0, 1], [0], True)],
+)
+def test_a_ledger_is_started_and_applied_in_order(runs, applied, is_wrong):
+    events = [event("entry_started", token, account="ada", number=number) for token, number in enumerate(runs)]
+    events += [*(event("entry_applied", account="ada", number=number) for number in applied), event("entries_due", account="ada", count=2)]
+    findings = audit(Evidence([Event(each, index=index) for index, each in enumerate(events)], []))
+    assert [finding.problem for found in findings.values() for finding in found] == ["a ledger was not applied in order"] * is_wrong

@@ -129,6 +129,7 @@ class Writer:
             self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(retry_on=(404, 409)))))
         if self._format > 4:
             self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(count_every_response=True, connect_when_due=True))))
+            self.enter(META, c.PutQueue("a", "ledger", encode_row(QueueSettings(fair_keys=True, ordered_keys=True))))
             self._claim_keyed_jobs_on_create()
         for command in self._of_upkeep():
             self.enter(DATA, command)

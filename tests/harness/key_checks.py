@@ -33,6 +33,7 @@ def check_key_index(states: Iterable[JobState], rows: Mapping[bytes, bytes], gro
         row = job_keys.decode_key_row(rows.get(job_keys.key_row_key(group, digest)))
         wanted.add(job_keys.key_row_key(group, digest))
         assert row.leased == sum(state.status in LEASED for state in jobs.values())
+        assert not row.holder or (jobs[row.holder].status not in LEASED and jobs[row.holder].fencing)
         for section in range(SECTION_COUNT):
             positions = [entries[section] for entries in map(entries_of, jobs.values()) if section in entries]
             assert (row.counts[section], row.firsts[section]) == (len(positions), min(positions, default=b"")), (section, row)

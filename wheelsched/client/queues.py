@@ -40,6 +40,8 @@ class QueueOptions(TypedDict, total=False):
             default is none.
         count_every_response: Make every response to a callback use an attempt, even a 502 or 503 to a circuit breaker's probe.
         connect_when_due: Connect to a callback's host only when the job is due, and never ahead of a crowded second.
+        fair_keys: Let the job keys that have due jobs take turns, so that one key's backlog does not delay the others.
+        ordered_keys: Run one job of each job key at a time, and let no other overtake it while it waits for a retry.
     """
 
     max_concurrency: int | None
@@ -56,6 +58,8 @@ class QueueOptions(TypedDict, total=False):
     retry_on: Sequence[int] | None
     count_every_response: bool | None
     connect_when_due: bool | None
+    fair_keys: bool | None
+    ordered_keys: bool | None
     # END GENERATED
 
 

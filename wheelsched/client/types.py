@@ -247,6 +247,8 @@ class QueueSettings(_Record, frozen=True, kw_only=True):
     retry_on: tuple[int, ...] = ()
     count_every_response: bool = False
     connect_when_due: bool = False
+    fair_keys: bool = False
+    ordered_keys: bool = False
     # END GENERATED
 
 

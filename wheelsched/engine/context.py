@@ -110,7 +110,7 @@ class ApplyContext:
     def key_index(self) -> JobKeyIndexUpdater:
         """Return this log entry's `JobKeyIndexUpdater`, which tracks the unfinished jobs of each job key. It is created on first use."""
         if self.touched_keys is None:
-            self.touched_keys = JobKeyIndexUpdater(self.txn)
+            self.touched_keys = JobKeyIndexUpdater(self.txn, self.group_state)
         return self.touched_keys
 
     def new_serial(self, job_id: bytes, order: int = 0) -> int:

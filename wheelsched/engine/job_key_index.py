@@ -8,9 +8,10 @@ from typing import Final
 from wheelsched.core.ids import key_digest
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import job_keys, keys
+from wheelsched.model.fan_out import is_waiting_parent
 from wheelsched.model.idempotency import kept_at_least_until
 from wheelsched.model.job_keys import UNFINISHED, JobKeyLinkedListNode, JobKeySummary, entries_of
-from wheelsched.model.rows import JobState
+from wheelsched.model.rows import GroupState, JobState
 from wheelsched.model.states import LEASED
 
 # A redriven job is reinserted in creation order, but the search for its position passes at most this many newer jobs.
@@ -23,8 +24,9 @@ class JobKeyIndexUpdater:
     Each job key has a summary row (`JobKeySummary`). Changes to these rows stay in memory until `finish` writes them.
     """
 
-    def __init__(self, txn: Transaction) -> None:
+    def __init__(self, txn: Transaction, group_state: GroupState) -> None:
         self._txn = txn
+        self._group_state = group_state
         self._rows: dict[bytes, JobKeySummary] = {}
         self._changed: dict[bytes, None] = {}
         # The (digest, section) pairs whose first entry was removed, so that `firsts` is only a lower bound.
@@ -58,7 +60,13 @@ class JobKeyIndexUpdater:
         digest = key_digest(state.tenant, state.queue, state.job_key)
         row = self.row(digest)
         self._changed[digest] = None
-        row.leased += (after is not None and after.status in LEASED) - (before is not None and before.status in LEASED)
+        is_leased, was_leased = after is not None and after.status in LEASED, before is not None and before.status in LEASED
+        row.leased += is_leased - was_leased
+        if row.holder:
+            if row.holder == state.job_id and (is_leased or not new or is_waiting_parent(state)):
+                row.holder = b""
+        elif was_leased and new and not is_leased and self._group_state.format >= 5:
+            row.holder = state.job_id
         if not old:
             self._link(digest, state)
         elif not new:

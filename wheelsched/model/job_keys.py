@@ -51,6 +51,7 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     the key's jobs, such as the jobs of one priority that wait for a retry.
     `debounce`: the newest job that was created with `max_delay_s`, and the time of the first request that it stands for (format 3).
     `last_start`: the job that last started under a rate per key, and when. It is cleared when that job is deleted (format 3).
+    `holder`: a job that has been claimed and now waits for another attempt. Under `ordered_keys`, no other may start (format 5).
     """
 
     newest: bytes = b""  # job id
@@ -59,6 +60,15 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     firsts: list[bytes] = msgspec.field(default_factory=([b""] * SECTION_COUNT).copy)  # the position of each section's first entry
     debounce: tuple[bytes, int] | None = None
     last_start: tuple[bytes, int] | None = None
+    holder: bytes = b""  # job id
+
+    @property
+    def waiting_holder(self) -> bytes:
+        """The id of the waiting job that holds the key under `ordered_keys`, or empty bytes.
+
+        Several jobs may have started before the setting was turned on. Those that wait for a retry then hold the key one after another.
+        """
+        return self.holder or min(filter(None, self.firsts[RETRIES:]), default=b"")[-16:]
 
     @property
     def job_count(self) -> int:

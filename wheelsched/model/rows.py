@@ -245,6 +245,13 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     retry_on: tuple[int, ...] = ()  # 4xx statuses after which callbacks are retried (format 4)
     count_every_response: bool = False  # since format 5
     connect_when_due: bool = False  # since format 5
+    fair_keys: bool = False  # since format 5
+    ordered_keys: bool = False  # since format 5
+
+    @property
+    def leases_per_key_max(self) -> int:
+        """How many jobs with the same job key may be leased at once, or -1 for no limit."""
+        return 1 if self.ordered_keys else self.max_concurrency_per_key
 
     @property
     def key_interval_ms(self) -> int:
@@ -255,7 +262,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     @property
     def limits_keys(self) -> bool:
         """Whether the queue limits the concurrency or the rate of each job key."""
-        return self.max_concurrency_per_key >= 0 or self.rate_per_key_per_s > 0
+        return self.max_concurrency_per_key >= 0 or self.rate_per_key_per_s > 0 or self.ordered_keys
 
     @property
     def strict_burst(self) -> float:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from operator import add, sub
+from operator import add, attrgetter, sub
 
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock, Rng
@@ -93,6 +93,7 @@ from wheelsched.scheduler.timers.beat import NodeBeat
 from wheelsched.scheduler.timers.wheels import OverflowTimerRecord, Timers, pack
 from wheelsched.scheduler.upkeep.child_cancellation import ChildCancellationLoop
 from wheelsched.scheduler.upkeep.consistency_check import MemoryConsistencyCheck
+from wheelsched.scheduler.upkeep.fair_key_reader import FairKeyReader
 from wheelsched.scheduler.upkeep.ready_queue_refill import ReadyQueueRefiller, unpark_keys
 from wheelsched.scheduler.upkeep.retention import JobPurger
 from wheelsched.store import Store
@@ -100,6 +101,7 @@ from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 from wheelsched.store.scanning import scan_rows
 
 _QUEUED = Status.QUEUED
+_key_settings = attrgetter("max_concurrency_per_key", "rate_per_key_per_s", "ordered_keys", "fair_keys")
 _CELLS = {status: slice(status * 3, status * 3 + 3) for status in Status if status < Status.DISCARDED}
 
 
@@ -155,7 +157,14 @@ class Dispatcher:
         fire_wakeup = InterruptibleSleep(clock)
         self.led: list[int] = []  # the led groups, ascending; the components share this list, so change it in place
         self._led_terms: dict[int, int] = {}  # the Raft term of each group in `led`
-        self.queues = QueueRegistry(clock, settings.ready_queue_max, self._last_start_ms, lambda tenant: self.callbacks.wants(tenant), hold)
+        self.queues: QueueRegistry = QueueRegistry(
+            clock,
+            settings.ready_queue_max,
+            self._last_start_ms,
+            lambda tenant: self.callbacks.wants(tenant),
+            hold,
+            lambda *arguments: self._fair_keys.new_ready_queue(*arguments),
+        )
         self.timers = Timers(group_count, clock.wall_ms(), settings.occurrence_lead_s)
         self.entry_budget = LogEntryWorkBudget(store, replicas.job_cache, self.timers.flows)
         self._suspended: LeaseDeadlineStash[Lease] = LeaseDeadlineStash(clock, replicas.term_of, group_count)
@@ -177,10 +186,17 @@ class Dispatcher:
         replicas.watch_grace(self._on_grace)
         self.key_rates = JobKeyRateTimers(clock, self._unpark)
         self.key_reader = JobKeyIndexReader(
-            store, replicas.watermark_ms, lambda group, state: self.loader.will_read(group, state), self.key_rates, group_count=group_count
+            store, replicas.watermark_ms, lambda group, state: self.loader.must_wait(group, state), self.key_rates, group_count=group_count
         )
         self.caps = ConcurrencyLimitRegistry(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
-        self._large_keys = JobKeyBacklogParker(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
+        self._large_keys = JobKeyBacklogParker(
+            store,
+            replicas.job_cache,
+            self.caps,
+            self.key_reader,
+            on_ready=lambda queue: self.claims.serve_soon(queue),
+            group_count=group_count,
+        )
         self.tasks = TaskStatistics()
         metrics.sources.append(partial(task_samples, self.tasks, clock))
         recorder = JobMetrics(metrics, clock, self.queues, self.tasks, self.leases, self._has_dead_step)
@@ -204,7 +220,18 @@ class Dispatcher:
             on_timers=fire_wakeup.wake,
             on_callback=self.callbacks.any_seen.set,
             on_lease=self._on_lease_loaded,
-            parks=partial(self._large_keys.parks, is_loading=True),
+            parks=partial(self._large_keys.diverts, is_loading=True),
+        )
+        self._fair_keys: FairKeyReader = FairKeyReader(
+            store,
+            self.queues,
+            self.loader,
+            self.key_reader,
+            self._large_keys,
+            led=self.led,
+            watermark_ms=replicas.watermark_ms,
+            on_ready=self.claims.serve_soon,
+            group_count=group_count,
         )
         self.active_jobs = ActiveJobLister(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
         self.backlog = QueueWaitInspector(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
@@ -278,7 +305,7 @@ class Dispatcher:
         )
         self.claim_on_create = ClaimOnCreate(replicas, self.claims, self.queues, self.loader, recorder.on_started)
         self.forecast = CrowdForecast(store, replicas.job_cache, clock, self.timers, self.queues, self.callbacks.targets, led=self.led)
-        self._refiller = ReadyQueueRefiller(self.queues, self.loader, self._large_keys, self.claims, self._suspended)
+        self._refiller = ReadyQueueRefiller(self.queues, self.loader, self._large_keys, self._fair_keys, self.claims, self._suspended)
 
     # Start-up and changes of leadership.
 
@@ -300,7 +327,8 @@ class Dispatcher:
         self._led_terms[group] = self._replicas.term_of(group)
         self._suspended.resume(group)
         self._heads.forget(keys.group_prefix(group))  # the cached scan bounds miss the rows written under the previous leader
-        self._count_rows(group, 1)
+        if any(queue.settings.fair_keys for queue in self._count_rows(group, 1)):
+            self._fair_keys.search((group,))
         self.occurrences.begin(group)
         self.purger.begin(group)
         self._child_cancellations.begin(group)
@@ -420,6 +448,7 @@ class Dispatcher:
         self.leases.clear_starts()
         self.caps.forget_parked()
         self._large_keys.forget()
+        self._fair_keys.busy.clear()
         self.callbacks.targets.forget_parked()
         for queue in self.queues:
             queue.clear_ready()
@@ -494,12 +523,16 @@ class Dispatcher:
         self.tasks.forget_queue(tenant, name)
 
     def _set_settings(self, queue: QueueState, settings: QueueSettings) -> None:
-        """Apply a queue's new settings. If its limits per job key have changed, reconsider which jobs belong in its ready queues."""
+        """Apply a queue's new settings. If those for job keys have changed, reconsider which jobs belong in its ready queues."""
         before = queue.settings
+        if before.fair_keys != settings.fair_keys:
+            self.callbacks.targets.unpark_queue(queue)
         queue.set_settings(settings)
-        if (before.max_concurrency_per_key, before.rate_per_key_per_s) == (settings.max_concurrency_per_key, settings.rate_per_key_per_s):
+        if _key_settings(before) == _key_settings(settings):
             return
-        if not before.limits_keys:
+        if settings.fair_keys:
+            self._fair_keys.search(self.led)
+        elif settings.limits_keys and (before.fair_keys or not before.limits_keys):
             for lane, ready_index, ready in queue.ready_queues():
                 ready.put_back(self._large_keys.without_large_keys(queue, lane, ready_index, ready.take(len(ready))))
         self._large_keys.on_limits_changed(queue)
@@ -523,7 +556,9 @@ class Dispatcher:
             waiting = claim_on_fire.still_waiting(batch, self._replicas.job_cache) if may_be_claimed else batch
             if claimed:
                 waiting = without_serials(waiting, claimed)
-            if is_fired and queue.settings.limits_keys:
+            if queue.settings.fair_keys:
+                self._fair_keys.search((group,))
+            elif is_fired and queue.settings.limits_keys:
                 waiting = self._large_keys.without_large_keys(queue, lane, ready_index_of_flags(key << 3), waiting)
             queue.make_ready(group, lane, ready_index_of_flags(key << 3), waiting, len(batch) // TIMER_BYTES)
             if waiting:

@@ -95,6 +95,8 @@ class JobChangeHandler:
         watermark_ms = self._watermark_ms(group)
         if state.run is not None and state.job_key:
             self._large_keys.on_change(state)
+            if queue.settings.fair_keys and before is not None and before.version != state.version and before.status not in _LEASED:
+                queue.remove_from_line(before)
         if before is not None:
             if before.status != _DISCARDED:
                 queue.cells[before.status * 3 + before.priority] -= 1
@@ -161,7 +163,7 @@ class JobChangeHandler:
         if self._loader.will_read(group, after):
             return
         if status_of(after, watermark_ms) is _QUEUED:
-            if after.run is not None and self._large_keys.parks(queue, after):
+            if after.run is not None and self._large_keys.diverts(queue, after):
                 queue.make_ready(group, after.lane, ready_index_of(after), b"", 1)
             else:
                 ready[after.lane].append((after, queue))

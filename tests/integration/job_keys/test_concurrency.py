@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
-from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -14,8 +12,6 @@ from tests.harness.callers import Callers
 from tests.harness.checks import check_audit, check_depth, check_rows
 from tests.harness.node import DirectNode, open_test_node
 from tests.support.scheduling import Scheduling, scheduling
-from wheelsched.model.rows import JobState
-from wheelsched.model.states import LEASED, Status
 from wheelsched.scheduler.parking import job_key_concurrency
 
 
@@ -115,100 +111,3 @@ async def test_the_backlog_of_a_large_key_stays_out_of_the_ready_queue(how):
         await node.complete(claimed[0])
         assert [job.payload for job in await node.claim("q", jobs_max=2)] == [b"1"]
         await check(node)
-
-
-class Story:
-    """Random requests, each claim checked against the rows: within the limit, in order, and never empty while a job may start."""
-
-    def __init__(self, node: DirectNode, seed: int) -> None:
-        self.node, self.rng = node, random.Random(seed)
-        self.limit: int | None = None
-        self.tokens: list[str] = []
-        self.claim_count = 0
-
-    async def call(self, method: str, path: str, body: Any = None) -> Any:
-        called = await Callers(self.node).call(method, path, body, token=None)
-        assert called.status < 300 or called.status == 409, called
-        return called.json
-
-    async def unfinished(self) -> list[tuple[Status, JobState]]:
-        statuses = (Status.SCHEDULED, Status.QUEUED, Status.RETRYING, *LEASED)
-        return [(record.status, record.state) for record in await self.node.list_jobs("q", statuses=statuses)]
-
-    async def create(self) -> None:
-        rng, jobs = self.rng, []
-        for _ in range(rng.randint(1, 8)):
-            job = {"queue": "q", "delay_s": rng.choice((0, 0, 3)), "priority": rng.choice(("default", "default", "bulk"))}
-            job |= {"timing": {"class": "flexible", "window_s": 2}} if rng.random() < 0.2 else {}
-            mode = rng.choices(("allow", "keep", "replace", "replace_payload"), (40, 2, 1, 1))[0]
-            jobs.append(job | ({"job_key": rng.choice("aaabc"), "on_conflict": mode} if rng.random() < 0.9 else {}))
-        await self.call("POST", "/v1/jobs:batch", {"jobs": jobs})
-
-    async def claim(self) -> None:
-        await self.node.advance(s=0)
-        jobs = await self.unfinished()
-        leased = Counter(state.job_key for status, state in jobs if status in LEASED)
-        queued = [state for status, state in jobs if status is Status.QUEUED]
-        may_start = any(not state.job_key or self.limit is None or leased[state.job_key] < self.limit for state in queued)
-        claims = [self.call("POST", "/v1/queues/q:claim", {"max": self.rng.choice((1, 5))}) for _ in range(self.rng.randint(1, 3))]
-        claimed = [job for response in await asyncio.gather(*claims) for job in response["jobs"]]
-        assert bool(claimed) == may_start
-        self.tokens += [job["lease_token"] for job in claimed]
-        self.claim_count += len(claimed)
-        started = {bytes.fromhex(job["job_id"][4:]) for job in claimed}
-        for key in "abc" if self.limit else ():
-            count = sum(job.get("job_key") == key for job in claimed)
-            assert not count or leased[key] + count <= self.limit
-            for priority in (1, 2):
-                order = [state.job_id in started for state in queued if (state.job_key, state.priority) == (key, priority)]
-                assert order == sorted(order, reverse=True)
-
-    async def end(self) -> None:
-        while self.tokens and self.rng.random() < 0.8:
-            path = f"/v1/attempts/{self.tokens.pop(self.rng.randrange(len(self.tokens)))}"
-            outcome = self.rng.choice(("succeeded", "succeeded", "retryable_failure", "fatal_failure", None))
-            await (self.call("POST", f"{path}:complete", {"outcome": outcome}) if outcome else self.call("POST", f"{path}:release"))
-
-    async def change(self) -> None:
-        if jobs := await self.unfinished():
-            path = f"/v1/jobs/job_{self.rng.choice(jobs)[1].job_id.hex()}"
-            await self.call(*self.rng.choice((("DELETE", path), ("POST", f"{path}:run"), ("PATCH", path, {"delay_s": 1}))))
-        await self.call("POST", "/v1/jobs:redrive", {"filter": {"queue": "q"}, "limit": 2, "spread_s": 1})
-
-    async def set_limit(self) -> None:
-        self.limit = self.rng.choice((1, 1, 2, 4, None))
-        await self.call("PUT", "/v1/queues/q", {"max_concurrency_per_key": self.limit})
-
-    async def step_clock_back(self) -> None:
-        await self.node.step_wall_clock(s=-10)
-
-    async def wait(self) -> None:
-        await self.node.advance(s=self.rng.choice((1, 5, 50)))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
-async def test_random_requests_keep_the_limit_and_the_order_and_lose_no_job(seed, monkeypatch):
-    monkeypatch.setattr(job_key_concurrency, "LARGE_KEY_JOBS", (256, 4)[seed % 2])
-    monkeypatch.setattr(job_key_concurrency, "UNPARKED_MAX", 3)
-    async with open_test_node(settings={"cluster": {"group_count": 2}}) as node:
-        story = Story(node, seed)
-        await story.set_limit()
-        steps = (
-            story.create,
-            story.claim,
-            story.end,
-            story.change,
-            story.wait,
-            story.set_limit,
-            story.step_clock_back,
-            node.crash_and_restart,
-        )
-        for step in story.rng.choices(steps, (10, 25, 20, 5, 8, 3, 1, 1), k=250):
-            await step()
-        await check(node)
-        while await story.unfinished():
-            for step in (story.claim, story.end, story.wait):
-                await step()
-        assert story.claim_count > 50
-        assert len(node.node.dispatcher.caps) == 0

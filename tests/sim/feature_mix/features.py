@@ -359,6 +359,39 @@ class JobKeys(Feature):
                 self.story.expect("a key lists its unfinished jobs", is_same, key)
 
 
+class FairAndOrderedKeys(Feature):
+    """Turns `fair_keys` and `ordered_keys` on and off in the queues of all other features, and follows which job holds each key."""
+
+    PHASE_STEPS: Final = 30
+
+    async def set_up(self) -> None:
+        self.ordered_queues: set[str] = set()
+        self.holders: dict[tuple[str, str], Job] = {}  # by queue and key
+
+    async def on_step(self) -> None:
+        story = self.story
+        phase, number = divmod(story.step, self.PHASE_STEPS)
+        if story.has_format(5) and not story.is_draining and 1 <= number <= len(MIXED_QUEUES):
+            queue = MIXED_QUEUES[number - 1]
+            is_fair, is_ordered = (phase + number) % 3 > 0, (phase + number) % 4 > 0
+            settings = (await story.call("GET", f"/v1/queues/{queue}"))["settings"]
+            await story.call("PUT", f"/v1/queues/{queue}", settings | {"fair_keys": is_fair, "ordered_keys": is_ordered})
+            (self.ordered_queues.add if is_ordered else self.ordered_queues.discard)(queue)
+        self.holders = {
+            key: job
+            for key, job in self.holders.items()
+            if key[0] in self.ordered_queues and not job.is_finished and not is_waiting_parent(job)
+        }
+
+    async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
+        if job["job_key"] and job["queue"] in self.ordered_queues:
+            key = job["queue"], job["job_key"]
+            holder, self.holders[key] = self.holders.get(key, job), job
+            # The same claim may have found that the holder must wait for a redriven child.
+            is_free = holder is job or (holder["status"] == "QUEUED" and holder["children"] and holder["children"]["unfinished"])
+            self.story.expect("no job overtakes the holder of its key", is_free, f"{job.name} overtook {holder.name}")
+
+
 class Throttle(Feature):
     """`replace_payload` with a delay."""
 
@@ -868,6 +901,7 @@ FEATURES: Final = (
     FanOut,
     Flows,
     JobKeys,
+    FairAndOrderedKeys,
     PlainJobs,
     Attempts,
     AttemptRecords,

@@ -127,6 +127,8 @@ QUEUE_SETTINGS: Final = SettingsCodec(
         "retry_on": lambda statuses: list(statuses) or UNSET,
         "count_every_response": _show_if_set,
         "connect_when_due": _show_if_set,
+        "fair_keys": _show_if_set,
+        "ordered_keys": _show_if_set,
     },
 )
 TENANT_SETTINGS: Final = SettingsCodec(TenantPut, TenantRow, TenantSettings)

@@ -137,6 +137,9 @@ def checked_settings(node: Node, model: QueuePut) -> QueueSettings:
     if faults:
         raise refuse(faults)
     settings = QUEUE_SETTINGS.to_row(model)
+    if settings.ordered_keys and (limit := settings.max_concurrency_per_key) > 1:
+        cause = f"ordered_keys runs one job of a key at a time, but max_concurrency_per_key is {limit:,}; remove one of the two settings"
+        raise invalid("/ordered_keys", cause)
     if 0 < settings.rate_per_s < _FORMAT_1_RATE_MIN:
         node.upgrade.require(2, f"a rate_per_s below {_FORMAT_1_RATE_MIN}")
     if settings.rate_burst < 0 < settings.rate_per_s < 1 and node.upgrade.format >= 2:

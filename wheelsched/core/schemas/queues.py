@@ -95,6 +95,16 @@ class QueuePut(RequestModel, kw_only=True):
         title="HTTPS connections", choices=("May be opened ahead", "Opened only when a job is due"), since=5, waits=True,
         details="See [Connections](reference/callbacks.md#connections). Responses omit it if it is false.",
     )] | UnsetType = UNSET
+    fair_keys: Annotated[bool, setting(
+        "Let the job keys that have due jobs take turns, so that one key's backlog does not delay the others.",
+        title="Jobs of different keys", choices=("Start in order of due time", "Take turns"), since=5, waits=True,
+        details="See [Fair turns](job-keys.md#fair-turns). Responses omit it if it is false.",
+    )] | UnsetType = UNSET
+    ordered_keys: Annotated[bool, setting(
+        "Run one job of each job key at a time, and let no other overtake it while it waits for a retry.",
+        title="Jobs of the same key", choices=("May overtake a retry", "Run in strict order"), since=5, waits=True,
+        details="See [Strict order](job-keys.md#strict-order). Responses omit it if it is false.",
+    )] | UnsetType = UNSET
     # fmt: on
 
 
@@ -156,6 +166,8 @@ class QueueSettingsInfo(ResponseModel, kw_only=True):
     retry_on: list[int] | UnsetType = UNSET
     count_every_response: bool | UnsetType = UNSET
     connect_when_due: bool | UnsetType = UNSET
+    fair_keys: bool | UnsetType = UNSET
+    ordered_keys: bool | UnsetType = UNSET
     # END GENERATED
 
 

@@ -414,8 +414,9 @@ class CallbackJobDispatcher:
         if call is None:
             if not self._has_fired(state):
                 return False  # this is a copy from `claim_on_fire.py`, and the original is still to come
-            ref = ReadyQueueRef(queue, job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]), is_untried=not state.fencing)
-            self.targets.park(queue.tenant, origin, ref, job.record, url)
+            is_fair = queue.settings.fair_keys  # a key's retries then share its turns, instead of going ahead of all untried jobs
+            ref = ReadyQueueRef(queue, job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]), is_untried=is_fair or not state.fencing)
+            self.targets.park(queue.tenant, origin, ref, job.record, url, state.job_key if is_fair else None)
             return False
         self._chosen[job.job_id] = call
         self._parked_surplus[queue.tenant] -= 2  # `_take` counted it as parked; count it as admitted instead
@@ -591,6 +592,8 @@ def _take_first(choices: Sequence[_QueueCandidate], lane: int, priority: int, co
         queue, capacity, records = choices[number]
         # Take one job at a time while another queue may have the next one.
         part = queue.take_callbacks(lane, priority, 1 if heads else min(count - taken, capacity[0]))
+        if not part:
+            continue
         records.append((lane, part))
         taken += len(part) // TIMER_BYTES
         capacity[0] -= len(part) // TIMER_BYTES

@@ -524,10 +524,12 @@ class CallbackTargetLimiter:
 
     # Parked jobs.
 
-    def park(self, tenant: str, origin: CallbackUrlOrigin, ref: ReadyQueueRef, record: bytes, url: str = "") -> None:
+    def park(
+        self, tenant: str, origin: CallbackUrlOrigin, ref: ReadyQueueRef, record: bytes, url: str = "", job_key: str | None = None
+    ) -> None:
         """Set a callback job aside because its endpoint has no capacity. `unpark` later returns its `record` to the ready queue `ref`."""
         target = self._route(tenant, origin, url)
-        target.parked.add(ref, record)
+        target.parked.add(ref, record, job_key)
         self._parked[target] = None
         self._parked_count += 1
         for oldest in (self._oldest, self._next_oldest):
@@ -556,11 +558,17 @@ class CallbackTargetLimiter:
                 self._behind[line] = behind
         return list(queues)
 
-    def _unpark_all(self, target: CallbackRouteState, queues: dict[QueueState, None]) -> None:
-        for ref in list(target.parked):
+    def unpark_queue(self, queue: QueueState) -> None:
+        """Requeue all of a queue's parked callbacks, because they are to wait in another order."""
+        for target in [target for target in self._parked if target.tenant == queue.tenant]:
+            self._unpark_all(target, {}, queue)
+
+    def _unpark_all(self, target: CallbackRouteState, queues: dict[QueueState, None], only: QueueState | None = None) -> None:
+        for ref in [ref for ref in target.parked if only in (None, ref.queue)]:
             self._parked_count -= target.parked.unpark(ref, len(target.parked[ref]) // TIMER_BYTES)
             queues[ref.queue] = None
-        self._parked.pop(target, None)
+        if not target.parked:
+            self._parked.pop(target, None)
 
     def _unpark(self, target: CallbackRouteState, queues: dict[QueueState, None]) -> bool:
         if not target.parked:

@@ -683,6 +683,10 @@ class ClaimBroker:
             stale: How many reserved entries no longer match a job. Their reservations end here.
         """
         self._drop_stale(queue, reservation, stale)
+        if reservation.are_callbacks and queue.settings.fair_keys:
+            # The slots go to the jobs in the order of their turns, whether they have a key or not.
+            turns = {record: turn for turn, record in enumerate(TIMER.iter_unpack(b"".join([records for _, records in reservation])))}
+            runs, by_group = sorted(chain(runs, *by_group.values()), key=lambda job: turns[TIMER.unpack(job.record)]), {}
         if reservation.are_callbacks:
             by_group = {group: admitted for group, of_group in by_group.items() if (admitted := self._acquire_slots(queue, of_group))}
             runs = self._acquire_slots(queue, runs)

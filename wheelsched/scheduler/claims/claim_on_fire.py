@@ -58,8 +58,8 @@ class ClaimOnFire:
     def on_swept(self, swept: Sequence[DueTimers], now_ms: int, skipped_tenants: Container[str]) -> None:
         """Serve copies of the timers that were due by `now_ms`. Call this just before proposing their `Fire`.
 
-        A queue is skipped if it has a limit in force, or if its waiting workers cannot take all its due jobs and none of them is booked.
-        Callbacks are copied only if they are precise.
+        A queue is skipped if it has `fair_keys` or a limit in force, or if its waiting workers cannot take all its due jobs and none of
+        them is booked. Callbacks are copied only if they are precise.
         """
         claims, call_room = self._claims, self._callbacks.wanted_jobs
         booked = None if claims.remote is None else claims.remote.booked_counts(now_ms)
@@ -69,7 +69,7 @@ class ClaimOnFire:
             takes_flexible = is_small and claims.budget.fire_delay_ms == 0
             queue_room = FEW_JOBS if is_small else SERVED_AT_ONCE
             for queue, records in self._by_queue(b"".join([due.records for due in swept if takes_flexible or not due.lane])):
-                if queue.tenant in skipped_tenants or queue.may_take() != UNLIMITED:
+                if queue.tenant in skipped_tenants or queue.may_take() != UNLIMITED or queue.settings.fair_keys:
                     continue
                 tasks, calls = self._copies(records)
                 if calls and not (call_room > 0 and self._is_next_to_call(queue)):

@@ -52,6 +52,7 @@ SLICES_PER_YIELD = 4
 
 Range = tuple[bytes, bytes]  # the unread keys of a group and lane: start <= key < end
 Mark = tuple[int, int]  # (fire_at ms, serial): where the spilled part of a ready queue begins
+_JobFilter = Callable[[QueueState, JobState], bool]
 
 
 class TimerLoader:
@@ -66,7 +67,7 @@ class TimerLoader:
         on_timers: Called after timers were added.
         on_callback: Called for each callback job that is read.
         on_lease: Called with the group and the state of each running job whose lease is loaded.
-        parks: Keeps a QUEUED job out of its ready queue if its job key has a large backlog, and returns whether it did.
+        parks: Takes charge of a QUEUED job if its queue's settings for job keys call for that, and returns whether it did.
     """
 
     def __init__(
@@ -87,7 +88,7 @@ class TimerLoader:
         on_timers: Callable[[], None],
         on_callback: Callable[[], None],
         on_lease: Callable[[int, JobState], None],
-        parks: Callable[[QueueState, JobState], bool],
+        parks: _JobFilter,
     ) -> None:
         self._store = store
         self._heads = heads
@@ -372,20 +373,23 @@ class TimerLoader:
 
     # Refilling spilled ready queues from the queue's index rows.
 
-    def refill(self, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int) -> tuple[bytes, Mark | None]:
+    def refill(
+        self, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int, skips: _JobFilter | None = None
+    ) -> tuple[bytes, Mark | None]:
         """Read back from disk the jobs that did not fit in one ready queue, scanning about `rows_max` index rows.
 
         `mark` is the (fire_at, serial) to start from. Return (the jobs' packed records, the position to continue from). That position is
-        None once all the ready queue's jobs have been read.
+        None once all the ready queue's jobs have been read. `skips` replaces the constructor's `parks`.
         """
+        skips = skips or self._parks
         found: list[tuple[Mark, int]] = []
         complete_below: Mark | None = None
         of_group_max = rows_max // max(len(self._led), 1) + 8
         for group in self._led:
-            records, reached = self._refill_group(group, queue, lane, ready_index, mark, of_group_max)
-            if reached is not None and not records and queue.settings.limits_keys:
+            records, reached = self._refill_group(group, queue, lane, ready_index, mark, of_group_max, skips)
+            if reached is not None and not records and (queue.settings.limits_keys or queue.settings.fair_keys):
                 # Probably the backlog of one large key, all of it in this group: pass over it in longer strides.
-                records, reached = self._refill_group(group, queue, lane, ready_index, reached, rows_max)
+                records, reached = self._refill_group(group, queue, lane, ready_index, reached, rows_max, skips)
             found += records
             if reached is not None:
                 complete_below = reached if complete_below is None else min(complete_below, reached)
@@ -397,25 +401,39 @@ class TimerLoader:
         return b"".join(TIMER.pack(at_ms, low, version, flags) for (at_ms, low), version in sorted(found)), complete_below
 
     def _refill_group(
-        self, group: int, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int
+        self, group: int, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int, skips: _JobFilter
     ) -> tuple[list[tuple[Mark, int]], Mark | None]:
-        prefix = keys.queue_prefix(group, queue.tenant, queue.name)
+        states, reached = self.scan_queued(group, keys.INDEX, queue.index_prefix(group), mark, rows_max)
+        records = [
+            ((state.fire_at_ms, state.serial), state.version)
+            for state in states
+            if state.lane == lane and ready_index_of(state) == ready_index and (state.run is None or not skips(queue, state))
+        ]
+        return records, reached
+
+    def scan_queued(self, group: int, family: str, prefix: bytes, mark: Mark, rows_max: int) -> tuple[list[JobState], Mark | None]:
+        """Read up to `rows_max` entries of a queue's or a job key's index. Return their QUEUED jobs, and where to continue or None."""
         start = prefix + mark[0].to_bytes(8, "big") + mark[1].to_bytes(8, "big")
-        end = prefix + keys.time_prefix(self._watermark_ms(group) + 1)
-        rows = self._store.scan(keys.INDEX, start, end, rows_max)
-        watermark = self._watermark_ms(group)
-        job_ids = [keys.parse_place(key[-keys.PLACE_BYTES :])[2] for key, _ in rows]
-        states = self._store.multiget(keys.STATE, [keys.state_key(group, job_id) for job_id in job_ids])
-        records = []
-        for row in states:
-            state = None if row is None else decode_state(row)
-            if state is None or state.lane != lane or ready_index_of(state) != ready_index or status_of(state, watermark) != Status.QUEUED:
-                continue
-            if (left := self._ahead.get((lane, group))) is not None and left[0] <= job_key_of(group, state) < left[1]:
-                continue  # the scan makes its timer from the job row alone, so the job must not be claimed before that
-            if state.run is None or not self._parks(queue, state):
-                records.append(((state.fire_at_ms, state.serial), state.version))
+        rows = self._store.scan(family, start, prefix + keys.time_prefix(self._watermark_ms(group) + 1), rows_max)
+        sort_keys = [key[-keys.PLACE_BYTES :] for key, _ in rows]
+        states = self.queued_of(group, sort_keys)
         if len(rows) < rows_max:
-            return records, None
-        at_ms, serial, _ = keys.parse_place(rows[-1][0][-keys.PLACE_BYTES :])
-        return records, (at_ms, serial + 1)
+            return states, None
+        at_ms, serial, _ = keys.parse_place(sort_keys[-1])
+        return states, (at_ms, serial + 1)
+
+    def queued_of(self, group: int, sort_keys: Sequence[bytes]) -> list[JobState]:
+        """Read the jobs with these sort keys, and return those that may be claimed."""
+        rows = self._store.multiget(keys.STATE, [keys.state_key(group, keys.parse_place(sort_key)[2]) for sort_key in sort_keys])
+        watermark, states = self._watermark_ms(group), map(decode_state, filter(None, rows))
+        return [state for state in states if status_of(state, watermark) == Status.QUEUED and not self._will_set_timer(group, state)]
+
+    def _will_set_timer(self, group: int, state: JobState) -> bool:
+        """Return whether a scan has yet to make a job's timer. It uses the job row alone, so the job must not be claimed before that."""
+        return (left := self._ahead.get((state.lane, group))) is not None and left[0] <= job_key_of(group, state) < left[1]
+
+    def must_wait(self, group: int, state: JobState) -> bool:
+        """Return whether a parked job has to wait until the loader reaches it. Under `fair_keys`, no key waits for another's backlog."""
+        if not self.will_read(group, state):
+            return False
+        return self._will_set_timer(group, state) or not self._queues.ensure(state.tenant, state.queue).settings.fair_keys

@@ -1,4 +1,4 @@
-"""Enforces `max_concurrency_per_key` and `rate_per_key_per_s`, and keeps the backlog of a job key out of the ready queues.
+"""Enforces `max_concurrency_per_key`, `ordered_keys` and `rate_per_key_per_s`, and keeps the backlog of a job key out of the ready queues.
 
 The key's index (`model/job_keys.py`) says how many of its jobs are leased, when the last one started and which are next. So a key's limits
 and order hold from the moment that a node leads its group, and parking a job just drops its ready record: `JobKeyConcurrencyLimit.unpark`
@@ -15,8 +15,8 @@ from wheelsched.core.ids import PARTITION_COUNT, group_of, group_of_serial, key_
 from wheelsched.engine import JobCache
 from wheelsched.model import job_keys, keys
 from wheelsched.model.job_keys import FRESH, RETRIES, JobKeySummary
-from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, ready_index_of
-from wheelsched.model.states import Priority
+from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, ready_index_of, status_of
+from wheelsched.model.states import Priority, Status
 from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
 from wheelsched.scheduler.parking.job_key_rate import JobKeyRateTimers
 from wheelsched.scheduler.ready.queues import QueueState
@@ -26,6 +26,8 @@ from wheelsched.store import Store
 
 # The jobs of a key with more unfinished jobs than this are parked as they become due, so that other keys never queue behind them.
 LARGE_KEY_JOBS: Final = 256
+# The same under `ordered_keys`. It is lower, because only parked jobs are sure to be left out of the demand for workers.
+LARGE_ORDERED_KEY_JOBS: Final = 8
 # The most jobs of one key and priority that are unparked at a time.
 UNPARKED_MAX: Final = 128
 # Retries are indexed by the time of their next attempt. The order of `fire_at` holds among this many due ones of a key and priority.
@@ -38,15 +40,14 @@ class JobKeyIndexReader:
     """Reads from the store how many jobs of a job key are leased, and which of its waiting jobs come next.
 
     Args:
-        will_read: Given a group and a job, returns whether `TimerLoader` has yet to load that job from disk. Such a job must not be
-            claimed yet.
+        must_wait: Given a group and a job, returns whether the job must not be claimed until `TimerLoader` has loaded it.
     """
 
     def __init__(
         self,
         store: Store,
         watermark_ms: Callable[[int], int],
-        will_read: Callable[[int, JobState], bool],
+        must_wait: Callable[[int, JobState], bool],
         rates: JobKeyRateTimers,
         *,
         group_count: int,
@@ -54,7 +55,7 @@ class JobKeyIndexReader:
         self.rates = rates
         self._store = store
         self._watermark_ms = watermark_ms
-        self._will_read = will_read
+        self._must_wait = must_wait
         self._group_count = group_count
 
     def new_cap(self, queue: QueueState, state: JobState) -> JobKeyConcurrencyLimit:
@@ -72,10 +73,17 @@ class JobKeyIndexReader:
         retries = self._due(group, digest, row, RETRIES + priority, max(RETRIES_COMPARED, count))
         return sorted(self._due(group, digest, row, FRESH + priority, count) + retries)[:count]
 
+    def state(self, job_id: bytes) -> JobState | None:
+        row = self._store.get(keys.STATE, keys.state_key(group_of(job_id, self._group_count), job_id))
+        return None if row is None else decode_state(row)
+
+    def is_queued(self, group: int, state: JobState) -> bool:
+        return status_of(state, self._watermark_ms(group)) is Status.QUEUED
+
     def claimable(self, group: int, sort_keys: list[bytes]) -> list[JobState]:
-        """Return the states of the jobs with these sort keys. Leave out the jobs that `TimerLoader` has yet to load into memory."""
+        """Return the states of the jobs with these sort keys. Leave out the jobs that must wait for `TimerLoader`."""
         rows = self._store.multiget(keys.STATE, [keys.state_key(group, keys.parse_place(sort_key)[2]) for sort_key in sort_keys])
-        return [state for row in rows if row is not None and not self._will_read(group, state := decode_state(row))]
+        return [state for row in rows if row is not None and not self._must_wait(group, state := decode_state(row))]
 
     def _due(self, group: int, digest: bytes, row: JobKeySummary, section: int, count: int) -> list[bytes]:
         first, end = row.firsts[section], keys.time_prefix(self._watermark_ms(group) + 1)
@@ -89,9 +97,9 @@ class JobKeyIndexReader:
 
 
 class JobKeyConcurrencyLimit(JobConcurrencyLimit):
-    """Enforces `max_concurrency_per_key` and `rate_per_key_per_s` for one job key.
+    """Enforces `max_concurrency_per_key`, `ordered_keys` and `rate_per_key_per_s` for one job key.
 
-    While either limit is set, it also makes the key's jobs of equal priority start in order.
+    While any of them is set, it also makes the key's jobs of equal priority start in order.
     """
 
     __slots__ = ("_digest", "_has_parked", "_queue", "_reader", "_reserved_ids", "unparked")
@@ -101,13 +109,13 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
         self._reader = reader
         self._queue = queue
         self._digest = key_digest(state.tenant, state.queue, state.job_key)
-        self._reserved_ids: set[bytes] = set()
+        self._reserved_ids: dict[bytes, int] = {}  # with the version that is being claimed
         self._has_parked = False  # whether some QUEUED job may have no record
         self.unparked: set[bytes] = set()  # the ids of jobs whose records `unpark` has made, and that have not changed since
 
     @property
     def limit(self) -> int:
-        return self._queue.settings.max_concurrency_per_key
+        return self._queue.settings.leases_per_key_max
 
     @property
     def has_parked(self) -> bool:
@@ -133,7 +141,9 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
             return False  # a stale record
         self.unparked.discard(state.job_id)
         if self.is_reserved(state.job_id):
-            self.park(queue, state, record)  # Usually a duplicate record, but the job may be QUEUED again before its claim completes.
+            # This is usually a duplicate record, but the job may be QUEUED again before its claim completes.
+            if queue.settings.limits_keys or self._reserved_ids[state.job_id] != state.version:
+                self.park(queue, state, record)
             return False
         if queue.settings.limits_keys and not self._is_next(state):
             self.park(queue, state, record)
@@ -142,12 +152,12 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
             return False
         if not super().reserve(queue, state, record):
             return False
-        self._reserved_ids.add(state.job_id)
+        self._reserved_ids[state.job_id] = state.version
         return True
 
     def unreserve(self, job_id: bytes) -> None:
         super().unreserve(job_id)
-        self._reserved_ids.discard(job_id)
+        self._reserved_ids.pop(job_id, None)
 
     def is_reserved(self, job_id: bytes) -> bool:
         return job_id in self._reserved_ids
@@ -167,7 +177,11 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
 
     def _is_next(self, state: JobState) -> bool:
         row = self._row()
-        return row.job_count == 1 or self._next(row, state.priority, 1) == [place_of(state)]
+        if row.job_count == 1:
+            return True
+        if self._queue.settings.ordered_keys and (holder := row.waiting_holder):
+            return holder == state.job_id
+        return self._next(row, state.priority, 1) == [place_of(state)]
 
     def _next(self, row: JobKeySummary, priority: int, count: int) -> list[bytes]:
         sort_keys = self._reader.queued(self.group, self._digest, row, priority, count + len(self._reserved_ids))
@@ -182,16 +196,22 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
         if count <= 0:
             return False
         row = self._row()
+        if self._queue.settings.ordered_keys and (holder_id := row.waiting_holder):
+            holder = self._reader.state(holder_id)
+            return holder is not None and self._reader.is_queued(self.group, holder) and self._requeue([place_of(holder)])
         by_priority = [self._next(row, priority, count + 1) for priority in Priority]
-        sort_keys = [
-            sort_key for sort_keys in by_priority for sort_key in sort_keys[:count] if keys.parse_place(sort_key)[2] not in self.unparked
-        ]
-        states = self._reader.claimable(self.group, sort_keys) if sort_keys else []
-        for state in states:
-            self.unparked.add(state.job_id)
-            self._queue.requeue(state.lane, ready_index_of(state), pack([(state, self._queue)]))
+        has_added = self._requeue([sort_key for sort_keys in by_priority for sort_key in sort_keys[:count]])
         if all(len(sort_keys) <= count for sort_keys in by_priority):
             self.forget_parked()
+        return has_added
+
+    def _requeue(self, sort_keys: list[bytes]) -> bool:
+        sort_keys = [sort_key for sort_key in sort_keys if keys.parse_place(sort_key)[2] not in self.unparked]
+        states, queue = self._reader.claimable(self.group, sort_keys) if sort_keys else [], self._queue
+        for state in states:
+            self.unparked.add(state.job_id)
+            if not (queue.settings.fair_keys and queue.add_to_line(state)):
+                queue.requeue(state.lane, ready_index_of(state), pack([(state, queue)]))
         return bool(states)
 
 
@@ -217,8 +237,16 @@ class JobKeyBacklogParker:
     """
 
     def __init__(
-        self, store: Store, job_cache: JobCache, caps: ConcurrencyLimitRegistry, reader: JobKeyIndexReader, *, group_count: int
+        self,
+        store: Store,
+        job_cache: JobCache,
+        caps: ConcurrencyLimitRegistry,
+        reader: JobKeyIndexReader,
+        *,
+        on_ready: Callable[[QueueState], None],
+        group_count: int,
     ) -> None:
+        self._on_ready = on_ready
         self._store = store
         self._job_cache = job_cache
         self._caps = caps
@@ -239,7 +267,12 @@ class JobKeyBacklogParker:
 
     def on_limits_changed(self, queue: QueueState) -> None:
         """Check a queue's waiting keys against its new limits: a few in the next `unpark_changed`, and the rest through `sort_slice`."""
-        self._review(queue, self._caps.of_keys(queue))
+        caps = self._caps.of_keys(queue)
+        if queue.settings.fair_keys and not queue.settings.limits_keys and any(cap.has_parked for cap in caps):
+            for cap in caps:
+                cap.forget_parked()
+            queue.rebuild_ready(rereads=True)  # the keys' lines take over their backlogs
+        self._review(queue, caps)
 
     def _review(self, queue: QueueState, caps: list[JobConcurrencyLimit]) -> None:
         self.changed.update(dict.fromkeys(caps[:_SORTED_AT_ONCE]))
@@ -247,6 +280,13 @@ class JobKeyBacklogParker:
         self._unreviewed.pop(queue, None)
         if caps:
             self._unreviewed[queue] = caps
+
+    def diverts(self, queue: QueueState, state: JobState, *, is_loading: bool = False) -> bool:
+        """Park a QUEUED job as `parks` does, or add it to its key's line under `fair_keys`. Return False if it still needs a record."""
+        if not queue.settings.fair_keys:
+            return queue.settings.limits_keys and self.parks(queue, state, is_loading=is_loading)
+        self._on_ready(queue)
+        return bool(state.job_key) and (self.parks(queue, state, is_loading=is_loading) or queue.add_to_line(state))
 
     def parks(self, queue: QueueState, state: JobState, *, is_loading: bool = False) -> bool:
         """Keep a QUEUED job out of its ready queue if its job key has a large backlog, and return whether it was kept out.
@@ -256,12 +296,16 @@ class JobKeyBacklogParker:
         """
         if not queue.settings.limits_keys or not state.job_key:
             return False
-        cap = self._caps.get(state)
-        if (cap is None or not cap.has_parked) and (row := self._reader.row_of(state)).job_count <= LARGE_KEY_JOBS:
+        cap, large = self._caps.get(state), LARGE_ORDERED_KEY_JOBS if queue.settings.ordered_keys else LARGE_KEY_JOBS
+        if (cap is None or not cap.has_parked) and (row := self._reader.row_of(state)).job_count <= large:
             interval_ms = queue.settings.key_interval_ms if is_loading else 0
             if not interval_ms or self._reader.rates.next_start_ms(row, interval_ms) is None:
                 return False
-        cap = cap or self._caps.ensure(queue, state)
+        return self.park(queue, state)
+
+    def park(self, queue: QueueState, state: JobState) -> bool:
+        """Leave a QUEUED job on disk until its key's limit has room, unless that has just happened. Return whether it was left."""
+        cap = self._caps.ensure(queue, state)
         assert isinstance(cap, JobKeyConcurrencyLimit)
         if state.job_id in cap.unparked:
             return False  # its record may have been spilled
@@ -285,7 +329,7 @@ class JobKeyBacklogParker:
         """
         for _ in range(_SAMPLES_MAX):
             middle = len(records) // TIMER_BYTES // 2 * TIMER_BYTES
-            sample = self._states(lane, records[middle : middle + TIMER_BYTES])
+            sample = self.states(lane, records[middle : middle + TIMER_BYTES])
             if not sample or not self.parks(queue, sample[0]):
                 break
             partition = sample[0].serial % PARTITION_COUNT
@@ -310,7 +354,7 @@ class JobKeyBacklogParker:
         batch, size = self._unsorted.popleft(), _SORTED_AT_ONCE * TIMER_BYTES
         if len(batch.records) > size:
             self._unsorted.append(batch._replace(records=batch.records[size:]))
-        queue, states = batch.queue, self._states(batch.lane, bytes(batch.records[:size]))
+        queue, states = batch.queue, self.states(batch.lane, bytes(batch.records[:size]))
         queue.requeue(batch.lane, batch.ready_index, pack([(state, queue) for state in states if not self.parks(queue, state)]))
         return queue
 
@@ -324,7 +368,7 @@ class JobKeyBacklogParker:
         """
         self._unsorted = deque(batch for batch in self._unsorted if group not in (None, batch.group))
 
-    def _states(self, lane: int, records: bytes) -> list[JobState]:
+    def states(self, lane: int, records: bytes) -> list[JobState]:
         """Return the states of the jobs in `records`, leaving out those that have changed since their record was made.
 
         They are not added to the job cache, since they may wait for hours.

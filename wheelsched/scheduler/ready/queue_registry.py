@@ -9,13 +9,13 @@ from wheelsched.core.clock import Clock
 from wheelsched.scheduler.limits.queue_limits import LimitSharingHook, StartLimits, TenantConcurrencyLimit
 from wheelsched.scheduler.limits.restore_hold import RestoreHold
 from wheelsched.scheduler.ready.queue_stats import TenantActivityHistory
-from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.scheduler.ready.queues import FairQueueFactory, QueueState
 
 
 class QueueRegistry:
     """All queues that this node has seen, indexed by tenant and name, and by queue number.
 
-    `last_start_ms` and `wants_callbacks` are passed on to every `QueueState`. `hold` applies to all the queues.
+    `last_start_ms`, `wants_callbacks` and `new_fair_queue` are passed on to every `QueueState`. `hold` applies to all the queues.
     """
 
     def __init__(
@@ -25,7 +25,9 @@ class QueueRegistry:
         last_start_ms: Callable[[QueueState], int],
         wants_callbacks: Callable[[str], bool],
         hold: RestoreHold,
+        new_fair_queue: FairQueueFactory,
     ) -> None:
+        self._new_fair_queue = new_fair_queue
         self._clock = clock
         self.hold = hold
         self._last_start_ms = last_start_ms
@@ -83,7 +85,15 @@ class QueueRegistry:
         queue = self._by_name.get((tenant, name))
         if queue is None:
             queue = QueueState(
-                tenant, name, len(self._by_number), self._clock, self._ready_max, self._spilling, self._last_start_ms, self._wants_callbacks
+                tenant,
+                name,
+                len(self._by_number),
+                self._clock,
+                self._ready_max,
+                self._spilling,
+                self._last_start_ms,
+                self._wants_callbacks,
+                self._new_fair_queue,
             )
             queue.tenant_cap = self._tenant_caps.get(tenant)
             self._by_name[(tenant, name)] = self._by_tenant.setdefault(tenant, {})[name] = queue

@@ -15,14 +15,19 @@ from typing import Self
 
 from wheelsched.core.clock import Clock
 from wheelsched.model import keys
-from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES, ClaimedJob, QueueSettings
+from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES, ClaimedJob, JobState, QueueSettings, ready_index_of
 from wheelsched.model.states import LANES, Status
 from wheelsched.scheduler.limits.queue_limits import UNLIMITED, QueueLimits, TenantConcurrencyLimit
+from wheelsched.scheduler.ready.fair_keys import FairReadyQueue
 from wheelsched.scheduler.ready.queue_stats import QueueActivityTracker
 from wheelsched.scheduler.structures import PriorityRoundRobin, ReadyQueue, without_partitions
 
 PRIORITY_COUNT = 3
 CELL_COUNT = 30  # statuses x priorities, as in QueueCounts
+_RESUMED_MAX = 1_000
+
+AnyReadyQueue = ReadyQueue | FairReadyQueue
+FairQueueFactory = Callable[["QueueState", int, int, int], FairReadyQueue]  # takes the queue, lane, ready index and bound
 
 
 class ReadyJobReservation(list[tuple[int, bytes]]):
@@ -67,6 +72,7 @@ class QueueState:
         "_clock",
         "_index_prefixes",
         "_is_odd_for_callbacks",
+        "_new_fair_queue",
         "_queued_of",
         "_ready",
         "_ready_max",
@@ -102,6 +108,7 @@ class QueueState:
         spilling: dict[QueueState, None],
         last_start_ms: Callable[[QueueState], int] = _never_started,
         wants_callbacks: Callable[[str], bool] = _no_callbacks_wanted,
+        new_fair_queue: FairQueueFactory | None = None,
     ) -> None:
         """Create the state of an empty queue with default settings.
 
@@ -111,6 +118,7 @@ class QueueState:
             spilling: A set that all queues share. The queue adds itself when one of its ready queues overflows.
             last_start_ms: Passed on to `QueueLimits`.
             wants_callbacks: Returns whether another HTTP callback of the given tenant would be accepted now.
+            new_fair_queue: Creates the ready queues while `fair_keys` is set.
         """
         self.tenant = tenant
         self.name = name
@@ -129,12 +137,13 @@ class QueueState:
         self.wanted_jobs = 0  # the sum of the waiters' `jobs_max`
         self.remote_demand = 0  # how many other nodes have waiters that could be offered jobs of this queue
         self.activity = QueueActivityTracker()
-        self._ready: list[ReadyQueue | None] = [None] * (2 * PRIORITY_COUNT)  # ready queues of tasks, by lane and priority
+        self._ready: list[AnyReadyQueue | None] = [None] * (2 * PRIORITY_COUNT)  # ready queues of tasks, by lane and priority
         self.has_callbacks = False  # stays True once the queue has had a callback
-        self._callbacks: list[ReadyQueue | None] = []
+        self._callbacks: list[AnyReadyQueue | None] = []
         self._is_odd_for_callbacks = False  # whether callbacks get the extra slot when the capacity is odd
         self._wants_callbacks = wants_callbacks
         self._ready_max = ready_max
+        self._new_fair_queue = new_fair_queue
         self._spilling = spilling
         self._shares = PriorityRoundRobin(self.settings.weights)
         self._index_prefixes: dict[int, bytes] = {}
@@ -152,8 +161,18 @@ class QueueState:
     def set_settings(self, settings: QueueSettings) -> None:
         if settings.weights != self.settings.weights:
             self._shares = PriorityRoundRobin(settings.weights)
-        self.settings = settings
+        before, self.settings = self.settings, settings
         self.limits.set_settings(settings)
+        if before.fair_keys != settings.fair_keys or (settings.fair_keys and before.limits_keys != settings.limits_keys):
+            self.rebuild_ready()
+
+    def rebuild_ready(self, *, rereads: bool = False) -> None:
+        """Move the ready jobs into new ready queues, of the kind that the settings call for. With `rereads`, read them all from disk."""
+        queues = list(self.ready_queues())
+        self._ready, self._callbacks = [None] * len(self._ready), [None] * len(self._callbacks)
+        for lane, ready_index, queue in queues:
+            records, mark = queue.drain() if isinstance(queue, FairReadyQueue) else (queue.take(len(queue)), queue.spilled_from)
+            self.note_refill(lane, ready_index, (0, 0) if rereads else mark, records)
 
     @property
     def shares_a_cap(self) -> bool:
@@ -200,7 +219,7 @@ class QueueState:
         queued = min(max(sum(self.queued), 0), waiting)
         return waiting - queued, queued, self.running + flows, retrying, cells[18] + cells[19] + cells[20]
 
-    def ready_queue(self, lane: int, ready_index: int) -> ReadyQueue:
+    def ready_queue(self, lane: int, ready_index: int) -> AnyReadyQueue:
         """Return the ready queue for a lane (precise or flexible) and index, creating it if necessary.
 
         `ready_index` encodes the priority and whether the jobs are callbacks; see `model.rows.ready_index_of`.
@@ -212,10 +231,29 @@ class QueueState:
             index, ready = index - CALLBACK_INDEX_BASE, self._callbacks
         queue = ready[index]
         if queue is None:
-            queue = ready[index] = ReadyQueue(self._ready_max)
+            new_fair = self._new_fair_queue if self.settings.fair_keys else None
+            queue = ready[index] = ReadyQueue(self._ready_max) if new_fair is None else new_fair(self, lane, ready_index, self._ready_max)
         return queue
 
-    def ready_queues(self) -> Iterator[tuple[int, int, ReadyQueue]]:
+    def fair_queue_of(self, state: JobState) -> FairReadyQueue | None:
+        """Return the ready queue that a job belongs in, or None unless `fair_keys` is set."""
+        queue = self.ready_queue(state.lane, ready_index_of(state))
+        return queue if isinstance(queue, FairReadyQueue) else None
+
+    def add_to_line(self, state: JobState) -> bool:
+        """Under `fair_keys`, add a QUEUED job without the lookup that its record would need. Return whether it was added."""
+        return (queue := self.fair_queue_of(state)) is not None and queue.add(state)
+
+    def remove_from_line(self, state: JobState) -> None:
+        if (queue := self.fair_queue_of(state)) is not None:
+            queue.remove(state)
+
+    def key_count(self, lane: int) -> int:
+        """Under `fair_keys`, return how many keys are waiting for a worker in one lane."""
+        queues = self._ready[lane * PRIORITY_COUNT : (lane + 1) * PRIORITY_COUNT]
+        return sum([queue.key_count for queue in queues if isinstance(queue, FairReadyQueue)])
+
+    def ready_queues(self) -> Iterator[tuple[int, int, AnyReadyQueue]]:
         """Yield (lane, ready index, ready queue) for each ready queue that has been created."""
         for first, queues in ((0, self._ready), (CALLBACK_INDEX_BASE, self._callbacks)):
             for index, queue in enumerate(queues):
@@ -233,7 +271,9 @@ class QueueState:
         for priority, count in enumerate(self._queued_of.pop(group, ())):
             self.queued[priority] -= count
         for _, _, queue in self.ready_queues():
-            if len(queue):
+            if isinstance(queue, FairReadyQueue):
+                queue.forget_partitions(*partitions)
+            elif len(queue):
                 queue.put_back(without_partitions(queue.take(len(queue)), *partitions))
 
     def leave_queued(self, group: int, priority: int, count: int = 1) -> None:
@@ -302,6 +342,13 @@ class QueueState:
         capacity = self.limits.capacity()
         return capacity if self.tenant_cap is None else min(capacity, self.tenant_cap.capacity())
 
+    def ask_for_share(self) -> None:
+        """Ask for a share of the cluster-wide limits although no worker is waiting, because busy workers owe this node's keys a turn."""
+        if self.limits.sharing is not None and self.ready_count > self.limits.capacity():
+            self.limits.sharing.on_no_capacity(self.limits)
+        if self.tenant_cap is not None:
+            self.tenant_cap.capacity_for(self, self.ready_count)
+
     def _part_of(self, capacity: int, *, callbacks: bool) -> int:
         """Return how much of `capacity` one kind of job may use: HTTP callbacks if `callbacks` is True, or else jobs for workers.
 
@@ -369,8 +416,7 @@ class QueueState:
         counts = self._shares.split(wanted, (len(critical or ()), len(default or ()), len(bulk or ())))
         count = 0
         for queue, share in zip(queues, counts, strict=True):
-            if share and queue is not None:
-                records = queue.take(share)
+            if share and queue is not None and (records := queue.take(share)):
                 reservation.append((lane, records))
                 count += len(records) // TIMER_BYTES
         self._reserve(count)
@@ -387,15 +433,25 @@ class QueueState:
         """Return reserved jobs that were not claimed to their ready queue, and refund their rate limit tokens."""
         count = len(records) // TIMER_BYTES
         self.reserved -= count
-        self.requeue(lane, ready_index, records)
+        queue = self.ready_queue(lane, ready_index)
+        queue.put_back(records)
+        self._note_spill(queue)
         if self.limits.rate is not None:
             self.limits.rate.add(count)
 
     def requeue(self, lane: int, ready_index: int, records: bytes) -> None:
         """Add jobs to a ready queue without counting them as QUEUED again. Any that do not fit are read back from disk later."""
         queue = self.ready_queue(lane, ready_index)
-        queue.put_back(records)
+        queue.push_batch(records)
         self._note_spill(queue)
+
+    def resume(self, lane: int, ready_index: int, records: bytes) -> None:
+        """Requeue jobs whose keys have taken turns while they were parked. Those that can start now need not wait for another turn."""
+        if isinstance(queue := self.ready_queue(lane, ready_index), FairReadyQueue):
+            size = max(min(self.may_take(), _RESUMED_MAX) - queue.returned_count, 0) * TIMER_BYTES
+            queue.put_back(records[:size])
+            records = records[size:]
+        self.requeue(lane, ready_index, records)
 
     def drop_reserved(self, *, may_have_started: bool = False) -> None:
         """End the reservation of one job without returning it to its ready queue, for example because the job has changed.
@@ -421,7 +477,7 @@ class QueueState:
         queue.push_batch(records)
         self._note_spill(queue)
 
-    def _note_spill(self, queue: ReadyQueue) -> None:
+    def _note_spill(self, queue: AnyReadyQueue) -> None:
         if queue.spilled_from is not None:
             self._spilling[self] = None
 
@@ -440,13 +496,16 @@ class QueueState:
         """Whether some of the queue's QUEUED jobs are only on disk."""
         return any(queue.spilled_from is not None for _, _, queue in self.ready_queues())
 
-    def spilled(self) -> Iterator[tuple[int, int, ReadyQueue]]:
+    def spilled(self) -> Iterator[tuple[int, int, AnyReadyQueue]]:
         """Yield (lane, ready index, ready queue) for each ready queue that should be refilled from disk now.
 
         Those are the ready queues that have overflowed, leaving jobs on disk, and are now at most half full.
         """
         for lane, ready_index, queue in self.ready_queues():
-            if queue.spilled_from is not None and len(queue) <= self._ready_max // 2:
+            if (
+                queue.spilled_from is not None
+                and len(queue.unsorted if isinstance(queue, FairReadyQueue) else queue) <= self._ready_max // 2
+            ):
                 yield lane, ready_index, queue
 
     def note_refill(self, lane: int, ready_index: int, mark: tuple[int, int] | None, records: bytes) -> None:

@@ -172,6 +172,7 @@ class RemoteClaims:
                     self.demand.nodes = sorted(self._peers())
                     self.acceptor.expire(now_ms)
                     self._plan_booking()
+                    self.demand.renew_fair()
                     if now_ms >= renew_at_ms:
                         renew_at_ms = now_ms + RENEW_MS
                         self.demand.renew(now_ms)
@@ -419,7 +420,7 @@ class RemoteClaims:
         """
         now_ms = self._clock.mono_ms()
         for queue in queues:
-            if queue.needs_share:
+            if queue.needs_share or queue.settings.fair_keys:
                 return None
             if not (heads := self.demand.remote_heads(queue, now_ms, set())) and not queue.ready_count:
                 continue
@@ -456,13 +457,17 @@ class RemoteClaims:
         """Return another node whose jobs should be claimed before this node's, or None if there is no such node.
 
         Only the first of `queues` that has jobs on any node is considered. Another node goes first if its jobs are precise and this node's
-        are flexible, or if its jobs are in the same lane and older by more than `AHEAD_MS`.
+        are flexible, or if its jobs are in the same lane and older by more than `AHEAD_MS`. Under `fair_keys`, the nodes take turns.
 
         This relies on what the nodes last reported, so it is approximate. But it keeps a node's jobs from starving if all workers connect
         to other nodes.
         """
         now_ms = self._clock.mono_ms()
         for queue in queues:
+            if queue.settings.fair_keys:
+                if (node := self.demand.next_turn(queue, now_ms, asked)) is None:
+                    continue
+                return None if node == LOCAL else node
             first = min(self.demand.remote_heads(queue, now_ms, asked), default=None)
             here = queue.head() if queue.ready_count and queue.may_take() else None
             if first is None and here is None:
@@ -516,7 +521,7 @@ class RemoteClaims:
             jobs = []  # if the peer did claim jobs, it releases them when it finds that the caller has gone
         if not jobs:
             for cached in hints:
-                cached.ready = 0
+                cached.ready = cached.key_count = 0
         for job in jobs:
             for cached in hints:
                 cached.fire_at_ms = max(cached.fire_at_ms, job.state.fire_at_ms)

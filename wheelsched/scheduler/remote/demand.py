@@ -8,8 +8,10 @@ So idle long polls cost nothing but their own requests. A peer of an older relea
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Final
 
 from wheelsched.cluster.routing.router import Request
@@ -17,7 +19,16 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import Unavailable
 from wheelsched.scheduler.ready.queues import ClaimWaiter, QueueState
 from wheelsched.scheduler.remote.batching import Spawn
-from wheelsched.scheduler.remote.offers import BUCKET_COUNT, DEMAND, DEMAND_DIGEST, RENEW_MS, RPC_ERRORS, ReadyJobsSummary, queue_hash
+from wheelsched.scheduler.remote.offers import (
+    BUCKET_COUNT,
+    DEMAND,
+    DEMAND_DIGEST,
+    LOCAL,
+    RENEW_MS,
+    RPC_ERRORS,
+    ReadyJobsSummary,
+    queue_hash,
+)
 
 # A queue is active for this long after a claim, so that the next claim knows which node has the oldest jobs.
 INTEREST_MS: Final = 5_000
@@ -28,6 +39,8 @@ HINT_MS: Final = 1_500
 FILL_MS: Final = 100
 # After a node let a demand time out, no claim waits for its hints for this long. The demand is renewed meanwhile.
 SILENT_MS: Final = 3_000
+# Multiples of this number, modulo 1, cover the unit interval evenly however few are taken.
+_GOLDEN_RATIO: Final = 0.618_033_988_75
 
 
 @dataclass(slots=True)
@@ -43,6 +56,7 @@ class CachedReadyJobsSummary:
     is_empty: bool
     until_ms: int
     is_held_back: bool  # by the node's budget for flexible jobs
+    key_count: int  # under `fair_keys`; 0 once a claim there has found nothing
 
 
 class DemandSender:
@@ -54,6 +68,7 @@ class DemandSender:
         self._spawn = spawn
         self.nodes: list[int] = []  # the peers, cached once per tick because claims are far more frequent
         self.interest: dict[QueueState, int] = {}  # monotonic time of each active queue's last claim
+        self._fair_claims: dict[QueueState, int] = {}  # counts the claims of each active queue that has `fair_keys`
         self._touched: dict[QueueState, int] = {}  # queues whose demand may have changed since the last renewal, and when
         self._wanted: list[dict[QueueState, None]] = [{} for _ in range(BUCKET_COUNT)]  # the queues in the digests, by bucket
         self._digests = [0] * BUCKET_COUNT
@@ -111,6 +126,33 @@ class DemandSender:
             for node, cached in self.hints.get(queue, {}).items()
             if cached.ready > 0 and now_ms < cached.until_ms and node not in asked
         ]
+
+    def next_turn(self, queue: QueueState, now_ms: int, asked: set[int]) -> int | None:
+        """Under `fair_keys`, return the node that serves the next claim, which may be `LOCAL`, or None if none is known to have jobs.
+
+        The nodes with jobs in the most urgent lane get claims in proportion to their numbers of waiting keys.
+        """
+        hints = self.hints.get(queue, {}).items()
+        nodes = [
+            (hint.lane, node, hint.key_count) for node, hint in hints if hint.key_count and now_ms < hint.until_ms and node not in asked
+        ]
+        if queue.may_take() and (head := queue.head()) is not None:
+            nodes.append((head[0], LOCAL, queue.key_count(head[0])))
+        if not nodes:
+            return None
+        first_lane = min(nodes)[0]
+        ends = list(accumulate(count if lane == first_lane else 0 for lane, _, count in nodes))
+        self.note_interest(queue)
+        number = self._fair_claims[queue] = self._fair_claims.get(queue, 0) + 1
+        return nodes[bisect_right(ends, number * _GOLDEN_RATIO % 1 * ends[-1])][1]
+
+    def renew_fair(self) -> None:
+        """Ask for new hints about the active queues that have `fair_keys`, so that a new key on another node soon gets its turn."""
+        for queue in (queue for queue in self._fair_claims if queue.settings.fair_keys):
+            if queue.needs_share:
+                queue.ask_for_share()
+            for node in self.nodes:
+                self._schedule_demand(node, queue)
 
     def touch(self, queue: QueueState) -> None:
         """Note that a long poll on the queue has begun or ended."""
@@ -191,7 +233,7 @@ class DemandSender:
             if queue not in self.interest:
                 continue
             self.hints.setdefault(queue, {})[node] = CachedReadyJobsSummary(
-                hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms, not hint.ready and hint.lane >= 0
+                hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms, not hint.ready and hint.lane >= 0, hint.key_count
             )
 
     def renew(self, now_ms: int) -> None:
@@ -203,6 +245,7 @@ class DemandSender:
             if now_ms - claimed_at_ms > INTEREST_MS:
                 del self.interest[queue]
                 self.hints.pop(queue, None)
+                self._fair_claims.pop(queue, None)
                 self._touched.setdefault(queue, claimed_at_ms)
         for queue in list(self._touched):
             self._review(queue, now_ms)

@@ -65,12 +65,14 @@ class ReadyJobsSummary(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `lane`, `fire_at_ms`: the lane (precise or flexible) and due time of the first of those jobs, or -1 if there is none. They are also
         set if jobs wait only for the node's budget for flexible jobs.
     `is_empty`: the node has no ready job at all, not even one that a limit holds back. Older releases do not send this field.
+    `key_count`: under `fair_keys`, how many keys are waiting for a turn in that lane.
     """
 
     ready: int
     lane: int = -1
     fire_at_ms: int = -1
     is_empty: bool = False
+    key_count: int = 0
 
 
 class JobOffer(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -301,9 +303,12 @@ class JobOfferSender:
         if not queue.ready_count:
             return ReadyJobsSummary(0, is_empty=not queue.reserved)
         capacity = queue.may_take()
-        if not capacity or (head := queue.head()) is None:
+        if awaits_turn := queue.settings.fair_keys and queue.needs_share:
+            queue.ask_for_share()
+        if not (capacity or awaits_turn) or (head := queue.head()) is None:
             return ReadyJobsSummary(0)
-        return ReadyJobsSummary(min(self._claims.ready_count(queue), capacity), *head)
+        key_count = queue.key_count(head[0]) if queue.settings.fair_keys else 0
+        return ReadyJobsSummary(min(self._claims.ready_count(queue), capacity), *head, False, key_count)
 
     def _note_wanted(self, queue: QueueState) -> None:
         by_node = self._demand.get(queue, {})
@@ -445,7 +450,7 @@ class JobOfferSender:
         bookings = self._bookings = _Bookings(due_ms)
         now_ms, by_node = self._clock.mono_ms(), dict[int, dict[QueueState, int]]()
         for queue, count in counts.items():
-            left = count if queue.may_take() == UNLIMITED else 0
+            left = count if queue.may_take() == UNLIMITED and not queue.settings.fair_keys else 0
             wanting = [(node, demand.slots) for node, demand in self._demand.get(queue, {}).items() if demand.is_wanting(now_ms)]
             for node, slots in (LOCAL, queue.wanted_jobs), *wanting:
                 if share := min(left, slots):

@@ -7,10 +7,11 @@ from typing import Final
 
 from wheelsched.core.ids import group_of_serial
 from wheelsched.model import keys
-from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER, JobState, decode_state, due_at_ms, ready_index_of, status_of
+from wheelsched.model.rows import CALLBACK_INDEX_BASE, JobState, decode_state, due_at_ms, ready_index_of, status_of
 from wheelsched.model.states import Status
 from wheelsched.runtime.pacer import pace
 from wheelsched.scheduler.callbacks.callback_targets import CallbackTargetLimiter
+from wheelsched.scheduler.ready.fair_keys import FairReadyQueue, marks_of
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.store import Store
 
@@ -79,11 +80,14 @@ class QueueWaitInspector:
         # is earlier than the time at which the retry became due.
         is_plain = _has_no_stale(queue) and queue.cells[_RETRIES] == queue.retrying
         for lane, ready_index, ready in queue.ready_queues():
-            while dropped < _READS_AT_ONCE and (head := ready.head()) is not None:
+            while dropped < _READS_AT_ONCE and (head := ready.oldest() if isinstance(ready, FairReadyQueue) else ready.head()) is not None:
                 if (due_ms := head[0] if is_plain else self._due_at_ms(lane, head)) is not None:
                     heads.append((due_ms, lane, ready_index >= CALLBACK_INDEX_BASE))
                     break
-                ready.take(1)
+                if isinstance(ready, FairReadyQueue):
+                    ready.drop_oldest()
+                else:
+                    ready.take(1)
                 dropped += 1
         if dropped:
             self._on_stale()
@@ -98,10 +102,11 @@ class QueueWaitInspector:
         own = (job.lane, ready_index_of(job), job.fire_at_ms, job.serial)
         ahead: list[tuple[int, tuple[int, int]]] = []
         for lane, ready_index, ready in queue.ready_queues():
-            if (ready_index >= CALLBACK_INDEX_BASE) == job.callback and len(ahead) < 2 * most:
-                records = ready.take(2 * most)  # some may be stale
-                ready.put_back(records)
-                ahead += [(lane, record[:2]) for record in TIMER.iter_unpack(records) if (lane, ready_index, *record[:2]) < own]
+            if (ready_index >= CALLBACK_INDEX_BASE) == job.callback and len(ahead) < 2 * most:  # some may be stale
+                if isinstance(ready, FairReadyQueue) and (lane, ready_index) == own[:2]:
+                    ahead += [(lane, mark) for mark in ready.ahead_of(job, 2 * most)]
+                else:
+                    ahead += [(lane, mark) for mark in marks_of(ready, 2 * most) if (lane, ready_index, *mark) < own]
         if _has_no_stale(queue):
             return len(ahead)
         count = 0
@@ -117,9 +122,7 @@ class QueueWaitInspector:
         found: list[tuple[int, tuple[int, int]]] = []
         for lane, _, ready in queue.ready_queues():
             if len(found) < most:
-                records = ready.take(most - len(found))
-                ready.put_back(records)
-                found += [(lane, record[:2]) for record in TIMER.iter_unpack(records)]
+                found += [(lane, mark) for mark in marks_of(ready, most - len(found))]
         return (self._queued_job(*each) for each in found)
 
     def _due_at_ms(self, lane: int, sort_key: tuple[int, int]) -> int | None:

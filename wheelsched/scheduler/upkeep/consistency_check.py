@@ -149,5 +149,7 @@ class MemoryConsistencyCheck:
             return not queue.will_refill
         if queue.reserved or (state.callback and self._targets.has_parked(queue)):
             return False
+        if (fair := queue.fair_queue_of(state)) is not None:
+            return not fair.may_hold(state)
         head = queue.ready_queue(state.lane, ready_index_of(state)).head()
         return head is None or sort_key < head

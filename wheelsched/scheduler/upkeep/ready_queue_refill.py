@@ -16,6 +16,7 @@ from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.running.lease_deadline_stash import LeaseDeadlineStash
 from wheelsched.scheduler.running.leases import Lease
+from wheelsched.scheduler.upkeep.fair_key_reader import FairKeyReader
 
 # One refill reads this many index rows and their states, which takes about 4 ms.
 REFILL_ROWS = 512
@@ -27,7 +28,8 @@ IDLE_INTERVAL_S = 0.06
 class ReadyQueueRefiller:
     """The background loop that reads QUEUED jobs back from disk into the ready queues that had no room for them.
 
-    It also looks up the jobs that `JobKeyBacklogParker` has set aside because their job key may have a large backlog.
+    It also looks up the jobs that `JobKeyBacklogParker` has set aside because their job key may have a large backlog, and drives
+    the `FairKeyReader`.
     """
 
     def __init__(
@@ -35,12 +37,14 @@ class ReadyQueueRefiller:
         queues: QueueRegistry,
         loader: TimerLoader,
         large_keys: JobKeyBacklogParker,
+        fair_keys: FairKeyReader,
         claims: ClaimBroker,
         suspended: LeaseDeadlineStash[Lease],
     ) -> None:
         self._queues = queues
         self._loader = loader
         self._large_keys = large_keys
+        self._fair_keys = fair_keys
         self._claims = claims
         self._suspended = suspended
 
@@ -56,7 +60,9 @@ class ReadyQueueRefiller:
 
     async def run_once(self) -> bool:
         """Read one batch of jobs from disk for each overflowed ready queue that is running low. Return False if there was nothing to do."""
-        busy = False
+        busy = await self._fair_keys.run_once()
+        if self._large_keys.changed:
+            unpark_keys(self._large_keys, self._claims)
         if (sorted_queue := self._large_keys.sort_slice()) is not None:
             unpark_keys(self._large_keys, self._claims)
             self._claims.serve(sorted_queue)

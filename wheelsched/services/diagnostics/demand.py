@@ -56,7 +56,8 @@ class WorkerDemandCounter:
         """Count the QUEUED jobs that are parked, or that their key's limit would park as soon as a worker asked for them."""
         settings, reader = queue.settings, self._dispatcher.key_reader
         queued = sum(queue.queued)
-        startable = queued if queue.is_spilled else queue.wanting_count + queue.reserved
+        is_partly_on_disk = queue.is_spilled or (settings.fair_keys and not settings.limits_keys)
+        startable = queued if is_partly_on_disk else queue.wanting_count + queue.reserved
         if settings.limits_keys:
             taken: Counter[str] = Counter()
             async for state in paced(self._dispatcher.backlog.first_jobs(queue, reads_max), queue.tenant):
@@ -64,7 +65,10 @@ class WorkerDemandCounter:
                     startable -= 1
                 elif state.job_key:
                     row, ahead = reader.row_of(state), taken[state.job_key]
+                    if settings.ordered_keys and row.waiting_holder not in (b"", state.job_id):
+                        startable -= 1
+                        continue
                     taken[state.job_key] += 1
                     is_too_soon = settings.key_interval_ms and (ahead or reader.rates.next_start_ms(row, settings.key_interval_ms))
-                    startable -= bool(is_too_soon or 0 <= settings.max_concurrency_per_key <= row.leased + ahead)
+                    startable -= bool(is_too_soon or 0 <= settings.leases_per_key_max <= row.leased + ahead)
         return max(queued - startable, 0)

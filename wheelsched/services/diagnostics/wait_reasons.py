@@ -12,7 +12,7 @@ from wheelsched.cluster.routing.router import NO_LEADER, LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
-from wheelsched.core.ids import group_of
+from wheelsched.core.ids import format_job_id, group_of
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.core.schemas.enums import WaitCode
@@ -23,6 +23,7 @@ from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import FINAL, LEASED, Outcome, Status, TimingLane
 from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState
 from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.scheduler.parking.concurrency_caps import cap_name
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queue_problems import format_concurrency_limit, format_pause, format_rate_limit
@@ -160,7 +161,9 @@ class WaitExplainer:
                 <= self._dispatcher.leases.count_runs(state.tenant, name)
             ):
                 yield "schedule-cap", f"schedule {name} is at its concurrency limit of {limit} (max_concurrency)"
-        if state.job_key and 0 <= (limit := settings.max_concurrency_per_key) <= self._dispatcher.key_reader.row_of(state).leased:
+        if state.job_key and settings.ordered_keys:
+            yield from self._holder_reasons(state)
+        elif state.job_key and 0 <= (limit := settings.max_concurrency_per_key) <= self._dispatcher.key_reader.row_of(state).leased:
             yield "key-busy", f"its job key is at the queue's limit of {limit:,} running per key (max_concurrency_per_key)"
         if state.job_key and settings.key_interval_ms:
             at_ms = self._dispatcher.key_rates.next_start_ms(self._dispatcher.key_reader.row_of(state), settings.key_interval_ms)
@@ -171,6 +174,19 @@ class WaitExplainer:
         cap = self._dispatcher.queues.limits(state.tenant)
         if cap is not None and tenant_running >= (limit := cap.max_concurrency):
             yield "quota", f"the tenant is at its concurrency limit, with {tenant_running:,} of {limit:,} jobs running (max_concurrency)"
+
+    def _holder_reasons(self, job: JobState) -> Iterator[_Reason]:
+        """Name the other job that holds this one's key under `ordered_keys`, if there is one."""
+        reader, name = self._dispatcher.key_reader, cap_name(job)
+        if (row := reader.row_of(job)).leased:
+            leased = (other for other in self._dispatcher.leases.states() if other.queue == job.queue and cap_name(other) == name)
+            holder = next(leased, None)  # a new leader may not have loaded it yet
+            held_by = "a running job" if holder is None else f"{format_job_id(holder.job_id)}, whose attempt {holder.attempt} is running"
+        elif row.waiting_holder not in (b"", job.job_id) and (holder := reader.state(row.waiting_holder)) is not None:
+            held_by = f"{format_job_id(holder.job_id)}, whose attempt {holder.attempt + 1} is due at {format_instant(due_at_ms(holder))}"
+        else:
+            return
+        yield "key-busy", f"its job key is held by {held_by} (ordered_keys)"
 
     def _target_reasons(self, record: JobRecord) -> Iterator[_Reason]:
         url = decode_target(record.spec.target).url

@@ -1355,6 +1355,10 @@ export interface QueuePut {
   countEveryResponse?: boolean | undefined;
   /** Connect to a callback's host only when the job is due, and never ahead of a crowded second. */
   connectWhenDue?: boolean | undefined;
+  /** Let the job keys that have due jobs take turns, so that one key's backlog does not delay the others. */
+  fairKeys?: boolean | undefined;
+  /** Run one job of each job key at a time, and let no other overtake it while it waits for a retry. */
+  orderedKeys?: boolean | undefined;
 }
 
 export interface QueueSettingsInfo {
@@ -1372,6 +1376,8 @@ export interface QueueSettingsInfo {
   retryOn?: Array<number>;
   countEveryResponse?: boolean;
   connectWhenDue?: boolean;
+  fairKeys?: boolean;
+  orderedKeys?: boolean;
 }
 
 export interface Ready {

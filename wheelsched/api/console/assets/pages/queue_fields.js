@@ -68,4 +68,14 @@ export const FIELDS = [
     title: "HTTPS connections",
     options: {"false": "May be opened ahead", "true": "Opened only when a job is due"},
   },
+  {
+    name: "fair_keys",
+    title: "Jobs of different keys",
+    options: {"false": "Start in order of due time", "true": "Take turns"},
+  },
+  {
+    name: "ordered_keys",
+    title: "Jobs of the same key",
+    options: {"false": "May overtake a retry", "true": "Run in strict order"},
+  },
 ];
