@@ -42,7 +42,8 @@ _TOKEN: Final = re.compile(rb'"lease_token":("[^"]+")')
 _PLACE: Final = re.compile(PLACE_HEADER.encode() + rb": (\w+)")
 
 
-def main(jobs: int = 4_000, groups: int = 32, *, own_keys: bool = False) -> None:
+def count_phases(module: str, arguments: str) -> list[tuple[str, float]]:
+    """Run a scenario's `run_phases(folder, arguments)` under valgrind. Return the name and the instructions per job of each phase."""
     if shutil.which("valgrind") is None:
         sys.exit("this needs valgrind; on Debian: apt-get install valgrind")
     with temporary_directory() as folder:
@@ -54,8 +55,7 @@ def main(jobs: int = 4_000, groups: int = 32, *, own_keys: bool = False) -> None
             "--dump-before=getppid",
             f"--callgrind-out-file={folder}/count",
         ]
-        arguments = f"{str(folder)!r}, {jobs}, {groups}, own_keys={own_keys}"
-        code = f"import uvloop, benchmarks.scenarios.instructions as it; uvloop.run(it.run_phases({arguments}))"
+        code = f"import uvloop, benchmarks.scenarios.{module} as it; uvloop.run(it.run_phases({str(folder)!r}, {arguments}))"
         told = subprocess.check_output(
             [*valgrind, sys.executable, "-c", code], cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "1"}, text=True
         )
@@ -63,7 +63,12 @@ def main(jobs: int = 4_000, groups: int = 32, *, own_keys: bool = False) -> None
         for number, line in enumerate(told.splitlines(), 1):
             count, _, name = line.partition(" ")
             (total,) = re.findall(r"^totals: (\d+)", (folder / f"count.{2 * number}").read_text(), re.MULTILINE)
-            cells.append((name, f"{int(total) / int(count) / 1_000:.1f}"))
+            cells.append((name, int(total) / int(count)))
+    return cells
+
+
+def main(jobs: int = 4_000, groups: int = 32, *, own_keys: bool = False) -> None:
+    cells = [(name, f"{count / 1_000:.1f}") for name, count in count_phases("instructions", f"{jobs}, {groups}, own_keys={own_keys}")]
     print_table(
         f"{jobs:,} jobs with {'their own' if own_keys else 'placed'} keys, {groups} groups",
         ("", "thousand instructions a job"),

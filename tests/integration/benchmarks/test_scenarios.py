@@ -122,6 +122,8 @@ RUNS = [
         soak=True,
         need=need_program("valgrind"),
     ),
+    Run("fair_keys --jobs 3000", measured("restarted: the slowest of 30 new jobs", "running: ready jobs in memory"), soak=True),
+    Run("job_key_instructions --keys 1000", measured('{"fair_keys": true}'), soak=True, need=need_program("valgrind")),
     Run(
         "job_keys --jobs 2000 --seconds 1",
         measured("lookup of a key with one job, 2,000 jobs", "another key's job from create to claim, max", "RSS, max"),

@@ -1,0 +1,91 @@
+"""Other keys behind one key's backlog, under `fair_keys`: `python -m benchmarks.scenarios.fair_keys [--nodes 3] [--check]`.
+
+Workers on one node stay busy with the backlog, while jobs of other keys are timed from their create to their claim. Then all nodes are
+killed. A job that was waiting behind the backlog, in the same group, is timed from the moment that the backlog is served again.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+import time
+from collections import defaultdict
+from itertools import count
+from typing import Final
+
+from benchmarks.harness.common import Figure, report
+from benchmarks.harness.served import served_cluster
+from tests.harness.cluster_process import ClusterProcesses
+from wheelsched.client import AsyncClient, Client, NewJob
+from wheelsched.core.ids import GROUP_COUNT_DEFAULT, group_of, key_digest
+
+QUEUE, LARGE_KEY = "accounts", "large"
+BATCH, WORKERS, SAMPLES = 1_000, 4, 30
+JOB_S, DELAY_MS_MAX = 0.02, 1_000
+READY_JOBS_MAX: Final = 2_500
+
+_keys = (f"customer-{number}" for number in count())
+
+
+async def time_other_keys(url: str, waiting_key: str, when: str) -> list[Figure]:
+    started: dict[str | None, asyncio.Future[float]] = defaultdict(asyncio.get_running_loop().create_future)
+
+    async def work() -> None:
+        while True:
+            for job in await client.claim(QUEUE, wait_s=5):
+                if not started[job.job_key].done():
+                    started[job.job_key].set_result(time.monotonic())
+                await asyncio.sleep(JOB_S)
+                await client.complete(job.lease_token)
+
+    async with AsyncClient(url) as client, asyncio.timeout(600), asyncio.TaskGroup() as tasks:
+        workers = [tasks.create_task(work()) for _ in range(WORKERS)]
+        waited_s, delays_s = await started[waiting_key] - await started[LARGE_KEY], []
+        for _, key in zip(range(SAMPLES), _keys, strict=False):
+            began_s = time.monotonic()
+            await client.jobs.create(QUEUE, job_key=key)
+            delays_s.append(await started[key] - began_s)
+            await asyncio.sleep(0.1)
+        for worker in workers:
+            worker.cancel()
+    return [
+        Figure(f"{when}: a job that waited behind the backlog", max(waited_s, 0) * 1_000, "ms", DELAY_MS_MAX),
+        Figure(f"{when}: the slowest of {SAMPLES} new jobs", max(delays_s) * 1_000, "ms", DELAY_MS_MAX),
+    ]
+
+
+def measure(cluster: ClusterProcesses, jobs: int) -> list[Figure]:
+    def group_of_key(key: str) -> int:
+        return group_of(key_digest("default", QUEUE, key), GROUP_COUNT_DEFAULT)
+
+    url, figures = cluster.nodes[cluster.names[0]].url, []
+    with Client(url) as client:
+        client.queues.put(QUEUE, fair_keys=True)
+        for _ in range(jobs // BATCH):
+            client.jobs.create_many([NewJob(QUEUE, job_key=LARGE_KEY)] * BATCH)
+        for when in ("running", "restarted"):
+            client.jobs.create(QUEUE, job_key=(key := next(key for key in _keys if group_of_key(key) == group_of_key(LARGE_KEY))))
+            if when == "restarted":
+                cluster.kill()
+                for node in cluster.nodes.values():
+                    node.spawn()
+                cluster.wait("the nodes respond", lambda: all(cluster.ask(name, "/status") for name in cluster.names))
+            figures += asyncio.run(time_other_keys(url, key, when))
+            ready = sum(cluster.ask(name, "/status")["ready_jobs"]["count"] for name in cluster.names)
+            figures.append(Figure(f"{when}: ready jobs in memory", ready, "jobs", READY_JOBS_MAX))
+    return figures
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--jobs", type=int, default=1_000_000, help="the backlog, a multiple of 1,000 (1,000,000)")
+    parser.add_argument("--nodes", type=int, default=1)
+    parser.add_argument("--check", action="store_true", help="exit with 1 if a goal is missed")
+    given = parser.parse_args()
+    with served_cluster(given.nodes, balanced=False) as cluster:
+        return report(f"{given.jobs:,} due jobs of one key on {given.nodes} nodes", measure(cluster, given.jobs), check=given.check)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
