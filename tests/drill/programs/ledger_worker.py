@@ -15,7 +15,7 @@ def announce():
     record.add("ready", pid=os.getpgid(0))
 
 
-@app.task("ledger", concurrency=8)
+@app.task("ledger")
 async def apply_entry(job):
     rng = random.Random(f"{job.job_key} {job.payload} {job.attempt}")
     for kind in ("entry_started", "entry_applied"):
