@@ -16,6 +16,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from aiohttp.client_reqrep import ConnectionKey
+
 from wheelsched.client import AsyncClient
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.executor import CallbackForecast, ExpectedCall
@@ -25,7 +27,9 @@ from wheelsched.executor.sender import CallbackSender
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 
 # The time planned for each connection, and the time by which the last should have begun before the crowd is due.
-_CONNECTION_S, _MARGIN_S = 0.006, 1.0
+_CONNECTION_S, _MARGIN_S = 0.012, 1.0
+# The limits on the time planned for a whole crowd. The first leaves room for a busy machine, yet suits hosts that wait five seconds.
+_SPREAD_S_MIN, _SPREAD_S_MAX = 3.0, 9.0
 # A round begins at most this many connections, a few in each step, so that the calls that are due meanwhile are not delayed.
 _ROUND_S, _STEPS, _ROUND_MAX = 0.25, 25, 150
 # The executor opens its extra claims this long before the crowd is due. It begins no round after that.
@@ -44,6 +48,7 @@ class _Preparation:
 
     forecast: CallbackForecast
     due_s: float  # monotonic
+    keys: dict[ExpectedCall, ConnectionKey | None] = field(default_factory=dict)  # computed once for each forecast
     tries: Counter[Hashable] = field(default_factory=Counter)
     opening: Counter[Hashable] = field(default_factory=Counter)
     settled: set[ExpectedCall] = field(default_factory=set)  # these have failed, or needed only a lookup
@@ -76,7 +81,7 @@ class ConnectAhead:
         """Prepare for a crowd, and clean up after it. If that is under way already, only update its forecast."""
         due_s = time.monotonic() + forecast.due_in_s
         if (work := self._preparations.get(forecast.second)) is not None:
-            work.forecast, work.due_s = forecast, due_s
+            work.forecast, work.due_s, work.keys = forecast, due_s, {}
             return
         work = self._preparations[forecast.second] = _Preparation(forecast, due_s)
         with LogAndSuppressErrors("connect ahead"):
@@ -106,10 +111,13 @@ class ConnectAhead:
 
     def _choose(self, work: _Preparation, left_s: float) -> list[tuple[ExpectedCall, Hashable]]:
         """Return the calls that lack a connection and cannot wait for a later round, with their keys. None stands for a mere lookup."""
-        later_count = max(int((left_s - _ROUND_S - _MARGIN_S) / _CONNECTION_S), 0)
-        if len(work.forecast.calls) <= later_count:
+        call_count = len(work.forecast.calls)
+        spread_s = min(max(call_count * _CONNECTION_S, _SPREAD_S_MIN), _SPREAD_S_MAX)
+        later_count = max(int(call_count * (left_s - _ROUND_S - _MARGIN_S) / spread_s), 0)
+        if call_count <= later_count:
             return []
-        pool, keys = self._sender.pool, {call: self._sender.key_ahead(call) for call in set(work.forecast.calls) - work.settled}
+        work.keys = work.keys or {call: self._sender.key_ahead(call) for call in set(work.forecast.calls)}
+        pool, keys = self._sender.pool, {call: key for call, key in work.keys.items() if call not in work.settled}
         wanted, spare = Counter(map(keys.get, work.forecast.calls)), dict[Hashable, int]()
         missing: list[tuple[float, ExpectedCall, Hashable]] = []
         for call in work.forecast.calls:

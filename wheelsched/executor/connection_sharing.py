@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Hashable
 
-WAIT_S = 1.0
+WAIT_S = 2.0
 # A waiting call holds one of the node's slots, so only a few may wait for each host. A host with a backlog still gets more connections.
 _WAITING_PER_CALL, _WAITING_MAX = 3, 8
 

@@ -35,10 +35,10 @@ class _ClaimedRaw(msgspec.Struct):
 
 
 async def claim_callbacks(
-    client: AsyncClient, *, worker: str, jobs_max: int, precise_only: bool = False
+    client: AsyncClient, *, worker: str, jobs_max: int, precise_only: bool = False, wait_s: float = WAIT_S
 ) -> tuple[ClaimedCallback | UndecodableCallbackJob, ...]:
-    """Claim up to `jobs_max` due callbacks. Return an empty tuple if none becomes due within `WAIT_S`."""
-    body = msgspec.json.encode(CallbackClaimRequest(max=jobs_max, wait_s=WAIT_S, worker=worker, precise_only=precise_only or msgspec.UNSET))
+    """Claim up to `jobs_max` due callbacks. Return an empty tuple if none becomes due within `wait_s`."""
+    body = msgspec.json.encode(CallbackClaimRequest(max=jobs_max, wait_s=wait_s, worker=worker, precise_only=precise_only or msgspec.UNSET))
     answer = await client.request("POST", "/v1/claims", body, repeat=Repeat.NEVER)
     try:
         return decoded(answer, _Claimed).jobs

@@ -70,6 +70,7 @@ class HttpRequestProgress:
     is_connection_new: bool = False
     is_signing_blob: bool = False
     is_waiting_to_share: bool = False
+    has_ended: bool = False
     was_opened_ahead: bool = False  # whether it is the first request on a connection that was opened ahead
     refused: str = ""
     is_dialled: bool = False
@@ -252,6 +253,7 @@ class CallbackSender:
                 async with asyncio.timeout(job.timeout_s):
                     return await self._call(job, progress)
             finally:
+                progress.has_ended = True
                 self._sharing.end(host)
         except BlobReadsBusy:
             raise

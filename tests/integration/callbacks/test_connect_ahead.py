@@ -112,13 +112,15 @@ async def test_a_connection_that_the_host_closes_is_replaced_once(shop, monkeypa
         assert await status_of(sender, expected(receiver)) == 200
 
 
-@pytest.mark.parametrize(("left_s", "ports"), [(9, []), (4, range(1, 44)), (1, range(1, 151))])
-async def test_connections_are_opened_late_at_an_even_pace_and_to_impatient_hosts_last(shop, left_s, ports):
+@pytest.mark.parametrize(
+    ("host_count", "left_s", "opened_count"), [(500, 9, 0), (500, 7, 22), (500, 1, 150), (100, 5, 0), (100, 4, 9), (1_000, 10, 28)]
+)
+async def test_connections_are_opened_late_at_an_even_pace_and_to_impatient_hosts_last(shop, host_count, left_s, opened_count):
     async with shop.sender() as sender:
-        calls = [ExpectedCall("default", f"https://{HOST}:{port}") for port in (9_999, *range(1, 501))]
+        calls = [ExpectedCall("default", f"https://{HOST}:{port}") for port in (9_999, *range(1, host_count + 1))]
         sender.pool.habits.on_closed_unused(sender.key_ahead(calls[0]), 5)
         work = connect_ahead._Preparation(CallbackForecast(1, 0, left_s, 0, len(calls), calls), 0)
-        assert [key.port for _, key in ConnectAhead(sender, print)._choose(work, left_s)] == list(ports)
+        assert [key.port for _, key in ConnectAhead(sender, print)._choose(work, left_s)] == list(range(1, opened_count + 1))
 
 
 @pytest.mark.parametrize(

@@ -96,6 +96,13 @@ async def test_the_extra_claims_for_a_crowd_take_no_flexible_job():
         assert [job.state.job_id for job in jobs] == precise
 
 
+async def test_a_claim_for_precise_jobs_lets_no_flexible_job_miss_its_start_deadline():
+    async with open_calling(lambda *_: OK, claims=0) as calling:
+        urgent = await calling.create(window_s=1, start_deadline_ms=2_000)
+        jobs = await calling.service.claim(jobs_max=10, wait_ms=5_000, worker="executor", precise_only=True)
+        assert [job.state.job_id for job in jobs] == urgent
+
+
 async def test_steady_traffic_is_no_crowd():
     async with open_calling(lambda *_: OK) as calling:
         for second in range(1, 40):

@@ -234,6 +234,7 @@ class CallbackJobDispatcher:
     async def claim(self, *, jobs_max: int, wait_ms: int, worker: str, precise_only: bool = False) -> list[ClaimedJob]:
         """Lease up to `jobs_max` callbacks whose targets have capacity, waiting up to `wait_ms` for the first.
 
+        With `precise_only`, flexible jobs are taken only if their start deadlines are near.
         The caller must call `end` for each job that it receives.
         """
         deadline = self._loop.time() + wait_ms / 1000
@@ -271,13 +272,15 @@ class CallbackJobDispatcher:
         reserved: list[tuple[QueueState, ReadyJobReservation]] = []
         taken = self._take_lane(TimingLane.PRECISE, precise, jobs_max, reserved) if precise else 0
         left = min(jobs_max, self.targets.free - self._headroom) - taken
-        if left > 0 and flexible and not precise_only:
-            budget, has_turn, self._has_turn = self._budget, self._has_turn, False
-            if not budget.is_paused and (has_turn or budget.allows(self)):
-                self._take_lane(TimingLane.FLEXIBLE, flexible, left, reserved)
-                return reserved
-            if self not in budget.waiting:
-                budget.wait(self, self._begin_turn, None)
+        if left > 0 and flexible:
+            budget = self._budget
+            if not precise_only:
+                has_turn, self._has_turn = self._has_turn, False
+                if not budget.is_paused and (has_turn or budget.allows(self)):
+                    self._take_lane(TimingLane.FLEXIBLE, flexible, left, reserved)
+                    return reserved
+                if self not in budget.waiting:
+                    budget.wait(self, self._begin_turn, None)
             urgent: _ReadyQueues = {}
             for queue in budget.urgent_queues():
                 if isinstance(queue, QueueState) and queue in flexible.get(queue.tenant, ()):
