@@ -189,6 +189,29 @@ async def test_a_worker_gets_its_jobs_from_all_leaders_in_one_response(claimed_o
 
 
 @pytest.mark.slow
+async def test_polls_and_flexible_jobs_wait_for_a_busy_leader(monkeypatch):
+    request = CallNetwork.request
+
+    async def slowly(network, sender, to, method, body, timeout_ms):
+        if method == "deliver" and sender == crowd.cluster.leader_of(0):
+            await asyncio.sleep(0.6)
+        return await request(network, sender, to, method, body, timeout_ms)
+
+    async def is_paused(node):
+        return node.dispatcher.claims.budget.is_paused
+
+    monkeypatch.setattr(CallNetwork, "request", slowly)
+    async with open_crowd() as crowd:
+        other = crowd.cluster.nodes[crowd.cluster.leader_of(0) % 3 + 1]
+        await crowd.sleep_until(550)
+        assert await other.call(is_paused)
+        await crowd.sleep_until(1_200)
+        assert not await other.call(is_paused)
+        crowd.check_each_started_once()
+        assert len(crowd.responses) == len(QUEUES)
+
+
+@pytest.mark.slow
 async def test_leaders_book_no_more_than_a_poll_can_take():
     async with open_crowd(max=2) as crowd:
         await crowd.sleep_until(1_000)

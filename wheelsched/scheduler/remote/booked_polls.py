@@ -17,11 +17,12 @@ from typing import Final
 
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.scheduler.claims.broker import ClaimBroker
+from wheelsched.scheduler.limits.flexible_budget import TICK_S
 from wheelsched.scheduler.ready.queues import ClaimWaiter, QueueState
 from wheelsched.scheduler.remote.offers import OfferAcceptance
 
 # How long jobs wait for those of a slower leader. Any that come later probably find their poll gone, and must be released and offered.
-GATHER_S: Final = 0.4
+GATHER_S: Final = 0.8
 # The most polls that are answered in one event loop iteration, and that are examined in one queue.
 _POLLS_MAX: Final = 256
 
@@ -77,10 +78,20 @@ class BookedPolls:
             waiter.is_promised = True
             self._successors[booking.waiter] = waiter
             self._gathered.setdefault(waiter, []).extend(jobs)
-            self._timer = self._timer or asyncio.get_running_loop().call_later(GATHER_S, self.answer)
+            if self._timer is None:
+                self._gather_until(asyncio.get_running_loop().time() + GATHER_S)
         if not self._bookings:
             self.answer()
         return waiter is not None
+
+    def _gather_until(self, until_s: float) -> None:
+        """Keep flexible jobs paused until the polls are answered, or they would take the polls that a slower leader has booked."""
+        loop = asyncio.get_running_loop()
+        self._claims.budget.pause()
+        if loop.time() < until_s:
+            self._timer = loop.call_later(TICK_S, self._gather_until, until_s)
+        else:
+            self.answer()
 
     def _find_poll(self, booking: _Booking, count: int) -> ClaimWaiter | None:
         booked = booking.waiter
