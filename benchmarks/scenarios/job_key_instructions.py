@@ -38,7 +38,7 @@ RATIO_MAX: Final = 1.3
 @asynccontextmanager
 async def open_node(folder: str) -> AsyncIterator[Node]:
     setup_logs(level="error", format="text")
-    scheduler = {"loop_lag_max_ms": 100_000, "audit_interval_s": 3_600}
+    scheduler = {"loop_lag_max_ms": 3_600_000, "audit_interval_s": 3_600}
     settings = msgspec.convert({"node": {"data_dir": folder}, "scheduler": scheduler}, Settings)
     node = await open_alone(settings, store=RocksStore(Path(folder, "data"), settings.store), clock=VirtualClock(1_800_000_000_000))
     running = asyncio.create_task(node.run())
@@ -92,6 +92,7 @@ def main() -> int:
             asyncio.run(prepare(str(folder), settings, 0 if figures else given.keys))
             ((_, count),) = count_phases("job_key_instructions", repr(str(folder)))
             figures.append(Figure(json.dumps(settings), count / 1_000, "thousand", RATIO_MAX * figures[0].value if figures else None))
+            print(f"{figures[-1].name}: {figures[-1].value:.0f} thousand", file=sys.stderr)
     return report(f"instructions per job with {given.keys:,} keys", figures, check=given.check)
 
 

@@ -95,8 +95,6 @@ class JobChangeHandler:
         watermark_ms = self._watermark_ms(group)
         if state.run is not None and state.job_key:
             self._large_keys.on_change(state)
-            if queue.settings.fair_keys and before is not None and before.version != state.version and before.status not in _LEASED:
-                queue.remove_from_line(before)
         if before is not None:
             if before.status != _DISCARDED:
                 queue.cells[before.status * 3 + before.priority] -= 1
@@ -133,6 +131,8 @@ class JobChangeHandler:
                 if before.run is not None and not before.job_key:
                     touched.update(dict.fromkeys(self._caps.unpark(self._caps.get(before))))
         else:
+            if queue.settings.fair_keys and (before.job_key or cause != "claim") and (after is None or after.version != before.version):
+                queue.remove_from_line(before)
             if before.start_deadline_ms >= 0:
                 self._leases.unwatch_start(before.job_id)
             if cause == "fire":

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from tests.harness.callers import Callers
-from tests.harness.calling import OK, open_calling
+from tests.harness.calling import FAILS, OK, open_calling
 from tests.harness.cluster import GROUP_COUNT, open_test_cluster
 from tests.harness.http import call, open_api
 from tests.harness.node import make_settings, open_test_node
@@ -58,8 +58,19 @@ async def test_new_keys_do_not_starve_the_keys_that_found_no_room(monkeypatch):
         started = []
         for number in range(16):
             await Callers(node).ok("POST", "/v1/jobs", jobs_of(f"key-{number}", 1)[0], token=None)
+            await node.advance(s=1)
             started += [job.state.job_key for job in await node.claim("q", jobs_max=1)] if number >= 6 else []
         assert started == [f"key-{number}" for number in range(10)]
+
+
+@pytest.mark.parametrize("key", ["small", ""])
+async def test_jobs_that_have_missed_their_deadline_use_no_turns(key):
+    async with open_test_node() as node:
+        await Callers(node).ok("PUT", "/v1/queues/q", FAIR, token=None)
+        jobs = jobs_of("large", 20) + jobs_of(key, 20, start_deadline_s=1) + jobs_of(key, 1, payload=-1)
+        await Callers(node).ok("POST", "/v1/jobs:batch", {"jobs": jobs}, token=None)
+        await node.advance(s=5)
+        assert b"-1" in [job.payload for _ in range(2) for job in await node.claim("q", jobs_max=1)]
 
 
 SETTINGS = {"plain": {}, "ordered": {"ordered_keys": True}, "rate": {"rate_per_s": 100}, "concurrency": {"max_concurrency": 3}}
@@ -167,3 +178,19 @@ async def test_callbacks_take_turns_even_while_they_wait_for_the_same_receiver(h
         while len(calling.calls) < 301 and calling.now_s < 200:  # noqa: ASYNC110
             await asyncio.sleep(1)
         assert len({made.job_id for made in calling.calls}) == len(calling.calls) == 301
+
+
+@pytest.mark.virtual_time
+async def test_keys_whose_callbacks_fail_do_not_delay_a_new_key_of_the_same_receiver():
+    target, failing = {"type": "http", "url": "https://a.example.com/"}, set()
+    async with open_calling(lambda _host, job_id, at_s: FAILS if at_s < 1 or job_id.hex() in failing else OK) as calling:
+        open_api(calling.node)
+        await call(calling.node, "PUT", "/v1/queues/q", FAIR)
+        jobs = [job for number in range(50) for job in jobs_of(f"key-{number}", 2, target=target)]
+        failing.update(
+            each["job"]["job_id"][4:] for each in (await call(calling.node, "POST", "/v1/jobs:batch", {"jobs": jobs}))["results"]
+        )
+        await asyncio.sleep(10)
+        healthy = await call(calling.node, "POST", "/v1/jobs", jobs_of("healthy", 1, target=target)[0])
+        await asyncio.sleep(2)
+        assert (await call(calling.node, "GET", f"/v1/jobs/{healthy['job_id']}"))["status"] == "SUCCEEDED"

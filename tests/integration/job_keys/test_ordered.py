@@ -112,6 +112,13 @@ async def test_the_waiting_reason_names_the_holder_and_the_demand_leaves_out_the
     assert await reasons_and_demand() == ([("key-busy", f"{held} 2 is due at {due} (ordered_keys)")], 1)
 
 
+async def test_the_demand_includes_a_backlog_as_soon_as_the_setting_is_off(api):
+    await enqueue(api, *(f"a{number}" for number in range(200)))
+    assert (await api.good("GET", "/v1/demand?queue=q"))["due"] == 1
+    await api.good("PUT", "/v1/queues/q", {})
+    assert (await api.good("GET", "/v1/demand?queue=q"))["due"] == 200
+
+
 async def test_a_higher_limit_per_key_is_rejected_with_the_cause(api):
     response = await api.call("PUT", "/v1/queues/q", {"ordered_keys": True, "max_concurrency_per_key": 2})
     assert response.status == 400

@@ -417,9 +417,8 @@ class CallbackJobDispatcher:
         if call is None:
             if not self._has_fired(state):
                 return False  # this is a copy from `claim_on_fire.py`, and the original is still to come
-            is_fair = queue.settings.fair_keys  # a key's retries then share its turns, instead of going ahead of all untried jobs
-            ref = ReadyQueueRef(queue, job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]), is_untried=is_fair or not state.fencing)
-            self.targets.park(queue.tenant, origin, ref, job.record, url, state.job_key if is_fair else None)
+            ref = ReadyQueueRef(queue, job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]), is_untried=not state.fencing)
+            self.targets.park(queue.tenant, origin, ref, job.record, url, state.job_key if queue.settings.fair_keys else None)
             return False
         self._chosen[job.job_id] = call
         self._parked_surplus[queue.tenant] -= 2  # `_take` counted it as parked; count it as admitted instead

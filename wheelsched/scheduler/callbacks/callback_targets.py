@@ -648,7 +648,7 @@ class CallbackTargetLimiter:
         refs = [ref for ref in parked if ref.lane == lane and is_eligible(ref.queue)]
         if not refs or not capacity:
             return 0
-        refs.sort(key=parked.first)
+        refs.sort(key=parked.rank)
         by_priority = [[ref for ref in refs if ref.ready_index == CALLBACK_INDEX_BASE + priority] for priority in range(PRIORITY_COUNT)]
         critical, default, bulk = (sum(len(parked[ref]) for ref in of_one) // TIMER_BYTES for of_one in by_priority)
         count = 0

@@ -5,8 +5,9 @@ They wait outside their ready queues, so that claims do not examine them again a
 
 from __future__ import annotations
 
+import heapq
 from collections import OrderedDict
-from collections.abc import Callable
+from itertools import islice
 from typing import Final, NamedTuple
 
 from wheelsched.model.rows import TIMER, TIMER_BYTES
@@ -50,6 +51,9 @@ class _ParkedInOrder(bytearray):
         del self[-len(taken) :]
         return taken
 
+    def newest(self) -> tuple[int, ...]:
+        return max(TIMER.iter_unpack(self[-_UNORDERED_MAX * TIMER_BYTES :]))
+
     @property
     def front(self) -> bytearray:
         return self
@@ -61,32 +65,47 @@ class _ParkedInOrder(bytearray):
 class _ParkedByKey:
     """A `_ParkedInOrder` for each job key, with the same methods. The keys take turns."""
 
-    __slots__ = ("_lines", "_size")
+    __slots__ = ("_lines", "_recent", "_size")
 
     def __init__(self) -> None:
         self._lines: OrderedDict[str | None, _ParkedInOrder] = OrderedDict()
+        self._recent: dict[str | None, _ParkedInOrder] = {}  # the same, in the order of their latest additions
         self._size = 0
 
     def __len__(self) -> int:
         return self._size
 
     def add(self, record: bytes, job_key: str | None) -> None:
-        self._lines.setdefault(job_key, _ParkedInOrder()).extend(record)
+        self._recent.pop(job_key, None)
+        line = self._recent[job_key] = self._lines.setdefault(job_key, _ParkedInOrder())
+        line.extend(record)
         self._size += len(record)
 
-    def take(self, count: int, take_of: Callable[[_ParkedInOrder, int], bytes] = _ParkedInOrder.take) -> bytes:
+    def take(self, count: int) -> bytes:
         taken, lines = bytearray(), self._lines
         is_all = count * TIMER_BYTES >= self._size
         while lines and (left := count - len(taken) // TIMER_BYTES):
-            job_key, line = lines.popitem(last=False)
-            taken += take_of(line, left if is_all or not lines else 1)
-            if line:
-                lines[job_key] = line
-        self._size -= len(taken)
+            job_key = next(iter(lines))
+            taken += self._end_turn(job_key, lines[job_key].take(left if is_all or len(lines) == 1 else 1))
         return bytes(taken)
 
     def take_newest(self, count: int) -> bytes:
-        return self.take(count, _ParkedInOrder.take_newest)
+        job_keys = self._newest_keys(count)
+        return b"".join([self._end_turn(job_key, self._lines[job_key].take_newest(count // len(job_keys))) for job_key in job_keys])
+
+    def newest(self) -> tuple[int, ...]:
+        return self._lines[self._newest_keys(1)[0]].newest()
+
+    def _newest_keys(self, count: int) -> list[str | None]:
+        recent = islice(reversed(self._recent), count + _UNORDERED_MAX)
+        return heapq.nlargest(count, recent, key=lambda job_key: TIMER.unpack(self._lines[job_key][-TIMER_BYTES:]))
+
+    def _end_turn(self, job_key: str | None, taken: bytes) -> bytes:
+        self._size -= len(taken)
+        self._lines.move_to_end(job_key)
+        if not self._lines[job_key]:
+            del self._lines[job_key], self._recent[job_key]
+        return taken
 
     @property
     def front(self) -> bytearray:
@@ -97,6 +116,7 @@ class _ParkedByKey:
         for line in self._lines.values():
             line.forget_partitions(first, last)
         self._lines = OrderedDict(item for item in self._lines.items() if item[1])
+        self._recent = {job_key: line for job_key, line in self._recent.items() if line}
         self._size = sum(map(len, self._lines.values()))
 
 
@@ -125,7 +145,9 @@ class LimitBlockedJobs(dict[ReadyQueueRef, _ParkedInOrder | _ParkedByKey]):
         return self._requeue(ref, self[ref].take_newest(count))
 
     def _requeue(self, ref: ReadyQueueRef, taken: bytes) -> int:
-        requeue = ref.queue.resume if type(self[ref]) is _ParkedByKey else ref.queue.requeue
+        requeue = ref.queue.requeue
+        if type(self[ref]) is _ParkedByKey:
+            requeue, self[ref] = ref.queue.resume, self.pop(ref)  # see `rank`
         if not self[ref]:
             del self[ref]
         requeue(ref.lane, ref.ready_index, taken)
@@ -133,12 +155,21 @@ class LimitBlockedJobs(dict[ReadyQueueRef, _ParkedInOrder | _ParkedByKey]):
 
     def newest(self, ref: ReadyQueueRef) -> tuple[int, ...]:
         """Return the unpacked record with the latest due time, among those that came from the ready queue `ref`."""
-        return max(TIMER.iter_unpack(self[ref].front[-_UNORDERED_MAX * TIMER_BYTES :]))
+        return self[ref].newest()
 
     def first(self, ref: ReadyQueueRef) -> tuple[int, int]:
         """Return (fire_at, serial) of the job that was set aside first, among those that came from the ready queue `ref`."""
         at_ms, serial, _, _ = TIMER.unpack_from(self[ref].front)
         return at_ms, serial
+
+    def rank(self, ref: ReadyQueueRef) -> tuple[int, int]:
+        """Return a sort key that puts the oldest jobs first.
+
+        Where keys take turns, tried and untried jobs rank equally and so alternate. Otherwise one key's retries could delay all others.
+        """
+        if type(self[ref]) is _ParkedByKey and (other := ref._replace(is_untried=not ref.is_untried)) in self:
+            return min(self.first(ref), self.first(other))
+        return self.first(ref)
 
     def drop_first(self, ref: ReadyQueueRef) -> None:
         """Drop the job that was set aside first from the ready queue `ref`. Call this if that job is no longer QUEUED."""

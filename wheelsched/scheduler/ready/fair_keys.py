@@ -63,6 +63,7 @@ class FairReadyQueue:
         self._source = source
         self._bound = bound
         self._keyless = ReadyQueue(bound)  # it is long, because reading it back means passing over the jobs of all keys
+        self._keyless_stale_max = 0  # at most this many of its records are stale
         self._lines: dict[str, KeyLine] = {}
         self._line_bytes = 0
         self._turns: OrderedDict[str, KeyLine | ReadyQueue] = OrderedDict()  # the lines that have records, the next one first
@@ -126,12 +127,15 @@ class FairReadyQueue:
         states = {(state.serial, state.version): state for state in self._source.states(records)}
         for record in TIMER.iter_unpack(records):
             if (state := states.get(record[1:3])) is None:
-                # A claim that meets a stale record wakes the jobs that were parked behind it, and tries again. One is enough for that.
-                if not self._returned.records:
-                    self._returned.add(record[:2], TIMER.pack(*record))
+                self._drop_stale(TIMER.pack(*record))
             elif not self._add(state, unsorted_from):
                 self.unsorted.push_batch(TIMER.pack(*record))
                 self._source.on_background_work(self)
+
+    def _drop_stale(self, record: bytes) -> None:
+        # A claim that meets a stale record wakes the jobs that were parked behind it, and tries again. One is enough for that.
+        if not self._returned.records:
+            self.put_back(record)
 
     def _add(self, state: JobState, missing_from: Mark | None) -> bool:
         """Add a job to its key's line. The line may lack jobs from `missing_from` on, which this one must not overtake."""
@@ -158,7 +162,7 @@ class FairReadyQueue:
             line.add(mark, record)
             if is_full:
                 line.keep_first(2 * self._share - 1)
-        self._settle(key, line, size, 0 if line.records else LINE_MIN)
+        self._settle(key, line, size, 0 if line.records else min(self._share, SLICE_ROWS))
         return True
 
     def _add_keyless(self, records: bytes) -> None:
@@ -168,7 +172,9 @@ class FairReadyQueue:
 
     def remove(self, state: JobState) -> None:
         """Drop the record of a job that is no longer QUEUED, so that it does not use up a turn of its key."""
-        if (line := self._lines.get(state.job_key)) is not None:
+        if not state.job_key:
+            self._keyless_stale_max = min(self._keyless_stale_max + 1, len(self._keyless))
+        elif (line := self._lines.get(state.job_key)) is not None:
             size = len(line.records)
             line.remove((state.fire_at_ms, state.serial), state.version)
             if len(line.records) < size:
@@ -200,12 +206,22 @@ class FairReadyQueue:
     def take(self, count: int) -> bytes:
         """Remove and return up to `count` records. There may be fewer than `len` promised, because unsorted ones can be stale."""
         self._sort_slice(max(count, SLICE_ROWS) if count > 1 or not self._turns else 1)
+        self._skip_stale_keyless()
         taken, turns = bytearray(self._returned.take(count)), self._turns
         while turns and (left := count - len(taken) // TIMER_BYTES):
             key = next(iter(turns))
             turns.move_to_end(key)
             taken += self._take_of(key, left if len(turns) == 1 else 1)
         return bytes(taken)
+
+    def _skip_stale_keyless(self) -> None:
+        for _ in range(min(self._keyless_stale_max, len(self._keyless), SLICE_ROWS)):
+            if self._source.states(record := self._keyless.take(1)):
+                self._keyless.put_back(record)
+                return
+            self._keyless_stale_max -= 1
+            self._drop_stale(record)
+            self._settle_keyless()
 
     def _take_of(self, key: str, count: int) -> bytes:
         if key:
@@ -220,6 +236,7 @@ class FairReadyQueue:
     def _settle_keyless(self) -> None:
         if not self._keyless:
             self._turns.pop(_NO_KEY, None)
+            self._keyless_stale_max = 0
         if self._keyless.spilled_from is not None:
             self._source.on_background_work(self)
 

@@ -56,7 +56,10 @@ class WorkerDemandCounter:
         """Count the QUEUED jobs that are parked, or that their key's limit would park as soon as a worker asked for them."""
         settings, reader = queue.settings, self._dispatcher.key_reader
         queued = sum(queue.queued)
-        is_partly_on_disk = queue.is_spilled or (settings.fair_keys and not settings.limits_keys)
+        # The backlog of a key stays on disk under `fair_keys`, and also after the key's limit has been removed.
+        is_partly_on_disk = queue.is_spilled or (
+            not settings.limits_keys and (settings.fair_keys or any(cap.has_parked for cap in self._dispatcher.caps.of_keys(queue)))
+        )
         startable = queued if is_partly_on_disk else queue.wanting_count + queue.reserved
         if settings.limits_keys:
             taken: Counter[str] = Counter()
