@@ -169,6 +169,22 @@ def test_a_task_that_has_returned_is_recorded_before_the_next_can_crash_the_work
     assert jobs_of(client, first)[0].status == "SUCCEEDED"
 
 
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_cold_shutdown_of_the_solo_pool_returns_an_acks_late_task(shop, client, proxy, has_started):
+    worker = shop.start_worker(pool="solo", concurrency=1, url=proxy.url)
+    assert final_job(client, shop.send("traced", "raise", "on_failure", 0)).status == "DEAD"  # The worker must survive this mistake.
+    shop.send("hold_late", "first")
+    shop.wait_for_runs("first")
+    second = shop.send("traced_late", "return", None, None, task_id="second")
+    wait_for_job(client, second, "RUNNING")
+    proxy.delay_s = 0 if has_started else 1  # The second task waits for the first one's outcome.
+    shop.let_go("first")
+    shop.wait_for_runs("start second.0" if has_started else "on_accepted second.0")
+    worker.send_signal(signal.SIGQUIT)
+    worker.wait(WAIT_S)
+    assert wait_for(lambda: {job.status for job in jobs_of(client, second)} - {"RUNNING", "RETRYING"}) == {"QUEUED"}
+
+
 @pytest.mark.parametrize("older", ["node", "worker"])
 def test_a_worker_and_a_node_of_different_releases_run_each_task_once(make_node, tmp_path, older):
     node, release = make_node(), "7d1717f1"

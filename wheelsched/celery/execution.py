@@ -138,6 +138,10 @@ class Execution:
         self._is_interrupted = True
         type(self.request).cancel(self.request, *args, **kwargs)
 
+    def _is_failed_cancellation(self, error: BaseException | None) -> bool:
+        """The solo pool cannot stop a task, so a cold shutdown's signal handler raises this error in whatever code is running."""
+        return self._is_interrupted and isinstance(error, NotImplementedError)
+
     def _on_accepted(self, *args: Any, **kwargs: Any) -> None:
         self.is_accepted = True
         if not self.request.task.acks_late:
@@ -151,6 +155,10 @@ class Execution:
         """Run a task's last callback. It calls the application's code, but the job is settled and the slot freed whatever that does."""
         try:
             callback(*args, **kwargs)
+        except Exception as error:  # In the solo pool, this would stop the worker. Celery intends that only for a MemoryError.
+            if isinstance(error, MemoryError) or self._is_failed_cancellation(error):
+                raise
+            log.exception("A callback in the request of task %s has failed", self.request.id)
         finally:
             self._finish()
 
@@ -226,6 +234,7 @@ class Execution:
         request, delivery = self.request, self.delivery
         # A soft shutdown also cancels the tasks that have finished during it, because Celery reads their results only afterwards.
         is_cancelled = request._already_cancelled and not isinstance(error, Retry | Ignore | None) and not self._is_expected
+        is_cancelled |= self._is_failed_cancellation(error)
         if request._already_revoked or (self._is_killed and not (self._is_interrupted or state.should_terminate)):
             self._leases.complete(delivery, "cancelled")
         elif is_cancelled or self._is_killed or (state.should_terminate and isinstance(error, WorkerLostError)):
