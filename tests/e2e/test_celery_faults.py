@@ -172,7 +172,8 @@ def test_a_task_that_has_returned_is_recorded_before_the_next_can_crash_the_work
 @pytest.mark.parametrize("has_started", [False, True])
 def test_a_cold_shutdown_of_the_solo_pool_returns_an_acks_late_task(shop, client, proxy, has_started):
     worker = shop.start_worker(pool="solo", concurrency=1, url=proxy.url)
-    assert final_job(client, shop.send("traced", "raise", "on_failure", 0)).status == "DEAD"  # The worker must survive this mistake.
+    for task, mistake in (("traced", "on_failure"), ("traced_with_throws_list", None)):  # The worker must survive these mistakes.
+        assert final_job(client, shop.send(task, "raise", mistake, 0)).status == "DEAD"
     shop.send("hold_late", "first")
     shop.wait_for_runs("first")
     second = shop.send("traced_late", "return", None, None, task_id="second")

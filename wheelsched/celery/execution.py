@@ -92,9 +92,13 @@ class Execution:
         self._pool, self.is_submitted = pool, True
         try:
             result = apply_async(self._run if runs_in_worker_process(pool) else self._target, **self._options | callbacks)
-        except Exception:  # For example, the arguments cannot be pickled for a pool process.
+        except Exception as error:  # For example, the arguments cannot be pickled for a pool process.
             self._finish_after(self._note_failure, ExceptionInfo())
-            raise
+            # The solo pool runs the task and its callbacks within this call. As in the other pools, their errors do not stop the worker.
+            if not isinstance(pool, solo.TaskPool) or isinstance(error, MemoryError) or self._is_failed_cancellation(error):
+                raise
+            log.exception("Task %s has failed outside its body", self.request.id)
+            return
         if hasattr(result, "terminate"):
             self.request._apply_result = weakref.ref(result)
         if isinstance(result, ApplyResult) and not pool.options.get("threads", True):  # Only the asynchronous pool notes its writes.
@@ -155,10 +159,6 @@ class Execution:
         """Run a task's last callback. It calls the application's code, but the job is settled and the slot freed whatever that does."""
         try:
             callback(*args, **kwargs)
-        except Exception as error:  # In the solo pool, this would stop the worker. Celery intends that only for a MemoryError.
-            if isinstance(error, MemoryError) or self._is_failed_cancellation(error):
-                raise
-            log.exception("A callback in the request of task %s has failed", self.request.id)
         finally:
             self._finish()
 
