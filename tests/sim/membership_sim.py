@@ -95,6 +95,7 @@ class ChangingCluster(VirtualRegions):
     def _open_store(self, settings: Settings, metrics: Metrics) -> SlowStore:
         disk = super()._open_store(settings, metrics)
         disk.writable = settings.node.id not in self.full
+        disk.spare_bytes = 1 << 28  # as just below the default threshold
         return disk
 
     # The outside view.

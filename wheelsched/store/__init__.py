@@ -142,6 +142,11 @@ class Store(Protocol):
         ...
 
     @property
+    def spare_bytes(self) -> int:
+        """How much urgent work may still write when the store is not `writable`."""
+        ...
+
+    @property
     def must_stop(self) -> bool:
         """True if so little disk space is left that the node should stop cleanly while it still can."""
         ...

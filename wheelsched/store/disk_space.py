@@ -48,6 +48,7 @@ class DiskSpaceMonitor:
         self.writable = True
         self.is_short = False  # a quarter of the space between the two thresholds is used
         self.is_very_short = False  # half of it is
+        self.spare_bytes = 0  # what is left until `is_short`
         self.must_stop = False
         self.free_bytes = self.used_bytes = 0
 
@@ -66,6 +67,7 @@ class DiskSpaceMonitor:
             free_bytes_stop = min(free_bytes_stop, _ballast_bytes(total_bytes) // 8)
         used_share = (free_bytes_min - self.free_bytes) / max(free_bytes_min - free_bytes_stop, 1)
         self.is_short, self.is_very_short = used_share > 0.25, used_share > 0.5
+        self.spare_bytes = max(self.free_bytes - (3 * free_bytes_min + free_bytes_stop) // 4, 0)
         self.must_stop = self.free_bytes < free_bytes_stop // 4 or (self.free_bytes < free_bytes_stop and not is_compacting())
         if self.writable != was_writable:
             event = "disk_has_room" if self.writable else "disk_low"

@@ -412,6 +412,10 @@ class RocksStore(WriteBufferedStore):
         return self._disk.writable
 
     @property
+    def spare_bytes(self) -> int:
+        return self._disk.spare_bytes
+
+    @property
     def must_stop(self) -> bool:
         """True if so little disk space was left at the last `check_disk` that the node must stop."""
         return self._disk.must_stop

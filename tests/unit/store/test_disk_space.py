@@ -34,6 +34,15 @@ def test_checks_do_not_wait_for_the_size_of_a_large_database(tmp_path, monkeypat
     assert (disk.used_bytes, len(callers)) == (7, 1)
 
 
+def test_urgent_work_may_use_a_quarter_of_the_space_between_the_thresholds(tmp_path):
+    def spare_mib(free_mib):
+        disk = DiskSpaceMonitor(tmp_path, tmp_path, StoreSettings(), lambda _: (free_mib << 20, 100 << 30))
+        disk.check()
+        return disk.spare_bytes >> 20
+
+    assert [spare_mib(free_mib) for free_mib in (2_047, 1_665, 1_000)] == [383, 1, 0]
+
+
 def test_a_compaction_may_borrow_most_of_the_last_reserve(tmp_path):
     def must_stop(free_mib, is_compacting):
         disk = DiskSpaceMonitor(tmp_path, tmp_path, StoreSettings(), lambda _: (free_mib << 20, 2 << 30))

@@ -210,6 +210,8 @@ class IncomingFileSnapshot(IncomingSnapshot):
         self.marker = FilesMarker(super().description(), header.copy_id, [])
         self.is_staged = True
         self.is_resumable = True
+        # A group may have no majority until this voter has caught up, so that may use part of a nearly full disk's reserve.
+        self._spare_bytes = store.spare_bytes if node_id in self.message.conf.voters else 0
 
     async def receive(self, chunks: AsyncIterator[bytes]) -> None:
         """Store all files. Raise `SnapshotNotInstallableError` if a chunk is invalid or missing, or a file cannot be stored."""
@@ -235,7 +237,8 @@ class IncomingFileSnapshot(IncomingSnapshot):
         else:
             if not start.number:
                 area.discard(self.group)
-            if not self._store.writable:
+            self._spare_bytes = min(self._spare_bytes, self._store.spare_bytes) - file.size
+            if not self._store.writable and self._spare_bytes < 0:
                 raise SnapshotNotInstallableError("the disk is nearly full; free space in the data directory")
             try:
                 await area.receive(self.group, name, _file_parts(start, chunks))
