@@ -391,8 +391,8 @@ _FORCE: Final = RouteParameter(
 )
 _LAST_RESORT: Final = RouteParameter(
     "last_resort",
-    {"type": "boolean", "default": False},
-    "Also return 200 if no node is ready, and this one only has a nearly full disk or is on hold.",
+    {"type": "string"},
+    "With `true`, also return 200 if no node is ready, and this one only has a nearly full disk or is on hold. Other values are ignored.",
 )
 _BY_CONTENT: Final = RouteParameter(
     "by_content",
