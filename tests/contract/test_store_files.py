@@ -186,8 +186,8 @@ def exists(pid):
     return Path(f"/proc/{pid}").exists()
 
 
-def open_files(pid):
-    return [os.readlink(link) for link in Path(f"/proc/{pid}/fd").iterdir()]
+def open_files_with_data(pid):
+    return [os.readlink(link) for link in Path(f"/proc/{pid}/fd").iterdir() if link.stat().st_size]
 
 
 @pytest.mark.slow
@@ -211,17 +211,20 @@ async def test_views_that_follow_each_other_share_a_process_but_not_their_rows(t
 
 
 @pytest.mark.slow
-async def test_an_idle_view_process_keeps_no_data_on_disk_and_is_stopped(tmp_path, monkeypatch):
+@pytest.mark.parametrize("sorted_file", ["in memory if possible", "on disk"])
+async def test_an_idle_view_process_keeps_no_data_on_disk_and_is_stopped(tmp_path, monkeypatch, sorted_file):
+    if sorted_file == "on disk":
+        monkeypatch.delattr(os, "memfd_create", raising=False)
     store = RocksStore(tmp_path, SMALL)
     store.write({JOBS: rows_of(1, 10)})
     store._columns[JOBS].flush()
     view = store.open_view()
     await view.call(write_file, JOBS, b"", b"", 1 << 30)
     pid = await view.call(process_id)
-    assert any(name.endswith(".sst") for name in open_files(pid))
+    assert any(name.endswith(".sst") for name in open_files_with_data(pid))
     view.close()
     await asyncio.wrap_future(store._views._idle[0][1]._thread.submit(int))  # waits for the release
-    assert not [name for name in open_files(pid) if str(tmp_path) in name]
+    assert not [name for name in open_files_with_data(pid) if str(tmp_path) in name]
     monkeypatch.setattr("wheelsched.store.rocks_views.WORKER_IDLE_S", 0)
     store.check_disk()
     await store._scratch.run_before_deletions(lambda: None)
