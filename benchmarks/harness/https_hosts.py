@@ -28,9 +28,9 @@ class HttpsHosts:
     def __init__(self, folder: Path) -> None:
         _use_own_name_server(folder)
         self._authority = Authority(folder)
-        certificate = self._authority.issue("hosts", f"DNS:*.{DOMAIN}")
+        self.certificate = self._authority.issue("hosts", f"DNS:*.{DOMAIN}")
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        self.tls.load_cert_chain(certificate.both_file)
+        self.tls.load_cert_chain(self.certificate.both_file)
         self.tls.set_alpn_protocols(["http/1.1"])
 
     def trust(self, cluster: ClusterProcesses) -> None:

@@ -12,11 +12,12 @@ import random
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from benchmarks.harness.client import Claimed, Connection, decode_claims, instant, instant_ms, now_ms
 from benchmarks.harness.common import BenchmarkFailed
+from benchmarks.harness.gunicorn_host import running_gunicorn
 from benchmarks.harness.https_hosts import DOMAIN, HttpsHosts
 from tests.harness.cluster_process import ClusterProcesses
 from wheelsched.runtime.system_calls import allow_open_files
@@ -28,7 +29,7 @@ PRECISE, FLEXIBLE = "precise", "flexible"
 SETTINGS: Final = {"executor.allow_networks": '["127.0.0.0/8"]'}
 RECEIVER_DELAY_S: Final = 0.3
 _WORDS: Final = ["invoice", "reminder", "payment", "seat", "hold", "release", "merchant", "settlement", "report", "order", "amount"]
-_CALLBACK: Final = re.compile(rb'Wheelsched-Fire-At: (\S+).*"number": ?(\d+), ?"kind": ?"(\w+)"', re.DOTALL)
+_CALLBACK: Final = re.compile(rb'Wheelsched-Attempt: (\d+).*Wheelsched-Fire-At: (\S+).*"number": ?(\d+), ?"kind": ?"(\w+)"', re.DOTALL)
 
 
 class TenantLoad:
@@ -44,7 +45,8 @@ class TenantLoad:
         self._idle: list[tuple[float, Connection]] = []
         self._receivers: dict[int, asyncio.Server] = {}
         self._urls: dict[int, str] = {}
-        self._name_server: asyncio.BaseTransport | None = None
+        self._servers = AsyncExitStack()
+        self.retried_count = 0  # how many requests to the receivers were not a job's first attempt
         self.connection_count = 0  # how many the receivers have accepted
         self._workers: list[asyncio.Task[None]] = []
 
@@ -52,19 +54,21 @@ class TenantLoad:
     def started_count(self) -> int:
         return len(self.started_at_ms)
 
-    def note_start(self, number: int, kind: str, fire_at: str) -> None:
-        """Record the lateness of a job's first start."""
+    def note_start(self, number: int, kind: str, fire_at: str, attempt: int = 1, at_ms: float | None = None) -> None:
+        """Record the lateness of a job's first start, which is now unless `at_ms` is given."""
+        self.retried_count += attempt > 1
         if (number, fire_at) not in self.started_at_ms:
-            self.started_at_ms[number, fire_at] = now_ms()
-            self.late_ms[kind].append(now_ms() - instant_ms(fire_at))
+            at_ms = self.started_at_ms[number, fire_at] = at_ms or now_ms()
+            self.late_ms[kind].append(at_ms - instant_ms(fire_at))
 
     def take_lateness(self) -> dict[str, list[float]]:
         taken, self.late_ms = self.late_ms, {PRECISE: [], FLEXIBLE: []}
         return taken
 
-    async def wait_started(self, count: int, timeout_s: float = 180) -> None:
+    async def wait_started(self, count: int, timeout_s: float = 180, *, kind: str | None = None) -> None:
+        """Wait until this many jobs have started in all, or this many of one kind since `take_lateness`."""
         give_up_ms = now_ms() + timeout_s * 1000
-        while self.started_count < count:
+        while (self.started_count if kind is None else len(self.late_ms[kind])) < count:
             if now_ms() > give_up_ms:
                 raise BenchmarkFailed(f"only {self.started_count:,} of {count:,} jobs started; rejected: {dict(self.rejected)}")
             await asyncio.sleep(0.05)
@@ -130,11 +134,17 @@ class TenantLoad:
 
     async def add_https_receivers(self, tenants: Sequence[int], hosts: HttpsHosts, idle_s: float | None = None) -> None:
         """Give each tenant a callback host with its own name. With `idle_s`, the hosts close connections that are idle for that long."""
-        self._name_server = await hosts.serve_names()
+        self._servers.callback((await hosts.serve_names()).close)
         server = self._receivers[tenants[0]] = await asyncio.get_running_loop().create_server(
             lambda: _Receiver(self, RECEIVER_DELAY_S, idle_s), "127.0.0.1", 0, backlog=4_096, ssl=hosts.tls
         )
         self._urls |= {tenant: f"https://t{tenant}.{DOMAIN}:{server.sockets[0].getsockname()[1]}/due" for tenant in tenants}
+
+    async def add_gunicorn(self, tenants: Sequence[int], hosts: HttpsHosts, scheme: str) -> None:
+        """Give each tenant its own name for one synchronous Gunicorn."""
+        self._servers.callback((await hosts.serve_names()).close)
+        port = await self._servers.enter_async_context(running_gunicorn(self.note_start, hosts.certificate if scheme == "https" else None))
+        self._urls |= {tenant: f"{scheme}://t{tenant}.{DOMAIN}:{port}/due" for tenant in tenants}
 
     def add_worker(self, tenant: int, queue: str = "q", *, after_s: float = 0) -> None:
         self._workers.append(asyncio.create_task(self._work(tenant, queue, after_s)))
@@ -169,8 +179,7 @@ class TenantLoad:
             connection.close()
         for receiver in self._receivers.values():
             receiver.close()
-        if self._name_server is not None:
-            self._name_server.close()
+        await self._servers.aclose()
 
 
 class _Receiver(asyncio.Protocol):
@@ -196,7 +205,7 @@ class _Receiver(asyncio.Protocol):
         self._data += data
         if self._data.endswith(b"}") and (found := _CALLBACK.search(self._data)):
             self._data = b""
-            self._load.note_start(int(found[2]), found[3].decode(), found[1].decode())
+            self._load.note_start(int(found[3]), found[4].decode(), found[2].decode(), int(found[1]))
             asyncio.get_running_loop().call_later(self._delay_s, self._respond)
 
     def _respond(self) -> None:

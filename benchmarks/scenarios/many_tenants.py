@@ -3,6 +3,7 @@
 `burst`     1,500 precise and 18,500 flexible jobs are due in the same second. Compare their lateness and cost for 1,000 tenants with the
             same burst for one tenant, and with the precise jobs alone. The main kind is `https`, with one host name for each tenant
             and cold connections; `callbacks` use plain HTTP. With `--beside`, compare only the main burst with another version's.
+            The kinds `gunicorn-http` and `gunicorn-https` send all callbacks to one synchronous server.
 `idle`      Compare the CPU time of idle nodes with 9,000 queues, each with a waiting worker, with that for 10 queues.
 `target`    One node's share of the target load: 3,000 tenants, 300,000 schedules, and nine HTTPS callbacks for each worker's job. Once a
             minute, 20,000 of the schedules are due at once. Find the highest rate of steady creates with precise p99 under a second.
@@ -35,6 +36,8 @@ T = TypeVar("T")
 
 PARTS: Final = ("burst", "idle", "target")
 KINDS: Final = ("https", "workers", "callbacks")
+GUNICORN_KINDS: Final = ("gunicorn-http", "gunicorn-https")
+NAMED_KINDS: Final = ("https", *GUNICORN_KINDS)  # their hosts have names
 PRECISE_JOBS, BURST_JOBS = 1_500, 20_000
 TARGET_RATES: Final = (50, 100, 200, 400, 800, 1_600, 3_200)
 PERIOD_MS: Final = 60_000
@@ -51,6 +54,7 @@ class Setup:
     hosts: HttpsHosts | None = None
     idle_s: float | None = None
     slack: float = 1.0
+    is_precise_only: bool = False
 
     def scaled(self, count: int) -> int:
         return max(round(count * self.scale), 1)
@@ -104,6 +108,7 @@ class BurstResult(NamedTuple):
     cpu_us: float  # per job
     rss_mib: float
     connection_count: int
+    retried_count: int
 
 
 async def measure_burst(cluster: ClusterProcesses, load: TenantLoad, *, setup: Setup, tenants: int, jobs: int, kind: str) -> BurstResult:
@@ -111,10 +116,13 @@ async def measure_burst(cluster: ClusterProcesses, load: TenantLoad, *, setup: S
     if kind == "https":
         assert setup.hosts is not None
         await load.add_https_receivers(range(tenants), setup.hosts, setup.idle_s)
+    elif kind in GUNICORN_KINDS:
+        assert setup.hosts is not None
+        await load.add_gunicorn(range(tenants), setup.hosts, kind.removeprefix("gunicorn-"))
     elif is_callback and not earlier_count:
         await for_each(range(tenants), load.add_receiver)
     # The CPU time includes the work that the nodes do ahead.
-    quiet_ms, ahead_ms = (12_000, 12_000) if kind == "https" else (3_000, 500)
+    quiet_ms, ahead_ms = (12_000, 12_000) if kind in NAMED_KINDS else (3_000, 500)
     due_ms = (
         math.ceil(now_ms() / 1000 + 4 + setup.slack * setup.nodes * (0.15 * jobs + tenants * (2 + jobs / 5_000)) / 1000) * 1000 + quiet_ms
     )
@@ -134,12 +142,17 @@ async def measure_burst(cluster: ClusterProcesses, load: TenantLoad, *, setup: S
         load.add_worker(number % tenants, after_s=random.random() * (due_ms - now_ms() - 1_500) / 1000)
     await sleep_until(due_ms - ahead_ms)
     before_s = cpu_s(cluster)
-    await load.wait_started(earlier_count + jobs)
+    await load.wait_started(precise_count, kind=PRECISE)
+    if not setup.is_precise_only:
+        await load.wait_started(earlier_count + jobs)
     await asyncio.sleep(RECEIVER_DELAY_S + 0.4)  # the last completions count too
     late_ms = load.take_lateness()[PRECISE]
     if min(late_ms) < 0:
         raise BenchmarkFailed(f"a job started {-min(late_ms):.1f} ms early")
-    return BurstResult(percentile(late_ms, 0.99), (cpu_s(cluster) - before_s) * 1e6 / jobs, total_rss_mib(cluster), load.connection_count)
+    if setup.is_precise_only:
+        return BurstResult(percentile(late_ms, 0.99), 0, 0, 0, load.retried_count)
+    cpu_us = (cpu_s(cluster) - before_s) * 1e6 / jobs
+    return BurstResult(percentile(late_ms, 0.99), cpu_us, total_rss_mib(cluster), load.connection_count, load.retried_count)
 
 
 def burst_beside(setup: Setup, kinds: list[str], rounds: int, other: Path) -> list[Figure]:
@@ -149,7 +162,9 @@ def burst_beside(setup: Setup, kinds: list[str], rounds: int, other: Path) -> li
         measure = partial(measure_burst, setup=setup, tenants=tenants, jobs=setup.scaled(BURST_JOBS), kind=kind)
         results = [replace(setup, tree=tree).run(tenants, measure) for tree in (setup.tree, other) * rounds]
         rows = (("precise p99", "ms"), ("CPU per job", "us"), ("memory of nodes and executors", "MiB"), ("connections opened", ""))
-        for (name, unit), values in zip(rows, zip(*results, strict=True), strict=True):
+        *columns, retried = zip(*results, strict=True)
+        figures.append(Figure(f"{kind}: callbacks that lost an attempt", sum(retried[::2]), "", 0, f"{sum(retried[1::2])} in the other"))
+        for (name, unit), values in zip(rows, columns, strict=True):
             if any(values):
                 for label, runs in ((name, values[::2]), (f"{name}, the other version", values[1::2])):
                     figures.append(Figure(f"{kind}: {label}", median(runs), unit, note=" ".join(f"{value:.0f}" for value in runs)))
@@ -167,7 +182,7 @@ def burst(setup: Setup, kinds: list[str], rounds: int) -> list[Figure]:
 
     figures, cpu_of_one = [], {}
     for kind in kinds:
-        *taken, (one_ms, cpu_of_one[kind], _, _) = (
+        *taken, (one_ms, cpu_of_one[kind], *_) = (
             setup.run(count, partial(measure, tenants=count, jobs=jobs, kind=kind))
             for count, jobs in (*((tenants, precise_count), (tenants, setup.scaled(BURST_JOBS))) * rounds, (1, setup.scaled(BURST_JOBS)))
         )
@@ -284,25 +299,29 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=PARTS)
     parser.add_argument("--nodes", type=int, nargs="+", default=[1], help="the sizes of cluster to measure")
-    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS, help="for burst")
+    parser.add_argument("--kinds", nargs="+", choices=KINDS + GUNICORN_KINDS, default=KINDS, help="for burst")
     parser.add_argument("--rounds", type=int, default=3, help="for burst: report the median of this many runs with many tenants")
     parser.add_argument("--rates", type=int, nargs="+", default=TARGET_RATES, help="for target: the creates a second to try, a minute each")
     parser.add_argument("--commit", help="run the nodes of this commit or built checkout instead of the working tree")
     parser.add_argument("--beside", metavar="COMMIT", help="for burst: compare with this commit or built checkout")
+    parser.add_argument("--precise-only", action="store_true", help="with --beside: end each run once the precise jobs have started")
     parser.add_argument("--idle-s", type=float, help="HTTPS receivers close a connection that has been idle for this long")
     parser.add_argument("--slack", type=float, default=1.0, help="for burst: multiply the time allowed for creating the jobs")
     parser.add_argument("--scale", type=float, default=1.0, help="multiply the numbers of tenants, queues, schedules and jobs")
     parser.add_argument("--check", action="store_true", help="exit with 1 if a goal is missed")
     arguments = parser.parse_args()
+    if arguments.precise_only and not arguments.beside:
+        parser.error("--precise-only needs --beside")
     tree = tree_of(arguments.commit) if arguments.commit else ROOT
     bursts = partial(burst, kinds=arguments.kinds, rounds=arguments.rounds)
     if arguments.beside:
         bursts = partial(burst_beside, kinds=arguments.kinds, rounds=arguments.rounds, other=tree_of(arguments.beside))
     part = {"burst": bursts, "idle": idle, "target": partial(target, rates=arguments.rates)}[arguments.part]
-    needs_hosts = arguments.part == "target" or (arguments.part == "burst" and "https" in arguments.kinds)
+    needs_hosts = arguments.part == "target" or (arguments.part == "burst" and any(kind in NAMED_KINDS for kind in arguments.kinds))
     with temporary_directory() as folder:
         hosts = HttpsHosts(folder) if needs_hosts else None
-        setups = [Setup(nodes, tree, arguments.scale, hosts, arguments.idle_s, arguments.slack) for nodes in arguments.nodes]
+        options = (arguments.scale, hosts, arguments.idle_s, arguments.slack, arguments.precise_only)
+        setups = [Setup(nodes, tree, *options) for nodes in arguments.nodes]
         return max(report(f"{arguments.part}, {setup.nodes} node(s)", part(setup), check=arguments.check) for setup in setups)
 
 

@@ -138,6 +138,11 @@ RUNS = [
         soak=True,
     ),
     Run("many_tenants burst --scale 0.01 --rounds 1 --kinds https --beside .", measured("https: precise p99, ratio"), soak=True),
+    Run(
+        "many_tenants burst --scale 0.01 --rounds 1 --kinds gunicorn-http gunicorn-https --beside . --precise-only",
+        measured("gunicorn-http: precise p99, ratio", "gunicorn-https: precise p99, ratio"),
+        soak=True,
+    ),
     Run("many_tenants idle --scale 0.01", measured("idle CPU of a node, 90 queues", "memory, 90 queues"), soak=True),
     Run(
         "many_tenants target --scale 0.01 --rates 10",
