@@ -182,9 +182,7 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         finally:
             self._opening_ahead -= 1
         assert isinstance(handler, BoundedResponseHandler)
-        if tls := handler.transport and handler.transport.get_extra_info("ssl_object"):
-            self.habits.on_handshake(key, has_alpn=tls.selected_alpn_protocol() is not None)
-        if not tls or not self.habits.may_stay_open(key):
+        if not handler.is_connected() or not self.habits.may_stay_open(key):
             handler.close()
             return None
         handler.unused_since_s, handler.on_closed_unused = time.monotonic(), partial(self.habits.on_closed_unused, key)
@@ -205,7 +203,7 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         handler.unused_since_s = handler.keeps_alive = None
         return connection
 
-    async def _create_connection(self, *arguments: Any) -> ResponseHandler:
+    async def _create_connection(self, request: aiohttp.ClientRequest, *arguments: Any) -> ResponseHandler:
         """Open a connection, first closing those that have been idle longest if too many are open.
 
         Otherwise requests to thousands of hosts would use up the file descriptors.
@@ -213,7 +211,10 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         self._made += 1
         if self._made % _COUNT_EVERY == 0:
             self._close_idle(len(self._acquired) + self._opening_ahead + sum(map(len, self._conns.values())) - self._open_max)
-        return await super()._create_connection(*arguments)
+        handler = await super()._create_connection(request, *arguments)
+        if tls := handler.transport and handler.transport.get_extra_info("ssl_object"):
+            self.habits.on_handshake(request.connection_key, has_alpn=tls.selected_alpn_protocol() is not None)
+        return handler
 
     def _close_idle(self, count: int) -> None:
         idle = ((since_s, key) for key, line in self._conns.items() for _, since_s in line)

@@ -200,18 +200,22 @@ class CallbackSender:
 
     def key_ahead(self, call: ExpectedCall) -> ConnectionKey | None:
         """Return the pool's key for the connection that a call will need, or None if none may be opened ahead."""
-        request = self._reusable(call.tenant, call.url) if call.may_connect else None
+        request = self._request_ahead(call)
         return None if request is None else request.connection_key
 
+    def _request_ahead(self, call: ExpectedCall) -> aiohttp.ClientRequest | None:
+        request = self._reusable(call.tenant, call.url) if call.may_connect else None
+        return request if request is not None and self.pool.habits.may_stay_open(request.connection_key) else None
+
     def _reusable(self, tenant: str, url: str) -> aiohttp.ClientRequest | None:
-        """Return a request that describes a call's connection, if that uses TLS and is worth keeping open."""
+        """Return a request that describes a call's connection, if that uses TLS and can be reused."""
         place = _destination_of(url)
         if place.url.scheme != "https" or (place.address and not self._may_be_called(place.address)):
             return None
         if (host := self._hosts.get(tenant, place.host)).fault:
             return None
         request = self._plain.origin_request(place.origin, host.tls or True, *([URL(self._proxy)] if self._proxy else []))
-        return request if self.pool.habits.may_stay_open(request.connection_key) else None
+        return request if self.pool.habits.keeps_alive(request.connection_key) else None
 
     async def connect_ahead(self, call: ExpectedCall, timeout_s: float) -> BoundedResponseHandler | None:
         """Open a connection under the same rules as the call itself, or only resolve its host if `key_ahead` forbids that.
@@ -221,7 +225,7 @@ class CallbackSender:
         _PROGRESS.set(HttpRequestProgress(call.tenant))
         try:
             async with asyncio.timeout(timeout_s):
-                if call.may_connect and (request := self._reusable(call.tenant, call.url)) is not None:
+                if (request := self._request_ahead(call)) is not None:
                     return await self.pool.open_ahead(request, self._kept.timeout)
                 if self._proxy is None and not (place := _destination_of(call.url)).address:
                     await self._names.addresses(call.tenant, place.host)

@@ -150,11 +150,11 @@ async def test_only_the_name_is_resolved_if_connecting_is_not_allowed(shop, reas
 
 @pytest.mark.parametrize("keeps_alive", [True, False])
 @pytest.mark.parametrize("alpn", [True, False])
-async def test_a_host_is_judged_by_its_handshake_until_it_has_responded(shop, alpn, keeps_alive):
+async def test_a_silent_connection_needs_a_host_that_selects_a_protocol_and_keeps_connections_alive(shop, alpn, keeps_alive):
     async with shop.sender() as sender, shop.receiver(OK if keeps_alive else answer(200, Connection="close"), alpn=alpn) as receiver:
         assert (await sender.connect_ahead(expected(receiver), 30) is not None) is alpn
         assert await status_of(sender, expected(receiver)) == 200
-        assert (await sender.connect_ahead(expected(receiver), 30) is not None) is keeps_alive
+        assert (await sender.connect_ahead(expected(receiver), 30) is not None) is (alpn and keeps_alive)
 
 
 @pytest.mark.slow
@@ -166,12 +166,13 @@ async def test_connections_that_are_opened_ahead_count_towards_the_limit(shop):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scheme", ["http", "https"])
-async def test_synchronous_gunicorn_is_not_blocked(shop, scheme):
-    """Its only worker would wait for ever on a silent connection, and serve nobody else."""
+@pytest.mark.parametrize(("scheme", "worker"), [("http", "sync"), ("https", "sync"), ("https", "gthread")])
+async def test_gunicorn_is_not_blocked(shop, scheme, worker):
+    """Its only thread would wait for ever on a silent connection, and serve nobody else."""
     tls = ["--certfile", shop.certificate.cert_file, "--keyfile", shop.certificate.key_file] if scheme == "https" else []
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        options = ["--bind", f"fd://{listener.fileno()}", "--timeout", "0", "--no-control-socket", *tls, "wsgiref.simple_server:demo_app"]
+        options = ["--bind", f"fd://{listener.fileno()}", "--timeout", "0", "--no-control-socket", *tls]
+        options += ["--worker-class", worker, "wsgiref.simple_server:demo_app"]
         server = await asyncio.create_subprocess_exec(sys.executable, "-m", "gunicorn", *options, pass_fds=[listener.fileno()])
         call = ExpectedCall("default", f"{scheme}://{HOST}:{listener.getsockname()[1]}")
         try:
@@ -185,12 +186,13 @@ async def test_synchronous_gunicorn_is_not_blocked(shop, scheme):
             await server.wait()
 
 
-@pytest.mark.parametrize(("may_wait", "connection_count"), [(True, 1), (False, 4)])
-async def test_only_flexible_calls_wait_for_a_connection_that_is_in_use(shop, monkeypatch, may_wait, connection_count):
+@pytest.mark.parametrize(("may_wait", "alpn", "connection_count"), [(True, True, 1), (True, False, 1), (False, True, 4)])
+async def test_only_flexible_calls_wait_for_a_connection_that_is_in_use(shop, monkeypatch, may_wait, alpn, connection_count):
     monkeypatch.setattr(connection_sharing, "WAIT_S", 60)
-    async with shop.sender() as sender, shop.receiver() as receiver:
-        assert await asyncio.gather(*(status_of(sender, expected(receiver), may_wait=may_wait) for _ in range(4))) == [200] * 4
-        assert receiver.connections == connection_count
+    async with shop.sender() as sender, shop.receiver(alpn=alpn) as receiver:
+        for _ in ("unknown", "known"):
+            assert await asyncio.gather(*(status_of(sender, expected(receiver), may_wait=may_wait) for _ in range(4))) == [200] * 4
+            assert receiver.connections == connection_count
 
 
 async def test_a_flexible_call_stops_waiting_for_a_long_one(shop, monkeypatch):
