@@ -130,6 +130,7 @@ class CrowdForecast:
     async def _read(self, second: int) -> Crowd:
         crowd = Crowd(first_ms=second * 1_000 + 999, last_ms=second * 1_000)
         of_tenant, of_queue, of_host = Counter[str](), Counter[QueueState](), Counter[tuple[str, str]]()
+        of_key = Counter[tuple[QueueState, str]]()
         calls: dict[str, list[ExpectedCall]] = {}
         async for rows in self._slices(second, ROWS_MAX, ROWS_MAX // max(len(self._led), 1)):
             for key, row in rows:
@@ -144,8 +145,12 @@ class CrowdForecast:
                     self._job_cache.trim()
                     self._job_cache.add_rows(self._store, [(key, row)])
                 of_tenant[tenant] += 1
-                if not starts_precise_job(self._job_cache.by_id[job_id].state):
+                if not starts_precise_job(state := self._job_cache.by_id[job_id].state):
                     continue
+                if state.job_key and queue.settings.limits_keys:
+                    if of_key[queue, state.job_key] >= _key_starts_max(queue):
+                        continue
+                    of_key[queue, state.job_key] += 1
                 of_queue[queue] += 1
                 crowd.first_ms, crowd.last_ms = min(crowd.first_ms, fire_at_ms), max(crowd.last_ms, fire_at_ms)
                 if not header.callback:
@@ -166,3 +171,9 @@ def _starts_max(queue: QueueState) -> float:
     settings = queue.settings
     limits = settings.max_concurrency, settings.rate_per_s, -1 if queue.tenant_cap is None else queue.tenant_cap.max_concurrency
     return 0 if settings.paused else min([limit for limit in limits if limit >= 0], default=math.inf)
+
+
+def _key_starts_max(queue: QueueState) -> float:
+    """Return about how many jobs of one job key a queue's settings allow to start at once."""
+    limits = queue.settings.leases_per_key_max, queue.settings.rate_per_key_per_s
+    return min([limit for limit in limits if limit > 0], default=math.inf)

@@ -76,12 +76,20 @@ async def test_a_forecast_lists_the_calls_that_can_start_and_tenants_take_turns(
         for name in ("usual", "limited", "off", "paused", "down"):
             await calling.create(name, queue=name, count=20, delay_s=15)
         await calling.create("flexible", delay_s=15, window_s=1)
+        of_keys = {"ordered": {"ordered_keys": True}, "pairs": {"max_concurrency_per_key": 2}, "spaced": {"rate_per_key_per_s": 0.5}}
+        for queue, settings in of_keys.items():
+            await call(node, "PUT", f"/v1/queues/{queue}", settings)
+            job = {"queue": queue, "delay_s": 15, "target": {"type": "http", "url": f"http://{queue}/"}}
+            await call(node, "POST", "/v1/jobs:batch", {"jobs": [job | {"job_key": key} for key in "ab" * 5] + [job] * 3})
         await asyncio.sleep(7)
         (first,) = await node.dispatcher.forecast.wait_newer(0, 0)
         assert Counter((each.url, each.may_connect) for each in first.calls) == {
             ("http://usual/", True): 10,
             ("http://limited/", True): 2,
             ("http://off/", False): 10,
+            ("http://ordered/", True): 2 + 3,
+            ("http://pairs/", True): 4 + 3,
+            ("http://spaced/", True): 2 + 3,
         }
         await calling.create(tenant="latecomer", delay_s=8)
         (second,) = await node.dispatcher.forecast.wait_newer(first.number, 8)
