@@ -19,8 +19,8 @@ from wheelsched.model.formats import NEWEST_FORMAT
 
 _POLL_S: Final = 1.0
 _COPY_LINE_S: Final = 10.0
-# How many failed polls to tolerate. The polled node may have just left, or briefly have no leader.
-_MISSED_MAX: Final = 30
+# How long to tolerate failed polls. The polled node may be restarting, or briefly have no leader.
+_SILENCE_MAX_S: Final = 30.0
 _PROMOTE_TIMEOUT_S: Final = 60.0
 _PROMOTE_RETRIES: Final = 4
 
@@ -358,17 +358,23 @@ def _watch_until(
 
     While large groups are being copied, print a line with the `estimate` every few seconds instead.
     """
-    message, missed, said_s = "", 0, 0.0
+    message, said_s, heard_s = "", 0.0, time.monotonic()
     while True:
         try:
             found: Cluster = session.remote.get("/v1/cluster")
         except (CommandFailed, Unavailable, OutcomeUnknown) as error:
             # An election is in progress, or the polled node has left. The change continues regardless.
-            missed += 1
-            if missed > _MISSED_MAX:
-                raise CommandFailed(f"{session.remote.url} stopped responding: {error}", exit_code=UNREACHABLE) from error
+            if time.monotonic() > heard_s + _SILENCE_MAX_S:
+                raise CommandFailed(
+                    f"{session.remote.url} stopped responding ({error}). The change continues, and may be complete; run "
+                    "`wheelsched cluster status` with another node's --url",
+                    exit_code=UNREACHABLE,
+                ) from error
+            if (line := f"waiting for {session.remote.url} to respond") != message:
+                session.output.say(line)
+                message = line
         else:
-            missed = 0
+            heard_s = time.monotonic()
             if estimate is not None and (copying := estimate.describe(found, time.monotonic())):
                 if time.monotonic() >= said_s + _COPY_LINE_S:
                     session.output.say(f"{progress(found)}; {copying}")

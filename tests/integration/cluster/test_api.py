@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from tests.harness.commands import Call, ScriptedNode
+from tests.harness.commands import Call, ScriptedNode, problem
 from tests.harness.serving import Serving, serving
 from tests.support.played_cluster import GROUPS, PlayedCluster, PlayedNode
 from wheelsched.cli.cluster import _has_joined
@@ -287,6 +287,25 @@ def test_watching_tells_what_moves_and_ends_when_it_is_done(fake: ScriptedNode, 
     code, out, _ = call("cluster", "drain", "n2", "--watch", "--url", fake.url)
     assert code == 0
     assert out.splitlines()[1:] == ["n2: draining, leads 2, holds 5 groups", "n2: draining, leads 0, holds 5 groups", "done"]
+
+
+def test_watching_through_a_node_that_leaves_soon_says_where_to_look(
+    fake: ScriptedNode, call: Call, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses: list[float] = []
+    monkeypatch.setattr(time, "sleep", pauses.append)
+    monkeypatch.setattr(time, "monotonic", lambda: sum(pauses))
+
+    def leave(_path: str) -> dict[str, Any]:
+        fake.answers["GET", "/v1/cluster"] = (503, problem("unavailable", 503))
+        return a_document(n1=("draining", 0, 0))
+
+    fake.answers["DELETE", "/v1/cluster/nodes/n1"] = (202, {})
+    fake.answers["GET", "/v1/cluster"] = (200, leave)
+    code, out, err = call("cluster", "remove", "n1", "--watch", "--url", fake.url)
+    assert code == 5 and sum(pauses) < 60
+    assert out.splitlines()[1:] == ["n1: draining, leads 0, holds 0 groups", f"waiting for {fake.url} to respond"]
+    assert "The change continues" in err and "cluster status" in err
 
 
 def test_watching_a_new_node_waits_for_its_replicas_while_another_is_dead(
