@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
+import re
+import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -48,3 +52,18 @@ def test_the_celery_demo_runs_each_delayed_task_once_through_the_kills(tmp_path:
     assert (report["lost"], report["run_twice"], report["early"], report["revoked_but_ran"]) == (0, 0, 0, 0)
     assert report["dead_letters"] == ["ValueError: the card is blocked"]
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_demo_that_is_terminated_stops_its_node(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "wheelsched.cli", "demo", "--output-dir", str(tmp_path)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as demo:
+        try:
+            assert demo.stdout is not None
+            (node_pid,) = re.findall(r"process (\d+)", demo.stdout.readline())
+            demo.terminate()
+            demo.wait()
+            with pytest.raises(ProcessLookupError):
+                os.kill(int(node_pid), 0)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(demo.pid, signal.SIGKILL)

@@ -61,6 +61,7 @@ def demo(output: Output, output_dir: Path, is_cluster: bool, is_region: bool, is
         require_python_package("demo --celery")
     if is_celery and find_spec("celery") is None:
         raise CommandFailed("this demo needs Celery; run pip install 'wheelsched[celery]'")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # otherwise the nodes would outlive the demo
     output_dir.mkdir(parents=True, exist_ok=True)
     data = Path(tempfile.mkdtemp(prefix="run-", dir=output_dir)).absolute()
     if is_celery:
@@ -105,7 +106,6 @@ def _report(account: DemoResults, output: Output, picture: Path) -> None:
 
 
 def _wait_for_interrupt(output: Output, words: str) -> None:
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # otherwise the nodes would outlive the demo
     with suppress(KeyboardInterrupt):
         output.say(words)
         sys.stdout.flush()
