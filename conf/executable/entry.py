@@ -1,5 +1,6 @@
 """The main script of the single executable, which also stands in for `python -P -m MODULE` when a node starts a child process."""
 
+import faulthandler
 import os
 import runpy
 import sys
@@ -9,6 +10,9 @@ CA_BUNDLES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundl
 
 
 def main() -> None:
+    # The bundled interpreter ignores Python's environment variables, but the systemd unit relies on this one.
+    if os.environ.get("PYTHONFAULTHANDLER") and sys.stderr is not None:
+        faulthandler.enable()
     if bundle := next(filter(os.path.exists, CA_BUNDLES), None):
         os.environ.setdefault("SSL_CERT_FILE", bundle)
     match sys.argv[1:]:

@@ -191,6 +191,12 @@ def test_a_node_exports_traces(machine, receiver):
     assert b"/v1/jobs" in b"".join(receiver.bodies), machine.log.read_text()
 
 
+def test_the_watchdogs_signal_writes_the_stacks(machine):
+    machine.write("/node.yaml", b"node: {data_dir: /data/n1}\ncluster: {group_count: 2}")
+    machine.stop(machine.serve("n1", PYTHONFAULTHANDLER="1"), signal.SIGABRT)
+    assert "in run_node" in machine.log.read_text()
+
+
 def test_a_partial_copy_is_completed_and_only_unused_builds_are_deleted(machine):
     interrupted = machine.start("version")
     wait_until(lambda: list(machine.cache.glob("*/_internal")), timeout_s=120)
