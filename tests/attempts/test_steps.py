@@ -1,6 +1,7 @@
 """What may interrupt a step, and what becomes of its result."""
 
 import asyncio
+import threading
 import time
 from contextlib import suppress
 from contextvars import ContextVar
@@ -15,8 +16,10 @@ from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.model.formats import format_unavailable
 from wheelsched.testing import SyncTestNode, open_test_node, perform
 from wheelsched.worker import App, Fatal, SoftTimeout, Stopped, current_job
-from wheelsched.worker.attempt.phases import ShutdownStage
+from wheelsched.worker.attempt.ending import choose_outcome, ending_of
+from wheelsched.worker.attempt.phases import Phase, ShutdownStage
 from wheelsched.worker.execution.handlers import Coroutines
+from wheelsched.worker.outcomes import GiveBack
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -116,6 +119,35 @@ async def test_a_step_that_a_shutdown_refuses_cancels_a_coroutine_and_spares_its
     running = Coroutines().start(handle, job := current_job(or_local=True))
     await asyncio.sleep(5)
     assert (running.future.cancelled(), reached, job.checkpoint) == (True, [], {"steps": {"early": None}})
+
+
+@pytest.mark.parametrize("caught", [(), asyncio.CancelledError])
+async def test_a_refusal_in_a_coroutines_thread_counts_even_if_the_coroutine_ends_first(monkeypatch, caught):
+    loop, job = asyncio.get_running_loop(), current_job(or_local=True)
+    call_soon, has_ended, has_left_step = loop.call_soon_threadsafe, threading.Event(), threading.Event()
+
+    def let_the_loop_run_first(*args, **options):
+        call_soon(*args, **options)
+        has_ended.wait(30)
+
+    def ship():
+        try:
+            job.step_blocking("ship", lambda: "shipped")
+        finally:
+            has_left_step.set()
+
+    async def handle(job):
+        with suppress(caught):
+            await asyncio.to_thread(ship)
+
+    monkeypatch.setattr(loop, "call_soon_threadsafe", let_the_loop_run_first)
+    job._signs.shutdown = ShutdownStage.LATE
+    running = Coroutines().start(handle, job)
+    await asyncio.wait([running.future])
+    job._signs.enter(Phase.WINDING_UP)
+    has_ended.set()
+    has_left_step.wait(30)
+    assert choose_outcome(job, ending_of(job, running.future), None) is GiveBack.RELEASE
 
 
 async def test_a_thread_starts_steps_until_the_grace_period_is_over():

@@ -69,9 +69,12 @@ class Link(Protocol):
         """Return whether the calling thread is the one that has to complete such a future."""
         ...
 
-    def refuse_step(self) -> BaseException | None:
-        """Return what a step raises late in a shutdown, or None if it may start. `except Exception` must not take it for a failure."""
+    def refuses_late_steps(self) -> bool:
+        """Return whether the calling handler must start no step late in a shutdown."""
         ...
+
+    def on_step_refused(self) -> None:
+        """Cancel the calling handler if it is a coroutine. It may end before this returns."""
 
     def refresh(self, job: Job) -> None:
         """Bring the job's `Signs.shutdown` up to date for a handler in a thread or a pool process."""
@@ -575,9 +578,9 @@ class Job(Generic[P_co]):
             if not enclosing:  # Refusing an inner step would cut the outer one in half.
                 if signs.link is not None:
                     signs.link.refresh(self)
-                    if signs.shutdown >= ShutdownStage.LATE and not signs.is_acknowledged and (refusal := signs.link.refuse_step()):
+                    if signs.shutdown >= ShutdownStage.LATE and not signs.is_acknowledged and signs.link.refuses_late_steps():
                         is_refused = True
-                        raise refusal
+                        raise asyncio.CancelledError  # `except Exception` must not take it for a failure.
                 if signs.phase is not Phase.RUNNING:
                     raise Stopped
             self.raise_if_stopped()
@@ -590,6 +593,8 @@ class Job(Generic[P_co]):
                     outer.has_skipped_inner_step = True
             if is_refused or not isinstance(error, asyncio.CancelledError):
                 steps.failure_count += 1
+            if is_refused and signs.link is not None:
+                signs.link.on_step_refused()  # This comes last, because the handler's loop may be in another thread.
             raise
         finally:
             steps.running.remove(step)

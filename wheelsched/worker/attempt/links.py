@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Final, Literal, get_args
+from typing import Any, Final, Literal, get_args
 
 from wheelsched.client import AsyncClient, Heartbeat, LogLine
 from wheelsched.core.errors import StaleLease, WheelschedError
@@ -36,6 +36,11 @@ _REFRESH_S_MAX: Final = 1.0
 _LOGS_PER_REQUEST: Final = 10
 
 
+def _handler_task() -> asyncio.Task[Any] | None:
+    """Return the task of the handler that the calling code belongs to, or None unless that is a coroutine."""
+    return None if (attempt := scope.current()) is None else attempt.handler_task or attempt.main_task
+
+
 class LocalLink:
     """The link of a job that has no node, as in eager mode. Every request succeeds, and the log stays in memory."""
 
@@ -56,15 +61,17 @@ class LocalLink:
     def would_deadlock(self) -> bool:
         return False
 
-    def refuse_step(self) -> BaseException | None:
-        task = None if (attempt := scope.current()) is None else attempt.handler_task or attempt.main_task
-        if task is None:
-            return None  # The end of the grace period does not interrupt a thread's step, so the thread can use all of it.
+    def refuses_late_steps(self) -> bool:
+        # The end of the grace period does not interrupt a thread's step, so the thread can use all of it.
+        return _handler_task() is not None
+
+    def on_step_refused(self) -> None:
+        if (task := _handler_task()) is None:
+            return
         if task.get_loop() is asyncio._get_running_loop():
             cancel_between_steps(task)
         else:
             task.get_loop().call_soon_threadsafe(cancel_between_steps, task)
-        return asyncio.CancelledError()
 
     def refresh(self, job: Job) -> None:
         pass

@@ -193,8 +193,11 @@ class _WorkerLink:
     def would_deadlock(self) -> bool:
         return False
 
-    def refuse_step(self) -> BaseException:
-        return asyncio.CancelledError()
+    def refuses_late_steps(self) -> bool:
+        return True
+
+    def on_step_refused(self) -> None:
+        pass
 
     def refresh(self, job: Job) -> None:
         if os.getpid() == self._pid:
