@@ -18,11 +18,11 @@ from tests.integration.sdk.test_tasks import served, working
 from tests.support import sealed
 from tests.support.sealed import CODEC
 from tests.support.vault import CARD, KEY, encrypting
-from wheelsched.client import AsyncClient, BatchFailed, Client, Codec, CodecError, Completion, NewJob, NewSchedule
+from wheelsched.client import AsyncClient, BatchFailed, Client, Codec, CodecError, Completion, JobFailed, NewJob, NewSchedule
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused
 from wheelsched.outbox import Outbox, Relay
 from wheelsched.testing import SyncTestNode
-from wheelsched.worker import App, ResultUnavailable, Retry
+from wheelsched.worker import App, ResultUnavailable, Retry, current_job
 from wheelsched.worker.tasks import schedules
 
 pytestmark = pytest.mark.blocking_allowed
@@ -259,6 +259,26 @@ async def test_a_worker_leaves_what_it_cannot_decode_to_one_that_can(codec):
         await node.advance(s=30)
         assert [end.result for end in await node.work_off(able)] == [CARD] * 3
     assert [event["event"] for event in events].count("job_not_decoded") == 3
+
+
+@pytest.mark.parametrize("codec", [None, CODEC])
+async def test_a_payload_names_its_function_whatever_its_size(codec):
+    async with served() as (node, bare, _):
+        app, client = App(node.url, wait_s=0.1, codec=codec), bare._with_codec(codec)
+
+        @app.function("q", name="limit", timeout_s=600)
+        async def limit(text: str) -> bool:
+            return current_job().remaining_s <= 600
+
+        @app.function("q", name="hang", timeout_s=0.1)
+        async def hang(text: str) -> None:
+            await asyncio.Event().wait()
+
+        async with working(app), asyncio.timeout(60):
+            for text in (CARD, LARGE, 2 * LARGE):
+                assert await limit.wait(await client.jobs.create("q", {"task": "limit", "args": [text]}, retry={"max_attempts": 1}))
+                with pytest.raises(JobFailed, match="TimedOut"):
+                    await hang.wait(await client.jobs.create("q", {"task": "hang", "args": [text]}, retry={"max_attempts": 1}))
 
 
 async def test_a_result_that_cannot_be_encoded_or_is_then_too_large_costs_only_that_result():

@@ -81,14 +81,21 @@ class _Attempt:
     running: Running
     future: asyncio.Future[Any]
 
-    def __init__(self, claimed: ClaimedJob, task: Task[Any], lane: Lane, timeout_s: float | None, signs: Signs, context: Context) -> None:
+    def __init__(self, claimed: ClaimedJob, task: Task[Any], lane: Lane, began_ms: int, signs: Signs, context: Context) -> None:
         self.claimed = claimed
-        self.task = task
         self.lane = lane
-        self.timeout_s = timeout_s
+        self.began_ms = began_ms
         self.signs = signs
         self.job: Job = Job(claimed, signs)
         self.context = context
+        self.assign(task)
+
+    def assign(self, task: Task[Any]) -> None:
+        """Choose the task that handles this attempt, and set the deadlines that follow from it."""
+        self.task = task
+        self.timeout_s = timeout_s = timeout_of(self.claimed, task.timeout_s)
+        self.signs.deadline_ms = None if timeout_s is None else self.began_ms + round(timeout_s * 1000)
+        self.signs.soft_deadline_ms = None if task.soft_timeout_s is None else self.began_ms + round(task.soft_timeout_s * 1000)
 
     def timeout_error(self) -> dict[str, str] | None:
         """Return the error of a timeout if that can explain why the server has ended this attempt. The server's clock starts earlier."""
@@ -152,12 +159,8 @@ class Attempts:
         now_ms, report_progress, attempts = mono_ms(), self.heartbeats.report_progress, {}
         for claimed, context in zip(jobs, logs.contexts_for(jobs), strict=True):
             task = self.tasks[claimed.queue]._for_job(claimed)
-            timeout_s = timeout_of(claimed, task.timeout_s)
-            deadline_ms = None if timeout_s is None else now_ms + round(timeout_s * 1000)
-            signs = Signs(deadline_ms, partial(report_progress, claimed.lease_token), self._link)
-            if task.soft_timeout_s is not None:
-                signs.soft_deadline_ms = now_ms + round(task.soft_timeout_s * 1000)
-            attempts[claimed.lease_token] = _Attempt(claimed, task, lane, timeout_s, signs, context)
+            signs = Signs(None, partial(report_progress, claimed.lease_token), self._link)
+            attempts[claimed.lease_token] = _Attempt(claimed, task, lane, now_ms, signs, context)
         if needs_confirmation(now_ms - asked_at_ms, self._lease_ms):
             for attempt in attempts.values():
                 attempt.confirmed = asyncio.Event()
@@ -192,7 +195,11 @@ class Attempts:
             if attempt.confirmed is not None:
                 await attempt.confirmed.wait()
             if attempt.claimed.payload_ref is not None:
-                attempt.job = Job(await self._client._fetch_blob(attempt.claimed, attempt.claimed.payload_ref), attempt.signs)
+                fetched = await self._client._fetch_blob(attempt.claimed, attempt.claimed.payload_ref)
+                attempt.job = Job(fetched, attempt.signs)
+                if (task := self.tasks[fetched.queue]._for_job(fetched)) is not attempt.task:  # The payload names its handler.
+                    attempt.assign(task)
+                    self._schedule_timeout(attempt, mono_ms())
             attempt.running = self._start_handler(attempt)
             return await attempt.running.future
 
@@ -249,11 +256,14 @@ class Attempts:
                 continue
             # A handler that finished in its first step has needed neither a callback nor a timer.
             attempt.future.add_done_callback(partial(self._note_change, attempt), context=attempt.context)
-            if (deadline_ms := attempt.signs.deadline_ms) is not None:
-                left_s = (deadline_ms - now_ms) / 1000
-                attempt.timeout_timer = self._loop.call_later(
-                    left_s, self._ask_to_stop, attempt, StopReason.TIMEOUT, context=attempt.context
-                )
+            self._schedule_timeout(attempt, now_ms)
+
+    def _schedule_timeout(self, attempt: _Attempt, now_ms: int) -> None:
+        if attempt.timeout_timer is not None:
+            attempt.timeout_timer.cancel()
+        if (deadline_ms := attempt.signs.deadline_ms) is not None:
+            left_s = (deadline_ms - now_ms) / 1000
+            attempt.timeout_timer = self._loop.call_later(left_s, self._ask_to_stop, attempt, StopReason.TIMEOUT, context=attempt.context)
 
     def _note_change(self, attempt: _Attempt, _future: object = None) -> None:
         self._changed.append(attempt)
