@@ -2,8 +2,9 @@
 
 `python -m benchmarks.scenarios.instructions [jobs] [groups] [--own-keys]`. Without the option, keys are placed as the SDK's are.
 
-Needs valgrind, and about a minute. A node on RocksDB is called through its whole API without sockets, on a virtual clock: on the real one
-the timers of the slowed run would count in. Counts underrate what waits for memory, RocksDB above all.
+Needs valgrind, and about a minute. A node on RocksDB is called through its whole API, without sockets. Its clocks stand still and it makes
+no fsyncs, because timers and the timing of batches would make the counts depend on the speed of the run. Counts underrate what waits for
+memory, RocksDB above all.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import random
 import re
 import shutil
 import subprocess
@@ -39,10 +41,17 @@ from wheelsched.store.rocks import RocksStore
 
 LONE_SHARE: Final = 10  # one by one, a tenth of the jobs will do
 _TOKEN: Final = re.compile(rb'"lease_token":("[^"]+")')
+# uvloop reads the time in C, where it cannot be replaced.
+_STOPPED_LOOP: Final = "import time; time.monotonic = time.perf_counter = lambda: 1.0; import asyncio as loop"
 _PLACE: Final = re.compile(PLACE_HEADER.encode() + rb": (\w+)")
 
 
-def count_phases(module: str, arguments: str) -> list[tuple[str, float]]:
+class UnsyncedStore(RocksStore):
+    async def sync(self) -> None:
+        await asyncio.sleep(0)
+
+
+def count_phases(module: str, arguments: str, *, stops_time: bool = False) -> list[tuple[str, float]]:
     """Run a scenario's `run_phases(folder, arguments)` under valgrind. Return the name and the instructions per job of each phase."""
     if shutil.which("valgrind") is None:
         sys.exit("this needs valgrind; on Debian: apt-get install valgrind")
@@ -55,7 +64,8 @@ def count_phases(module: str, arguments: str) -> list[tuple[str, float]]:
             "--dump-before=getppid",
             f"--callgrind-out-file={folder}/count",
         ]
-        code = f"import uvloop, benchmarks.scenarios.{module} as it; uvloop.run(it.run_phases({str(folder)!r}, {arguments}))"
+        loop = _STOPPED_LOOP if stops_time else "import uvloop as loop"
+        code = f"{loop}; import benchmarks.scenarios.{module} as it; loop.run(it.run_phases({str(folder)!r}, {arguments}))"
         told = subprocess.check_output(
             [*valgrind, sys.executable, "-c", code], cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "1"}, text=True
         )
@@ -68,7 +78,8 @@ def count_phases(module: str, arguments: str) -> list[tuple[str, float]]:
 
 
 def main(jobs: int = 4_000, groups: int = 32, *, own_keys: bool = False) -> None:
-    cells = [(name, f"{count / 1_000:.1f}") for name, count in count_phases("instructions", f"{jobs}, {groups}, own_keys={own_keys}")]
+    counts = count_phases("instructions", f"{jobs}, {groups}, own_keys={own_keys}", stops_time=True)
+    cells = [(name, f"{count / 1_000:.1f}") for name, count in counts]
     print_table(
         f"{jobs:,} jobs with {'their own' if own_keys else 'placed'} keys, {groups} groups",
         ("", "thousand instructions a job"),
@@ -83,8 +94,8 @@ async def run_phases(folder: str, jobs: int, groups: int, *, own_keys: bool) -> 
     settings = msgspec.convert(
         {"node": {"data_dir": folder}, "scheduler": {"loop_lag_max_ms": 100_000}, "cluster": {"group_count": groups}}, Settings
     )
-    store = RocksStore(Path(folder, "data"), settings.store)
-    node = await open_alone(settings, store=store, clock=VirtualClock(1_800_000_000_000))
+    store = UnsyncedStore(Path(folder, "data"), settings.store)
+    node = await open_alone(settings, store=store, clock=VirtualClock(1_800_000_000_000), rng=random.Random(1))
     running, api, prefix = asyncio.create_task(node.run()), Api(node), ""
 
     async def call(path: str, body: bytes, key: str = "") -> Response:

@@ -21,14 +21,13 @@ from typing import Any, Final
 import msgspec
 
 from benchmarks.harness.common import BenchmarkFailed, Figure, report, temporary_directory
-from benchmarks.scenarios.instructions import count_phases
+from benchmarks.scenarios.instructions import UnsyncedStore, count_phases
 from tests.harness.http import call, open_api
 from wheelsched.core.settings import Settings
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.logs import setup_logs
-from wheelsched.store.rocks import RocksStore
 
 CASES: Final = ({"max_concurrency_per_key": 1}, {"ordered_keys": True}, {"fair_keys": True}, {"fair_keys": True, "ordered_keys": True})
 BATCH, SAMPLE = 100, 2_000
@@ -40,7 +39,7 @@ async def open_node(folder: str) -> AsyncIterator[Node]:
     setup_logs(level="error", format="text")
     scheduler = {"loop_lag_max_ms": 3_600_000, "audit_interval_s": 3_600}
     settings = msgspec.convert({"node": {"data_dir": folder}, "scheduler": scheduler}, Settings)
-    node = await open_alone(settings, store=RocksStore(Path(folder, "data"), settings.store), clock=VirtualClock(1_800_000_000_000))
+    node = await open_alone(settings, store=UnsyncedStore(Path(folder, "data"), settings.store), clock=VirtualClock(1_800_000_000_000))
     running = asyncio.create_task(node.run())
     open_api(node)
     yield node
