@@ -19,8 +19,8 @@ from wheelsched.model.formats import NEWEST_FORMAT
 
 _POLL_S: Final = 1.0
 _COPY_LINE_S: Final = 10.0
-# How long to tolerate failed polls. The polled node may be restarting, or briefly have no leader.
-_SILENCE_MAX_S: Final = 30.0
+# How many failed polls to tolerate. The polled node may be restarting, or briefly have no leader.
+_MISSED_MAX: Final = 30
 _PROMOTE_TIMEOUT_S: Final = 60.0
 _PROMOTE_RETRIES: Final = 4
 
@@ -358,23 +358,24 @@ def _watch_until(
 
     While large groups are being copied, print a line with the `estimate` every few seconds instead.
     """
-    message, said_s, heard_s = "", 0.0, time.monotonic()
+    message, missed, said_s = "", 0, 0.0
     while True:
         try:
             found: Cluster = session.remote.get("/v1/cluster")
         except (CommandFailed, Unavailable, OutcomeUnknown) as error:
             # An election is in progress, or the polled node has left. The change continues regardless.
-            if time.monotonic() > heard_s + _SILENCE_MAX_S:
+            missed += 1
+            if missed > _MISSED_MAX:
                 raise CommandFailed(
                     f"{session.remote.url} stopped responding ({error}). The change continues, and may be complete; run "
                     "`wheelsched cluster status` with another node's --url",
                     exit_code=UNREACHABLE,
                 ) from error
-            if (line := f"waiting for {session.remote.url} to respond") != message:
+            if (line := f"waiting for {session.remote.url} to respond; if that node has left, ask another with --url") != message:
                 session.output.say(line)
                 message = line
         else:
-            heard_s = time.monotonic()
+            missed = 0
             if estimate is not None and (copying := estimate.describe(found, time.monotonic())):
                 if time.monotonic() >= said_s + _COPY_LINE_S:
                     session.output.say(f"{progress(found)}; {copying}")
