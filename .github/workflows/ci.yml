@@ -28,6 +28,8 @@ jobs:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run ${{ github.event_name == 'schedule' && 'make soak' || '' }}
+      - if: github.event_name == 'schedule'
+        run: .ci/run make VENV=/tmp/newest PYTHON3=python3.14 test
 
   wheels:
     if: github.event_name == 'push'

@@ -120,7 +120,7 @@ def test_a_cluster_keeps_its_word_through_faults(tmp_path: Path) -> None:
     assert "0 acknowledged jobs lost" in run.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.soak  # CI runs the demo on a single node, and the drill on three.
 @pytest.mark.timeout(400)
 def test_the_demo_of_a_cluster_accounts_for_every_job(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "wheelsched.cli", "demo", "--cluster", "--fast", "--output-dir", str(tmp_path), "--json"]
