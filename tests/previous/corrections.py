@@ -9,6 +9,7 @@ CORRECTIONS = {
     "7bbb9fb4": {
         "Callbacks that reached a failing handler used no attempt, so it ran more than max_attempts times.": [
             "test_callback_processes.py::test_a_node_that_stops_gives_back_what_it_broke_off",
+            "test_callback_processes.py::test_call_command_and_metric_tell_of_a_target_that_refuses_and_comes_back",
             "test_targets.py::test_an_endpoint_that_hangs_until_the_deadline_kills_no_job_either",
             "test_targets.py::test_a_broken_url_does_not_hold_up_the_others_of_its_host",
             "test_targets.py::test_failed_probes_are_recorded_without_the_response_body",
