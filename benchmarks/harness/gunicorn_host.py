@@ -17,6 +17,7 @@ from benchmarks.harness.common import ROOT
 from tests.harness.certificates import Certificate
 
 PROCESSES: Final = 4
+BACKLOG: Final = 2_048  # Gunicorn's default, which it does not apply to an inherited socket
 
 
 def application(environ: dict[str, Any], start_response: Callable[[str, list[tuple[str, str]]], object]) -> list[bytes]:
@@ -32,7 +33,7 @@ def application(environ: dict[str, Any], start_response: Callable[[str, list[tup
 async def running_gunicorn(note_start: Callable[..., None], certificate: Certificate | None) -> AsyncIterator[int]:
     """Yield the port of a server that reports each callback to `note_start`. It uses TLS if it has a certificate."""
     tls = [] if certificate is None else ["--certfile", certificate.cert_file, "--keyfile", certificate.key_file]
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with socket.create_server(("127.0.0.1", 0), backlog=BACKLOG) as listener:
         options = ["--bind", f"fd://{listener.fileno()}", "--workers", str(PROCESSES), "--log-level", "error", "--no-control-socket"]
         command = [sys.executable, "-m", "gunicorn", *options, *tls, "--preload", f"{__name__}:application"]
         server = await asyncio.create_subprocess_exec(*command, cwd=ROOT, stdout=asyncio.subprocess.PIPE, pass_fds=[listener.fileno()])

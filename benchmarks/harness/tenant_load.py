@@ -68,9 +68,9 @@ class TenantLoad:
     async def wait_started(self, count: int, timeout_s: float = 180, *, kind: str | None = None) -> None:
         """Wait until this many jobs have started in all, or this many of one kind since `take_lateness`."""
         give_up_ms = now_ms() + timeout_s * 1000
-        while (self.started_count if kind is None else len(self.late_ms[kind])) < count:
+        while (started := self.started_count if kind is None else len(self.late_ms[kind])) < count:
             if now_ms() > give_up_ms:
-                raise BenchmarkFailed(f"only {self.started_count:,} of {count:,} jobs started; rejected: {dict(self.rejected)}")
+                raise BenchmarkFailed(f"only {started:,} of {count:,} jobs started; rejected: {dict(self.rejected)}")
             await asyncio.sleep(0.05)
 
     # Producers

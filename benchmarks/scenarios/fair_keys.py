@@ -1,7 +1,8 @@
 """Other keys behind one key's backlog, under `fair_keys`: `python -m benchmarks.scenarios.fair_keys [--nodes 3] [--check]`.
 
 Workers on one node stay busy with the backlog, while jobs of other keys are timed from their create to their claim. Then all nodes are
-killed. A job that was waiting behind the backlog, in the same group, is timed from the moment that the backlog is served again.
+killed. A job that was waiting behind the backlog, in the same group, is timed from the moment that the backlog is served again. The
+figures after a restart are medians of three.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ import asyncio
 import sys
 import time
 from collections import defaultdict
+from dataclasses import replace
 from itertools import count
+from statistics import median
 from typing import Final
 
 from benchmarks.harness.common import Figure, report
@@ -21,7 +24,7 @@ from wheelsched.client import AsyncClient, Client, NewJob
 from wheelsched.core.ids import GROUP_COUNT_DEFAULT, group_of, key_digest
 
 QUEUE, LARGE_KEY = "accounts", "large"
-BATCH, WORKERS, SAMPLES = 1_000, 4, 30
+BATCH, WORKERS, SAMPLES, RESTARTS = 1_000, 4, 30, 3
 JOB_S, DELAY_MS_MAX = 0.02, 1_000
 READY_JOBS_MAX: Final = 2_500
 
@@ -64,7 +67,7 @@ def measure(cluster: ClusterProcesses, jobs: int) -> list[Figure]:
         client.queues.put(QUEUE, fair_keys=True)
         for _ in range(jobs // BATCH):
             client.jobs.create_many([NewJob(QUEUE, job_key=LARGE_KEY)] * BATCH)
-        for when in ("running", "restarted"):
+        for when in ("running", *["restarted"] * RESTARTS):
             client.jobs.create(QUEUE, job_key=(key := next(key for key in _keys if group_of_key(key) == group_of_key(LARGE_KEY))))
             if when == "restarted":
                 cluster.kill()
@@ -74,7 +77,16 @@ def measure(cluster: ClusterProcesses, jobs: int) -> list[Figure]:
             figures += asyncio.run(time_other_keys(url, key, when))
             ready = sum(cluster.ask(name, "/status")["ready_jobs"]["count"] for name in cluster.names)
             figures.append(Figure(f"{when}: ready jobs in memory", ready, "jobs", READY_JOBS_MAX))
-    return figures
+    return medians(figures)
+
+
+def medians(figures: list[Figure]) -> list[Figure]:
+    """Merge the figures that have the same name."""
+    values = {figure.name: [other.value for other in figures if other.name == figure.name] for figure in figures}
+    return [
+        replace(figure, value=median(values[name]), note=" ".join(f"{value:.0f}" for value in values[name]))
+        for name, figure in {figure.name: figure for figure in figures}.items()
+    ]
 
 
 def main() -> int:
