@@ -144,7 +144,7 @@ async def measure_burst(cluster: ClusterProcesses, load: TenantLoad, *, setup: S
     before_s = cpu_s(cluster)
     await load.wait_started(precise_count, kind=PRECISE)
     if not setup.is_precise_only:
-        await load.wait_started(earlier_count + jobs)
+        await load.wait_started(earlier_count + jobs, timeout_s=600)  # a synchronous server takes minutes
     await asyncio.sleep(RECEIVER_DELAY_S + 0.4)  # the last completions count too
     late_ms = load.take_lateness()[PRECISE]
     if min(late_ms) < 0:

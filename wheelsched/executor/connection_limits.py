@@ -12,6 +12,7 @@ import random
 import re
 import time
 from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -140,11 +141,18 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
     """An aiohttp connector that limits open connections, including idle ones, to roughly `open_max`.
 
     `on_connected` is called in a request's task when the request gets its connection, before anything is sent on it.
+    Each new connection is made inside the context that `connecting` returns for its request.
 
     It relies on private attributes of aiohttp. The constructor raises `RuntimeError` if the installed version lacks any of them.
     """
 
-    def __init__(self, open_max: int, on_connected: Callable[[BoundedResponseHandler], None], **options: Any) -> None:
+    def __init__(
+        self,
+        open_max: int,
+        on_connected: Callable[[BoundedResponseHandler], None],
+        connecting: Callable[[aiohttp.ClientRequest], AbstractAsyncContextManager[object]] = nullcontext,
+        **options: Any,
+    ) -> None:
         if not options.get("force_close"):
             options["keepalive_timeout"] = _IDLE_S
         super().__init__(**options)
@@ -160,6 +168,7 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         self._factory = partial(handler, loop=loop)
         self._open_max = open_max
         self._on_connected = on_connected
+        self._connecting = connecting
         self._made = 0
         self._opening_ahead = 0
         self.habits = HostHabits()
@@ -211,7 +220,8 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         self._made += 1
         if self._made % _COUNT_EVERY == 0:
             self._close_idle(len(self._acquired) + self._opening_ahead + sum(map(len, self._conns.values())) - self._open_max)
-        handler = await super()._create_connection(request, *arguments)
+        async with self._connecting(request):
+            handler = await super()._create_connection(request, *arguments)
         if tls := handler.transport and handler.transport.get_extra_info("ssl_object"):
             self.habits.on_handshake(request.connection_key, has_alpn=tls.selected_alpn_protocol() is not None)
         return handler

@@ -17,6 +17,7 @@ from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 
 # How long a claim long-polls. On shutdown the executor lets it finish, because cancelling it could strand jobs that were just claimed.
 WAIT_S: Final = 1.0
+CONNECTIONS_MAX: Final = 32
 
 
 class UndecodableCallbackJob(msgspec.Struct, frozen=True):
@@ -63,7 +64,8 @@ class ParentNodeHttpTransport(PooledTransport):
 
     def __init__(self, path: str) -> None:
         # Retry only briefly: the node is on this machine, so it either responds or has exited.
-        super().__init__(["http://this-node"], timeout_s=10.0, retries=2, backoff=Backoff(initial_s=0.05, cap_s=0.5), connections_max=32)
+        backoff = Backoff(initial_s=0.05, cap_s=0.5)
+        super().__init__(["http://this-node"], timeout_s=10.0, retries=2, backoff=backoff, connections_max=CONNECTIONS_MAX)
         self._path = path
 
     def _connector(self) -> aiohttp.BaseConnector:

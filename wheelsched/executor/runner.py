@@ -22,11 +22,13 @@ from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMessage
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.executor.blobs import BlobReadsBusy
 from wheelsched.executor.connect_ahead import ConnectAhead
 from wheelsched.executor.handshake_backlog import HandshakeBacklog
+from wheelsched.executor.handshake_turns import ServerBusy
 from wheelsched.executor.held_reports import HeldReports
-from wheelsched.executor.node_client import WAIT_S, UndecodableCallbackJob, claim_callbacks
+from wheelsched.executor.node_client import CONNECTIONS_MAX, WAIT_S, UndecodableCallbackJob, claim_callbacks
 from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, CallbackTransportFailure, end_of
 from wheelsched.executor.sender import CallbackSender, HttpRequestProgress
 from wheelsched.executor.sink_batches import send_batches
@@ -59,6 +61,8 @@ _CROWD_CLAIMS_MAX: Final = 8
 # flexible calls are gathered for `_GATHER_MS`.
 _REPORTS_MAX, _BUSY_CALLS, _GATHER_MS = 500, 400, 100
 _REPORTED_S: Final = 5.0
+# Each requeue is a request of its own. They may use only half of the connections to the node, or claims would wait behind them.
+_REQUEUES_MAX: Final = CONNECTIONS_MAX // 2
 # The jobs of one claim have few different expiry times.
 _parse_expiry: Final = lru_cache(64)(parse_instant)
 
@@ -78,7 +82,8 @@ class _InFlightCallback:
     def is_connected(self) -> bool | None:
         """Whether the request has a connection, or None if it has finished or has not asked for one yet."""
         progress = self.progress
-        return None if self.task is None or progress.is_signing_blob or progress.is_waiting_to_share else progress.is_connected
+        is_waiting = progress.is_signing_blob or progress.is_waiting_to_share or progress.is_waiting_for_turn
+        return None if self.task is None or is_waiting else progress.is_connected
 
     @property
     def sent_at_s(self) -> float | None:
@@ -104,6 +109,7 @@ class Executor:
         self._backoff = Backoff(initial_s=0.05, cap_s=1.0)
         self._rng = Random()
         self._handshakes = HandshakeBacklog()
+        self._requeues = asyncio.Semaphore(_REQUEUES_MAX)
         # The callbacks in flight, by lease token. An entry stays until the node has accepted its outcome.
         self._calls: dict[str, _InFlightCallback] = {}
         self._asked_count = 0  # jobs requested by the claims in flight
@@ -212,9 +218,11 @@ class Executor:
         with LogAndSuppressErrors("callback", job_id=job.job_id), tracing.processing(job) if tracing.is_on() else nullcontext():
             try:
                 response = await self._caller.call(job, call.progress)
-            except BlobReadsBusy:
+            except (BlobReadsBusy, ServerBusy) as error:
+                without_frames(error)
                 call.task = None
-                await self._give_back(job)
+                async with self._requeues:
+                    await self._give_back(job)
                 self._forget(job.lease_token)
                 return
             end = end_of(

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import re
 import socket
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -35,13 +35,14 @@ from wheelsched.executor.blobs import BlobBody, BlobReadsBusy, BlobUnavailable, 
 from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, BoundedResponseHandler, ConnectionLimitingHttpConnector
 from wheelsched.executor.connection_sharing import ConnectionSharing
 from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.handshake_turns import WAIT_S_MAX, WAIT_SHARE, HandshakeTurns, ServerBusy
 from wheelsched.executor.host_secrets import CallbackHostCredentials, CallbackHostSecretCache, CallbackSecretError, system_tls
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, KEPT_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, Trouble
 from wheelsched.webhooks import Signer
 
 log = structlog.get_logger("wheelsched.executor")
 
-# The time limit for the DNS lookup, the TCP connection and the TLS handshake together.
+# The time limit for the DNS lookup, the TCP connection and the TLS handshake together. Waiting for a turn does not count.
 CONNECT_S: Final = 10.0
 # A reused connection that closes within this time, without a byte of response, is taken to have been closed while it was idle.
 RESENT_WITHIN_S = 1.0
@@ -70,6 +71,9 @@ class HttpRequestProgress:
     is_connection_new: bool = False
     is_signing_blob: bool = False
     is_waiting_to_share: bool = False
+    is_waiting_for_turn: bool = False
+    yields_turn: bool = False
+    turn_wait_s: float | None = None  # None for a request that cannot be requeued
     has_ended: bool = False
     was_opened_ahead: bool = False  # whether it is the first request on a connection that was opened ahead
     refused: str = ""
@@ -143,6 +147,7 @@ class CallbackSender:
         self._wall_s = wall_s
         self._parse_resumes_at_s: dict[str, float] = {}  # by tenant
         self._sharing = ConnectionSharing()
+        self._turns = HandshakeTurns()
 
     async def __aenter__(self) -> Self:
         self._kept = self._session()
@@ -164,6 +169,7 @@ class CallbackSender:
         connector = ConnectionLimitingHttpConnector(
             self._connections_max,
             _on_connected,
+            self._connecting,
             limit=0,
             force_close=force_close,
             use_dns_cache=False,
@@ -176,11 +182,41 @@ class CallbackSender:
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
-            # aiohttp would round the timeout up to a whole second, so hundreds would expire in the same loop iteration.
-            timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S, ceil_threshold=math.inf),
+            timeout=aiohttp.ClientTimeout(total=None),  # `call` and `_connecting` set the limits
             max_line_size=HEADER_BYTES_MAX,
             max_field_size=HEADER_BYTES_MAX,
         )
+
+    @asynccontextmanager
+    async def _connecting(self, request: aiohttp.ClientRequest) -> AsyncIterator[None]:
+        """Limit the time that a new connection takes, and hold a turn at its server if it uses TLS."""
+        progress, loop = _PROGRESS.get(), asyncio.get_running_loop()
+        ends_at_s = loop.time() + CONNECT_S
+        async with asyncio.timeout_at(ends_at_s) as limit:
+            if not request.is_ssl():
+                yield
+                return
+            server = await self._server_of(request, progress.tenant)
+            left_s = ends_at_s - loop.time()
+            limit.reschedule(None)
+            progress.is_waiting_for_turn = True
+            await self._turns.acquire(server, progress.tenant, yields=progress.yields_turn, wait_s=progress.turn_wait_s)
+            try:
+                progress.is_waiting_for_turn = False
+                limit.reschedule(loop.time() + left_s)
+                yield
+            finally:
+                self._turns.release(server, progress.tenant)
+
+    async def _server_of(self, request: aiohttp.ClientRequest, tenant: str) -> Hashable:
+        """Identify a request's server by its addresses and port. Only a proxy knows the addresses behind it, so the name stands in."""
+        key = request.connection_key
+        if self._proxy is not None or is_address(key.host):
+            return frozenset([key.host]), key.port
+        try:
+            return frozenset(address for _, address in await self._names.addresses(tenant, key.host)), key.port
+        except OSError as error:
+            raise aiohttp.ClientConnectorDNSError(key, error) from error
 
     def _socket(self, address: tuple[Any, ...]) -> socket.socket:
         """Create the socket for an address, if the address is allowed. No URL spelling, DNS response or redirect can bypass this check."""
@@ -243,11 +279,13 @@ class CallbackSender:
     async def call(
         self, job: OutgoingWebhookRequest, progress: HttpRequestProgress | None = None
     ) -> CallbackHttpResponse | CallbackTransportFailure:
-        """Send the request within the job's `timeout_s`. Every failure is returned as `CallbackTransportFailure`; only `CancelledError` and
-        `BlobReadsBusy` are raised. A caller that needs to know how far the request has got passes its own `progress`.
+        """Send the request within the job's `timeout_s`. Every failure is returned as `CallbackTransportFailure`; only `CancelledError`,
+        `BlobReadsBusy` and `ServerBusy` are raised. A caller that needs to know how far the request has got passes its own `progress`.
         """
         progress = progress or HttpRequestProgress(job.tenant)
         _PROGRESS.set(progress)
+        if isinstance(job, ClaimedCallback):
+            progress.yields_turn, progress.turn_wait_s = job.may_wait, min(job.timeout_s * WAIT_SHARE, WAIT_S_MAX)
         try:
             host = job.tenant, _destination_of(job.target.url).origin
             if isinstance(job, ClaimedCallback) and job.may_wait and self._sharing.is_worth_waiting(host):
@@ -259,7 +297,7 @@ class CallbackSender:
             finally:
                 progress.has_ended = True
                 self._sharing.end(host)
-        except BlobReadsBusy:
+        except (BlobReadsBusy, ServerBusy):
             raise
         except CallbackSecretError as error:
             return CallbackTransportFailure("secret-missing", str(error))
@@ -302,7 +340,7 @@ class CallbackSender:
                 raise
         if was_closed_as_idle:
             # This is the only case in which one attempt sends two requests. After any other disconnect the handler may have run.
-            progress.status = None
+            progress.status, progress.yields_turn, progress.turn_wait_s = None, False, None
             response = await _exchange(self._fresh, request, progress, self._pause_parsing)
         if isinstance(response, CallbackHttpResponse) and response.status >= 400:
             return self._explain(response, job, host, body)

@@ -1,0 +1,119 @@
+"""What a server sees when more HTTPS callbacks are due than it can accept."""
+
+import asyncio
+import socket
+from contextlib import asynccontextmanager
+
+import pytest
+
+from tests.integration.callbacks.test_connect_ahead import HOST, Shop, until
+from tests.integration.callbacks.test_executor import executing
+from tests.support.receivers import FakeNode, Receiver, a_callback
+from wheelsched.executor import handshake_turns
+from wheelsched.executor import sender as sender_module
+from wheelsched.executor.handshake_turns import ServerBusy
+from wheelsched.executor.sender import HttpRequestProgress
+
+
+@asynccontextmanager
+async def stalled_server():
+    """Yield the port of a server that answers no handshake, and the connections that it has got."""
+    writers = []
+    server = await asyncio.start_server(lambda _, writer: writers.append(writer), "127.0.0.1", 0, backlog=512)
+    try:
+        yield server.sockets[0].getsockname()[1], writers
+    finally:
+        server.close()
+        for writer in writers:
+            writer.close()
+
+
+@pytest.mark.parametrize(
+    ("url", "tenant", "has_proxy", "connection_count"),
+    [
+        pytest.param("https://t{n}.example:{port}", "t{n}", False, 8, id="many names and tenants"),
+        pytest.param("https://t{n}.example:{port}", "one", False, 4, id="one tenant's names"),
+        pytest.param("https://127.0.0.1:{port}", "t{n}", False, 8, id="an address"),
+        pytest.param("https://shop.example", "t{n}", True, 8, id="one name through a proxy"),
+        pytest.param("https://t{n}.example", "t{n}", True, 12, id="many names through a proxy"),
+        pytest.param("http://t{n}.example:{port}", "t{n}", False, 12, id="plain HTTP"),
+    ],
+)
+async def test_a_server_gets_a_limited_number_of_handshakes(tmp_path, monkeypatch, url, tenant, has_proxy, connection_count):
+    monkeypatch.setattr(handshake_turns, "TURNS_MAX", 8)
+    monkeypatch.setattr(sender_module, "WAIT_S_MAX", 0.01)
+    monkeypatch.setattr(sender_module, "CONNECT_S", 60)
+    async with stalled_server() as (port, writers), Shop(tmp_path).sender(proxy=f"http://127.0.0.1:{port}" * has_proxy) as sender:
+        jobs = [a_callback(url.format(n=n, port=port), tenant=tenant.format(n=n), timeout_s=60) for n in range(12)]
+        calls = [asyncio.create_task(sender.call(job)) for job in jobs]
+        await until(lambda: len(writers) + sum(call.done() for call in calls) == 12)
+        for call in calls:
+            call.cancel()
+        results = await asyncio.gather(*calls, return_exceptions=True)
+    assert len(writers) == connection_count
+    assert sum(isinstance(result, ServerBusy) for result in results) == 12 - connection_count
+
+
+async def test_each_call_has_the_whole_time_for_connecting_once_it_has_its_turn(tmp_path, monkeypatch):
+    monkeypatch.setattr(handshake_turns, "TURNS_MAX", 1)
+    monkeypatch.setattr(sender_module, "CONNECT_S", 0.1)
+    async with stalled_server() as (port, _), Shop(tmp_path).sender() as sender:
+        progress = [HttpRequestProgress("default") for _ in range(4)]
+        failures = await asyncio.gather(*(sender.call(a_callback(f"https://127.0.0.1:{port}", timeout_s=60), each) for each in progress))
+    assert {failure.message for failure in failures} == {"the connection attempt timed out after 0.1 s"}
+    assert progress[-1].is_dialled
+
+
+async def test_waiting_calls_are_sent_while_another_server_hangs(tmp_path, monkeypatch):
+    monkeypatch.setattr(handshake_turns, "TURNS_MAX", 1)
+    monkeypatch.setattr(sender_module, "CONNECT_S", 60)
+    shop = Shop(tmp_path)
+    async with stalled_server() as (port, writers), shop.sender() as sender, shop.receiver() as receiver:
+        hanging = asyncio.create_task(sender.call(a_callback(f"https://{HOST}:{port}", timeout_s=60)))
+        await until(lambda: writers)
+        responses = await asyncio.gather(*(sender.call(a_callback(f"https://{HOST}:{receiver.port}", timeout_s=60)) for _ in range(5)))
+        assert [response.status for response in responses] == [200] * 5
+        assert hanging.cancel()
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_an_unknown_name_is_a_dns_failure(tmp_path, monkeypatch, scheme):
+    def nobody(_host):
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    async with Shop(tmp_path).sender() as sender:
+        monkeypatch.setattr(sender._names, "_lookup", nobody)
+        failure = await sender.call(a_callback(f"{scheme}://{HOST}:8"))
+    assert (failure.trouble, failure.message) == ("dns", f"cannot connect to {HOST}:8: Name or service not known")
+
+
+class NodeWithSlowReleases(FakeNode):
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.is_asked, self.may_respond = asyncio.Event(), asyncio.Event()
+
+    async def _release(self, request):
+        self.is_asked.set()
+        await self.may_respond.wait()
+        return await super()._release(request)
+
+
+@pytest.mark.slow
+async def test_calls_without_a_turn_use_no_attempt_and_hold_up_no_other_tenant(tmp_path, monkeypatch):
+    monkeypatch.setattr(sender_module, "WAIT_S_MAX", 0.01)
+    monkeypatch.setattr(sender_module, "CONNECT_S", 60)
+    async with (
+        stalled_server() as (port, writers),
+        NodeWithSlowReleases(tmp_path) as node,
+        Receiver() as healthy,
+        executing(node, drain_s=0),
+    ):
+        await node.give(*(a_callback(f"https://127.0.0.1:{port}", number=number, timeout_s=60) for number in range(228)))
+        await node.is_asked.wait()
+        await until(lambda: len(writers) == 128)
+        await node.give(other := a_callback(healthy.url, number=999, tenant="other"))
+        await node.until(lambda: other.lease_token in node.ends)
+        node.may_respond.set()
+        await node.until(lambda: len(node.released) == 100)
+    assert len(set(node.released)) == 228  # the shutdown returns the others
+    assert [*node.ends] == [other.lease_token]
