@@ -181,6 +181,8 @@ async def test_the_status_of_each_answer_is_in_the_attempts() -> None:
         (job,) = await socket.claim(wait_s=5)
         await socket.end(job, "timed_out", endpoint="failure", error={"type": "timeout", "message": "too late"})
         (job,) = await socket.claim(wait_s=5)
+        await socket.call(f"/v1/attempts/{job['lease_token']}:release")
+        (job,) = await socket.claim(wait_s=5)
         kept = {"http_status": 201, "content_type": None, "body": ""}
         assert (await socket.end(job, "succeeded", endpoint="success", http_status=201, result=kept))["job_status"] == "SUCCEEDED"
         assert (await socket.end(job, "timed_out", endpoint="failure"))["problem"]["code"] == "stale-lease"
@@ -188,6 +190,7 @@ async def test_the_status_of_each_answer_is_in_the_attempts() -> None:
         assert [(one["outcome"], one.get("http_status"), one["worker"]) for one in attempts] == [
             ("retryable_failure", 503, "executor.n1"),
             ("timed_out", None, "executor.n1"),
+            ("released", None, "executor.n1"),
             ("succeeded", 201, "executor.n1"),
         ]
 

@@ -37,7 +37,7 @@ def attempts(record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> Attem
     ]
     if state.callback:
         for attempt, row in zip(rendered, ends, strict=True):
-            attempt.http_status = _http_status(row.error or record.result)
+            attempt.http_status = _http_status(record.result if row.outcome == Outcome.SUCCEEDED else row.error)
     if state.status in LEASED:
         rendered.append(_attempt(state.attempt, state.worker, state.started_at_ms, 0, state.lease_expires_at_ms, Outcome.RUNNING))
     elif state.status == Status.SUCCEEDED and state.attempt and not any(row.outcome == Outcome.SUCCEEDED for row in ends):
