@@ -141,7 +141,8 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
     """An aiohttp connector that limits open connections, including idle ones, to roughly `open_max`.
 
     `on_connected` is called in a request's task when the request gets its connection, before anything is sent on it.
-    Each new connection is made inside the context that `connecting` returns for its request.
+    Each new connection is made inside the context that `connecting` returns for its request. `on_hop` is called in that context when
+    the TCP connection is established, and again when a proxy has opened its tunnel.
 
     It relies on private attributes of aiohttp. The constructor raises `RuntimeError` if the installed version lacks any of them.
     """
@@ -151,6 +152,7 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         open_max: int,
         on_connected: Callable[[BoundedResponseHandler], None],
         connecting: Callable[[aiohttp.ClientRequest], AbstractAsyncContextManager[object]] = nullcontext,
+        on_hop: Callable[[], None] = lambda: None,
         **options: Any,
     ) -> None:
         if not options.get("force_close"):
@@ -164,8 +166,12 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
             raise RuntimeError(
                 f"aiohttp {aiohttp.__version__} has changed {names}; install a version that this wheelsched was released with"
             )
-        handler: Callable[..., ResponseHandler] = BoundedResponseHandler
-        self._factory = partial(handler, loop=loop)
+
+        def make_handler(loop: asyncio.AbstractEventLoop) -> ResponseHandler:
+            on_hop()
+            return BoundedResponseHandler(loop)
+
+        self._factory = partial(make_handler, loop=loop)
         self._open_max = open_max
         self._on_connected = on_connected
         self._connecting = connecting

@@ -1,6 +1,6 @@
 """Limits the TLS handshakes that are under way with one server, however many names and tenants lead to it.
 
-A synchronous server takes connections from its backlog one at a time. If the backlog takes longer than the time allowed for connecting,
+A synchronous server takes connections from its backlog one at a time. If the backlog takes longer than the calls' `timeout_s`,
 the server spends all its time on handshakes whose callers have given up. Calls therefore wait here, where giving up costs nothing.
 """
 

@@ -274,7 +274,9 @@ class Executor:
                     self._forget(call.job.lease_token)
             elif renewal.state is LeaseState.RENEWED:
                 call.beat_at_s = now_s + min(call.renewal_interval_s, _FIRST_BEAT_S if call.is_connected is False else _BEAT_INTERVAL_S_MAX)
-                if renewal.cancel_requested and call.cancel_at_s is None:
+                if renewal.cancel_requested and call.task is not None and not call.progress.is_connected:
+                    self._abort(call, "because the job was cancelled before its request was sent", is_cancelled=True)
+                elif renewal.cancel_requested and call.cancel_at_s is None:
                     call.cancel_at_s = now_s + CANCEL_GRACE_S
 
     # Reports

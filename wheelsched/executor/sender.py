@@ -42,7 +42,8 @@ from wheelsched.webhooks import Signer
 
 log = structlog.get_logger("wheelsched.executor")
 
-# The time limit for the DNS lookup, the TCP connection and the TLS handshake together. Waiting for a turn does not count.
+# The time limit for the DNS lookup, the TCP connection and a proxy's tunnel together. Waiting for a turn does not count. Nor does the TLS
+# handshake, which waits in a busy server's backlog just as a plain request does. The event loop ends a handshake after a minute.
 CONNECT_S: Final = 10.0
 # A reused connection that closes within this time, without a byte of response, is taken to have been closed while it was idle.
 RESENT_WITHIN_S = 1.0
@@ -74,6 +75,8 @@ class HttpRequestProgress:
     is_waiting_for_turn: bool = False
     yields_turn: bool = False
     turn_wait_s: float | None = None  # None for a request that cannot be requeued
+    connect_limit: asyncio.Timeout | None = None
+    hops_left: int = 0  # until a new connection has reached the receiver, which ends `connect_limit`
     has_ended: bool = False
     was_opened_ahead: bool = False  # whether it is the first request on a connection that was opened ahead
     refused: str = ""
@@ -112,6 +115,13 @@ def _on_connected(handler: BoundedResponseHandler) -> None:
     progress.handler, progress.connected_at_s = handler, time.monotonic()
     progress.was_opened_ahead = handler.unused_since_s is not None
     handler.blob = progress.blob
+
+
+def _on_hop() -> None:
+    progress = _PROGRESS.get()
+    progress.hops_left -= 1
+    if progress.hops_left == 0 and progress.connect_limit is not None:
+        progress.connect_limit.reschedule(None)
 
 
 class CallbackAddressBlockedError(OSError):
@@ -170,6 +180,7 @@ class CallbackSender:
             self._connections_max,
             _on_connected,
             self._connecting,
+            _on_hop,
             limit=0,
             force_close=force_close,
             use_dns_cache=False,
@@ -189,7 +200,7 @@ class CallbackSender:
 
     @asynccontextmanager
     async def _connecting(self, request: aiohttp.ClientRequest) -> AsyncIterator[None]:
-        """Limit the time that a new connection takes, and hold a turn at its server if it uses TLS."""
+        """Limit the time that a new connection takes to reach the receiver, and hold a turn at its server if it uses TLS."""
         progress, loop = _PROGRESS.get(), asyncio.get_running_loop()
         ends_at_s = loop.time() + CONNECT_S
         async with asyncio.timeout_at(ends_at_s) as limit:
@@ -203,9 +214,11 @@ class CallbackSender:
             await self._turns.acquire(server, progress.tenant, yields=progress.yields_turn, wait_s=progress.turn_wait_s)
             try:
                 progress.is_waiting_for_turn = False
+                progress.connect_limit, progress.hops_left = limit, 1 if self._proxy is None else 2
                 limit.reschedule(loop.time() + left_s)
                 yield
             finally:
+                progress.connect_limit = None
                 self._turns.release(server, progress.tenant)
 
     async def _server_of(self, request: aiohttp.ClientRequest, tenant: str) -> Hashable:

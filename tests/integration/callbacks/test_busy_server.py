@@ -2,13 +2,16 @@
 
 import asyncio
 import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
 import pytest
+import uvloop
 
 from tests.integration.callbacks.test_connect_ahead import HOST, Shop, until
 from tests.integration.callbacks.test_executor import executing
-from tests.support.receivers import FakeNode, Receiver, a_callback
+from tests.support.receivers import OK, FakeNode, Receiver, a_callback
 from wheelsched.executor import handshake_turns
 from wheelsched.executor import sender as sender_module
 from wheelsched.executor.handshake_turns import ServerBusy
@@ -57,11 +60,51 @@ async def test_a_server_gets_a_limited_number_of_handshakes(tmp_path, monkeypatc
 async def test_each_call_has_the_whole_time_for_connecting_once_it_has_its_turn(tmp_path, monkeypatch):
     monkeypatch.setattr(handshake_turns, "TURNS_MAX", 1)
     monkeypatch.setattr(sender_module, "CONNECT_S", 0.1)
-    async with stalled_server() as (port, _), Shop(tmp_path).sender() as sender:
+    async with stalled_server() as (port, _), Shop(tmp_path).sender(proxy=f"http://127.0.0.1:{port}") as sender:
         progress = [HttpRequestProgress("default") for _ in range(4)]
-        failures = await asyncio.gather(*(sender.call(a_callback(f"https://127.0.0.1:{port}", timeout_s=60), each) for each in progress))
+        failures = await asyncio.gather(*(sender.call(a_callback(f"https://{HOST}", timeout_s=60), each) for each in progress))
     assert {failure.message for failure in failures} == {"the connection attempt timed out after 0.1 s"}
     assert progress[-1].is_dialled
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("has_proxy", [False, True])
+def test_a_handshake_may_wait_in_the_backlog_for_longer_than_connecting_may_take(tmp_path, monkeypatch, has_proxy, run):
+    monkeypatch.setattr(sender_module, "CONNECT_S", 2)
+    shop = Shop(tmp_path)
+
+    def serve_late():
+        with listener.accept()[0] as connection:
+            connection.settimeout(30)
+            if has_proxy:
+                connection.recv(65_536)
+                connection.sendall(b"HTTP/1.1 200 Connected\r\n\r\n")
+            time.sleep(2.2)
+            with shop.receiver().tls.wrap_socket(connection, server_side=True) as secure:
+                secure.recv(65_536)
+                secure.sendall(OK)
+
+    async def call(port):
+        async with shop.sender(proxy=f"http://127.0.0.1:{port}" * has_proxy) as sender:
+            return await sender.call(a_callback(f"https://{HOST}:{port}", method="GET", timeout_s=60))
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as threads:
+        listener.settimeout(30)
+        threads.submit(serve_late)
+        assert threads.submit(run, call(listener.getsockname()[1])).result().status == 200
+
+
+@pytest.mark.slow
+async def test_cancelled_calls_that_have_not_been_sent_are_dropped(tmp_path, monkeypatch):
+    """One call is in its handshake, and the other is waiting for its turn."""
+    monkeypatch.setattr(handshake_turns, "TURNS_MAX", 1)
+    async with stalled_server() as (port, _), FakeNode(tmp_path) as node, executing(node):
+        jobs = [a_callback(f"https://127.0.0.1:{port}", number=number, timeout_s=60) for number in range(2)]
+        node.cancelled = {job.lease_token for job in jobs}
+        await node.give(*jobs)
+        await node.until(lambda: len(node.ends) == 2)
+    assert [end["outcome"] for end in node.ends.values()] == ["cancelled"] * 2
 
 
 async def test_waiting_calls_are_sent_while_another_server_hangs(tmp_path, monkeypatch):
@@ -91,6 +134,10 @@ class NodeWithSlowReleases(FakeNode):
     def __init__(self, folder):
         super().__init__(folder)
         self.is_asked, self.may_respond = asyncio.Event(), asyncio.Event()
+
+    async def __aexit__(self, *error):
+        self.may_respond.set()
+        await super().__aexit__(*error)
 
     async def _release(self, request):
         self.is_asked.set()
