@@ -491,16 +491,25 @@ def test_a_hook_that_encrypts_fields_by_name_still_covers_checkpoints(node):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("hook", [vault.encrypt, lambda job: vault.encrypt(job)], ids=["importable", "not importable"])
-async def test_the_pool_of_an_app_from_a_factory_stores_no_plain_checkpoint(hook):
+@pytest.mark.parametrize(
+    ("hook", "error"),
+    [
+        pytest.param(vault.encrypt, "declined", id="importable"),
+        pytest.param(lambda job: vault.encrypt(job), "declined", id="not importable"),
+        pytest.param(lambda job: {repr(CARD): vault.encrypt}[repr(job.payload)](job), "raised KeyError in the worker", id="failing"),
+    ],
+)
+async def test_the_pool_of_an_app_from_a_factory_stores_no_plain_checkpoint(hook, error):
     async with served() as (_, client, app):
+        app.on_enqueue(lambda job: None)
         app.on_enqueue(hook)
         app.around(decrypt)
         job = await app.task("q", processes=True, retry={"max_attempts": 1})(sealed.save_and_die).create(CARD)
         async with working(app):
-            with pytest.raises(JobFailed, match="declined" if hook is vault.encrypt else "cannot import the on_enqueue hook"):
+            with pytest.raises(JobFailed, match=error):
                 await client.jobs.wait(job, timeout_s=120)
-        assert CARD not in str((await client.jobs.get(job.job_id)).checkpoint)
+        checkpoint = (await client.jobs.get(job.job_id)).checkpoint
+        assert CARD not in str(checkpoint) and (checkpoint is not None) == (error == "declined")
 
 
 def test_a_flows_callback_cannot_inherit_an_encrypted_payload():

@@ -19,13 +19,14 @@ from contextlib import (
     nullcontext,
 )
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, Literal
 
 import structlog
 from msgspec import Raw
 from msgspec.structs import replace
 
-from wheelsched.client import ClaimedJob
+from wheelsched.client import ClaimedJob, NewJob
 from wheelsched.worker.attempt import scope
 from wheelsched.worker.attempt.job import Job, Signs
 from wheelsched.worker.attempt.scope import contain, contained
@@ -192,11 +193,11 @@ class Hooks:
         kinds = [kind for kind in _KINDS if kind != "on_enqueue" or (self.around and not self.has_codec)]
         return [HookReference(kind, _name_of(hook), pickle_if_possible(hook)) for kind in kinds for hook in getattr(self, kind)]
 
-    def matching(self, references: list[HookReference]) -> Hooks:
+    def matching(self, references: list[HookReference], run_in_worker: Callable[[int, NewJob], NewJob | str]) -> Hooks:
         """In a pool process, return the worker's hooks. Raise LookupError if one of them is not available here.
 
         A hook that the import of the application has registered is preferred to a pickled copy, which for a bound method would act on a
-        copy of its object.
+        copy of its object. An `on_enqueue` hook that is not available is called through `run_in_worker`, by its position.
         """
         found = Hooks()
         unused = [(kind, hook) for kind in _KINDS for hook in getattr(self, kind)]
@@ -208,7 +209,7 @@ class Hooks:
                 try:
                     hook = pickle.loads(reference.pickled or b"")
                 except Exception:  # Most jobs do not need it.
-                    hook = MissingHook(reference.name)
+                    hook = MissingHook(reference.name, partial(run_in_worker, len(found.on_enqueue)))
             elif reference.pickled is not None:
                 hook = pickle.loads(reference.pickled)
             else:

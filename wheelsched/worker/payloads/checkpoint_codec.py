@@ -76,13 +76,18 @@ class PayloadDecoders:
 
 
 class MissingHook:
-    """Stands in a pool process for one of the worker's `on_enqueue` hooks that it cannot import."""
+    """Stands in a pool process for one of the worker's `on_enqueue` hooks that it cannot import, and has the worker run it."""
 
-    def __init__(self, name: str) -> None:
-        self.reason = f"a pool process cannot import the on_enqueue hook {name}; define it at the top level of a module, or use a codec"
+    def __init__(self, name: str, run_in_worker: Callable[[NewJob], NewJob | str]) -> None:
+        self._name, self._run_in_worker = name, run_in_worker
 
-    def __call__(self, job: NewJob) -> None:
-        raise LookupError(self.reason)
+    def __call__(self, job: NewJob) -> NewJob:
+        if isinstance(result := self._run_in_worker(job), str):
+            raise LookupError(
+                f"a pool process cannot import the on_enqueue hook {self._name}, and it raised {result} in the worker; "
+                "define it at the top level of a module, or use a codec"
+            )
+        return result
 
 
 def check_callback_steps(given: NewJob, hooked: NewJob) -> None:

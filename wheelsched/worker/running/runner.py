@@ -105,6 +105,7 @@ class Runner:
                     pickle_if_possible(settings.codec),
                 )
             ),
+            on_enqueue=hooks.on_enqueue,
             jobs_max=settings.limits.max_jobs_per_process,
             memory_mb_max=settings.limits.max_memory_mb_per_process,
         )
