@@ -9,7 +9,7 @@ Guarantees:
 - It never connects to a forbidden address. The check runs when the socket is created (`address_policy.py`, `CallbackSender._socket`).
 - A secret is sent only to the host in whose directory it is stored, and only over TLS (`host_secrets.py`).
 - A slow receiver or DNS server cannot delay other tenants, which share only the event loop (`dns.py`).
-- A server gets a bounded number of TLS handshakes at once, which tenants share (`handshake_turns.py`).
+- New connections to one server take turns, so that they do not overflow its backlog (`server_turns.py`).
 - A bad job or batch fails alone and never ends the process (`runtime/error_boundary.py`).
 - A connection may be opened before a job is due, but no request is sent early (`connect_ahead.py`).
 - The process exits within a second of its node.

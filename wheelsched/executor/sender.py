@@ -35,9 +35,9 @@ from wheelsched.executor.blobs import BlobBody, BlobReadsBusy, BlobUnavailable, 
 from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, BoundedResponseHandler, ConnectionLimitingHttpConnector
 from wheelsched.executor.connection_sharing import ConnectionSharing
 from wheelsched.executor.dns import DnsResolver
-from wheelsched.executor.handshake_turns import WAIT_S_MAX, WAIT_SHARE, HandshakeTurns, ServerBusy
 from wheelsched.executor.host_secrets import CallbackHostCredentials, CallbackHostSecretCache, CallbackSecretError, system_tls
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, KEPT_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, Trouble
+from wheelsched.executor.server_turns import PLAIN_TURN_S, PLAIN_TURNS, TLS_TURNS, WAIT_S_MAX, WAIT_SHARE, ServerBusy, ServerTurns
 from wheelsched.webhooks import Signer
 
 log = structlog.get_logger("wheelsched.executor")
@@ -75,6 +75,8 @@ class HttpRequestProgress:
     is_waiting_for_turn: bool = False
     yields_turn: bool = False
     turn_wait_s: float | None = None  # None for a request that cannot be requeued
+    release_turn: Callable[[], None] | None = None
+    turn_timer: asyncio.TimerHandle | None = None
     connect_limit: asyncio.Timeout | None = None
     hops_left: int = 0  # until a new connection has reached the receiver, which ends `connect_limit`
     has_ended: bool = False
@@ -85,6 +87,14 @@ class HttpRequestProgress:
     connected_at_s: float = 0.0
     status: int | None = None
     blob: BlobBody | None = None
+
+    def end_turn(self) -> None:
+        """Release the request's turn at its server, if it holds one."""
+        if self.turn_timer is not None:
+            self.turn_timer.cancel()
+        if self.release_turn is not None:
+            self.release_turn()
+        self.turn_timer = self.release_turn = None
 
     @property
     def is_connected(self) -> bool:
@@ -157,7 +167,7 @@ class CallbackSender:
         self._wall_s = wall_s
         self._parse_resumes_at_s: dict[str, float] = {}  # by tenant
         self._sharing = ConnectionSharing()
-        self._turns = HandshakeTurns()
+        self._tls_turns, self._plain_turns = ServerTurns(TLS_TURNS), ServerTurns(PLAIN_TURNS)
 
     async def __aenter__(self) -> Self:
         self._kept = self._session()
@@ -200,26 +210,31 @@ class CallbackSender:
 
     @asynccontextmanager
     async def _connecting(self, request: aiohttp.ClientRequest) -> AsyncIterator[None]:
-        """Limit the time that a new connection takes to reach the receiver, and hold a turn at its server if it uses TLS."""
-        progress, loop = _PROGRESS.get(), asyncio.get_running_loop()
-        ends_at_s = loop.time() + CONNECT_S
+        """Take a turn at a new connection's server, and limit the time that it takes to reach that server."""
+        progress, loop, is_tls = _PROGRESS.get(), asyncio.get_running_loop(), request.is_ssl()
+        turns, ends_at_s = self._tls_turns if is_tls else self._plain_turns, loop.time() + CONNECT_S
         async with asyncio.timeout_at(ends_at_s) as limit:
-            if not request.is_ssl():
+            server = await self._server_of(request, progress.tenant)
+            has_turn = turns.try_acquire(server, progress.tenant)
+            if not has_turn and (is_tls or progress.yields_turn):
+                left_s = ends_at_s - loop.time()
+                limit.reschedule(None)
+                progress.is_waiting_for_turn = True
+                await turns.acquire(server, progress.tenant, yields=progress.yields_turn, wait_s=progress.turn_wait_s)
+                progress.is_waiting_for_turn, has_turn = False, True
+                limit.reschedule(loop.time() + left_s)
+            if has_turn:
+                progress.release_turn = partial(turns.release, server, progress.tenant)
+            if not is_tls:
+                progress.turn_timer = loop.call_later(PLAIN_TURN_S, progress.end_turn)
                 yield
                 return
-            server = await self._server_of(request, progress.tenant)
-            left_s = ends_at_s - loop.time()
-            limit.reschedule(None)
-            progress.is_waiting_for_turn = True
-            await self._turns.acquire(server, progress.tenant, yields=progress.yields_turn, wait_s=progress.turn_wait_s)
+            progress.connect_limit, progress.hops_left = limit, 1 if self._proxy is None else 2
             try:
-                progress.is_waiting_for_turn = False
-                progress.connect_limit, progress.hops_left = limit, 1 if self._proxy is None else 2
-                limit.reschedule(loop.time() + left_s)
                 yield
             finally:
                 progress.connect_limit = None
-                self._turns.release(server, progress.tenant)
+                progress.end_turn()
 
     async def _server_of(self, request: aiohttp.ClientRequest, tenant: str) -> Hashable:
         """Identify a request's server by its addresses and port. Only a proxy knows the addresses behind it, so the name stands in."""
@@ -309,6 +324,7 @@ class CallbackSender:
                     return await self._call(job, progress)
             finally:
                 progress.has_ended = True
+                progress.end_turn()
                 self._sharing.end(host)
         except (BlobReadsBusy, ServerBusy):
             raise

@@ -1,4 +1,4 @@
-"""What a server sees when more HTTPS callbacks are due than it can accept."""
+"""What a server sees when more callbacks are due than it can accept."""
 
 import asyncio
 import socket
@@ -12,10 +12,9 @@ import uvloop
 from tests.integration.callbacks.test_connect_ahead import HOST, Shop, until
 from tests.integration.callbacks.test_executor import executing
 from tests.support.receivers import OK, FakeNode, Receiver, a_callback
-from wheelsched.executor import handshake_turns
 from wheelsched.executor import sender as sender_module
-from wheelsched.executor.handshake_turns import ServerBusy
 from wheelsched.executor.sender import HttpRequestProgress
+from wheelsched.executor.server_turns import ServerBusy
 
 
 @asynccontextmanager
@@ -39,15 +38,20 @@ async def stalled_server():
         pytest.param("https://127.0.0.1:{port}", "t{n}", False, 8, id="an address"),
         pytest.param("https://shop.example", "t{n}", True, 8, id="one name through a proxy"),
         pytest.param("https://t{n}.example", "t{n}", True, 12, id="many names through a proxy"),
-        pytest.param("http://t{n}.example:{port}", "t{n}", False, 12, id="plain HTTP"),
+        pytest.param("http://t{n}.example:{port}", "t{n}", False, 12, id="precise without TLS"),
+        pytest.param("http://t{n}.example:{port}/flexible", "t{n}", False, 10, id="flexible without TLS"),
     ],
 )
-async def test_a_server_gets_a_limited_number_of_handshakes(tmp_path, monkeypatch, url, tenant, has_proxy, connection_count):
-    monkeypatch.setattr(handshake_turns, "TURNS_MAX", 8)
+async def test_a_server_gets_a_limited_number_of_new_connections(tmp_path, monkeypatch, url, tenant, has_proxy, connection_count):
+    monkeypatch.setattr(sender_module, "TLS_TURNS", 8)
+    monkeypatch.setattr(sender_module, "PLAIN_TURNS", 10)
+    monkeypatch.setattr(sender_module, "PLAIN_TURN_S", 60)
     monkeypatch.setattr(sender_module, "WAIT_S_MAX", 0.01)
     monkeypatch.setattr(sender_module, "CONNECT_S", 60)
     async with stalled_server() as (port, writers), Shop(tmp_path).sender(proxy=f"http://127.0.0.1:{port}" * has_proxy) as sender:
-        jobs = [a_callback(url.format(n=n, port=port), tenant=tenant.format(n=n), timeout_s=60) for n in range(12)]
+        jobs = [
+            a_callback(url.format(n=n, port=port), tenant=tenant.format(n=n), timeout_s=60, may_wait="flexible" in url) for n in range(12)
+        ]
         calls = [asyncio.create_task(sender.call(job)) for job in jobs]
         await until(lambda: len(writers) + sum(call.done() for call in calls) == 12)
         for call in calls:
@@ -57,8 +61,23 @@ async def test_a_server_gets_a_limited_number_of_handshakes(tmp_path, monkeypatc
     assert sum(isinstance(result, ServerBusy) for result in results) == 12 - connection_count
 
 
+@pytest.mark.parametrize("is_long", [False, True])
+async def test_a_turn_without_tls_ends_with_the_response_or_after_a_while(tmp_path, monkeypatch, is_long):
+    monkeypatch.setattr(sender_module, "PLAIN_TURNS", 1)
+    monkeypatch.setattr(sender_module, "PLAIN_TURN_S", 0.01 if is_long else 60)
+    together = asyncio.Barrier(5 if is_long else 1)
+
+    async def respond(writer):
+        await together.wait()
+        writer.write(OK)
+
+    async with Shop(tmp_path).sender() as sender, Receiver([respond]) as receiver:
+        responses = await asyncio.gather(*(sender.call(a_callback(receiver.url, timeout_s=60, may_wait=True)) for _ in range(5)))
+    assert [response.status for response in responses] == [200] * 5
+
+
 async def test_each_call_has_the_whole_time_for_connecting_once_it_has_its_turn(tmp_path, monkeypatch):
-    monkeypatch.setattr(handshake_turns, "TURNS_MAX", 1)
+    monkeypatch.setattr(sender_module, "TLS_TURNS", 1)
     monkeypatch.setattr(sender_module, "CONNECT_S", 0.1)
     async with stalled_server() as (port, _), Shop(tmp_path).sender(proxy=f"http://127.0.0.1:{port}") as sender:
         progress = [HttpRequestProgress("default") for _ in range(4)]
@@ -98,7 +117,7 @@ def test_a_handshake_may_wait_in_the_backlog_for_longer_than_connecting_may_take
 @pytest.mark.slow
 async def test_cancelled_calls_that_have_not_been_sent_are_dropped(tmp_path, monkeypatch):
     """One call is in its handshake, and the other is waiting for its turn."""
-    monkeypatch.setattr(handshake_turns, "TURNS_MAX", 1)
+    monkeypatch.setattr(sender_module, "TLS_TURNS", 1)
     async with stalled_server() as (port, _), FakeNode(tmp_path) as node, executing(node):
         jobs = [a_callback(f"https://127.0.0.1:{port}", number=number, timeout_s=60) for number in range(2)]
         node.cancelled = {job.lease_token for job in jobs}
@@ -108,7 +127,7 @@ async def test_cancelled_calls_that_have_not_been_sent_are_dropped(tmp_path, mon
 
 
 async def test_waiting_calls_are_sent_while_another_server_hangs(tmp_path, monkeypatch):
-    monkeypatch.setattr(handshake_turns, "TURNS_MAX", 1)
+    monkeypatch.setattr(sender_module, "TLS_TURNS", 1)
     monkeypatch.setattr(sender_module, "CONNECT_S", 60)
     shop = Shop(tmp_path)
     async with stalled_server() as (port, writers), shop.sender() as sender, shop.receiver() as receiver:

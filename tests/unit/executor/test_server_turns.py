@@ -1,4 +1,4 @@
-"""Who gets the next TLS handshake with a server."""
+"""Who gets the next new connection to a server."""
 
 import asyncio
 import random
@@ -6,8 +6,7 @@ from collections import Counter
 
 import pytest
 
-from wheelsched.executor import handshake_turns
-from wheelsched.executor.handshake_turns import HandshakeTurns, ServerBusy
+from wheelsched.executor.server_turns import ServerBusy, ServerTurns
 
 
 async def settle():
@@ -16,10 +15,9 @@ async def settle():
 
 
 @pytest.mark.parametrize(("arrivals", "order"), [("AAABBC", "ABCABA"), ("aabC", "Caba"), ("aA", "Aa")])
-async def test_precise_calls_go_first_and_tenants_take_turns(monkeypatch, arrivals, order):
+async def test_precise_calls_go_first_and_tenants_take_turns(arrivals, order):
     """Each letter is a tenant's call. Capitals are precise."""
-    monkeypatch.setattr(handshake_turns, "TURNS_MAX", 1)
-    turns, served = HandshakeTurns(), []
+    turns, served = ServerTurns(1), []
 
     async def call(letter):
         await turns.acquire("server", letter.lower(), yields=letter.islower(), wait_s=None)
@@ -35,9 +33,8 @@ async def test_precise_calls_go_first_and_tenants_take_turns(monkeypatch, arriva
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_no_turn_is_lost_or_left_unused_whenever_calls_give_up(monkeypatch, seed):
-    monkeypatch.setattr(handshake_turns, "TURNS_MAX", 6)
-    turns, rng, held, waiting, calls, errors = HandshakeTurns(), random.Random(seed), Counter(), Counter(), [], []
+async def test_no_turn_is_lost_or_left_unused_whenever_calls_give_up(seed):
+    turns, rng, held, waiting, calls, errors = ServerTurns(6), random.Random(seed), Counter(), Counter(), [], []
 
     async def call(server, tenant):
         waiting[server, tenant] += 1
