@@ -34,7 +34,7 @@ from wheelsched.executor.address_policy import Network, is_address, may_be_calle
 from wheelsched.executor.blobs import BlobBody, BlobReadsBusy, BlobUnavailable, ExecutorBlobReader
 from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, BoundedResponseHandler, ConnectionLimitingHttpConnector
 from wheelsched.executor.connection_sharing import ConnectionSharing
-from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.dns import Addresses, DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostCredentials, CallbackHostSecretCache, CallbackSecretError, system_tls
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, KEPT_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, Trouble
 from wheelsched.executor.server_turns import PLAIN_TURN_S, PLAIN_TURNS, TLS_TURNS, WAIT_S_MAX, WAIT_SHARE, ServerBusy, ServerTurns
@@ -81,6 +81,7 @@ class HttpRequestProgress:
     hops_left: int = 0  # until a new connection has reached the receiver, which ends `connect_limit`
     has_ended: bool = False
     was_opened_ahead: bool = False  # whether it is the first request on a connection that was opened ahead
+    addresses: Addresses | None = None  # from the one lookup that a new connection and its turn share
     refused: str = ""
     is_dialled: bool = False
     handler: BoundedResponseHandler | None = None
@@ -214,7 +215,7 @@ class CallbackSender:
         progress, loop, is_tls = _PROGRESS.get(), asyncio.get_running_loop(), request.is_ssl()
         turns, ends_at_s = self._tls_turns if is_tls else self._plain_turns, loop.time() + CONNECT_S
         async with asyncio.timeout_at(ends_at_s) as limit:
-            server = await self._server_of(request, progress.tenant)
+            server = await self._server_of(request, progress)
             has_turn = turns.try_acquire(server, progress.tenant)
             if not has_turn and (is_tls or progress.yields_turn):
                 left_s = ends_at_s - loop.time()
@@ -236,15 +237,16 @@ class CallbackSender:
                 progress.connect_limit = None
                 progress.end_turn()
 
-    async def _server_of(self, request: aiohttp.ClientRequest, tenant: str) -> Hashable:
+    async def _server_of(self, request: aiohttp.ClientRequest, progress: HttpRequestProgress) -> Hashable:
         """Identify a request's server by its addresses and port. Only a proxy knows the addresses behind it, so the name stands in."""
         key = request.connection_key
         if self._proxy is not None or is_address(key.host):
             return frozenset([key.host]), key.port
         try:
-            return frozenset(address for _, address in await self._names.addresses(tenant, key.host)), key.port
+            progress.addresses = await self._names.addresses(progress.tenant, key.host)
         except OSError as error:
             raise aiohttp.ClientConnectorDNSError(key, error) from error
+        return frozenset(address for _, address in progress.addresses), key.port
 
     def _socket(self, address: tuple[Any, ...]) -> socket.socket:
         """Create the socket for an address, if the address is allowed. No URL spelling, DNS response or redirect can bypass this check."""
@@ -472,7 +474,8 @@ class _AiohttpResolverAdapter(AbstractResolver):
         self._names = names
 
     async def resolve(self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET) -> list[ResolveResult]:
-        found = await self._names.addresses(_PROGRESS.get().tenant, host)
+        progress = _PROGRESS.get()
+        found = progress.addresses or await self._names.addresses(progress.tenant, host)
         return [
             ResolveResult(hostname=host, host=address, port=port, family=kind, proto=0, flags=socket.AI_NUMERICHOST)
             for kind, address in found
