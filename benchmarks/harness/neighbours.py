@@ -46,7 +46,7 @@ class Neighbour:
 
     async def precise_burst(self, count: int) -> WorkTime:
         """SIZE precise jobs are due at once."""
-        due_ms = self._time_after_preparing(count, per_s=8_000)
+        due_ms = self._time_after_preparing(count, per_s=4_000)
         await self._fill(count, due_ms)
         return await self._start_all(count, due_ms, workers=32)
 
@@ -60,7 +60,7 @@ class Neighbour:
 
     async def schedules(self, count: int) -> WorkTime:
         """SIZE schedules, whose runs may not overlap, are due at once."""
-        due_ms = self._time_after_preparing(count, per_s=1_000)
+        due_ms = self._time_after_preparing(count, per_s=700)
         timing = {"every_s": 3_600, "anchor_at": instant(due_ms), "overlap": "forbid"}
 
         def schedule(number: int) -> dict[str, Any]:
@@ -71,7 +71,7 @@ class Neighbour:
 
     async def deadlines(self, count: int) -> WorkTime:
         """The start deadlines of SIZE jobs pass at once."""
-        due_ms = self._time_after_preparing(count, per_s=8_000)
+        due_ms = self._time_after_preparing(count, per_s=4_000)
         await self._fill(count, due_ms, lambda _: {"start_deadline_s": 2})
         await self._begin(due_ms)
         await self._wait_none("due", from_ms=due_ms + 2_000)
@@ -79,7 +79,7 @@ class Neighbour:
 
     async def open_parents(self, count: int) -> WorkTime:
         """SIZE parents are never closed, and expire at once."""
-        expiry_ms = self._time_after_preparing(count, per_s=2_000)
+        expiry_ms = self._time_after_preparing(count, per_s=1_500)
         await self._fill(count, now_ms(), lambda _: {"wait_for_children": True, "close_within_s": max((expiry_ms - now_ms()) / 1000, 1)})
         await self._begin(expiry_ms)
 
@@ -92,7 +92,7 @@ class Neighbour:
     async def lost_workers(self, count: int) -> WorkTime:
         """A fleet of workers dies, and SIZE leases expire at once."""
         await self._fill(count, now_ms())
-        expiry_ms, claimed = self._time_after_preparing(count, per_s=8_000), 0
+        expiry_ms, claimed = self._time_after_preparing(count, per_s=4_000), 0
 
         async def claim(_: int) -> None:
             nonlocal claimed
@@ -157,7 +157,7 @@ class Neighbour:
     async def _fill_callbacks(self, count: int, *, hosts: int, delay_s: float) -> int:
         """Create callbacks for new hosts that respond after `delay_s`, and return when they are due."""
         urls = [f"http://127.0.0.1:{await self._load.add_receiver(host, delay_s)}/" for host in range(hosts)]
-        due_ms = self._time_after_preparing(count, per_s=6_000)
+        due_ms = self._time_after_preparing(count, per_s=3_000)
         await self._fill(count, due_ms, lambda number: {"target": {"type": "http", "url": urls[number % hosts]}})
         return due_ms
 

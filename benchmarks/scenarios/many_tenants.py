@@ -256,10 +256,12 @@ def target(setup: Setup, rates: list[int]) -> list[Figure]:
 
         # These are due between two and 24 hours from now.
         await add_schedules(range(due_count, schedule_count), lambda n: {"every_s": 86_400, "anchor_at": instant(later_ms + n * 250)})
-        top_ms = math.ceil((now_ms() + 20_000 + due_count * setup.nodes) / 1000) * 1000
+        top_ms = math.ceil((now_ms() + (20_000 + 2 * due_count * setup.nodes) * setup.slack) / 1000) * 1000
         await add_schedules(
             range(due_count), lambda _: {"every_s": PERIOD_MS // 1000, "start_at": instant(top_ms), "anchor_at": instant(top_ms)}
         )
+        if now_ms() > top_ms - 6_000:
+            raise BenchmarkFailed("creating the schedules took too long; use an idle machine, or raise --slack")
         for tenant in range(0, tenants, 10):
             load.add_worker(tenant, after_s=random.random())
 
@@ -306,7 +308,7 @@ def main() -> int:
     parser.add_argument("--beside", metavar="COMMIT", help="for burst: compare with this commit or built checkout")
     parser.add_argument("--precise-only", action="store_true", help="with --beside: end each run once the precise jobs have started")
     parser.add_argument("--idle-s", type=float, help="HTTPS receivers close a connection that has been idle for this long")
-    parser.add_argument("--slack", type=float, default=1.0, help="for burst: multiply the time allowed for creating the jobs")
+    parser.add_argument("--slack", type=float, default=1.0, help="multiply the time allowed for creating the jobs or schedules")
     parser.add_argument("--scale", type=float, default=1.0, help="multiply the numbers of tenants, queues, schedules and jobs")
     parser.add_argument("--check", action="store_true", help="exit with 1 if a goal is missed")
     arguments = parser.parse_args()
