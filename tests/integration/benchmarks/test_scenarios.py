@@ -192,7 +192,7 @@ RUNS = [
 ]
 
 
-def output_of(command):
+def output_of(command, exit_code=0):
     """Run a scenario and return what it printed. It gets its own process group, so that a timeout also ends the servers in that group."""
     name, *arguments = command.split()
     line = [sys.executable, "-m", f"benchmarks.scenarios.{name}", *arguments]
@@ -202,7 +202,7 @@ def output_of(command):
         finally:
             end_group(process)
     print(printed)
-    assert process.returncode == 0
+    assert process.returncode == exit_code
     return printed
 
 
@@ -228,6 +228,15 @@ def test_a_scenario_produces_its_figures(run):
     assert set(run.figures) <= set(values)
     for name, expected in run.figures.items():
         assert 0 < values[name] < math.inf if expected is POSITIVE else values[name] == expected, name
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+@pytest.mark.soak
+@pytest.mark.xdist_group("scenarios")
+def test_the_target_load_fails_if_its_schedules_are_not_ready_in_time(capfd):
+    assert not first_values(output_of("many_tenants target --scale 0.01 --slack 0.1", exit_code=1))
+    assert "creating the schedules took too long" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("name", NAMES)
