@@ -93,8 +93,10 @@ class TenantLoad:
     async def try_create(self, tenant: int, job: dict[str, Any]) -> bool:
         """Enqueue one job with a single request, and return whether it was accepted."""
         key = job.pop("idempotency_key")
-        status, _ = await self.request("POST", "/v1/jobs", tenant, job, f"Idempotency-Key: {key}\r\n")
-        self.rejected[f"create {status}"] += status != 201
+        status, response = await self.request("POST", "/v1/jobs", tenant, job, f"Idempotency-Key: {key}\r\n")
+        if status != 201:
+            reason = json.loads(response).get("detail") if status else "the connection was lost"
+            self.rejected[f"create {status} ({reason})"] += 1
         return status == 201
 
     async def must(self, method: str, path: str, tenant: int | None, body: Any, *, headers: str = "") -> Any:

@@ -280,6 +280,8 @@ def target(setup: Setup, rates: list[int]) -> list[Figure]:
             late_ms, top_ms = load.take_lateness(), top_ms + PERIOD_MS
             p99_ms = percentile(late_ms[PRECISE], 0.99)
             note = f"{rate * 25 - accepted:,} creates rejected; the last flexible job started after {max(late_ms[FLEXIBLE]) / 1000:.1f} s"
+            note += "".join(f"; {count:,} x {reason}" for reason, count in load.rejected.items())
+            load.rejected.clear()
             figures.append(Figure(f"precise p99 at {rate:,} creates a second", p99_ms, "ms", note=note))
             if p99_ms >= 1_000 or accepted < rate * 25:
                 break
