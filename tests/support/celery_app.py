@@ -8,7 +8,8 @@ import signal
 import time
 from pathlib import Path
 
-from celery import Celery, Task, signals
+from celery import Celery, Task, signals, states
+from celery.backends.filesystem import FilesystemBackend
 from celery.exceptions import Ignore, Reject
 from celery.worker.request import Request
 from kombu import Queue
@@ -32,10 +33,23 @@ def wait_for_file(path):
         time.sleep(0.02)
 
 
+class ResultFiles(FilesystemBackend):
+    """A file backend in which a success is final.
+
+    Celery's own checks for a success and then writes, so a slow attempt's RETRY can overwrite the next attempt's SUCCESS.
+    """
+
+    def _set_with_state(self, key, value, state):
+        self.set(key + b".success" if state == states.SUCCESS else key, value)
+
+    def get(self, key):
+        return super().get(key + b".success") or super().get(key)
+
+
 def make_app(url, folder, **settings):
     folder = Path(folder)
     (folder / "results").mkdir(parents=True, exist_ok=True)
-    app = Celery("shop", broker=url, backend=f"file://{folder}/results", set_as_current=False)
+    app = Celery("shop", broker=url, backend=f"{__name__}:ResultFiles+file://{folder}/results", set_as_current=False)
     app.conf.update(
         accept_content=["json", "pickle"],
         task_queues=[Queue("celery"), Queue("build:default", routing_key="build"), Broadcast("everyone")],
