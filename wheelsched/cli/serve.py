@@ -236,20 +236,18 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
     node = await opening
     tune_gc()
     executors, systemd = ExecutorProcessPool(node), SystemdNotifier()
+    # These use the store, and the node cancels its background tasks before it closes that.
+    node.background_tasks["reload"] = partial(reload.run, node, systemd, executors.reload)
+    node.background_tasks["sibling processes"] = partial(add_sibling_processes, node)
     async with asyncio.TaskGroup() as tasks:
         # `run` closes the store however it ends, even if the port turns out to be in use.
         running = tasks.create_task(_run(node), name="node")
-        beside = [
-            tasks.create_task(reload.run(node, systemd, executors.reload), name="reload"),
-            tasks.create_task(executors.run(), name="executors"),
-            tasks.create_task(add_sibling_processes(node), name="sibling processes"),
-        ]
+        supervising = tasks.create_task(executors.run(), name="executors")
         try:
             await _serve_until_stopped(node, running, executors, settings, output, stop, systemd)
             return if_removed if node.removed else OK
         finally:
-            for task in beside:
-                task.cancel()
+            supervising.cancel()
 
 
 async def _run(node: Node) -> None:
