@@ -6,6 +6,7 @@ import sys
 import pytest
 
 # The patched step reads the store in every turn of the event loop, so it cannot miss the moment after the store has closed.
+# `tune_gc` runs once the signal handlers are installed, so it is patched to send the SIGHUP that starts a reload.
 PROGRAM = """
 import asyncio, runpy, signal, sys
 from unittest.mock import patch

@@ -236,7 +236,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
     node = await opening
     tune_gc()
     executors, systemd = ExecutorProcessPool(node), SystemdNotifier()
-    # These use the store, and the node cancels its background tasks before it closes that.
+    # These tasks use the store, so the node must cancel them before it closes the store.
     node.background_tasks["reload"] = partial(reload.run, node, systemd, executors.reload)
     node.background_tasks["sibling processes"] = partial(add_sibling_processes, node)
     async with asyncio.TaskGroup() as tasks:
