@@ -42,7 +42,7 @@ class RaftLogWriter:
     `dirty`: the replicas whose Raft core may have work, shared with `MultiRaft`.
     `wake`: set to make the loop of `MultiRaft` run again.
     `review(replica)`: checks whether a leadership or leader lease began or ended.
-    `on_replaced(group)`: called when a snapshot has durably replaced the group's rows.
+    `on_replaced(group)`: called as soon as a snapshot has replaced the group's rows, which is before their fsync.
     `on_commit_ms(ms)`: called with the duration of each fsync.
     """
 
@@ -118,11 +118,22 @@ class RaftLogWriter:
                 self._put(replica, ready, puts, ranges)
             written.append((replica, ready))
         if puts[RAFT_LOG] or puts[RAFT_META] or ranges:
-            self._store.write(puts, ranges)
+            self._write(puts, ranges, written)
         for replica, ready in taken:
             self._release_early(replica, ready)
         self._await_durable(written)
         self._outbox.flush()
+
+    def _write(self, puts: Puts, ranges: Ranges, written: Sequence[tuple[Replica, Ready]]) -> None:
+        """Write a batch, and report the snapshots that it installs.
+
+        Readers take the applied index as proof that the node's caches are current, so both must change in the same step. A snapshot has
+        only committed state, which is safe to use before its fsync.
+        """
+        self._store.write(puts, ranges)
+        for replica, ready in written:
+            if ready.snapshot is not None:
+                self._on_replaced(replica.group)
 
     def _note_format(self, replica: Replica, ready: Ready, puts: Puts) -> None:
         """If `ready` has an entry or snapshot in a newer storage format than the data directory's, add the new format number to `puts`.
@@ -232,7 +243,6 @@ class RaftLogWriter:
             self._outbox.add(message.to, replica.group, message)
         if ready.snapshot is not None:
             self._snapshots.end(replica, installed=True)
-            self._on_replaced(replica.group)
         # Skip the rest, for which durability changes nothing: mostly heartbeats and their responses, 640 a second for 32 groups.
         if ready.must_sync or ready.ballot is not None:
             self._dirty[replica] = None
@@ -252,6 +262,7 @@ class RaftLogWriter:
             for ready in readies:
                 if ready.must_sync:
                     self._put(replica, ready, puts, ranges)
-            self._store.write(puts, ranges)
-            self._await_durable([(replica, ready) for ready in readies])
+            written = [(replica, ready) for ready in readies]
+            self._write(puts, ranges, written)
+            self._await_durable(written)
             self._outbox.flush()
