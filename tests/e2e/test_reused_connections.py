@@ -31,10 +31,10 @@ async def test_a_receiver_that_closes_idle_connections_costs_no_attempt(monkeypa
         nonlocal connections
         connections += 1
         with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
-            idle_s = None
-            while await asyncio.wait_for(reader.readuntil(b"\r\n\r\nnull"), idle_s):
+            # The first connection also waits for a second request, so that one is reused however slow the machine is.
+            patience = iter([None, None] if connections == 1 else [None])
+            while await asyncio.wait_for(reader.readuntil(b"\r\n\r\nnull"), next(patience, IDLE_S)):
                 writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
-                idle_s = IDLE_S
 
     async def call_one_port() -> None:
         with closing(await asyncio.start_server(serve, "127.0.0.1", 0)) as server:
