@@ -117,23 +117,21 @@ class Deployment:
         targets = [*(proxy.url for proxy in self.proxies), *self.node_urls]
         self.load_balancer = stack.enter_context(running_load_balancer(targets, self.record, self.authority))
 
-    @property
-    def node_urls(self) -> list[str]:
-        return [self.cluster.nodes[name].url for name in self.cluster.names]
-
     def move_to(self, names: tuple[str, ...]) -> None:
         """Send the proxies, the application and the operator to these nodes, of which there must be at least three."""
         self.cluster.names = names
+        self._connect()
         self.load_balancer.moved = dict(zip(self._first_node_urls, self.node_urls, strict=False))
         for proxy in self.proxies:
             proxy.route_to(self.node_urls)
-        self._connect()
 
     def client(self, *urls: str, **options: Any) -> Client:
         """Return a new client with the admin token, for these nodes or else for all."""
         return Client(list(urls) or self.node_urls, token=self.admin_token, ca_file=self.authority.ca_file, **options)
 
     def _connect(self) -> None:
+        # All lanes read this list. They cannot use `cluster.names`, because one of them adds and removes a spare node meanwhile.
+        self.node_urls = [self.cluster.nodes[name].url for name in self.cluster.names]
         self.admin = self._stack.enter_context(self.client(timeout_s=10))
         self.clients = {tenant: self._stack.enter_context(self.client(tenant=tenant, timeout_s=10)) for tenant in TENANTS}
         self.acme, self.globex = self.clients.values()
