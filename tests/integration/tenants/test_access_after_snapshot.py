@@ -15,22 +15,35 @@ from wheelsched.node import build
 
 pytestmark = pytest.mark.virtual_time
 
+TRANSFERS = {"one batch": {}, "slices": {"small_snapshot_rows": 0, "copy_rows": 2}, "files": {"file_snapshot_bytes_min": 0}}
+
 
 @pytest.mark.parametrize("fsync_s", [0.02, 0.4])
-@pytest.mark.parametrize("small_snapshot_rows", [2_000, 0], ids=["one batch", "slices"])
+@pytest.mark.parametrize("transfer", TRANSFERS)
 @pytest.mark.parametrize("learned", ["token", "tenant"])
-async def test_a_joining_node_either_serves_a_request_or_asks_for_a_retry(tmp_path, monkeypatch, learned, small_snapshot_rows, fsync_s):
-    in_memory(monkeypatch)
-    monkeypatch.setattr(build, "RaftReplicaSettings", partial(build.RaftReplicaSettings, small_snapshot_rows=small_snapshot_rows))
+@pytest.mark.parametrize("is_new", [True, False], ids=["joining", "lagging"])
+async def test_a_node_that_catches_up_serves_a_request_or_asks_for_a_retry(tmp_path, monkeypatch, is_new, learned, transfer, fsync_s):
+    in_memory(monkeypatch).kept["n3"] = None
+    monkeypatch.setattr(
+        build, "RaftReplicaSettings", partial(build.RaftReplicaSettings, compact_entries=8, keep_entries=8, **TRANSFERS[transfer])
+    )
     (file := tmp_path / "admin-token").write_text(ADMIN)
     async with cluster_of("n1", "n2", "n3", spare=["n4"], auth=AuthSettings(mode="token", admin_token_file=str(file))) as cluster:
         as_admin = partial(call, cluster.nodes["n1"], Authorization=f"Bearer {ADMIN}")
+        if not is_new:
+            await cluster.stop("n3")
         await as_admin("PUT", "/v1/tenants/acme")
         created = await as_admin("POST", "/v1/tokens", {"name": "shop", "scopes": ["read"], "tenant": "acme"})
         token = created["token"] if learned == "token" else ADMIN
-        address = f"127.0.0.1:{cluster.ports['n4']}"
-        await as_admin("POST", "/v1/cluster/nodes", {"id": "n4", "http": address, "peer": address})
-        node = await cluster.start("n4", list(cluster.ports))
+        if is_new:
+            address = f"127.0.0.1:{cluster.ports['n4']}"
+            await as_admin("POST", "/v1/cluster/nodes", {"id": "n4", "http": address, "peer": address})
+            node = await cluster.start("n4", list(cluster.ports))
+        else:
+            for number in range(30):  # These push the entries that n3 has missed out of the log.
+                await as_admin("PUT", f"/v1/tenants/other-{number}")
+                await asyncio.sleep(0.1)
+            node = await cluster.start("n3", ["n1", "n2", "n3"])
         sync = node.store.sync
 
         async def slow_sync():
