@@ -140,7 +140,9 @@ class PlayedNode:
         self.table = MemberTable(self.store)
         self.peers: dict[int, Any] = {}
         self.is_removed = False
-        self.changes = MemberTableEditor(self.table, world.propose, world.clock, is_connected=lambda node: node in world.up)
+        self.changes = MemberTableEditor(
+            self.table, world.propose, world.clock, is_connected=lambda node: node in world.up, catch_up=world.catch_up
+        )
         self.driver = self.new_driver()
 
     def new_driver(self) -> MembershipReconciler:
@@ -250,6 +252,11 @@ class PlayedCluster:
         [reply] = self.meta.apply(command)
         self.replicate()
         return reply
+
+    async def catch_up(self) -> None:
+        if not self.meta_leader():
+            raise Unavailable("the meta group has no leader")
+        self.replicate()
 
     def replicate(self) -> None:
         rows: dict[bytes, bytes | None] = dict(self.meta.reader.families[META])

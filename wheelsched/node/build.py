@@ -204,6 +204,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
             clock,
             node.leaders.propose_meta,
             peer_handler.bootstrap,
+            catch_up=node.leaders.catch_up,
             release=__version__,
             nodes=settings.cluster.nodes,
             health=node.health,

@@ -177,7 +177,7 @@ class NodeComponents:
         self.children = ChildLister(store, replicas, jobs, leaders)
         self.lease_access = LeaseAccess(replicas, jobs, leaders)
         self.results = ResultWaiter(jobs, leaders)
-        self.workers = WorkerRegistry(store, dispatcher.leases, leaders, clock)
+        self.workers = WorkerRegistry(dispatcher.leases, leaders, clock)
         self.task_lister = TaskLister(dispatcher.tasks, leaders, clock)
         self.forecasts = ForecastService(store, dispatcher.timetable, leaders)
         self.zones = TimeZoneUpdateService(store, dispatcher, leaders, self.read_zones, interval_s=settings.scheduler.zone_check_interval_s)
@@ -196,7 +196,15 @@ class NodeComponents:
 
         # Tenants.
         propose_meta_later = partial(leaders.propose_later, keys.META_GROUP)
-        self.access = AccessControl(store, clock, settings, self.files, catch_up=leaders.catch_up, propose_later=propose_meta_later)
+        self.access = AccessControl(
+            store,
+            clock,
+            settings,
+            self.files,
+            catch_up=leaders.catch_up,
+            propose_later=propose_meta_later,
+            on_tenant_gone=self._forget_tenant,
+        )
         self.tenants = TenantService(store, self.access, leaders, self._sweep_blobs, clock)
         self.audit = AuditLog(store, leaders)
         self.quotas = QuotaEnforcer(leaders, self.access, dispatcher, partial(self.blobs.replicated.stored_bytes, dispatcher.led))
@@ -227,7 +235,7 @@ class NodeComponents:
         # Events.
         self.feed = EventFeedReader(store, replicas, leaders, clock)
         self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
-        self.broadcasts = BroadcastService(store, leaders, clock, rng, lambda: self.upgrade.format)
+        self.broadcasts = BroadcastService(leaders, clock, rng, lambda: self.upgrade.format)
         alerts = QueueProblemMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
         feed_retention = EventFeedMaintenance(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
 
@@ -321,8 +329,12 @@ class NodeComponents:
                 self.queues.on_effects(effects)
                 self.timed_pauses.on_effects(effects)
                 self.upgrade.on_effects(effects)
-                self.workers.on_effects(effects)
-                self.broadcasts.on_effects(effects)
+
+    def _forget_tenant(self, tenant: str) -> None:
+        """Drop what this node remembers of a deleted tenant, so that another tenant with the same name cannot see it."""
+        self.dispatcher.forget_tenant(tenant)
+        self.workers.forget_tenant(tenant)
+        self.broadcasts.forget_tenant(tenant)
 
     def on_lead(self, group: int) -> None:
         self.metrics.elections += 1
@@ -354,6 +366,8 @@ class NodeComponents:
         if group == keys.META_GROUP and self._started:
             self._read_settings()
             self.queues.load()
+            for queue in list(self.dispatcher.queues):
+                self.dispatcher.claims.on_settings(queue)
             self.upgrade.wake()
 
     def _read_settings(self) -> None:

@@ -33,7 +33,6 @@ from wheelsched.model.effects import (
     RestoreHoldReleased,
     ScheduleChanged,
     StandbyNodesPromoted,
-    TenantChanged,
     WatermarkAdvanced,
 )
 from wheelsched.model.flows import decode_flow, flow_key
@@ -56,7 +55,7 @@ from wheelsched.model.rows import (
     task_of,
 )
 from wheelsched.model.states import LANES, Status, TimingLane
-from wheelsched.model.tenants import SYSTEM, tenant_key
+from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.runtime.wakeup import InterruptibleSleep
@@ -487,8 +486,6 @@ class Dispatcher:
                     self._child_cancellations.begin(group)
                 case RestoreHoldReleased() | StandbyNodesPromoted():
                     self._refresh_hold()
-                case TenantChanged() if self._store.get(keys.META, tenant_key(effect.tenant)) is None:
-                    self.callbacks.targets.forget_tenant(effect.tenant)
                 case ScheduleChanged():
                     for queue in self.caps.on_definition(effect.tenant, effect.name):
                         touched[queue] = None
@@ -516,6 +513,12 @@ class Dispatcher:
             self.claims.on_settings(queue)
             if not any(queue.cells) and not queue.waiters:
                 self._forget_queue(tenant, name)
+
+    def forget_tenant(self, tenant: str) -> None:
+        """Forget which hosts a deleted tenant called, and which tasks it ran."""
+        self.callbacks.targets.forget_tenant(tenant)
+        for queue in {queue for queue, _, _ in self.tasks.of_tenant(tenant)}:
+            self.tasks.forget_queue(tenant, queue)
 
     def _forget_queue(self, tenant: str, name: str) -> None:
         self.queues.forget(tenant, name)

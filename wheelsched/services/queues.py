@@ -73,10 +73,19 @@ class QueueService:
         """
         for queue in list(self._dispatcher.queues):
             if self._store.get(keys.META, keys.queue_row_key(queue.tenant, queue.name)) is not None:
-                self._recorded[queue.tenant].add(queue.name)
+                self._on_changed(queue.tenant, queue.name)
             elif queue.name in self._recorded[queue.tenant]:  # it was deleted while this node lagged behind
                 self._dispatcher.drop_queue(queue.tenant, queue.name)
                 self._unregister(queue.tenant, queue.name)
+
+    def _on_changed(self, tenant: str, name: str) -> None:
+        queue = self._dispatcher.queues.get(tenant, name)
+        if queue is None:
+            self._unregister(tenant, name)
+            return
+        self._recorded[tenant].add(name)
+        if queue.settings.private:
+            self.privacy_epochs[tenant] += 1
 
     def _unregister(self, tenant: str, name: str) -> None:
         self.privacy_epochs[tenant] += 1
@@ -86,13 +95,7 @@ class QueueService:
         """Apply the meta group's effects: queues that other nodes registered, and queues that were deleted."""
         for effect in effects:
             if isinstance(effect, QueueChanged):
-                queue = self._dispatcher.queues.get(effect.tenant, effect.queue)
-                if queue is None or queue.settings.private:
-                    self.privacy_epochs[effect.tenant] += 1
-                if queue is None:
-                    self._recorded[effect.tenant].discard(effect.queue)
-                else:
-                    self._recorded[effect.tenant].add(effect.queue)
+                self._on_changed(effect.tenant, effect.queue)
             elif isinstance(effect, QueueDropped):
                 self._unregister(effect.tenant, effect.queue)
 

@@ -14,12 +14,9 @@ import msgspec
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
-from wheelsched.model import keys
-from wheelsched.model.effects import Effect, TenantChanged
-from wheelsched.model.tenants import covers, tenant_key
+from wheelsched.model.tenants import covers
 from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.running.leases import LeaseTracker
-from wheelsched.store import Store
 
 SEEN_WITHIN_MS: Final = 600_000
 # Pairs of worker and queue that one node remembers for one tenant. Beyond that it forgets those that were seen longest ago.
@@ -44,8 +41,7 @@ LIST_WORKERS: Final[Rpc[list[SeenWorker]]] = Rpc(
 class WorkerRegistry:
     """Tracks workers in memory only. After a restart, a worker reappears with its next claim, or at once if it holds a lease."""
 
-    def __init__(self, store: Store, leases: LeaseTracker, leaders: LeaderRouter, clock: Clock) -> None:
-        self._store = store
+    def __init__(self, leases: LeaseTracker, leaders: LeaderRouter, clock: Clock) -> None:
         self._leases = leases
         self._leaders = leaders
         self._clock = clock
@@ -66,11 +62,8 @@ class WorkerRegistry:
             while len(claims) > PAIRS_MAX or now_ms - next(iter(claims.values()))[0] > SEEN_WITHIN_MS:
                 claims.popitem(last=False)
 
-    def on_effects(self, effects: Sequence[Effect]) -> None:
-        """Forget the workers of a deleted tenant, whose name may be given to another."""
-        for effect in effects:
-            if type(effect) is TenantChanged and self._store.get(keys.META, tenant_key(effect.tenant)) is None:
-                self._claims.pop(effect.tenant, None)
+    def forget_tenant(self, tenant: str) -> None:
+        self._claims.pop(tenant, None)
 
     async def page(self, tenant: str, queues: tuple[str, ...] | None, *, after: str, limit: int) -> tuple[list[SeenWorker], bool]:
         """Return up to `limit` workers whose names sort after `after`, and whether there are more.

@@ -49,7 +49,11 @@ async def unquoted_key(node: Node, key: str, is_in_use: Callable[[str], Awaitabl
     - Something was already created under the quoted key, as `is_in_use(key)` reports.
     """
     match = _QUOTED.fullmatch(key)
-    if match is None or _cluster_format(node) < 2 or await is_in_use(key):
+    if match is None:
+        return key
+    if _cluster_format(node) < 2:
+        await node.access.catch_up()  # a node that is joining or lagging may not know of the switch
+    if _cluster_format(node) < 2 or await is_in_use(key):
         return key
     return re.sub(r"\\(.)", r"\1", match[1])
 

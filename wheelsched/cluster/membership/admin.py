@@ -174,7 +174,7 @@ class ClusterAdmin:
     async def transfer(self, group: str, name: str) -> None:
         """Start transferring a group's leadership to the named node. The transfer may still fail after this returns."""
         state = await self._plan_input()
-        member = self._table.named(name)
+        member = await self._changes.find(name)
         found = next((row for row in state.groups.values() if group_name(row.group) == group), None)
         if found is None:
             raise NotFound(f"group {group} not found; the groups are 0 to {len(state.groups) - 2}, and meta")

@@ -7,6 +7,7 @@ goes through the meta group's log and carries the table version that it was base
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from types import MappingProxyType
 from typing import Final
 
@@ -125,18 +126,36 @@ class MemberTableEditor:
     Each operation reads the table, decides and proposes. If another change commits first, the operation starts again.
     """
 
-    def __init__(self, table: MemberTable, propose: Propose, clock: Clock, *, is_connected: Callable[[int], bool]) -> None:
+    def __init__(
+        self,
+        table: MemberTable,
+        propose: Propose,
+        clock: Clock,
+        *,
+        is_connected: Callable[[int], bool],
+        catch_up: Callable[[], Awaitable[None]],
+    ) -> None:
         """Create an editor for `table`.
 
         `propose`: commits a command to the meta group, whichever node leads it.
         `is_connected(node)`: returns whether the node is this one, or is connected to it.
+        `catch_up()`: waits until this node's table is current, or raises `Unavailable`.
         """
         self._table = table
         self._propose = propose
         self._clock = clock
         self._is_connected = is_connected
+        self._catch_up = catch_up
 
     # ---- operator requests
+
+    async def find(self, name: str) -> MemberRow:
+        """Return the member with this name. Raise `NotFound` only if the current table does not have it."""
+        with suppress(NotFound):
+            return self._table.named(name)
+        await self._catch_up()
+        self._table.refresh()
+        return self._table.named(name)
 
     async def add(self, name: str, http: str, peer: str, *, standby: bool | None = None, author: AuditAuthor = NOBODY) -> MemberRow:
         """Add a row for a node that is going to join, or reactivate a draining node.
@@ -162,7 +181,7 @@ class MemberTableEditor:
                     return [msgspec.structs.replace(row, state=MemberState.ACTIVE)] if row.state == MemberState.DRAINING else [row]
             return [self._new_row(table, name, http, peer, standby=bool(standby))]
 
-        return (await self._change(decide, author))[-1]
+        return await self._change_for_operator(decide, author)
 
     async def drain(self, name: str, *, author: AuditAuthor = NOBODY) -> MemberRow:
         """Mark a node as draining, so that its leaderships move to other nodes. Calling `add` for the node reverses this.
@@ -176,7 +195,7 @@ class MemberTableEditor:
                 raise InvalidRequest(f"{name} has not joined yet; remove it instead")
             return [msgspec.structs.replace(row, state=MemberState.DRAINING)]
 
-        return (await self._change(decide, author))[-1]
+        return await self._change_for_operator(decide, author)
 
     async def remove(self, name: str, *, force: bool = False, author: AuditAuthor = NOBODY) -> MemberRow:
         """Mark a node for permanent removal once it holds no replicas. Raise `InvalidRequest` if too few nodes would remain.
@@ -210,7 +229,7 @@ class MemberTableEditor:
                 self._check_can_give_up(table, row)
             return [msgspec.structs.replace(row, state=MemberState.DRAINING, leaves=True, is_gone=row.is_gone or is_given_up)]
 
-        return (await self._change(decide, author))[-1]
+        return await self._change_for_operator(decide, author)
 
     def _check_can_give_up(self, table: MemberTable, row: MemberRow) -> None:
         """Raise `InvalidRequest` if declaring a node lost, which cannot be undone, would stop a group."""
@@ -238,7 +257,7 @@ class MemberTableEditor:
                 raise InvalidRequest(f"{name} has not joined yet, so it does not need replacing; start it with an empty node.data_dir")
             return self._replacement(table, row, http or row.http, peer or row.peer)
 
-        return (await self._change(decide, author))[-1]
+        return await self._change_for_operator(decide, author)
 
     def _replacement(self, table: MemberTable, row: MemberRow, http: str, peer: str) -> list[MemberRow]:
         """Return the rows that declare a member lost and add its successor. Raise `InvalidRequest` if a group would lose its majority."""
@@ -325,6 +344,21 @@ class MemberTableEditor:
         return tuple(self._table.live())
 
     # ---- proposing
+
+    async def _change_for_operator(self, decide: Callable[[MemberTable], list[MemberRow]], author: AuditAuthor) -> MemberRow:
+        """Make a change on the current table, and return its last row.
+
+        The version check protects only changes that are proposed. From a stale table, one could be rejected, or reported as already made.
+        """
+        try:
+            await self._catch_up()
+        except Unavailable:
+            # The cluster may have lost its majority. An operator then needs to read why a change would not help, so let `decide` say so.
+            self._table.refresh()
+            with suppress(NotFound, NameTaken):
+                decide(self._table)
+            raise
+        return (await self._change(decide, author))[-1]
 
     async def _change(self, decide: Callable[[MemberTable], list[MemberRow]], author: AuditAuthor = NOBODY) -> list[MemberRow]:
         """Propose the member rows that `decide(table)` returns, and return them. If another change commits first, start again."""

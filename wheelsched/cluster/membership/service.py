@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 
 from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler
@@ -42,6 +42,7 @@ class MembershipService:
         propose: Propose,
         bootstrap: BootstrapHandler,
         *,
+        catch_up: Callable[[], Awaitable[None]],
         release: str,
         nodes: Sequence[NodeAddress],
         health: Callable[[], NodeHealthReport],
@@ -56,6 +57,7 @@ class MembershipService:
 
         `groups`: all groups, including the meta group.
         `propose`: commits a command to the meta group, whichever node leads it, and returns the reply.
+        `catch_up()`: waits until this node has applied all acknowledged changes of the meta group.
         `nodes`: the nodes in the settings, including this one.
         `node`: this node's own settings.
         `roster`: this node's record of the standby nodes, which the service updates whenever the member table changes.
@@ -83,7 +85,7 @@ class MembershipService:
             standby_lag_ms=self.standby_lag.lag_ms,
             replication_factor=lambda: self._replication_factor,
         )
-        self.changes = MemberTableEditor(self.table, propose, clock, is_connected=self._is_connected)
+        self.changes = MemberTableEditor(self.table, propose, clock, is_connected=self._is_connected, catch_up=catch_up)
         self.reconciler = MembershipReconciler(
             self.table,
             identity,

@@ -19,12 +19,8 @@ from wheelsched.core import limits
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import NotLeader
 from wheelsched.core.ids import PARTITION_COUNT, schedule_partition
-from wheelsched.model import keys
-from wheelsched.model.effects import Effect, TenantChanged
-from wheelsched.model.tenants import tenant_key
 from wheelsched.services.broadcasts.buffer import BroadcastBuffer, BroadcastPage, Position
 from wheelsched.services.broadcasts.payload_cache import PayloadCache
-from wheelsched.store import Store
 
 _EXPIRE_EVERY_S: Final = 10.0
 # A larger page is sent without its payloads, which the reading node then fetches once for all of its subscribers.
@@ -42,12 +38,11 @@ _size_of: Final = attrgetter("size_bytes")
 class BroadcastService:
     """Holds the buffers of the tenants whose group this node leads, and reaches the others' through their leaders."""
 
-    def __init__(self, store: Store, leaders: LeaderRouter, clock: Clock, rng: Rng, cluster_format: Callable[[], int]) -> None:
+    def __init__(self, leaders: LeaderRouter, clock: Clock, rng: Rng, cluster_format: Callable[[], int]) -> None:
         self._cluster_format = cluster_format
         self._fetched = PayloadCache(
             clock, lambda tenant, epoch, numbers: leaders.ask(self.group_of(tenant), FETCH, tenant, epoch, numbers)
         )
-        self._store = store
         self._leaders = leaders
         self._clock = clock
         self._rng = rng
@@ -150,10 +145,9 @@ class BroadcastService:
         """Drop the buffers of a group that this node no longer leads, and send their readers to the new leader."""
         self._drop([tenant for tenant in self.buffers if self.group_of(tenant) == group])
 
-    def on_effects(self, effects: Sequence[Effect]) -> None:
-        """Drop the buffer of a deleted tenant, whose name may be given to another."""
-        changed = (effect.tenant for effect in effects if type(effect) is TenantChanged and effect.tenant in self.buffers)
-        self._drop([tenant for tenant in changed if self._store.get(keys.META, tenant_key(tenant)) is None])
+    def forget_tenant(self, tenant: str) -> None:
+        if tenant in self.buffers:
+            self._drop([tenant])
 
     def _drop(self, tenants: Sequence[str]) -> None:
         if not tenants:

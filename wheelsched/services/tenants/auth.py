@@ -131,12 +131,14 @@ class AccessControl:
         *,
         catch_up: Callable[[], Awaitable[None]],
         propose_later: Callable[[AnyCommand], None],
+        on_tenant_gone: Callable[[str], None],
     ) -> None:
         """Load the admin token file. Raise `OSError` or `ValueError` if it is unusable.
 
         Args:
             catch_up: Waits until this node has applied all acknowledged changes of the meta group.
             propose_later: Proposes a command to the meta group in the background, or raises `Unavailable`.
+            on_tenant_gone: Called once a tenant has been deleted completely. A new tenant may already have its name.
         """
         self._store = store
         self._clock = clock
@@ -145,6 +147,7 @@ class AccessControl:
         self._begun = self._ended_round = 0  # rounds of catching up
         self._failed: WheelschedError | None = None  # the error of the last round
         self._propose_later = propose_later
+        self._on_tenant_gone = on_tenant_gone
         self.is_open = settings.auth.mode == "none"
         http = settings.http
         self._has_open_metrics = http.open_metrics
@@ -318,7 +321,9 @@ class AccessControl:
 
     def read(self) -> None:
         """Reload all tokens and tenants from the store. Call this at start-up and after a snapshot."""
-        self._tenants = {tenants.parse_tenant_key(key): tenants.decode_tenant(row) for key, row in self._rows(tenants.TENANTS_PREFIX)}
+        stored = {tenants.parse_tenant_key(key): tenants.decode_tenant(row) for key, row in self._rows(tenants.TENANTS_PREFIX)}
+        for tenant in stored | self._tenants:
+            self._cache_tenant(tenant, stored.get(tenant))
         self._callers = {}
         self._seen.clear()
         for key, row in self._rows(tenants.TOKENS_PREFIX):
@@ -344,13 +349,19 @@ class AccessControl:
 
     def _tenant_changed(self, tenant: str) -> None:
         data = self._store.get(keys.META, tenants.tenant_key(tenant))
-        if data is None:
-            self._tenants.pop(tenant, None)
-            return
-        row = self._tenants[tenant] = tenants.decode_tenant(data)
-        if row.deleted_at_ms:
+        self._cache_tenant(tenant, row := None if data is None else tenants.decode_tenant(data))
+        if row is not None and row.deleted_at_ms:
             self._callers = {digest: caller for digest, caller in self._callers.items() if caller.tenant != tenant}
             self._ended.set()
+
+    def _cache_tenant(self, tenant: str, row: TenantRow | None) -> None:
+        before = self._tenants.get(tenant)
+        # One snapshot can cover both a tenant's deletion and the creation of another with the same name.
+        if before is not None and (row is None or row.created_at_ms != before.created_at_ms):
+            del self._tenants[tenant]
+            self._on_tenant_gone(tenant)
+        if row is not None:
+            self._tenants[tenant] = row
 
     def _cache_token(self, tenant: str, digest: bytes, row: TokenRow) -> None:
         if tenant and not self._has(tenant):
