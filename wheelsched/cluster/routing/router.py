@@ -221,14 +221,13 @@ class LeaderRouter(RpcServer):
                 return await here()
             except Unavailable as error:
                 # A local rejection other than `NotLeader` would only happen again, so it is not retried.
-                if self._should_give_up(until_s) or (leader == self.own_id and not isinstance(error, NotLeader)):
+                if (leader == self.own_id and not isinstance(error, NotLeader)) or not await self._wait_to_retry(until_s):
                     # An earlier attempt may have taken effect, so its unknown outcome takes precedence over this rejection.
                     raise unknown or error from None
             except OutcomeUnknown as error:
                 unknown = without_frames(error)
-                if not is_safe or self._should_give_up(until_s):
+                if not is_safe or not await self._wait_to_retry(until_s):
                     raise
-            await _wait_for_leader()
 
     async def ask(self, group: int, call: Rpc[Result], *arguments: Any) -> Result:
         """Send a typed RPC to the group's leader and return its result, with the retries of `at_leader`."""
@@ -236,9 +235,15 @@ class LeaderRouter(RpcServer):
             group, lambda: self.call(self.own_id, call, arguments), lambda node: self.ask_node(node, call, *arguments), is_safe=call.is_safe
         )
 
-    def _should_give_up(self, until_s: float) -> bool:
-        """Return whether to stop retrying, because the deadline has passed or this node was removed from the cluster."""
-        return self.is_removed or _now_s() >= until_s
+    async def _wait_to_retry(self, until_s: float) -> bool:
+        """Pause before a retry. Return False if there must be none, because the deadline has passed or this node was removed.
+
+        A removed node pauses too. Its tries fail without yielding, so a caller that repeats them would otherwise block the event loop.
+        """
+        if _now_s() >= until_s:
+            return False
+        await _wait_for_leader()
+        return not self.is_removed
 
     async def ask_node(self, node: int, call: Rpc[Result], *arguments: Any, timeout_ms: int = CALL_MS) -> Result:
         """Send a typed RPC to one node, which may be this one, without retries."""
@@ -283,9 +288,8 @@ class LeaderRouter(RpcServer):
                 asked = [self.ask_node(node, call, *arguments(groups)) for node, groups in by_leader.items() if node is not None]
                 return list(await asyncio.gather(*asked))
             except (Unavailable, OutcomeUnknown):
-                if self._should_give_up(until_s):
+                if not await self._wait_to_retry(until_s):
                     raise
-            await _wait_for_leader()
 
     async def ask_everyone(
         self, call: Rpc[Result], *arguments: Any, but: Collection[int | None] = (), nodes: Sequence[int] = (), timeout_ms: int = 1_000
@@ -326,9 +330,8 @@ class LeaderRouter(RpcServer):
             for indexes, result in zip(by_leader.values(), results, strict=True):
                 answers.update(zip(indexes, result, strict=True))
             left = [index for index in left if is_open(answers[index])]
-            if not left or self._should_give_up(until_s):
+            if not left or not await self._wait_to_retry(until_s):
                 break
-            await _wait_for_leader()
         return [answers[index] for index in range(len(groups))]
 
     # Commands.
