@@ -516,6 +516,8 @@ class Dispatcher:
 
     def forget_tenant(self, tenant: str) -> None:
         """Forget which hosts a deleted tenant called, and which tasks it ran."""
+        for remaining in self.queues.of_tenant(tenant):  # these may hold the jobs of a new tenant with the same name
+            self.callbacks.targets.unpark_queue(remaining)
         self.callbacks.targets.forget_tenant(tenant)
         for queue in {queue for queue, _, _ in self.tasks.of_tenant(tenant)}:
             self.tasks.forget_queue(tenant, queue)

@@ -10,8 +10,11 @@ from tests.harness.http import call
 from tests.harness.socket_cluster import GROUPS, cluster_of, in_memory
 from wheelsched.cluster.membership import reconciler
 from wheelsched.core.errors import Unavailable
+from wheelsched.core.schemas.callbacks import origin_of
 from wheelsched.model.keys import META_GROUP
+from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER
 from wheelsched.node import build
+from wheelsched.scheduler.parking.parked_jobs import ReadyQueueRef
 
 pytestmark = pytest.mark.virtual_time
 
@@ -103,6 +106,16 @@ async def test_a_tenant_sees_its_own_workers_and_broadcasts_but_not_those_of_a_n
         await call(n1, "PUT", "/v1/tenants/acme")
         paths = ("/v1/workers", "/v1/tasks", f"/v1/broadcasts?channel=news&cursor={cursor}")
         assert {path: "earlier" in str(await as_acme("GET", path)) for path in paths} == dict.fromkeys(paths, recreated == "never")
+
+
+async def test_forgetting_a_deleted_tenant_requeues_the_parked_callbacks_of_its_namesake(monkeypatch):
+    async with three_nodes(monkeypatch) as (_, _, n2):
+        queue = n2.dispatcher.queues.ensure("acme", "hooks")
+        ref = ReadyQueueRef(queue, 0, CALLBACK_INDEX_BASE)
+        n2.dispatcher.callbacks.targets.park("acme", origin_of("http://127.0.0.1:9"), ref, TIMER.pack(10_000, 1, 1, 0))
+        assert queue.callback_count == 0
+        n2.dispatcher.forget_tenant("acme")
+        assert queue.callback_count == 1
 
 
 @pytest.mark.parametrize("key", ["order-7", '"order-7"', "wheelsched-retry:order-7"])
