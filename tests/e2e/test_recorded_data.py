@@ -130,6 +130,19 @@ def check_work_goes_on(api, held):
         for number, kept in ((4, 5), (6, 6)):
             api.save_checkpoint(held["numbered"], number)
             assert api.ok("GET", f"/v1/jobs/{held['numbered']['job_id']}")["checkpoint"] == kept
+    if "ledger" in held:
+        api.end(held["holders"]["bob"], "succeeded")
+        check_key_runs_in_order(api, held["ledger"]["bob"][1:])  # Ada's retry still holds her key.
+        turns = [api.claim("fair")[0]["job_key"] for _ in range(22)]
+        assert {"small", "tiny"} <= set(turns[:-2]), turns  # Without fair turns, these would be the last two.
+
+
+def check_key_runs_in_order(api, job_ids):
+    for job_id in job_ids:
+        (job,) = api.ok("POST", "/v1/queues/ledger:claim", {"max": 5, "wait_s": 30})["jobs"]
+        assert job["job_id"] == job_id
+        api.end(job, "succeeded")
+    assert api.ok("POST", "/v1/queues/ledger:claim", {})["jobs"] == []
 
 
 def check_fan_outs_go_on(api, parents):
@@ -161,6 +174,9 @@ def check_timers_fired_once(api, held):
         api.run_application("finish")
     if "numbered" in held:
         api.run_application("finish", program="application_4.py")
+    if "ledger" in held:
+        check_key_runs_in_order(api, held["ledger"]["ada"])
+        api.run_application("finish", program="application_5.py")
     assert api.claim("hourly")[0]["payload"] == {"n": 1}
     runs = [run["scheduled_for"] for run in api.ok("GET", "/v1/schedules/hourly/runs")["jobs"]]
     assert len(runs) == len(set(runs)) >= 2

@@ -113,6 +113,9 @@ def write_story(api: Caller, format_version: int, tree: Path | None, *, halfway:
     if format_version >= 4:
         _write_format_4(api, held)
         api.run_application("start", tree, "application_4.py")
+    if format_version >= 5:
+        _write_format_5(api, held)
+        api.run_application("start", tree, "application_5.py")
     return held
 
 
@@ -225,6 +228,19 @@ def _write_format_4(api: Caller, held: dict[str, Any]) -> None:
     api.create("numbered", **LONG)
     (held["numbered"],) = api.claim("numbered")
     api.save_checkpoint(held["numbered"], 5)
+
+
+def _write_format_5(api: Caller, held: dict[str, Any]) -> None:
+    """Leave one ordered key held by a retry and one by a running job, and a fair queue in which one key has a backlog."""
+    api.ok("PUT", "/v1/queues/ledger", {"ordered_keys": True})
+    held["ledger"] = {key: [api.create("ledger", job_key=key, payload=number, **LONG) for number in range(3)] for key in ("ada", "bob")}
+    holders = held["holders"] = {job["job_key"]: job for job in api.claim("ledger", 2)}
+    api.end(holders["ada"], "retryable_failure", error="account locked", retry_after_s=3_000)
+    api.ok("PUT", "/v1/queues/fair", {"fair_keys": True})
+    for key, count in (("large", 20), ("small", 1), ("tiny", 1)):
+        for number in range(count):
+            api.create("fair", job_key=key, payload=number)
+    api.ok("PUT", "/v1/queues/fragile", {"connect_when_due": True, "count_every_response": True})
 
 
 def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[str, Any]:
