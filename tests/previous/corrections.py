@@ -4,6 +4,7 @@ A better default or a new name is no reason for an entry. A Python test is writt
 """
 
 CORRECTIONS = {
+    "0e3c9c55": {},
     "7d1717f1": {},
     # Release 0.4.0 promises the opposite of each of these, so no code can pass the tests of both.
     "7bbb9fb4": {

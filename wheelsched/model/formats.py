@@ -9,7 +9,8 @@ same entry. A rule or an encoder that differs between formats must ask the group
 2   Version 0.2.0, commit 489d8e74.
 3   Version 0.3.0, commit 7bbb9fb4.
 4   Version 0.4.0, commit 7d1717f1.
-5   Version 0.5.0. `docs/upgrading.md` lists what each format changes.
+5   Version 0.5.0, commit 0e3c9c55.
+6   Version 0.6.0. `docs/upgrading.md` lists what each format changes.
 
 The newest format can still change until it is released. `docs/contributing/formats.md` says how to tell.
 """
@@ -21,7 +22,7 @@ from wheelsched.core.settings import Settings
 
 # A release serves every format in this range, so that nodes can be replaced one at a time.
 OLDEST_SERVED: Final = 1
-NEWEST_FORMAT: Final = 5
+NEWEST_FORMAT: Final = 6
 
 
 def offered_format(settings: Settings) -> int:
