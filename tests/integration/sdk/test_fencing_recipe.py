@@ -1,0 +1,44 @@
+"""The fencing recipe in `docs/guarantees.md`, run as it is printed with the tokens of real claims."""
+
+from contextlib import closing
+
+import pytest
+
+from tests.harness.pages import ROOT, blocks_of
+from wheelsched.testing import SyncTestNode
+
+pytestmark = pytest.mark.blocking_allowed
+
+
+@pytest.fixture
+def recipe():
+    (block,) = (block for block in blocks_of(ROOT / "docs/guarantees.md") if "fencing_token" in block.text)
+    exec(block.text, names := {})
+    with closing(names["db"]):
+        yield names["write"], lambda account: names["db"].execute("SELECT plan FROM plans WHERE account = ?", [account]).fetchone()[0]
+
+
+@pytest.mark.slow
+def test_it_accepts_the_writes_of_400_jobs_for_one_account(recipe):
+    (write, plan_of), tokens = recipe, []
+    with SyncTestNode(settings={"cluster": {"group_count": 8}}) as node:
+        for number in range(400):
+            node.client.jobs.create("plans", f"plan {number}", idempotency_key=str(number))
+            (job,) = node.client.claim("plans")
+            assert write(job, "ada", job.payload) and plan_of("ada") == f"plan {number}"
+            node.client.complete(job.lease_token)
+            tokens.append(job.fencing_token)
+    assert tokens != sorted(tokens)  # One highest token for the whole account would have rejected some of them.
+
+
+def test_it_rejects_a_stalled_attempt_once_its_successor_has_written(recipe):
+    write, plan_of = recipe
+    with SyncTestNode(settings={"cluster": {"group_count": 1}}) as node:
+        node.client.jobs.create("plans")
+        (stalled,) = node.client.claim("plans", lease_s=5)
+        assert write(stalled, "ada", "first")
+        node.advance(s=600)
+        (successor,) = node.client.claim("plans")
+    assert write(successor, "ada", "second") and write(successor, "ada", "third")
+    assert not write(stalled, "ada", "stale")
+    assert plan_of("ada") == "third"
