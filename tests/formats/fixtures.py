@@ -66,9 +66,15 @@ def pack(folder: Path, names: list[str], story: dict[str, Any], archive: Path) -
             tar.add(folder / name, name, filter=keep)
 
 
+def extract(archive: Path, folder: Path) -> None:
+    """Extract one of this repository's own archives. Python has had extraction filters only since 3.11.4."""
+    with tarfile.open(archive) as tar:
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)
+        tar.extractall(folder)
+
+
 def unpack(format_version: int, name: str, folder: Path) -> dict[str, Any]:
     """Unpack `single` or `cluster` into the folder, and return its story. Each also holds a `backup`, and from format 3 on `continuous`."""
-    with tarfile.open(FOLDER / str(format_version) / f"{name}.tar.xz") as tar:
-        tar.extractall(folder, filter="data")
+    extract(FOLDER / str(format_version) / f"{name}.tar.xz", folder)
     story: dict[str, Any] = json.loads((folder / "story.json").read_text())
     return story

@@ -3,13 +3,13 @@
 import asyncio
 import json
 import shutil
-import tarfile
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 import yaml
 
+from tests.formats.fixtures import extract
 from tests.harness.backups import rebuild_all
 from tests.harness.node import START_MS, DirectNode, open_test_node
 from tests.harness.objects import mock_bucket, names_in, s3_error
@@ -53,8 +53,7 @@ async def record(folder):
 
 @pytest.fixture
 def recorded(tmp_path):
-    with tarfile.open(RECORDED) as archive:
-        archive.extractall(tmp_path / "backup", filter="data")
+    extract(RECORDED, tmp_path / "backup")
     return tmp_path / "backup"
 
 
