@@ -1,6 +1,6 @@
 """Measure what a Celery task costs, beside Redis and another checkout: `python -m benchmarks.scenarios.celery_costs --other PATH`.
 
-Each broker has a producer and a prefork worker with four processes. All stay up and take short turns, so that a busy machine slows them
+Each broker has a producer and a worker, by default with four processes. All stay up and take short turns, so that a busy machine slows them
 alike. Each figure is the median of the turns, and each ratio the median of the turns' own ratios. Every task must run exactly once.
 """
 
@@ -17,6 +17,7 @@ import subprocess
 import sys
 import time
 import urllib.request
+from array import array
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -25,11 +26,13 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from benchmarks.harness.common import ROOT, BenchmarkFailed, machine_line, print_table, process_cpu_s, temporary_directory
-from benchmarks.scenarios.celery_brokers import DURABLE_REDIS, redis_broker, wait_for_starts
+from benchmarks.baselines.redis_server import running_redis
+from benchmarks.harness.common import ROOT, BenchmarkFailed, machine_line, percentile, print_table, process_cpu_s, temporary_directory
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.links import free_ports
 
+STALL_S: Final = 60.0
+DURABLE_REDIS: Final = "Redis, appendfsync always"
 THIS, OTHER = "one node", "other, one node"
 HEADLINES: Final = {"publish": "published per s", "member": "members of a group per s", "run": "run per s", "lone task": "latency, ms"}
 # A figure, the side that it is divided by, and its limit. The limit of a rate is a minimum.
@@ -45,6 +48,18 @@ GOALS: Final = (
 )
 
 
+def wait_for_starts(path: Path, count: int, pause_s: float) -> array[float]:
+    """Return the start times of the tasks, once `count` have started."""
+    size, give_up_s = -1, 0.0
+    while (now := path.stat().st_size) < 8 * count:
+        if now != size:
+            size, give_up_s = now, time.monotonic() + STALL_S
+        elif time.monotonic() > give_up_s:
+            raise BenchmarkFailed(f"the worker stalled after {size // 8} of {count} tasks")
+        time.sleep(pause_s)
+    return array("d", path.read_bytes())
+
+
 def kill_group(pid: int) -> None:
     with suppress(ProcessLookupError):
         os.killpg(pid, signal.SIGKILL)
@@ -53,7 +68,9 @@ def kill_group(pid: int) -> None:
 class Side:
     """A broker, a producer and a worker, which use the code in `tree`. The worker's figures are those of its main process."""
 
-    def __init__(self, tree: Path, stack: ExitStack) -> None:
+    def __init__(self, tree: Path, stack: ExitStack, options: argparse.Namespace) -> None:
+        self.latencies_ms: list[float] = []
+        self._options = options
         self.figures: dict[str, list[float]] = defaultdict(list)
         self._stack = stack
         self._folder = stack.enter_context(temporary_directory())
@@ -73,9 +90,9 @@ class Side:
         return process
 
     def with_redis(self, *, is_durable: bool) -> Side:
-        url, pid = self._stack.enter_context(redis_broker(is_durable=is_durable))
+        port, pid = self._stack.enter_context(running_redis(is_durable=is_durable))
         self._pids["broker"] = [pid]
-        return self._with_application(url)
+        return self._with_application(f"redis://127.0.0.1:{port}")
 
     def with_nodes(self, count: int) -> Side:
         if count == 1:
@@ -93,8 +110,9 @@ class Side:
         raise BenchmarkFailed("the nodes did not become ready")
 
     def _with_application(self, url: str) -> Side:
-        self._environment["BENCH_BROKER"] = url
-        self._worker = self._spawn("worker", "celery", "-q", "-A", "celery_app", "worker", "--without-mingle", "-c", 4, "-l", "error")
+        self._environment |= {"BENCH_BROKER": url, "BENCH_ACKS_LATE": "1" * self._options.acks_late}
+        pool = ("--pool", self._options.pool, "--concurrency", self._options.concurrency)
+        self._worker = self._spawn("worker", "celery", "-q", "-A", "celery_app", "worker", "--without-mingle", *pool, "-l", "error")
         self._producer = self._spawn("producer", "celery_app", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self._send("each", 50)
         self._send("group", 50)
@@ -151,12 +169,11 @@ class Side:
         return count / (max(starts) - min(starts))
 
     def _latency_ms(self, count: int) -> float:
-        latencies_s = []
         for _ in range(count):
             began_s, _ = self._send("each", 1)
             time.sleep(0.03)
-            latencies_s.append(self._starts()[-1] - began_s)
-        return median(latencies_s) * 1_000
+            self.latencies_ms.append((self._starts()[-1] - began_s) * 1_000)
+        return median(self.latencies_ms[-count:])
 
     def turn(self, count: int) -> Iterator[None]:
         """Take one turn, and let the other sides catch up after each step."""
@@ -191,6 +208,9 @@ def main() -> int:
     parser.add_argument("--other", type=Path, help="another built checkout; the goals against it assume release 0.4.0")
     parser.add_argument("--tasks", type=int, default=200, help="the size of a group, and the number of single publishes in a turn")
     parser.add_argument("--turns", type=int, default=15)
+    parser.add_argument("--concurrency", type=int, default=4)
+    parser.add_argument("--pool", default="prefork")
+    parser.add_argument("--acks-late", action="store_true")
     parser.add_argument("--cluster", action="store_true", help="measure three nodes too, whose idle work slows every side a little")
     parser.add_argument("--check", action="store_true", help="exit with 1 if a goal is missed")
     options = parser.parse_args()
@@ -205,17 +225,18 @@ def main() -> int:
         sides = {}
         for prefix, tree in {"": ROOT, "other, ": options.other}.items():
             if tree is not None:
-                sides[f"{prefix}one node"] = Side(tree, stack).with_nodes(1)
+                sides[f"{prefix}one node"] = Side(tree, stack, options).with_nodes(1)
                 if options.cluster:
-                    sides[f"{prefix}three nodes"] = Side(tree, stack).with_nodes(3)
-        sides[DURABLE_REDIS] = Side(ROOT, stack).with_redis(is_durable=True)
-        sides["Redis, no fsync"] = Side(ROOT, stack).with_redis(is_durable=False)
+                    sides[f"{prefix}three nodes"] = Side(tree, stack, options).with_nodes(3)
+        sides[DURABLE_REDIS] = Side(ROOT, stack, options).with_redis(is_durable=True)
+        sides["Redis, no fsync"] = Side(ROOT, stack, options).with_redis(is_durable=False)
         for _ in range(options.turns):
             list(zip(*(side.turn(options.tasks) for side in random.sample(list(sides.values()), len(sides))), strict=True))
     rows = [
         [figure, *(f"{median(side.figures[figure]):,.2f}" if figure in side.figures else "-" for side in sides.values())]
         for figure in sides[THIS].figures
     ]
+    rows.append(["latency p99, ms", *(f"{percentile(sorted(side.latencies_ms), 0.99):,.2f}" for side in sides.values())])
     print(machine_line())
     print_table(f"{options.turns} turns, groups of {options.tasks}", ["", *sides], rows, right=range(1, len(sides) + 1))
     return int(not print_goals(sides) and options.check)

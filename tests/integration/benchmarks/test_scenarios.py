@@ -90,14 +90,8 @@ RUNS = [
         "bad_day machines --settle-s 0 --seconds 1", measured(*(f"{case}: p99" for case in bad_day.MACHINES)), soak=True, need=need_firewall
     ),
     Run(
-        "celery_brokers --tasks 50 --probes 5 --rounds 1 --concurrency 1",
-        measured("published per s", "run per s", "latency p50, ms", "latency p99, ms"),
-        soak=True,
-        need=need_program("redis-server"),
-    ),
-    Run(
         "celery_costs --tasks 20 --turns 1 --cluster",
-        measured("published per s", "members of a group per s", "run per s", "latency, ms", "requests per run"),
+        measured("published per s", "members of a group per s", "run per s", "latency, ms", "latency p99, ms", "requests per run"),
         soak=True,
         need=need_program("redis-server"),
     ),
