@@ -202,3 +202,17 @@ async def test_a_flexible_call_stops_waiting_for_a_long_one(shop, monkeypatch):
         await until(lambda: receiver.received)
         assert await status_of(sender, expected(receiver), may_wait=True) == 200
         long_call.cancel()
+
+
+@pytest.mark.parametrize(("address", "is_allowed"), [("127.0.0.1", True), ("127.0.0.2", False)])
+async def test_no_connection_to_a_forbidden_address_is_opened_ahead_through_a_proxy(shop, monkeypatch, address, is_allowed):
+    """The proxy would make the connection, so no socket of ours could check the address. This test opens none."""
+    opened = []
+
+    async def open_ahead(request, _timeout):
+        opened.append(request.url.host)
+
+    async with shop.sender(allowed=["127.0.0.1/32"], proxy="http://127.0.0.1:9") as sender:
+        monkeypatch.setattr(sender.pool, "open_ahead", open_ahead)
+        await sender.connect_ahead(ExpectedCall("default", f"https://{address}/"), 60)
+    assert opened == [address] * is_allowed

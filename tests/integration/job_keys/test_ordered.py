@@ -57,6 +57,17 @@ async def test_a_key_whose_holder_waits_for_a_retry_can_be_freed(api, how):
     assert list(await claim(api)) == ["a2"]
 
 
+@pytest.mark.parametrize("how", INTERRUPTIONS)
+async def test_only_its_holder_frees_a_key_and_the_end_of_another_job_does_not(api, how):
+    _, other = await enqueue(api, "a1", "a3", priority="bulk")
+    holder = (await claim(api, lease_s=5))["a1"]
+    await enqueue(api, "a2", priority="critical")
+    await INTERRUPTIONS[how](api, holder)
+    await api.good("DELETE", f"/v1/jobs/{other['job_id']}")
+    await api.node.advance(s=600)
+    assert list(await claim(api)) == ["a1"]
+
+
 async def test_a_dead_job_frees_its_key_and_waits_for_the_holder_if_it_is_redriven(api):
     dead, _ = await enqueue(api, "a1", "a2")
     await end(api, (await claim(api))["a1"], "fatal_failure")

@@ -1,5 +1,6 @@
 """The Celery transport without a worker: what it stores, how it routes, and what it rejects."""
 
+import contextvars
 import json
 import socket
 import subprocess
@@ -318,6 +319,23 @@ def test_a_group_is_stored_in_order_with_few_requests(app, client, creates):
     group_of(app, numbers()).delay()
     assert len(creates.sent) <= 10
     assert [job.payload["args"][0] for job in client.claim(app.conf.task_default_queue, jobs_max=100)] == list(range(100))
+
+
+def test_only_the_thread_that_publishes_a_group_waits_for_its_batches(app, client, creates):
+    """Another thread may have a copy of the publisher's context, as under `asyncio.to_thread`."""
+    may_send, stored = threading.Event(), []
+    creates.before = lambda request: request.target.endswith("batch") and may_send.wait(60)
+
+    def numbers():
+        yield from range(10)
+        other = threading.Thread(target=contextvars.copy_context().run, args=(app.send_task, "t", [-1]))
+        other.start()
+        other.join(30)
+        stored.extend(stored_arguments(app, client))
+        may_send.set()
+
+    group_of(app, numbers()).delay()
+    assert -1 in stored and 5 not in stored
 
 
 def test_a_groups_generator_finds_the_earlier_members_and_its_own_tasks_stored(app, client):

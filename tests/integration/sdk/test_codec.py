@@ -214,6 +214,16 @@ def test_a_create_can_be_repeated_even_if_its_payload_cannot_be_compared(node, c
     assert client.jobs.create("q", CARD, idempotency_key="plain").job_id == first.job_id
 
 
+async def test_a_repeated_create_never_resends_a_payload_that_was_stored_as_plain_text():
+    async with served() as (node, _, _), recording_proxy(node.url) as (url, streams):
+        async with AsyncClient(node.url) as before_the_codec:
+            first = await before_the_codec.jobs.create("q", CARD, idempotency_key="k")
+        async with AsyncClient(url, codec=CODEC) as client:
+            assert (await client.jobs.create("q", CARD, idempotency_key="k")).job_id == first.job_id
+    requests = b"".join(stream for stream in streams if not stream.startswith(b"HTTP/"))
+    assert b"POST /v1/jobs" in requests and CARD.encode() not in requests
+
+
 def test_the_outbox_makes_one_job_of_rows_with_the_same_key_and_payload(client, relay):
     assert relay(client, *[NewJob("q", CARD, idempotency_key="k")] * 2) == []
     assert relay(client, NewJob("q", "other", idempotency_key="k")) == ["idempotency-key-reused"]
