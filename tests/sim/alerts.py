@@ -7,6 +7,7 @@ The rules are those of conf/prometheus, but every `for` is a twentieth as long, 
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
 import re
@@ -98,4 +99,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     sys.exit(main())

@@ -15,18 +15,15 @@ events, and the rows of all replicas are compared.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import hashlib
 import json
 import os
 import random
-import secrets
 import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections import Counter, defaultdict
@@ -49,6 +46,7 @@ from tests.harness.process import NodeFailed, NodeProcess
 from tests.harness.zone_data import ZoneUpgrades
 from tests.sim.crash import QUEUES, RETRY, STILL, Clients, Interrupted
 from tests.sim.patch_history import Patch, PatchHistory
+from tests.sim.process_driver import drive, new_parser
 from wheelsched import __version__
 from wheelsched.model import keys
 from wheelsched.node.build import open_store
@@ -1119,35 +1117,18 @@ def _small_disk(path: Path) -> Iterator[Path | None]:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     usual = Plan()
-    parser = argparse.ArgumentParser("python -m tests.sim.chaos", description="Faults against a cluster, and a check of its word.")
+    parser = new_parser("chaos", "Inject faults into a cluster under load, and check its guarantees.")
     parser.add_argument("--faults", type=int, default=usual.faults)
     parser.add_argument("--nodes", type=int, choices=(3, 5), default=usual.nodes)
-    parser.add_argument("--seed", type=int, help="of faults and clients; a new one by default")
     parser.add_argument("--minutes", type=float, default=usual.minutes, help="no fault begins later")
     parser.add_argument("--kinds", default=",".join(KINDS), help="of faults, by comma: %(default)s")
     parser.add_argument("--overlap", type=float, default=usual.overlap, help="share of faults that begin while another one goes on")
-    parser.add_argument("--data-dir", type=Path, help="kept, with the logs; by default removed if all is well")
     given = parser.parse_args(arguments)
     kinds = tuple(given.kinds.split(","))
     if unknown := set(kinds) - KINDS.keys():
         parser.error(f"--kinds: there is no {', '.join(sorted(unknown))}; there are {', '.join(KINDS)}")
-    seed = secrets.randbelow(10**6) if given.seed is None else given.seed
-    plan = Plan(given.faults, given.nodes, seed, given.minutes, kinds, given.overlap)
-    directory = (given.data_dir or Path(tempfile.mkdtemp(prefix="wheelsched-chaos-"))).absolute()
-    directory.mkdir(parents=True, exist_ok=True)
-    try:
-        report = asyncio.run(run(plan, directory, lambda line: print(line, flush=True)))
-        faults = report.faults
-        print("\n".join(report.lines()))
-    except* NodeFailed as group:
-        faults = [str(error) for error in group.exceptions]
-        print("\n".join(faults))
-    if faults:
-        print(f"FAILED; everything is in {directory}. Again: python -m tests.sim.chaos {plan.options()}")
-        return 1
-    if given.data_dir is None:
-        shutil.rmtree(directory, ignore_errors=True)
-    return 0
+    plan = Plan(given.faults, given.nodes, given.seed, given.minutes, kinds, given.overlap)
+    return drive(parser, run, plan, given.data_dir)
 
 
 if __name__ == "__main__":

@@ -12,14 +12,10 @@ the node tells. What may be cut, and how it is known: process.py.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import random
-import secrets
-import shutil
 import sys
-import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -31,6 +27,7 @@ import aiohttp
 
 from tests.harness.history import Cancelling, ClaimCall, Creation, End, Handed, History, Known, SeenJob, Told, check, instant_ms
 from tests.harness.process import NodeFailed, NodeProcess, cut_wal
+from tests.sim.process_driver import drive, new_parser
 from wheelsched.store.data_directory import DB_NAME
 
 CALL_S_MAX: Final = 20.0
@@ -542,37 +539,22 @@ async def _judge_alive(node: NodeProcess, clients: Clients, report: Report) -> N
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser("python -m tests.sim.crash", description="Kill a node under load, and check its word.")
+    parser = new_parser("crash", "Kill a node under load, and check its guarantees.")
     usual = Plan()
     parser.add_argument("--rounds", type=int, default=usual.rounds)
-    parser.add_argument("--seed", type=int, help="of kills and clients; a new one by default")
     parser.add_argument("--cut-wal", action="store_true", help="after each kill, cut off a part of what was not synced")
     parser.add_argument("--sync-delay-ms", type=int, default=usual.sync_delay_ms, help="with --cut-wal: how much longer an fsync takes")
     parser.add_argument("--producers", type=int, default=usual.producers)
     parser.add_argument("--workers", type=int, default=usual.workers)
     parser.add_argument("--schedules", action="store_true", help="recurring schedules instead of jobs")
     parser.add_argument("--virtual", action="store_true", help="with --schedules: on a virtual clock")
-    parser.add_argument("--data-dir", type=Path, help="kept, with the node's log beside it; by default removed if all is well")
     given = parser.parse_args(arguments)
-    seed = secrets.randbelow(10**6) if given.seed is None else given.seed
     if given.virtual and not given.schedules:
         parser.error("--virtual goes with --schedules: plain jobs are checked by the real clock")
-    plan = Plan(given.rounds, seed, given.cut_wal, given.sync_delay_ms, given.producers, given.workers, given.schedules, given.virtual)
-    directory = given.data_dir or Path(tempfile.mkdtemp(prefix="wheelsched-crash-"))
-    directory.mkdir(parents=True, exist_ok=True)
-    try:
-        report = asyncio.run(run(plan, directory, lambda line: print(line, flush=True)))
-        faults = report.faults
-        print("\n".join(report.lines()))
-    except* NodeFailed as group:
-        faults = [str(error) for error in group.exceptions]
-        print("\n".join(faults))
-    if faults:
-        print(f"FAILED; everything is in {directory}. Again: python -m tests.sim.crash {plan.options()}")
-        return 1
-    if given.data_dir is None:
-        shutil.rmtree(directory, ignore_errors=True)
-    return 0
+    plan = Plan(
+        given.rounds, given.seed, given.cut_wal, given.sync_delay_ms, given.producers, given.workers, given.schedules, given.virtual
+    )
+    return drive(parser, run, plan, given.data_dir)
 
 
 if __name__ == "__main__":

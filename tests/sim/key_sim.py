@@ -196,7 +196,7 @@ def run_seed(seed: int, on_conflict: OnConflict, *, steps: int = STEPS_DEFAULT) 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Simulate 32 clients that send one job key to a cluster under faults.")
-    parser.add_argument("--on-conflict", choices=("keep", "replace"), required=True)
+    parser.add_argument("--on-conflict", choices=("keep", "replace"), default="replace")
     parser.add_argument("--range", type=int, nargs=2, default=(0, 20), metavar=("FROM", "TO"), help="run seeds FROM to TO - 1")
     parser.add_argument("--steps", type=int, default=STEPS_DEFAULT)
     arguments = parser.parse_args()

@@ -16,6 +16,7 @@ Run more histories than the tests do with `python -m tests.sim.promotion_sim FIR
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import os
 import random
@@ -394,4 +395,7 @@ def main(first_seed: int, count: int) -> None:
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:3]))
+    parser = argparse.ArgumentParser(description="Simulate forced promotions.")
+    parser.add_argument("first_seed", type=int)
+    parser.add_argument("count", type=int)
+    main(**vars(parser.parse_args()))

@@ -7,6 +7,7 @@ docs/contributing/correctness.md describes the suites.
 
 from __future__ import annotations
 
+import argparse
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -368,4 +369,6 @@ def main(names: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    parser = argparse.ArgumentParser(description="Plant bugs in the Raft core, and check that each is found.")
+    parser.add_argument("names", nargs="*", help="the bugs to plant (default: all)")
+    sys.exit(main(parser.parse_args().names))

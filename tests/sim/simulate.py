@@ -1,35 +1,49 @@
-"""A whole cluster under faults, from one seed: `python -m tests.sim.simulate --seed S --steps N`.
+"""Simulates a whole cluster under faults, from one seed: `python -m tests.sim cluster --seed S --steps N`.
 
-Real are engine, dispatch, replicas, Raft and forwarding of three nodes, on one `VirtualLoop`; simulated are time, disks, clocks and the
-network (`virtual_cluster.py`). Clients and workers call any node; nodes crash, lose the tail of what was not synced, stand still, are cut
-off one way or both, have slow disks and clocks that are set, hand over and start again. Each seed draws which of this it has and how hard
-("swarm testing", Groce 2012). Then everything is healed and progress is demanded within a bound.
+Three nodes run their real engine, scheduler, replicas, Raft and forwarding on one `VirtualLoop`. Time, disks, clocks and the network are
+simulated (`virtual_cluster.py`). Clients and workers call any node. Nodes crash and lose unsynced data, freeze, are cut off in one or
+both directions, get slow disks and wrong clocks, and restart. Each seed chooses which of these faults occur, and how often ("swarm
+testing", Groce 2012). At the end all faults are healed, and the cluster must make progress.
 
-What must hold, each by its name:
+A failure names the invariant that it breaks.
 
-    one_leader_per_term     by everything that is sent in a leader's name
-    one_acting_leader       at most one node acts for a group
-    applied_agrees          equal applied index, equal rows, byte for byte
-    watermark_never_falls   nor is it ahead of every clock
-    never_lost              what was answered is in the rows in the end, as it was answered
-    refused_never_happens   what was refused for certain is not there
-    linearizable            per job: an answer is never older than one that was there before the question; a version is one state
-    one_job_per_key         and each job is the one that was asked for
-    token_grows             fencing tokens grow with the versions of a job and are given once
-    one_live_lease          no attempt begins while another one's lease runs, and whoever beats in time is not told that his is over
-    never_early             no attempt begins before the clock of a node that acted for its group has read its time
-    stale_is_refused        the end of an attempt is taken from the attempt's holder only
-    one_job_per_occurrence  every instant of a schedule has one job or one record of why not; chains_never_break: and a successor
-    waiter_is_served        nobody waits beside a job that is ready and may run, on whichever node
-    cap_holds               no more jobs of a queue are leased than its cap, in all groups together, as entries are first applied; nor runs
-                            of a schedule
-    change_is_not_refused   by its own effect, where its answer was lost
-    listing_is_complete     what was there before the question and did not move is listed, once
-    lost_is_told            nobody waits for an entry that can never be committed
-    zones_are_followed      waiting occurrences stand by the newest time-zone data
-    clocks_are_believed     once the clocks of all machines show the same
-    progress                after healing every due job runs within a bound
-    audit_finds_nothing     at no time; memory_is_what_the_rows_say: timers, leases and ready jobs, after settling
+Replication
+    one_leader_per_term          At most one node sends messages as a group's leader in each term.
+    one_acting_leader            At most one node acts as a group's leader at any time.
+    applied_agrees               Replicas with the same applied index have the same rows, byte for byte.
+    lost_is_told                 No request keeps waiting for a log entry that can no longer be committed.
+
+Requests
+    never_lost                   Every acknowledged change is in the final rows, as it was acknowledged.
+    refused_never_happens        A request that was definitely rejected has no effect.
+    linearizable                 A response never shows an older version of a job than one that was returned before its request was
+                                 sent. Each version of a job has exactly one state.
+    one_job_per_key              Each idempotency key creates one job, and that job has the content of its request.
+    change_is_not_refused        A change that is resent after a lost response does not conflict with its own first try.
+    listing_is_complete          A listing has each job exactly once if the job existed before the request and did not move during it.
+
+Attempts
+    token_grows                  Each claim of a job has a higher fencing token than the last, and no token is issued twice.
+    one_live_lease               No attempt starts while another attempt of its job has a lease. A worker whose heartbeats arrive on
+                                 time keeps its lease.
+    stale_is_refused             Only the worker that holds an attempt's lease can end that attempt.
+    cap_holds                    A queue never has more leased jobs than its concurrency limit, counted over all groups as their
+                                 entries are first applied. The same holds for a schedule's runs.
+    waiter_is_served             No worker keeps waiting, on any node, while a job that it could run is ready.
+
+Time and schedules
+    never_early                  No attempt starts before the clock of one of its group's leaders has reached the job's due time, and
+                                 no watermark is ahead of every clock.
+    watermark_never_falls        A group's watermark never moves back.
+    one_job_per_occurrence       Each occurrence of a schedule has exactly one job, or one record of why it was skipped.
+    chains_never_break           An active schedule always has a next occurrence.
+    zones_are_followed           Waiting occurrences move to the times that the newest time zone data gives.
+    clocks_are_believed          Once all machines' clocks agree, the nodes trust them again.
+
+Recovery
+    progress                     After the faults are healed, every due job runs within a fixed time.
+    audit_finds_nothing          A leader's own consistency check never finds anything to repair.
+    memory_is_what_the_rows_say  Once the cluster has settled, each leader's timers, leases and ready jobs match its rows.
 """
 
 from __future__ import annotations
