@@ -46,6 +46,15 @@ async def http(method: str, url: str, body: bytes = b"") -> tuple[int, dict[str,
         writer.close()
 
 
+def is_final(status: int, body: bytes) -> bool:
+    """Return whether sending a failed request again is pointless. A proxy's own 404 or 409 lacks the node's problem code."""
+    if status in (404, 409):
+        with suppress(ValueError, LookupError, TypeError):
+            return json.loads(body)["code"] in ("not-found", "stale-lease")
+        return False
+    return status < 500 and status not in (401, 403, 429)
+
+
 async def handle(payload: Any, job: Json, worker: Worker) -> Any:
     """The handler that the conformance suite expects."""
     attempt = job["attempt"]
@@ -197,7 +206,7 @@ class Worker:
                     status, headers, response = await http(method, url + path, content)
                 if status < 300:
                     return self.decode(response)
-                if status < 500 and status != 429:
+                if is_final(status, response):
                     raise Rejected(status, response)
                 if not is_urgent:
                     wait_s = self.retry_after_s(headers)
