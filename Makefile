@@ -72,11 +72,18 @@ $(TYPESCRIPT)/node_modules/.installed: $(TYPESCRIPT)/package-lock.json
 # Everything is installed first, because tests run without a network. No target lets the environment turn that off.
 test test-slow test-previous: export TESTS_USE_NETWORK := 0
 
-test: $(VENV)/.extra-test $(NODE_STAMP)
+# These tests use a fake node, so they run again only after the SDK has changed. The folders are listed to notice a deleted file.
+$(TYPESCRIPT)/node_modules/.tested: $(NODE_STAMP) $(wildcard tests/vectors/webhooks.jsonl) \
+  $(shell find $(addprefix $(TYPESCRIPT)/,src test *.json *.mjs) 2>/dev/null) | $(STAMP)
 	@echo "== the TypeScript SDK"
-	@$(if $(NODE_STAMP),$(PYTHON) -m tests.harness.isolation $(NPM) test,$(NO_NODE))
+	@$(PYTHON) -m tests.harness.isolation $(NPM) test
+	@touch $@
+
+# The quick tests are limited by CPU, and each worker collects all of them, so there is one worker for each core.
+test: $(VENV)/.extra-test $(NODE_STAMP:.installed=.tested)
+	@$(if $(NODE_STAMP),true,$(NO_NODE))
 	@echo "== the quick tests"
-	$(PYTHON) -m pytest -q --maxfail=5 --durations=5 -n 3 --dist worksteal -m 'not slow' $(TESTS)
+	$(PYTHON) -m pytest -q --maxfail=5 --durations=5 -n logical --maxprocesses 8 --dist worksteal -m 'not slow' $(TESTS)
 
 test-slow: $(VENV)/.extra-test $(NODE_STAMP)
 	@echo "== a node without the compiled parts"

@@ -208,6 +208,7 @@ async def test_an_interrupted_step_prevents_the_save_of_its_outer_step_and_an_ac
     assert (end.outcome, end.job.checkpoint) == ("retryable_failure", {"steps": {"first": None}})
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(
     ("error", "status"),

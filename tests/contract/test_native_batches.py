@@ -29,6 +29,8 @@ from wheelsched.model.rows import ClaimedJob, JobSpec, JobState
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import Status
 
+pytestmark = pytest.mark.slow
+
 native = compiled_or_skip("batches")
 
 NOW_MS = 1_800_000_000_000
@@ -74,7 +76,6 @@ async def written_one_by_one(drafts: list[ValidatedJobCreate], replies: list[Rep
     return [encode(await create_jobs._result(nobody, nobody, draft, reply, nobody)) for draft, reply in zip(drafts, replies, strict=True)]
 
 
-@pytest.mark.slow
 @SETTINGS
 @given(made=st.lists(states(0), max_size=5), data=st.data())
 def test_answers_to_creates(made: list[JobState], data: st.DataObject) -> None:

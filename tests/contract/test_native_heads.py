@@ -30,6 +30,7 @@ def is_taken(head: bytes) -> bool:
     return True
 
 
+@pytest.mark.slow
 async def test_any_byte_changed_added_or_left_out() -> None:
     assert is_taken(HEAD)
     for place in range(len(HEAD)):

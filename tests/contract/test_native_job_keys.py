@@ -35,6 +35,7 @@ async def responses() -> list[object]:
     return found
 
 
+@pytest.mark.slow
 async def test_responses_are_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     compiled = await responses()
     monkeypatch.setattr(fast_path, "BATCHES", None)

@@ -262,6 +262,7 @@ def test_what_is_usual_is_done_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- on the way into the log ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @SETTINGS
 @given(commands=st.lists(creates(), max_size=5), ended=st.lists(st.binary(min_size=16, max_size=16), max_size=4), data=st.data())
 def test_commands_by_their_groups(commands: list[Create], ended: list[bytes], data: st.DataObject) -> None:

@@ -67,6 +67,7 @@ async def parts_of(data):
     yield data[100:]
 
 
+@pytest.mark.slow
 async def test_a_view_shows_the_rows_of_its_moment_including_buffered_ones(store):
     store.write({JOBS: rows_of(1, 10)})
     await store.prepare_view()
@@ -83,6 +84,7 @@ async def test_a_view_shows_the_rows_of_its_moment_including_buffered_ones(store
         await view.call(read_rows, JOBS, b"", b"")
 
 
+@pytest.mark.slow
 async def test_files_replace_deleted_rows_and_leave_other_groups_alone(make_store):
     source, target = make_store(), make_store()
     source.write({DONE: rows_of(1, 50) | rows_of(2, 1_000) | rows_of(3, 50)})
@@ -127,6 +129,7 @@ def test_the_loader_accepts_groups_that_alternate(store, file_row_bytes):
     assert everything(store, JOBS) == everything(store, STATE) == dict(first + second)
 
 
+@pytest.mark.slow
 async def test_a_database_that_is_killed_right_after_an_ingestion_opens_with_the_rows(tmp_path):
     """An ingestion that used up a sequence number would look like a lost end of the write-ahead log."""
     source, target = RocksStore(tmp_path / "source", SMALL), RocksStore(tmp_path / "target", SMALL)
@@ -149,6 +152,7 @@ async def test_a_database_that_is_killed_right_after_an_ingestion_opens_with_the
     killed.close()
 
 
+@pytest.mark.slow
 async def test_a_view_whose_process_dies_fails_alone_and_leaves_no_files(tmp_path):
     store = RocksStore(tmp_path, SMALL)
     view = store.open_view()
@@ -346,6 +350,7 @@ async def test_a_view_that_is_prepared_but_never_opened_keeps_no_files(tmp_path,
     store.close()
 
 
+@pytest.mark.slow
 async def test_a_view_writes_no_table_files_unless_the_log_is_long(tmp_path):
     """Small files would bring large compactions forward, and enough of them make the node reject new jobs."""
     store = RocksStore(tmp_path, StoreSettings())

@@ -21,7 +21,6 @@ def _quiet() -> None:
     quiet_logs()
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("plan", PLANS)
 def test_a_cluster_keeps_its_promises_where_it_is_hard(plan: str) -> None:
     """Also with a new seed in every run; it is printed, so that a run that found nothing can be told apart from one that did not look."""

@@ -103,11 +103,13 @@ async def costs(key_prefix: Callable[[int], str] = own_prefix) -> tuple[float, f
     return creating.instructions / BATCH / BATCHES, working.instructions / BATCH / BATCHES
 
 
+@pytest.mark.slow
 async def test_a_job_costs_no_more_than_it_did() -> None:
     create, pair = await costs()
     assert (create <= CREATE_MAX, pair <= PAIR_MAX) == (True, True), f"{create:.0f} and {pair:.0f} instructions a job"
 
 
+@pytest.mark.slow
 async def test_a_job_with_a_placed_key_of_the_sdk_costs_much_less() -> None:
     create, pair = await costs(placed_prefix)
     assert (create <= PLACED_CREATE_MAX, pair <= PLACED_PAIR_MAX) == (True, True), f"{create:.0f} and {pair:.0f} instructions a job"
@@ -122,6 +124,7 @@ def review_all(replicas: MultiRaft, _member: object) -> None:
         replicas._leaderships.review(member)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "waste"),
     [(fast_path, "COMPILED_RULES", None), (MultiRaft, "_review", review_all), (state_machine, "_unread", one_more_object)],

@@ -91,6 +91,7 @@ async def entries_per_job(cluster: TestCluster, job_count: int, producers: list[
     return (entries() - before) / job_count
 
 
+@pytest.mark.slow
 async def test_single_creates(cluster: TestCluster) -> None:
     assert await entries_per_job(cluster, 640, [caller.produce(1, 20) for caller in await callers(cluster, 32)]) <= 0.25
 
@@ -100,6 +101,7 @@ async def test_single_creates_claims_and_completions(cluster: TestCluster) -> No
     assert await entries_per_job(cluster, 640, [caller.produce(1, 40) for caller in await callers(cluster, 16)], workers=16) <= 0.65
 
 
+@pytest.mark.slow
 async def test_batches_of_100(cluster: TestCluster) -> None:
     producers = [caller.produce(100, 5) for caller in await callers(cluster, 4)]
     assert await entries_per_job(cluster, 2_000, producers, workers=4, size=100) <= 0.05

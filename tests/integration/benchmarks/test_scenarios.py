@@ -239,6 +239,7 @@ def test_every_scenario_and_each_of_its_parts_has_a_run(name):
     assert {name, *getattr(importlib.import_module(f"benchmarks.scenarios.{name}"), "PARTS", ())} <= words
 
 
+@pytest.mark.slow
 def test_the_help_lists_every_scenario_with_a_summary(capsys):
     runpy.run_module("benchmarks.scenarios", run_name="__main__")
     assert re.findall(r"^  (\w+) +\S", capsys.readouterr().out, re.MULTILINE) == NAMES

@@ -149,7 +149,7 @@ async def check_bounds(node: StandIn, use: Use) -> None:
     assert instructions <= BOUNDS[use][0] and requests <= BOUNDS[use][1], f"{instructions:.0f} and {requests:.3f} a job: {largest}"
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("use", BOUNDS)
 async def test_a_job_costs_the_sdk_no_more_than_it_did(node: StandIn, use: Use) -> None:
     await check_bounds(node, use)

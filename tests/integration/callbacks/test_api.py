@@ -138,6 +138,7 @@ async def test_the_executor_gets_what_it_needs_for_the_call() -> None:
         assert verify(b"{}", headers, secret["secret"], now=lambda: 1_000).idempotency_key == job["idempotency_key"]
 
 
+@pytest.mark.slow
 async def test_a_tenant_that_waits_for_its_first_signing_key_keeps_nobody_else_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     async def nobody_leads(_command: object) -> None:
         await asyncio.get_running_loop().create_future()

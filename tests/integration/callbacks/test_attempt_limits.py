@@ -82,6 +82,7 @@ def test_newer_jobs_that_get_503_do_not_take_every_probe() -> None:
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_a_probe_honours_retry_after() -> None:
     async def story() -> None:
         busy = Answer(0.1, CircuitBreakerCallOutcome.BUSY, Outcome.RETRYABLE_FAILURE, retry_after_s=3_600)

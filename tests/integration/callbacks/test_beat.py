@@ -55,6 +55,7 @@ def test_whole_seconds_are_beats_and_no_beat_is_a_period_away(period_ms: int) ->
     assert all(0 <= beat_at_or_after(at_ms, period_ms) - at_ms < period_ms for at_ms in range(2_000))
 
 
+@pytest.mark.slow
 def test_a_timer_waits_for_the_beat_only_while_the_node_is_busy() -> None:
     async def story() -> None:
         async with busy_node() as calling:
@@ -66,6 +67,7 @@ def test_a_timer_waits_for_the_beat_only_while_the_node_is_busy() -> None:
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_one_entry_for_each_group_and_beat_fires_claims_and_completes() -> None:
     async def entries(calling: Calling) -> float:
         before = calling.node.replicas.entry_count
@@ -76,6 +78,7 @@ def test_one_entry_for_each_group_and_beat_fires_claims_and_completes() -> None:
     assert on <= 2 * 25 and off >= 190
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "options"),
     [
@@ -95,6 +98,7 @@ def test_the_beat_does_not_delay(limit: int, options: dict) -> None:
     assert on <= off + 1  # the precise alarm does not work on a virtual loop
 
 
+@pytest.mark.slow
 def test_the_executor_may_hold_no_report_that_a_backlog_waits_for(monkeypatch) -> None:
     async def story() -> None:
         async with busy_node() as calling:
@@ -106,6 +110,7 @@ def test_the_executor_may_hold_no_report_that_a_backlog_waits_for(monkeypatch) -
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 20])
 def test_creates_in_sequence_never_wait(count: int) -> None:
     async def duration(calling: Calling) -> float:
@@ -118,6 +123,7 @@ def test_creates_in_sequence_never_wait(count: int) -> None:
     assert on <= off
 
 
+@pytest.mark.slow
 def test_steady_precise_jobs_do_not_pause_flexible_ones_but_a_burst_does() -> None:
     async def story() -> None:
         async with busy_node(every_s=0.0015, seconds=1.4) as calling:
@@ -150,6 +156,7 @@ def test_a_callback_whose_early_claim_is_rejected_still_starts_once(monkeypatch)
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_a_completion_goes_ahead_if_the_clock_is_set_back_while_it_waits() -> None:
     async def story() -> None:
         async with busy_node() as calling:

@@ -16,6 +16,8 @@ from wheelsched.executor import sender as sender_module
 from wheelsched.executor.sender import HttpRequestProgress
 from wheelsched.executor.server_turns import ServerBusy
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def stalled_server():
@@ -86,7 +88,6 @@ async def test_each_call_has_the_whole_time_for_connecting_once_it_has_its_turn(
     assert progress[-1].is_dialled
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("has_proxy", [False, True])
 def test_a_handshake_may_wait_in_the_backlog_for_longer_than_connecting_may_take(tmp_path, monkeypatch, has_proxy, run):
@@ -114,7 +115,6 @@ def test_a_handshake_may_wait_in_the_backlog_for_longer_than_connecting_may_take
         assert threads.submit(run, call(listener.getsockname()[1])).result().status == 200
 
 
-@pytest.mark.slow
 async def test_cancelled_calls_that_have_not_been_sent_are_dropped(tmp_path, monkeypatch):
     """One call is in its handshake, and the other is waiting for its turn."""
     monkeypatch.setattr(sender_module, "TLS_TURNS", 1)
@@ -164,7 +164,6 @@ class NodeWithSlowReleases(FakeNode):
         return await super()._release(request)
 
 
-@pytest.mark.slow
 async def test_calls_without_a_turn_use_no_attempt_and_hold_up_no_other_tenant(tmp_path, monkeypatch):
     monkeypatch.setattr(sender_module, "WAIT_S_MAX", 0.01)
     monkeypatch.setattr(sender_module, "CONNECT_S", 60)

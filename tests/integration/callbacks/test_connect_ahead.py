@@ -20,6 +20,8 @@ from wheelsched.executor.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
 from wheelsched.executor.sender import CallbackSender
 
+pytestmark = pytest.mark.slow
+
 HOST = "shop.example"
 
 
@@ -87,7 +89,6 @@ async def preparing(monkeypatch, sender, calls):
         task.cancel()
 
 
-@pytest.mark.slow
 async def test_connections_are_opened_without_a_request_and_closed_if_no_call_uses_them(shop, monkeypatch):
     async with shop.sender() as sender, shop.receiver() as receiver, preparing(monkeypatch, sender, [expected(receiver)] * 3) as make_due:
         await until(lambda: sender.pool.idle_count(sender.key_ahead(expected(receiver)), 0) == 3)
@@ -97,7 +98,6 @@ async def test_connections_are_opened_without_a_request_and_closed_if_no_call_us
         await until(lambda: len(receiver._open) == 1)
 
 
-@pytest.mark.slow
 async def test_a_connection_that_the_host_closes_is_replaced_once(shop, monkeypatch):
     async with shop.sender() as sender, shop.receiver() as receiver, preparing(monkeypatch, sender, [expected(receiver)]) as make_due:
         key = sender.key_ahead(expected(receiver))
@@ -157,7 +157,6 @@ async def test_a_silent_connection_needs_a_host_that_selects_a_protocol_and_keep
         assert (await sender.connect_ahead(expected(receiver), 30) is not None) is (alpn and keeps_alive)
 
 
-@pytest.mark.slow
 async def test_connections_that_are_opened_ahead_count_towards_the_limit(shop):
     async with shop.sender(connections_max=10) as sender, shop.receiver() as receiver:
         for _ in range(100):
@@ -165,7 +164,6 @@ async def test_connections_that_are_opened_ahead_count_towards_the_limit(shop):
             assert sender.pool.idle_count(sender.key_ahead(expected(receiver)), 0) <= 10 + 50
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("scheme", "worker"), [("http", "sync"), ("https", "sync"), ("https", "gthread")])
 async def test_gunicorn_is_not_blocked(shop, scheme, worker):
     """Its only thread would wait for ever on a silent connection, and serve nobody else."""

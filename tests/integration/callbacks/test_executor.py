@@ -150,6 +150,7 @@ async def test_leases_are_kept_and_a_call_whose_lease_is_lost_is_broken_off(tmp_
     assert job.lease_token not in node.ends
 
 
+@pytest.mark.slow
 async def test_at_shutdown_calls_may_finish_and_an_aborted_one_uses_its_attempt(tmp_path: Path) -> None:
     begun: list[asyncio.StreamWriter] = []
 

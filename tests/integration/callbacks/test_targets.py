@@ -94,6 +94,7 @@ def test_an_endpoint_that_is_down_for_two_minutes_costs_ten_attempts_and_a_few_p
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_calls_to_one_that_came_back_begin_with_ten_and_double_at_most() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: DOWN if now < 5 else OK) as calling:
@@ -108,6 +109,7 @@ def test_calls_to_one_that_came_back_begin_with_ten_and_double_at_most() -> None
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_an_outage_many_times_as_long_as_all_retries_kills_no_job() -> None:
     """Seen elsewhere: all attempts spent in the first minute of a three-hour outage."""
 
@@ -138,6 +140,7 @@ def test_after_a_day_of_failures_every_job_ends(monkeypatch: pytest.MonkeyPatch,
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_jobs_that_break_their_receiver_keep_the_others_waiting_for_a_moment_only() -> None:
     async def story() -> None:
         bad: set[bytes] = set()
@@ -151,6 +154,7 @@ def test_jobs_that_break_their_receiver_keep_the_others_waiting_for_a_moment_onl
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_a_probe_that_is_reported_again_is_no_attempt_either(monkeypatch: pytest.MonkeyPatch) -> None:
     """A group without a leader takes no report; the executor repeats it."""
 
@@ -191,6 +195,7 @@ def test_an_executor_that_dies_while_the_log_is_full_holds_no_place_and_its_jobs
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_a_reset_calls_at_once() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: DOWN if now < 40 else OK) as calling:
@@ -299,6 +304,7 @@ def test_calls_that_nobody_answers_begin_at_a_pace_while_others_call_too(answer:
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_new_hosts_do_not_wait_behind_another_tenant_s_that_hang() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: OK if host.startswith("good") else HANGS) as calling:
@@ -349,6 +355,7 @@ def test_thousands_of_queues_that_may_have_nothing_called_hold_up_no_other_tenan
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("claims", [1, 2])
 def test_a_dead_endpoint_s_jobs_are_not_all_looked_at_before_those_of_another_queue(claims: int) -> None:
     async def story() -> None:
@@ -396,6 +403,7 @@ def test_precise_ones_come_first_then_priorities_by_weight_then_the_oldest() -> 
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_the_callbacks_of_many_tenants_share_their_commands(monkeypatch) -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: OK) as calling:
@@ -416,6 +424,7 @@ def test_the_callbacks_of_many_tenants_share_their_commands(monkeypatch) -> None
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_a_cap_holds_for_both_kinds_together_and_neither_starves() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: OK) as calling:
@@ -445,6 +454,7 @@ def test_a_cap_holds_for_both_kinds_together_and_neither_starves() -> None:
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_what_a_paused_queue_holds_back_does_not_keep_its_target_from_others() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: DOWN if now < 20 else OK) as calling:
@@ -480,6 +490,7 @@ def test_jobs_resume_after_an_outage_although_another_host_keeps_their_queue_at_
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_a_full_queue_does_not_keep_its_target_from_other_queues() -> None:
     async def story() -> None:
         endless = OK._replace(after_s=600)
@@ -508,6 +519,7 @@ def test_jobs_that_were_cancelled_while_they_waited_keep_nobody_waiting() -> Non
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_tenants_share_places_by_weight() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: OK, places=8) as calling:
@@ -522,6 +534,7 @@ def test_tenants_share_places_by_weight() -> None:
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_saturated", [False, True])
 def test_a_saturated_node_claims_few_of_a_tenants_callbacks_at_a_time(monkeypatch, is_saturated: bool) -> None:
     async def story() -> None:
@@ -669,6 +682,7 @@ def test_claims_that_are_given_up_at_any_moment_keep_no_place_and_lose_no_job(se
 # Routes of one host
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", [DOWN, FAILS, HANGS], ids=["down", "fails", "hangs"])
 @pytest.mark.parametrize(("broken", "fine"), [("/broken", "/fine"), ("/orders/{}/paid", "/orders/1/refund"), ("/hook?to=a", "/hook?to=b")])
 def test_a_broken_url_does_not_hold_up_the_others_of_its_host(failure: Answer, broken: str, fine: str) -> None:
@@ -701,6 +715,7 @@ def test_a_broken_url_leaves_the_route_that_it_shared() -> None:
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [str, lambda number: "x" * number, lambda number: "abcde"[number % 5]], ids=["ids", "names", "five"])
 def test_a_host_that_is_down_is_spared_however_many_urls_it_has(path: Callable[[int], str]) -> None:
     async def story() -> None:
@@ -715,6 +730,7 @@ def test_a_host_that_is_down_is_spared_however_many_urls_it_has(path: Callable[[
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_a_url_that_stays_broken_after_an_outage_does_not_take_all_probes() -> None:
     async def story() -> None:
         bad: set[bytes] = set()
@@ -727,6 +743,7 @@ def test_a_url_that_stays_broken_after_an_outage_does_not_take_all_probes() -> N
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_failed_probes_are_recorded_without_the_response_body(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: DOWN) as calling:
@@ -755,6 +772,7 @@ def test_a_failed_probe_or_trial_call_does_not_meet_the_start_deadline() -> None
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("open_s", [1, pytest.param(120, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("broken_count", [7, 40, 300])
 def test_many_broken_urls_do_not_hold_up_the_healthy_ones_of_their_route(broken_count: int, open_s: int) -> None:
@@ -771,6 +789,7 @@ def test_many_broken_urls_do_not_hold_up_the_healthy_ones_of_their_route(broken_
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("broken", "fine"), [("/customers/50", "/customers/51"), ("/orders/{}/paid", "/refunds")], ids=["url", "pattern"])
 def test_a_steady_stream_of_failing_jobs_does_not_hold_up_another_url(broken: str, fine: str) -> None:
     """The newest job is always a failing one here, so only separate routes can protect the healthy URL."""
@@ -789,6 +808,7 @@ def test_a_steady_stream_of_failing_jobs_does_not_hold_up_another_url(broken: st
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_a_broken_url_that_cannot_get_a_route_of_its_own_does_not_take_all_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(callback_targets, "ROUTES_MAX", 0)
 

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+import pytest
 from click.testing import CliRunner
 
 from tests.harness.callers import open_callers
@@ -22,6 +23,7 @@ JOB = {"queue": "hooks", "target": TARGET}
 FLOW = {"queue": "flows", "payload": {"for": "others"}, "tasks": {"call": JOB}}
 
 
+@pytest.mark.slow
 async def test_the_executor_gets_the_body_of_jobs_runs_and_tasks() -> None:
     async with serving() as api, executor(api) as socket:
         assert (await api.call("POST", "/v1/jobs", JOB)).json["target"]["body"] == TEXT

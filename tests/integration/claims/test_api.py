@@ -413,6 +413,7 @@ async def test_a_client_that_closed_before_the_answer_arrived_gets_nothing() -> 
         assert api.server.statistics().given_back == 1
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_a_clean_close_after_the_answer_was_read_keeps_the_jobs() -> None:
     async with serving() as api:
@@ -456,6 +457,7 @@ async def test_an_answer_that_ends_the_connection_is_watched_too() -> None:
         await api.node.given_back_event.wait()
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_a_large_answer_that_is_not_read_goes_back() -> None:
     """More than socket buffers hold: the server waits for the client to read, and the client goes away instead."""

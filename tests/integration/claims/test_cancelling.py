@@ -111,6 +111,7 @@ async def test_stuck_jobs_of_all_kinds_are_rescued_without_knowing_the_kind(node
     assert [await node.status(job) for job in (first, second)] == ["QUEUED", "QUEUED"]
 
 
+@pytest.mark.slow
 async def test_heartbeats_a_second_before_the_end_of_the_lease_keep_every_job(node: DirectNode) -> None:
     """Fifty workers, heartbeats as late as may be, workers that come and go: no second attempt."""
     for _ in range(50):
@@ -160,6 +161,7 @@ async def test_a_long_run_that_heartbeats_is_one_attempt(node: DirectNode) -> No
     assert (await node.get(job)).state.attempt == 1 and await node.attempts(job) == []
 
 
+@pytest.mark.slow
 async def test_a_delay_far_longer_than_the_lease_is_delivered_once_and_not_before(node: DirectNode) -> None:
     """Delay 6 h, lease 45 s, twenty workers polling."""
     await node.create(delay_s=6 * 3_600)

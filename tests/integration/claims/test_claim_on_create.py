@@ -144,6 +144,7 @@ async def test_a_limit_for_each_key_still_holds(node: DirectNode, limit: dict[st
     assert len(await waiting) == 1
 
 
+@pytest.mark.slow
 async def test_a_worker_on_another_node_is_not_starved() -> None:
     async with open_test_cluster(cluster={"group_count": 4}) as cluster:
         await cluster.wait_for_format(2)

@@ -44,6 +44,7 @@ def claimed_on_fire(monkeypatch):
     return job_ids
 
 
+@pytest.mark.slow
 async def test_small_tenants_are_claimed_as_they_fire_beside_a_large_one(claimed_on_fire):
     async with open_calling(lambda *_: OK, claims=3) as calling:
         await calling.create(tenant="large", count=600, delay_s=2)
@@ -111,6 +112,7 @@ async def test_a_claim_for_precise_jobs_lets_no_flexible_job_miss_its_start_dead
         assert [job.state.job_id for job in jobs] == urgent
 
 
+@pytest.mark.slow
 async def test_steady_traffic_is_no_crowd():
     async with open_calling(lambda *_: OK) as calling:
         for second in range(1, 40):
@@ -187,6 +189,7 @@ async def open_crowd(**options):
                 worker.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait_s", [20, 0.23], ids=["one poll", "renewed polls"])
 async def test_a_worker_gets_its_jobs_from_all_leaders_in_one_response(claimed_on_fire, wait_s):
     async with open_crowd(wait_s=wait_s) as crowd:

@@ -25,6 +25,7 @@ def total(parts: list[tuple[int, int, int]]) -> tuple[int, ...]:
 # -- priorities
 
 
+@pytest.mark.slow
 @given(calls=st.lists(st.tuples(counts, availables), max_size=40))
 @settings(max_examples=share(200), deadline=None)
 def test_a_split_gives_all_there_is_to_those_who_have_work(calls: list[tuple[int, tuple[int, int, int]]]) -> None:
@@ -36,6 +37,7 @@ def test_a_split_gives_all_there_is_to_those_who_have_work(calls: list[tuple[int
         shares.check()
 
 
+@pytest.mark.slow
 @given(before=st.lists(st.tuples(counts, availables), max_size=10))
 @settings(max_examples=share(40), deadline=None)
 def test_a_hundred_single_claims_are_70_25_5(before: list[tuple[int, tuple[int, int, int]]]) -> None:
@@ -58,6 +60,7 @@ def test_shares_follow_the_weights_whatever_the_sizes(sizes: list[int]) -> None:
     assert all(abs(took - sum(sizes) * weight / 100) <= 1 for took, weight in zip(taken, WEIGHTS, strict=True))
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(n=st.integers(0, 400), available=availables)
 def test_a_split_gives_what_as_many_single_claims_give_within_two(n: int, available: tuple[int, int, int]) -> None:
@@ -121,6 +124,7 @@ changes = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(steps=st.lists(changes, max_size=50))
 @settings(max_examples=share(150), deadline=None)
 def test_an_allotment_gives_all_there_is(steps: list[tuple[str, object, object]]) -> None:
@@ -141,6 +145,7 @@ def test_an_allotment_gives_all_there_is(steps: list[tuple[str, object, object]]
         assert len(shares) == len(known)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(weights=st.lists(st.integers(1, 20), min_size=1, max_size=6), sizes=st.lists(st.integers(1, 50), min_size=1, max_size=60))
 def test_tenants_get_their_weights_over_time(weights: list[int], sizes: list[int]) -> None:

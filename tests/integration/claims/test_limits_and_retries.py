@@ -6,6 +6,7 @@ import asyncio
 from datetime import UTC, datetime
 
 import aiohttp
+import pytest
 
 from tests.harness.node import DirectNode, make_settings, open_test_node
 from wheelsched.model.states import Priority
@@ -76,6 +77,7 @@ async def test_the_next_free_slot_goes_to_critical_work() -> None:
         assert claimed.state.priority == Priority.CRITICAL
 
 
+@pytest.mark.slow
 async def test_shares_of_seventy_twentyfive_and_five_hold_while_all_have_work() -> None:
     """A steady flow of critical work leaves the others their published minimum."""
     async with open_test_node() as node:
@@ -100,6 +102,7 @@ async def test_precise_jobs_go_before_flexible_ones_and_by_time_within_a_priorit
         assert order == [precise[1].job_id, precise[2].job_id, precise[0].job_id, flexible.job_id]
 
 
+@pytest.mark.slow
 async def test_jobs_of_one_instant_start_in_the_order_in_which_they_were_made() -> None:
     """In whatever groups they lie, with keys or without, made at once or seconds apart; also where some are on disk alone, and after
     a crash."""
@@ -137,6 +140,7 @@ async def test_who_waits_gets_the_first_job_of_an_instant_in_whatever_group_it_l
             assert [job.state.job_id for poll in polls for job in await poll] == [state.job_id for state in made if state]
 
 
+@pytest.mark.slow
 async def test_backoff_never_overflows_is_never_negative_and_never_above_its_cap() -> None:
     """Initial 10 s, cap 600 s, a hundred attempts, the most there may be."""
     async with open_test_node() as node:

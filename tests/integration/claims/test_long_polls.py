@@ -208,6 +208,7 @@ async def test_a_raised_cap_wakes_the_waiters(node: DirectNode) -> None:
     assert [len(await task) for task in waiting] == [1, 1]
 
 
+@pytest.mark.slow
 async def test_a_rate_is_kept_and_gone_jobs_do_not_use_it_up(node: DirectNode) -> None:
     """Ten a second, bursts of one second's worth; a job that was cancelled before its claim took nothing from it."""
     await node.put_queue(rate_per_s=10.0)

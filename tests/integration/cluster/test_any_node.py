@@ -48,6 +48,7 @@ async def succeed(face: Node, job: ClaimedJob) -> None:
     assert not (await end(face, job)).refusal
 
 
+@pytest.mark.slow
 async def test_any_node_takes_any_job_and_shows_it_at_once() -> None:
     async with open_test_cluster() as cluster:
         for writer in cluster.nodes:
@@ -56,6 +57,7 @@ async def test_any_node_takes_any_job_and_shows_it_at_once() -> None:
                     assert (await read(cluster.face(reader), job_id))["status"] == "QUEUED"
 
 
+@pytest.mark.slow
 async def test_a_worker_of_one_node_is_given_the_jobs_of_all() -> None:
     async with open_test_cluster() as cluster:
         made = set(await create(cluster.face(1), 60))
@@ -123,6 +125,7 @@ async def test_a_lease_that_is_made_longer_while_its_leader_changes_is_not_calle
         assert not (await beat(leader, job, lease_ms=state.lease_ms + 1)).refusal
 
 
+@pytest.mark.slow
 async def test_pages_of_a_listing_neither_skip_nor_repeat_a_job_of_any_leader() -> None:
     async with open_test_cluster() as cluster:
         made = set(await create(cluster.face(2), 57, delay_ms=3_600_000))
@@ -159,6 +162,7 @@ async def all_pages(read: Callable[[Any], Awaitable[tuple[Sequence[Any], Any]]],
     return [record for page in pages for record in page]
 
 
+@pytest.mark.slow
 async def test_a_page_of_large_jobs_fits_into_an_answer_between_nodes() -> None:
     async with open_test_cluster() as cluster:
         face = asker_of_group_0(cluster)
@@ -175,6 +179,7 @@ async def test_a_page_of_large_jobs_fits_into_an_answer_between_nodes() -> None:
         }
 
 
+@pytest.mark.slow
 async def test_pages_of_large_schedules_and_of_their_runs_fit_into_an_answer_between_nodes() -> None:
     async with open_test_cluster() as cluster:
         face = asker_of_group_0(cluster)
@@ -210,6 +215,7 @@ async def test_a_forecast_of_many_queues_fits_into_answers_between_nodes() -> No
         assert all(len(minute.queues) == len(names) for minute in minutes)
 
 
+@pytest.mark.slow
 async def test_jobs_that_were_acknowledged_are_there_after_their_leader_died() -> None:
     async with open_test_cluster() as cluster:
         made = set(await create(cluster.face(1), 40))
@@ -232,6 +238,7 @@ async def test_jobs_that_were_acknowledged_are_there_after_their_leader_died() -
         assert {record.state.job_id for record in page.jobs} == made
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_cut_off_answers_503_and_leads_nothing() -> None:
     async with open_test_cluster() as cluster:
         lonely = cluster.leader_of(0)
@@ -249,6 +256,7 @@ async def test_a_node_that_is_cut_off_answers_503_and_leads_nothing() -> None:
         await create(cluster.face(lonely), 20)
 
 
+@pytest.mark.slow
 async def test_memory_equals_the_rows_after_leaders_changed_ten_times() -> None:
     """Whoever comes to lead a group again has each timer once."""
     async with open_test_cluster() as cluster:
@@ -281,6 +289,7 @@ async def test_a_queue_paused_on_one_node_gives_nothing_on_the_others() -> None:
         assert len(await claim(cluster.face(2), 10)) > 0
 
 
+@pytest.mark.slow
 async def test_a_schedule_goes_on_after_its_leader_died() -> None:
     async with open_test_cluster() as cluster:
         definition = Definition(b"", TENANT, "beat", "q", every_ms=1_000, anchor_ms=0, overlap=Overlap.ALLOW, spec=SPEC)

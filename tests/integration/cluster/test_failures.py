@@ -376,6 +376,7 @@ async def served(cluster: TestCluster, node: int) -> AsyncIterator[str]:
         await server.close()
 
 
+@pytest.mark.slow
 async def test_who_asks_a_node_without_a_quorum_is_told_to_come_again_and_nothing_is_left_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     """Isolated followers and leaders; 503 with Retry-After, never a 4xx. The retry with the same key makes one job."""
     monkeypatch.setattr(node_leaders, "PATIENCE_S", 0.3)
@@ -424,6 +425,7 @@ async def test_a_create_during_an_election_waits_for_it_or_is_told_to_come_again
             assert sorted(await queued(cluster, survivor, "election")) == sorted(answer[2]["job_id"] for answer in again)
 
 
+@pytest.mark.slow
 def test_a_cancel_that_was_answered_holds_under_the_next_leader() -> None:
     """No worker was there, the leader dies right after its answer; the job is never given to anybody."""
 
@@ -533,6 +535,7 @@ async def test_a_name_is_resolved_anew_for_each_connection(monkeypatch: pytest.M
 # ---- disks
 
 
+@pytest.mark.slow
 def test_a_node_whose_disk_fills_up_hands_over_and_comes_back_with_room() -> None:
     """Low, it takes no new jobs and goes on with what there is; without room it hands over what it leads before it ends."""
 
@@ -579,6 +582,7 @@ def test_a_node_whose_disk_fills_up_hands_over_and_comes_back_with_room() -> Non
     tell(story)
 
 
+@pytest.mark.slow
 async def test_a_cut_after_any_write_while_the_log_is_compacted_loses_nothing() -> None:
     """A node alone, whose log is compacted again and again. Every image of its disk, as of each write, starts with everything that
     was answered by then, and goes on."""
@@ -653,6 +657,7 @@ async def test_a_node_without_room_for_new_jobs_can_be_drained_purged_and_backed
 # ---- clocks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("whom", ["the owner", "everybody"])
 def test_after_ten_seconds_without_the_others_jobs_are_on_time_again_within_a_second(whom: str) -> None:
     """Links are cut for 10 s, right before a due time. Where a majority is left it goes on by itself; where none is, the first

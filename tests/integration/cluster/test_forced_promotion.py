@@ -15,7 +15,7 @@ from wheelsched.core.errors import CursorExpired, InvalidRequest, Unavailable
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import NodeSettings
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 OLD, NEW = ("n1", "n2", "n3"), ("s1", "s2", "s3")
 
@@ -25,7 +25,6 @@ async def claim(regions: VirtualRegions, name: str) -> list[Any]:
     return jobs
 
 
-@pytest.mark.slow
 async def test_an_unsafe_promotion_is_refused_and_changes_nothing() -> None:
     async with open_regions(group_count=1) as regions:
         with pytest.raises(InvalidRequest, match=r"s\d still hears from n\d, which leads a group"):
@@ -92,7 +91,6 @@ async def test_a_cluster_is_held_and_released_and_goes_back_to_the_old_machine()
         assert (await regions.call("s1", "GET", f"/v1/jobs/{job['job_id']}"))["queue"] == "q"
 
 
-@pytest.mark.slow
 async def test_a_planned_promotion_that_loses_the_old_side_halfway_is_finished_by_force() -> None:
     async with open_regions() as regions:
         old = Load(regions, OLD).start()
@@ -112,7 +110,6 @@ async def test_a_planned_promotion_that_loses_the_old_side_halfway_is_finished_b
         new.stop()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("waits", [True, False], ids=["as built", "planted bug: no wait"])
 async def test_with_a_lag_limit_the_old_side_stops_before_the_new_one_starts(waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not waits:
@@ -225,7 +222,6 @@ async def test_the_lag_limit_also_stops_an_old_side_that_is_cut_off_during_a_pla
     assert max(*old.acknowledged.values(), old.claims[-1][0]) < promoted_ms
 
 
-@pytest.mark.slow
 async def test_a_new_node_is_not_taken_for_the_old_side_by_a_member_that_has_not_heard_of_it() -> None:
     async with open_regions(active=3, standby=3, group_count=1) as regions:
         await regions.kill(*OLD)
@@ -257,7 +253,6 @@ async def add_again(regions: VirtualRegions, *names: str) -> None:
         await regions.call("s1", "POST", "/v1/cluster/nodes", {"id": name, "http": address.http, "peer": address.peer, "standby": True})
 
 
-@pytest.mark.slow
 async def test_empty_nodes_that_list_only_each_other_join_the_cluster_that_added_them() -> None:
     async with open_regions(group_count=1) as regions:
         await lose_the_old_side(regions)
@@ -268,7 +263,6 @@ async def test_empty_nodes_that_list_only_each_other_join_the_cluster_that_added
         await regions.settle("s1", lambda cluster: [node["up"] for node in cluster["nodes"]] == [True] * 6)
 
 
-@pytest.mark.slow
 async def test_a_second_cluster_of_emptied_nodes_stops_when_the_real_one_reaches_it() -> None:
     async with open_regions(group_count=1) as regions:
         await lose_the_old_side(regions)
@@ -283,7 +277,6 @@ async def test_a_second_cluster_of_emptied_nodes_stops_when_the_real_one_reaches
         await regions.settle("s1", lambda cluster: [node["up"] for node in cluster["nodes"]] == [True] * 4)
 
 
-@pytest.mark.slow
 async def test_nodes_with_join_only_found_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_regions(group_count=1) as regions:
         await lose_the_old_side(regions)

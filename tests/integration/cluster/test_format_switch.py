@@ -35,6 +35,7 @@ def without_cap(settings):
     return replace(settings, cluster=replace(settings.cluster, format_max=0))
 
 
+@pytest.mark.slow
 async def test_a_new_cluster_and_a_cluster_with_a_cap():
     for format_max, expected in ((0, NEWEST_FORMAT), (1, 1)):
         async with open_test_cluster(cluster={"group_count": 4, "format_max": format_max}) as cluster:

@@ -16,7 +16,7 @@ from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER
 from wheelsched.node import build
 from wheelsched.scheduler.parking.parked_jobs import ReadyQueueRef
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 SHORT_LOG = {"compact_entries": 8, "keep_entries": 8}
 UPDATES = {

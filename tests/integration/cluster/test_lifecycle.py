@@ -24,7 +24,7 @@ from wheelsched.model.keys import META_GROUP
 from wheelsched.node.build import open_alone
 from wheelsched.raft.messages import AnyMessage
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @pytest.fixture(autouse=True)
@@ -32,7 +32,6 @@ def disks(monkeypatch: pytest.MonkeyPatch) -> Disks:
     return in_memory(monkeypatch)
 
 
-@pytest.mark.slow
 async def test_a_cluster_is_made_and_takes_in_a_node_and_lets_one_go() -> None:
     names = ("n1", "n2", "n3")
     async with cluster_of(*names, spare=("n4",)) as cluster:
@@ -64,7 +63,6 @@ async def test_a_cluster_is_made_and_takes_in_a_node_and_lets_one_go() -> None:
         assert await all_there(cluster.nodes["n3"], jobs)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(size("JOIN_STORIES", 2)))
 async def test_a_node_that_was_alone_takes_in_others_with_its_data(disks: Disks, seed: int) -> None:
     """Any of them is killed while each joins, at any moment."""
@@ -109,7 +107,6 @@ async def test_a_node_that_was_alone_takes_in_others_with_its_data(disks: Disks,
             await cluster.kill(name)
 
 
-@pytest.mark.slow
 async def test_a_node_that_lost_its_data_is_replaced_under_its_name() -> None:
     names = ("n1", "n2", "n3")
     async with cluster_of(*names) as cluster:
@@ -136,7 +133,6 @@ async def test_a_node_that_lost_its_data_is_replaced_under_its_name() -> None:
         assert await all_there(cluster.nodes["n3"], jobs)
 
 
-@pytest.mark.slow
 async def test_a_node_that_starts_again_knows_those_that_were_replaced(disks: Disks) -> None:
     """By the settings alone it would reach nobody, and wait ten seconds to hear what time it is."""
     names = ("n1", "n2", "n3")
@@ -158,7 +154,6 @@ async def test_a_node_that_starts_again_knows_those_that_were_replaced(disks: Di
         assert "clocks_unknown" not in [entry["event"] for entry in logs]
 
 
-@pytest.mark.slow
 async def test_leaderships_can_be_handed_over_by_hand() -> None:
     async with cluster_of("n1", "n2", "n3") as cluster:
         n1 = cluster.nodes["n1"].cluster

@@ -27,6 +27,8 @@ from wheelsched.model.schedules import Definition
 from wheelsched.node import Node
 from wheelsched.raft import Configuration, make_configuration
 
+pytestmark = pytest.mark.slow
+
 TENANT = "default"
 SPEC = encode_spec(JobSpec())
 GROUP_COUNT = 2
@@ -228,7 +230,6 @@ def test_a_lease_is_extended_beside_one_of_the_lost_group(monkeypatch: pytest.Mo
     tell(monkeypatch, story)
 
 
-@pytest.mark.slow
 def test_batches_that_wait_for_a_leader_hold_up_neither_heartbeats_nor_other_creates(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(nodes: Story) -> None:
         await nodes.create(WHOLE, 0, queue="running")

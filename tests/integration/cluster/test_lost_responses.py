@@ -23,7 +23,7 @@ from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 TENANT = "default"
 SPEC = encode_spec(JobSpec())

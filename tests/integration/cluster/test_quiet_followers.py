@@ -22,6 +22,7 @@ async def create_in(cluster: TestCluster, group: int, tail: str, **fields: Any) 
     await cluster.call(leader, "POST", "/v1/jobs", {"queue": "q", **fields}, Idempotency_Key=key)
 
 
+@pytest.mark.slow
 async def test_only_the_meta_group_announces_commits_and_all_followers_apply(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_test_cluster() as cluster:
         await cluster.wait_for_format(2)
@@ -37,6 +38,7 @@ async def test_only_the_meta_group_announces_commits_and_all_followers_apply(mon
         assert len({cluster.face(node).replicas.applied_index(0) for node in cluster.nodes}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_leader", [True, False])
 @pytest.mark.parametrize(("outcome", "asks"), [("succeeded", False), ("fatal_failure", True)])
 async def test_a_claim_that_reports_a_success_does_not_ask_nodes_that_just_had_no_jobs(

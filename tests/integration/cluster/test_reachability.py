@@ -18,7 +18,7 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.node import Node
 from wheelsched.raft import make_configuration
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 NOTICED_S = SILENT_AFTER_S + CUT_OFF_AFTER_S + 1
 
@@ -81,7 +81,6 @@ async def test_an_isolated_node_ends_its_long_polls_with_503_until_it_is_back() 
         assert await cluster.call(1, "POST", "/v1/queues/q:claim", {}) == {"jobs": []}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("old", [(), (2,)])
 async def test_a_group_without_a_majority_makes_no_node_unready(old: tuple[int, ...]) -> None:
     async with five_nodes() as cluster:

@@ -28,6 +28,7 @@ CALLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS)
 async def test_a_removed_node_stops_while_a_task_keeps_retrying(monkeypatch, call):
     in_memory(monkeypatch)

@@ -54,6 +54,7 @@ async def post(cluster: TestCluster, path: str, body: dict[str, Any], *, methods
         await server.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"lease_s": 300}], ids=("as it is", "longer"))
 async def test_the_heartbeats_of_a_worker_are_one_question_to_each_node(options: dict[str, Any]) -> None:
     async with open_test_cluster() as cluster:
@@ -64,6 +65,7 @@ async def test_the_heartbeats_of_a_worker_are_one_question_to_each_node(options:
         assert asked <= len(cluster.others(1))
 
 
+@pytest.mark.slow
 async def test_dead_letters_that_are_named_are_one_question_to_each_node() -> None:
     async with open_test_cluster() as cluster:
         face = cluster.face(1)

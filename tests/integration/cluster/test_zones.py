@@ -89,6 +89,7 @@ async def test_format_1_data_is_spread_once_the_cluster_has_switched_formats(mon
         assert await all_there(cluster.nodes["n1"], jobs)
 
 
+@pytest.mark.slow
 async def test_nodes_that_share_two_machines_get_a_warning_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch)
     async with cluster_of("n1", "n2", "n3", places={"n1": ("", "x"), "n2": ("", "x"), "n3": ("", "y")}) as cluster:

@@ -106,6 +106,7 @@ async def test_private_queues_stay_private_for_a_cluster_token_that_may_only_rea
                 assert ("hidden" in json.dumps(await callers.ok("GET", path, token=token))) != is_private
 
 
+@pytest.mark.slow
 async def test_the_commands_cover_all_tenants_and_find_a_job_by_its_id(call):
     async with serving() as api:
 
@@ -161,6 +162,7 @@ async def test_the_no_worker_alert_fires_for_the_9000th_queue(tmp_path):
     promtool("test", "rules", tmp_path / "test.yaml")
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_three_nodes_agree_and_say_when_one_is_not_counted(monkeypatch):
     in_memory(monkeypatch)

@@ -16,6 +16,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("case", CASES)
 async def test_demand_counts_only_the_jobs_that_can_start(monkeypatch, case):

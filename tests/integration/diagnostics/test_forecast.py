@@ -31,6 +31,7 @@ async def test_waiting_jobs_and_runs_of_schedules_are_counted_by_minute_and_queu
         assert (await client.forecast(top=1)).minutes[1] == minute, "it is counted once a minute"
 
 
+@pytest.mark.slow
 async def test_the_forecast_is_what_then_comes_due() -> None:
     async with open_test_node(start_ms=START_MS, serve=True) as node, AsyncClient(node.url) as client:
         for number in range(20):
@@ -42,6 +43,7 @@ async def test_the_forecast_is_what_then_comes_due() -> None:
         assert due == sum(minute.jobs for minute in found.minutes) == 57
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("days", "schedules"), [(1, 20), (7, 3)])
 async def test_a_forecast_lets_others_have_their_turn(days: int, schedules: int) -> None:
     """Of schedules of every minute a day is listed and a week counted; one has a single busy hour. Another tenant has none of them."""
@@ -67,6 +69,7 @@ async def test_a_forecast_lets_others_have_their_turn(days: int, schedules: int)
         assert jobs == 0 and turns < 200
 
 
+@pytest.mark.slow
 async def test_a_crowd_is_told_to_who_joins_it() -> None:
     few_groups = {"cluster": {"group_count": 1}}
     async with open_test_node(start_ms=START_MS, serve=True, settings=few_groups) as node, AsyncClient(node.url) as client:

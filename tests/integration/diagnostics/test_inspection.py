@@ -288,6 +288,7 @@ async def test_dead_letters_are_grouped_by_error(api: Callers, monkeypatch: pyte
     assert (await api.ok("POST", "/v1/jobs:discard", {"filter": {"error_group": found["groups"][0]["error_group"]}}))["changed"] == 5
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_any_node_goes_on_with_a_change_and_says_when_nobody_leads() -> None:
     async with open_test_cluster() as cluster:

@@ -178,6 +178,7 @@ async def test_the_tenant_system_can_only_be_read(tmp_path: Path) -> None:
 # Three.
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_cluster_exports_all_that_alerts_name_and_tells_who_is_gone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     in_memory(monkeypatch)

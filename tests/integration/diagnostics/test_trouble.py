@@ -204,6 +204,7 @@ async def test_every_node_tells_the_sum_of_all() -> None:
         await asyncio.gather(*polls)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_what_is_wrong_with_the_cluster_is_told_also_without_a_quorum() -> None:
     async with open_test_cluster() as cluster:
@@ -217,6 +218,7 @@ async def test_what_is_wrong_with_the_cluster_is_told_also_without_a_quorum() ->
         assert set(await trouble_at(cluster, 1)) == {"node-down", "no-leader"}
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_what_ails_one_node_is_told_by_another_under_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch)

@@ -120,6 +120,7 @@ async def test_a_poll_names_its_limits():
             await node.client.broadcasts.poll("a", cursor="nonsense")
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_message_from_any_node_wakes_the_polls_on_every_node():
     async with open_test_cluster() as cluster:
@@ -135,6 +136,7 @@ async def test_a_message_from_any_node_wakes_the_polls_on_every_node():
         assert not any(cluster.face(node).broadcasts.waiters for node in cluster.nodes)
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_failover_is_reported_and_later_messages_arrive():
     async with open_test_cluster() as cluster:

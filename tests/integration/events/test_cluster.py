@@ -189,6 +189,7 @@ async def test_under_faults_a_reader_and_a_sink_get_exactly_the_history_of_every
     print(f"{FAULTS} faults, {len(read)} jobs, {len(storm.events)} events read, {len(receiver.events)} pushed: {dict(kinds)}")
 
 
+@pytest.mark.slow
 async def test_an_event_is_on_every_node_at_once_and_ends_a_wait_within_a_second() -> None:
     async with open_test_cluster() as cluster:
         waiting = asyncio.gather(*(cluster.call(node, "GET", "/v1/events?wait_s=60") for node in cluster.nodes))
@@ -264,6 +265,7 @@ async def test_a_receiver_that_is_down_for_ten_minutes_gets_the_same_batches_and
     assert (sink["lag_s"], sink["last_error"], sink["missed_until"]) == (0, None, None)
 
 
+@pytest.mark.slow
 async def test_a_sink_that_was_down_too_long_says_so_and_goes_on_at_once_when_it_is_mended() -> None:
     receiver = Receiver(lambda sent: "" if "mended" in sent.target.url else "dns: no such name")
     async with alone(receiver) as node:
@@ -282,6 +284,7 @@ async def test_a_sink_that_was_down_too_long_says_so_and_goes_on_at_once_when_it
         assert not [key for key, _ in node.store.scan(keys.META, b"", b"", 1_000) if key[2:3] in b"kK"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", ["connection: refused", None], ids=["refuse", "hang"])
 async def test_a_hundred_dead_sinks_hold_up_no_other(error: str | None) -> None:
     receiver = Receiver(lambda sent: "" if "good" in sent.target.url else error)
@@ -297,6 +300,7 @@ async def test_a_hundred_dead_sinks_hold_up_no_other(error: str | None) -> None:
         assert len(receiver.events) == 20
 
 
+@pytest.mark.slow
 async def test_a_batch_that_is_too_large_is_halved_until_it_passes() -> None:
     def answer(sent: OutgoingWebhookRequest) -> str | SinkDeliveryResult:
         sizes.append(len(sent.payload))
@@ -314,6 +318,7 @@ async def test_a_batch_that_is_too_large_is_halved_until_it_passes() -> None:
     assert 0 < sum(size > 2_000 for size in sizes) <= 6 * GROUP_COUNT, "the smaller size is remembered"
 
 
+@pytest.mark.slow
 async def test_a_single_event_that_is_too_large_is_retried_with_backoff() -> None:
     receiver = Receiver(lambda _: SinkDeliveryResult("http-status: answered 413", 413))
     async with alone(receiver) as node:
@@ -324,6 +329,7 @@ async def test_a_single_event_that_is_too_large_is_retried_with_backoff() -> Non
     assert 3 < len(receiver.keys) < 15
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_changed", [False, True])
 async def test_retry_after_pauses_all_groups_of_a_sink_until_it_is_over_or_the_sink_is_changed(is_changed: bool) -> None:
     receiver = Receiver(lambda _: SinkDeliveryResult("http-status: answered 429", 429, 60) if len(receiver.keys) == 1 else "")

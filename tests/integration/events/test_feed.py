@@ -155,6 +155,7 @@ async def test_only_a_cursor_that_lost_something_is_expired_and_old_events_leave
         assert types((await read(callers, query))[0]) == "created"
 
 
+@pytest.mark.slow
 async def test_the_feed_is_searched_for_expired_events_only_when_it_can_have_some(callers: Callers, monkeypatch) -> None:
     """Each search costs a seek for every tenant in every group."""
     searched, trim = [], EventFeedMaintenance._trim

@@ -74,6 +74,7 @@ async def act(api, job_id, action):
     return await api.outcome(method, f"/v1/jobs/{job_id}{verb}", body)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("stage", ON_PARENT)
 async def test_each_action_on_a_parent(api, stage):
     found = []

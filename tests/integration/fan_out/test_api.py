@@ -139,6 +139,7 @@ async def test_flows_callbacks_and_parents_can_be_children(api):
     assert (await api.status(parent), await api.counts(parent)) == ("QUEUED", {"total": 3, "succeeded": 2, "cancelled": 1})
 
 
+@pytest.mark.slow
 async def test_a_job_key_keeps_a_parent_or_replaces_it_with_its_children(api):
     first = await api.parent(job_key="k", delay_s=10)
     child = await api.child(first)

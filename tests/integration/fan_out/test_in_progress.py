@@ -75,6 +75,7 @@ async def test_a_parent_loses_its_checkpoint_only_to_a_new_result(api, outcome):
     assert ("checkpoint" in await api.run("parents")) == (outcome != "succeeded")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cancelled", ["inner", "middle", "outer"])
 @pytest.mark.parametrize("is_outer_closed", [False, True])
 async def test_cancellation_descends_through_dead_parents(api, cancelled, is_outer_closed):

@@ -46,6 +46,7 @@ async def test_open_closed_and_cancelled_parents_continue_after_a_restore(api, t
         await restored.check()
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_new_leader_finishes_a_cancellation_and_keeps_the_close_deadline(monkeypatch):
     async with open_test_cluster(3) as cluster:

@@ -92,6 +92,7 @@ async def test_a_block_with_idempotency_keys_resumes_after_a_crash():
         assert (await node.client.jobs.wait(crashed.job_id)).result == ["x", 0, [1, 4]]
 
 
+@pytest.mark.slow
 def test_blocking_clients_tasks_and_functions_have_the_block():
     with SyncTestNode(settings=SMALL) as node:
         blocks = [node.client.jobs.fan_out("sums", "client"), total.fan_out_blocking("task"), collect.fan_out_blocking("function")]

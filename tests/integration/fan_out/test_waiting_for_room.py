@@ -28,6 +28,7 @@ def small_minutes(monkeypatch):
     monkeypatch.setattr("wheelsched.engine.jobs.count_due", count_up_to_three)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["add", "add_many"])
 @pytest.mark.parametrize("quota", [{"max_pending": 3}, {"max_due_per_minute": 20_000}])
 async def test_children_wait_for_room_and_each_runs_once(monkeypatch, quota, method):
@@ -69,6 +70,7 @@ async def test_a_quota_that_will_never_have_room_leaves_the_accepted_children_to
     assert accepted and sorted(ran) == accepted
 
 
+@pytest.mark.slow
 async def test_the_wait_ends_at_the_parents_deadline(monkeypatch):
     monkeypatch.setattr("wheelsched.client.jobs._ROOM_PAUSE_S", 0.05)
     async with open_test_node(settings=ONE_GROUP) as node:
@@ -78,6 +80,7 @@ async def test_the_wait_ends_at_the_parents_deadline(monkeypatch):
                 await parent.add_many([NewJob("children")] * 5)
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 def test_a_plain_handler_that_waits_for_room_can_be_stopped():
     app = App()

@@ -88,6 +88,7 @@ def touch(jobs: list[Any]) -> bool:
     return all(one[1] == other[0] for one, other in pairwise(stretches))
 
 
+@pytest.mark.slow
 async def test_seven_nights_of_billing_with_a_clock_change(api: Scheduling) -> None:
     made = await api.put("nightly", cron="0 0 * * *", time_zone="Europe/Berlin", overlap="forbid", job_template=TEMPLATE)
     assert (await api.patch("nightly", job_template=made["job_template"]))["version"] == 1, "what is shown can be sent again"
@@ -128,6 +129,7 @@ async def test_a_task_is_due_in_the_moment_in_which_the_one_before_ends_and_has_
     assert await api.good("GET", f"{path}/attempts") == {"attempts": []}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how", ["{flow}:clear", "{flow}:redrive", "{task}:redrive", *(f"/v1/queues/{q}/dead-letters:redrive" for q in ("billing", "invoices"))]
 )
@@ -216,6 +218,7 @@ async def test_a_thousand_flows_run_for_days_without_timer_or_lease(api: Schedul
         await api.node.graceful_restart()
 
 
+@pytest.mark.slow
 async def test_wide_flows_that_are_due_together_start_one_after_the_other(api: Scheduling) -> None:
     await api.put("wide", every_s=60, job_template=TEMPLATE | {"tasks": WIDE})
     for _ in range(3):
@@ -334,6 +337,7 @@ async def test_what_is_wrong_with_a_graph_is_pointed_at(api: Scheduling) -> None
     assert (await api.refused("POST", "/v1/jobs", json.dumps(TEMPLATE).replace("mails", "rates").encode()))[2] == ["/tasks/rates"]
 
 
+@pytest.mark.slow
 async def test_a_hundred_cycles_are_named(api: Scheduling) -> None:
     for seed in range(100):
         rng = random.Random(seed)
@@ -422,6 +426,7 @@ async def test_an_inherited_payload_is_private_if_another_task_of_the_flow_is(tm
             assert ("hush" in (await callers.call("GET", f"/v1/jobs/{task}", token=reader)).text) == (status == 200)
 
 
+@pytest.mark.slow
 async def test_no_entry_starts_or_ends_the_tasks_of_many_wide_flows(api: Scheduling) -> None:
     """The runs of a schedule share a group."""
     tasks = {"first": {}} | {f"t{number}": {"queue": "wide", "after": ["first"]} for number in range(110)}
@@ -435,6 +440,7 @@ async def test_no_entry_starts_or_ends_the_tasks_of_many_wide_flows(api: Schedul
     assert large_entries(api) == [111] * 12
 
 
+@pytest.mark.slow
 async def test_many_wide_flows_are_replaced_one_after_the_other(api: Scheduling) -> None:
     await api.put("s", every_s=60, job_template=TEMPLATE | {"tasks": WIDE})
     await api.node.advance(s=8 * 60)
@@ -444,6 +450,7 @@ async def test_many_wide_flows_are_replaced_one_after_the_other(api: Scheduling)
     assert max(large_entries(api)) < 6 * 200
 
 
+@pytest.mark.slow
 async def test_the_next_leader_cancels_the_flows_that_a_replace_left_over(api: Scheduling, monkeypatch: pytest.MonkeyPatch) -> None:
     await api.put("s", job_template=TEMPLATE | {"tasks": WIDE})
     for _ in range(7):

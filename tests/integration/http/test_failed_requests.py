@@ -24,6 +24,7 @@ async def disconnect(served, wire):
     return weakref.ref(task)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "field", "item"),
     [
@@ -39,6 +40,7 @@ async def test_a_batch_with_failed_items_is_freed(path, field, item):
         assert [result["status"] >= 400 for result in answer.json["results"]] == [True] * COUNT
 
 
+@pytest.mark.slow
 async def test_a_request_whose_client_has_gone_is_freed():
     body = json.dumps({"wait_s": 60, "completions": [STALE] * COUNT}).encode()
     async with serving() as served:
@@ -50,6 +52,7 @@ async def test_a_request_whose_client_has_gone_is_freed():
         assert task() is None
 
 
+@pytest.mark.slow
 async def test_a_rejected_upload_is_freed():
     async with serving() as served:
         wire = await served.wire()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 
+import pytest
+
 from tests.harness.callers import open_callers
 from tests.integration.http.test_takes_effect_once import SAMPLES
 from wheelsched.api import openapi
@@ -50,6 +52,7 @@ def bodies_with(number, schema, schemas, name=""):
         yield from ((f"/0{pointer}", [value]) for pointer, value in bodies_with(number, schema["items"], schemas, name))
 
 
+@pytest.mark.slow
 async def test_every_numeric_field_rejects_a_huge_number(tmp_path):
     document, checked, wrong = json.loads(openapi.document()), set(), set()
     schemas = document["components"]["schemas"]

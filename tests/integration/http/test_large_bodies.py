@@ -23,6 +23,7 @@ def body_for(route, template):
     return field, b"{" + queues + template.replace(b"FIELD", field.encode()).replace(b"MANY", MANY) + b"}"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("route", BATCH_ROUTES, ids=lambda route: route.path)
 @pytest.mark.parametrize(
     ("template", "status"),
@@ -55,6 +56,7 @@ async def test_a_batch_of_countless_values_is_not_decoded(route, template, statu
     assert peak_bytes < 10 * len(body)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("route", BATCH_ROUTES, ids=lambda route: route.path)
 @pytest.mark.parametrize("count", [0, 1, limits.BATCH_ITEMS_MAX, limits.BATCH_ITEMS_MAX + 1])
 async def test_a_large_batch_is_answered_like_a_small_one(route, count):

@@ -66,6 +66,7 @@ def models_in(part: str) -> list[dict[str, Any]]:
     return [schema for schema in parts_of(messages) if "properties" in schema]
 
 
+@pytest.mark.slow
 def test_every_array_says_what_its_items_are() -> None:
     assert [schema for schema in parts_of(DOCUMENT) if schema.get("type") == "array" and not schema.get("items")] == []
 
@@ -87,6 +88,7 @@ def test_the_error_codes_are_listed() -> None:
     assert set(DOCUMENT["components"]["schemas"]["Problem"]["properties"]["code"]["enum"]) == {*BY_CODE, "internal"}
 
 
+@pytest.mark.slow
 async def test_answers_fit_their_schemas() -> None:
     async with serving() as api:
         job = await api.create(labels={"a": "b"}, timing={"class": "flexible", "window_s": 0.001 + 1}, payload={"x": [1]})

@@ -13,6 +13,7 @@ SCHEDULE = {"every_s": 600, "job_template": {"queue": "mail"}}
 NAMED_CHANGES = [route for route in ROUTES if route.method != "GET" and "{" in route.path]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("route", NAMED_CHANGES, ids=lambda route: f"{route.method} {route.path}")
 @pytest.mark.parametrize("condition", [{"If_Match": '"v77"'}, {"If_None_Match": "*"}], ids=str)
 async def test_every_change_to_a_named_resource_honours_a_false_precondition(route, condition):

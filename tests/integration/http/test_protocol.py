@@ -410,6 +410,7 @@ async def test_connections_beyond_the_bound_are_answered_503() -> None:
         assert api.server.statistics().refused_connections == 1
 
 
+@pytest.mark.slow
 async def test_draining_lets_calls_under_way_end() -> None:
     node = ServedNode()
     go_on, arrived = asyncio.Event(), asyncio.Event()

@@ -128,6 +128,7 @@ async def observe(cluster: TestCluster) -> Any:
     return sorted((job["job_id"], job["status"], job.get("version")) for job in jobs), [each["version"] for each in schedules], keys
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("route", FORWARDED)
 async def test_a_forwarded_request_whose_response_is_lost_takes_effect_once(route: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_test_cluster() as cluster:

@@ -58,6 +58,7 @@ def test_the_end_of_a_certificate_is_told(tmp_path: Path) -> None:
     assert [certificate_end_s(file) for file in (made.key_file, str(tmp_path / "gone"), __file__, str(tmp_path / "cut"))] == [0] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 async def test_plain_http_ends_a_worker_at_once_unless_it_comes_from_a_proxy(tls: dict[str, str]) -> None:
     async with serving(node_with(tls)) as api, asyncio.timeout(20):
@@ -85,6 +86,7 @@ async def test_calls_go_over_tls(authority: Authority, tls: dict[str, str]) -> N
         assert wire.writer.get_extra_info("ssl_object").version() == "TLSv1.3"
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_clients_that_keep_a_connection_hold_up_no_end(authority: Authority, tls: dict[str, str]) -> None:
     """They read nothing until they call again, so they say no farewell either."""
@@ -302,6 +304,7 @@ async def test_new_certificates_count_without_a_restart(authority: Authority, tm
         assert (await before.answer()).status == 200
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_the_expiry_metric_follows_the_certificates_in_use(authority: Authority, tmp_path: Path) -> None:
     old, new = authority.issue("soon", LOOPBACK, days=5), authority.issue("late", LOOPBACK, days=365)

@@ -19,6 +19,7 @@ JOB = {"queue": "q", "job_key": "k"}
 GROUP = group_of(key_digest("default", "q", "k"), GROUP_COUNT)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_key_stays_busy_and_in_order_when_its_leader_is_lost():
     async with open_test_cluster() as cluster:
@@ -46,6 +47,7 @@ async def test_a_key_stays_busy_and_in_order_when_its_leader_is_lost():
         assert (started, cluster.leader_of(GROUP) != leader) == (list(range(30)), True)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_batch_that_needs_several_messages_to_its_leader_takes_effect_in_order(monkeypatch):
     for module in (create_jobs, router):
@@ -59,6 +61,7 @@ async def test_a_batch_that_needs_several_messages_to_its_leader_takes_effect_in
         assert [job["job_id"] for job in listed["jobs"]] == [jobs[-1]["job_id"]]
 
 
+@pytest.mark.slow
 def test_the_callbacks_of_a_key_are_made_one_after_another():
     async def story() -> None:
         slow = Answer(after_s=1, endpoint=CircuitBreakerCallOutcome.SUCCESS, outcome=Outcome.SUCCEEDED)

@@ -91,6 +91,7 @@ async def test_a_changed_limit_applies_to_jobs_that_wait_or_run(api):
     assert list(await claim(api)) == ["a4", "a5", "a6"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["created due", "fired", "limited later", "restarted"])
 async def test_the_backlog_of_a_large_key_stays_out_of_the_ready_queue(how):
     async with open_test_node() as node:

@@ -133,6 +133,7 @@ async def test_a_new_key_on_any_node_starts_within_a_second(settings):
                 worker.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("settings", ["plain", "ordered"])
 async def test_a_new_leader_finds_a_key_before_it_has_loaded_the_backlog_in_front(settings):
@@ -159,6 +160,7 @@ async def test_a_new_leader_finds_a_key_before_it_has_loaded_the_backlog_in_fron
         assert (await cluster.call(node, "GET", "/v1/queues/q"))["depth"]["QUEUED"]["default"] == 18
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("large", ["large", ""])
 @pytest.mark.parametrize("how", ["plain", "ordered", "concurrency", "set later"])
@@ -180,6 +182,7 @@ async def test_callbacks_take_turns_even_while_they_wait_for_the_same_receiver(h
         assert len({made.job_id for made in calling.calls}) == len(calling.calls) == 301
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_keys_whose_callbacks_fail_do_not_delay_a_new_key_of_the_same_receiver():
     target, failing = {"type": "http", "url": "https://a.example.com/"}, set()

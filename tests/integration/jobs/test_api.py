@@ -676,6 +676,7 @@ async def test_overload_refuses_creates_and_claims_and_nothing_else() -> None:
         assert (await api.call("GET", f"/v1/jobs/{job['job_id']}")).status == 200
 
 
+@pytest.mark.slow
 async def test_errors_of_the_node_are_problems_and_bugs_do_not_leak() -> None:
     node = ServedNode()
     error: BaseException = OutcomeUnknown("the leader went away")
@@ -712,6 +713,7 @@ async def test_traceparent_reaches_the_attempt_or_is_ignored() -> None:
         assert [job.get("traceparent") for job in jobs].count(good) == 1 and sum("traceparent" in job for job in jobs) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ['"\\u003a"]}', '{"queue":"mail"}],"unknown":1}', '{"queue":"mail"}],"jobs":[]}'])
 async def test_a_large_batch_with_anything_odd_lets_others_have_their_turn(end: str) -> None:
     """To say what is wrong with it takes seconds."""

@@ -296,7 +296,7 @@ def test_completions_read_in_one_pass_are_those_read_item_by_item(body: bytes) -
     check(ends_scanned, uncompiled(ends_scanned), "/v1/attempts:complete", body)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(JOB_VALUES))
 def test_a_job_with_one_member_more(name: str) -> None:
     """Every value of every member, alone beside a queue, and twice."""
@@ -312,6 +312,7 @@ def test_a_job_with_one_member_more(name: str) -> None:
             check(lone_scanned, uncompiled(lone_scanned), "/v1/jobs", f'{{{queue}"{name}":{value}{extra}}}'.encode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(END_VALUES))
 def test_a_completion_with_one_member_more(name: str) -> None:
     needed = "".join(f'"{key}":{END_VALUES[key][0]},' for key in ("token", "outcome") if key != name)

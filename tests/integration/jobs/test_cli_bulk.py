@@ -76,6 +76,7 @@ async def test_a_command_goes_on_when_nobody_reads_it_any_more(tmp_path: Path) -
         assert len((await asyncio.to_thread(NodeConnection(node.url).get, "/v1/schedules"))["schedules"]) == 9
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 async def test_a_command_goes_on_when_its_output_finds_no_room() -> None:
     async with open_test_node(serve=True) as node:
@@ -85,6 +86,7 @@ async def test_a_command_goes_on_when_its_output_finds_no_room() -> None:
         assert {await node.status(job) for job in jobs} == {"CANCELLED"}
 
 
+@pytest.mark.slow
 async def test_a_schedule_that_is_not_there_leaves_the_others_paused(call: Call) -> None:
     async with open_test_node(serve=True) as node:
         for name in "ac":
@@ -116,6 +118,7 @@ def test_a_node_that_is_away_for_a_moment_is_waited_for(call: Call, server: Fake
     assert {job.status for job in server.jobs.values()} == {"CANCELLED"}
 
 
+@pytest.mark.slow
 async def test_what_a_lost_answer_has_done_is_done(call: Call, monkeypatch: pytest.MonkeyPatch) -> None:
     """The schedule is gone when the node is asked again, which is what was wanted."""
     exchange, lost = BlockingTransport.exchange, []
@@ -134,6 +137,7 @@ async def test_what_a_lost_answer_has_done_is_done(call: Call, monkeypatch: pyte
         assert code == 0 and "report: deleted" in out
 
 
+@pytest.mark.slow
 async def test_a_connection_that_the_node_closed_is_opened_again() -> None:
     """A source that pauses for longer than the node keeps an idle connection; here the node starts again meanwhile."""
     async with open_test_node(serve=True) as node:
@@ -205,6 +209,7 @@ def test_a_file_of_jobs_that_breaks_off_tells_the_key_to_go_on_with(call: Call, 
     assert len(server.jobs) == len(LINES)
 
 
+@pytest.mark.slow
 async def test_a_line_that_spoils_its_request_leaves_the_others(call: Call, tmp_path: Path) -> None:
     lines = ['{"queue":"mail"}'] * 5
     lines[3] = '{"queue":"mail","payload":' + "[" * 200 + "]" * 200 + "}"

@@ -9,6 +9,7 @@ from tests.harness.http import call, open_api
 from wheelsched.services import jobs
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_concurrent_listings_scan_less_for_each_page_and_still_find_every_job(monkeypatch):
     monkeypatch.setattr(jobs, "SCANNED_MAX", 160)

@@ -12,6 +12,7 @@ from tests.sim.feature_mix.__main__ import run_seed
 from wheelsched.core.schemas.jobs import JobCreate
 
 
+@pytest.mark.slow
 def test_a_short_story_keeps_every_promise() -> None:
     outcome = run_seed(0, step_count=100)
     assert outcome.broken == {}

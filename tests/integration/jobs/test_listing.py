@@ -16,6 +16,7 @@ from wheelsched.model.states import Status
 from wheelsched.services.result_types import JobFilter
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 7, 100])
 async def test_jobs_of_one_instant_are_each_on_exactly_one_page(limit: int) -> None:
     """A thousand of one commit, while others are made, cancelled and claimed between the pages."""
@@ -108,6 +109,7 @@ async def listed(node: DirectNode, *statuses: Status, queue: str = "", pages_max
     return found
 
 
+@pytest.mark.slow
 async def test_a_status_is_read_from_its_own_place_whatever_else_waits() -> None:
     """One page finds the few in each status among thousands in another."""
     async with open_test_node() as node:
@@ -174,6 +176,7 @@ async def test_a_held_job_is_listed_as_scheduled_though_its_time_has_come() -> N
         assert not any(map(node.node.dispatcher.timers.all_details, range(node.settings.cluster.group_count)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("statuses", [(), (Status.RUNNING, Status.SUCCEEDED)])
 async def test_a_job_that_ends_while_a_page_is_read_is_on_it_once(statuses: tuple[Status, ...]) -> None:
     """Its row moves from `index` to `done` behind the reader's back."""
@@ -190,6 +193,7 @@ async def test_a_job_that_ends_while_a_page_is_read_is_on_it_once(statuses: tupl
         assert len(found) == len(made) and set(found) == made
 
 
+@pytest.mark.slow
 async def test_a_listing_reads_no_queue_in_groups_where_it_holds_nothing() -> None:
     async with open_test_node() as node:
         for number in range(200):

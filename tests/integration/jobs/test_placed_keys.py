@@ -59,6 +59,7 @@ async def test_every_kind_of_create_offers_a_place() -> None:
             assert await place_after(node, "/v1/jobs", JOB, Idempotency_Key=key(PLACE))
 
 
+@pytest.mark.slow
 async def test_a_place_lasts_for_one_full_entry() -> None:
     async with open_test_node() as test_node:
         open_api(node := test_node.node)
@@ -135,6 +136,7 @@ async def test_a_retry_makes_one_job_at_any_node_and_after_a_change_of_leader() 
         assert [id_of(job) for job in listed] == [*job_ids]
 
 
+@pytest.mark.slow
 async def test_a_node_offers_each_of_its_own_groups_in_turn() -> None:
     async with open_test_cluster() as cluster:
         await cluster.wait_for_format(2)
@@ -142,6 +144,7 @@ async def test_a_node_offers_each_of_its_own_groups_in_turn() -> None:
             assert set(await offered_groups(node, 4)) == set(node.dispatcher.led or range(4))
 
 
+@pytest.mark.slow
 async def test_a_node_offers_all_groups_if_some_nodes_do_not_store_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch)
     async with cluster_of("n1", "n2", "n3", "n4") as cluster:

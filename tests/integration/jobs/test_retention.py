@@ -28,6 +28,7 @@ async def finish(node: DirectNode, outcome: str = "succeeded") -> None:
         await node.together(*(node.complete(job, outcome) for job in claimed))
 
 
+@pytest.mark.slow
 async def test_more_jobs_than_a_slice_holds_leave_no_row_of_any_family(node: DirectNode) -> None:
     """Retries, releases, updates and cancels on the way, so that there are attempt rows of all kinds."""
     for _ in range(4):
@@ -122,6 +123,7 @@ class Reads:
         return taken
 
 
+@pytest.mark.slow
 async def test_queues_in_which_nothing_is_over_are_not_looked_at_again(node: DirectNode, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(50):
         await node.put_queue(f"q{number}", retention_ms=12 * HOUR_S * 1_000)
@@ -158,6 +160,7 @@ async def test_jobs_kept_for_their_key_are_not_read_in_every_sweep(node: DirectN
     assert await node.depth() == {}
 
 
+@pytest.mark.slow
 async def test_a_job_that_ends_long_after_its_time_is_found_among_those_that_stay(node: DirectNode) -> None:
     await node.put_queue(retention_ms=60_000)
     late = await node.create(timeout_s=HOUR_S)
@@ -194,7 +197,7 @@ async def test_what_is_over_goes_also_after_a_change_of_leader(node: DirectNode)
     assert not check_rows(node.store, node.settings.cluster.group_count)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 async def test_nothing_that_is_over_stays_whatever_happens_between_the_sweeps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Jobs with and without keys, that end in time, late, or before their time; retentions that change; groups that come and go. Slices

@@ -35,6 +35,7 @@ async def check_period_of_a_minute(node):
     assert await fail(node) == "DEAD"
 
 
+@pytest.mark.slow
 async def test_the_period_starts_with_the_first_attempt_and_again_after_a_redrive(node):
     job = await node.client.jobs.create("q", retry=MINUTE)
     assert job.retry["for_s"] == 60

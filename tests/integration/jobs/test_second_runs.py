@@ -38,6 +38,7 @@ async def test_a_resent_create_makes_a_second_job_only_if_it_has_no_key(headers:
         assert len(await node.client.claim("q", jobs_max=10)) == count
 
 
+@pytest.mark.slow
 async def test_a_job_that_finished_after_a_backup_runs_again_with_the_same_idempotency_key(tmp_path: Path) -> None:
     async with open_test_node(serve=True) as node, AsyncClient(node.url) as client:
         await client.jobs.create("q")

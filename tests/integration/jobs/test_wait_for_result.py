@@ -37,6 +37,7 @@ async def succeed(cluster, node):
     await cluster.call(node, "POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "succeeded", "result": 7})
 
 
+@pytest.mark.slow
 @virtual
 async def test_every_node_responds_when_the_job_ends_without_polling(monkeypatch):
     async with open_test_cluster() as cluster:
@@ -53,6 +54,7 @@ async def test_every_node_responds_when_the_job_ends_without_polling(monkeypatch
         assert not cluster.face(leader).results.waiters
 
 
+@pytest.mark.slow
 @virtual
 async def test_an_unfinished_job_is_returned_when_the_time_is_up():
     async with open_test_cluster() as cluster:
@@ -65,6 +67,7 @@ async def test_an_unfinished_job_is_returned_when_the_time_is_up():
         assert not cluster.face(leader).results.waiters
 
 
+@pytest.mark.slow
 @virtual
 @pytest.mark.parametrize("how", ["crash", "stop", "isolate"])
 async def test_a_wait_moves_to_the_next_leader(how):

@@ -256,6 +256,7 @@ async def test_a_bad_choice_of_dead_letters_is_a_400(verb: str, body: Any) -> No
         assert (answer.status, answer.json["code"]) == (400, "invalid-request")
 
 
+@pytest.mark.slow
 async def test_many_dead_letters_go_in_slices() -> None:
     async with serving() as api:
         await api.call("POST", "/v1/jobs:batch", {"jobs": [{"queue": "mail"}] * 700})

@@ -25,7 +25,7 @@ from wheelsched.store import StoreFailed
 
 TENANT = "default"
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 of_queue_or_tenant = pytest.mark.parametrize("of", ["queues/q", f"tenants/{TENANT}"])
 
 
@@ -165,7 +165,6 @@ async def test_three_leaders_keep_one_cap_for_tasks_and_callbacks_together(of: s
         assert called == each, "so no worker had one"
 
 
-@pytest.mark.slow
 @of_queue_or_tenant
 async def test_a_cap_holds_while_leaders_die_and_hand_over(of: str) -> None:
     async with open_capped(of=of, max_concurrency=3) as capped:
@@ -291,7 +290,6 @@ async def test_a_rate_is_that_of_all_nodes_together() -> None:
         assert len(started) >= 45
 
 
-@pytest.mark.slow
 async def test_a_cap_of_one_moves_between_groups_that_all_have_work() -> None:
     async with open_capped(max_concurrency=1) as capped:
         await spread(capped)

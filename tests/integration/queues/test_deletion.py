@@ -97,6 +97,7 @@ async def test_deleting_needs_the_operate_scope_and_access_to_the_queue(tmp_path
         assert [(await callers.call("DELETE", "/v1/queues/old", token=token)).status for token in (reader, other, own)] == [403, 403, 204]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_every_node_forgets_the_queue_even_one_that_learns_it_from_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_test_cluster() as cluster:
@@ -137,6 +138,7 @@ async def test_a_private_queue_is_kept_because_it_hides_more_than_its_own_jobs(t
         assert (await callers.call("DELETE", "/v1/queues/payroll", tenant="acme")).status == 204
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("delay_s", [0, 30 * 86_400], ids=("running", "scheduled"))
 @pytest.mark.parametrize("node_count", [1, 3])
@@ -177,6 +179,7 @@ async def test_a_deleted_queue_frees_its_metric_label(tmp_path: Path, path: str)
         assert ('queue="old"' in text, 'queue="new"' in text) == (False, True)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("node_count", [1, 3])
 async def test_a_new_queue_does_not_inherit_the_strict_rate_of_a_deleted_one(node_count: int) -> None:

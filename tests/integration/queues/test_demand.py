@@ -10,6 +10,7 @@ from tests.harness.callers import open_callers
 from tests.harness.cluster import open_test_cluster
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_due_and_running_jobs_count_unless_a_pause_or_a_limit_holds_them_back():
     async with open_test_cluster() as cluster:

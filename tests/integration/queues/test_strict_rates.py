@@ -166,6 +166,7 @@ async def test_failovers_never_bring_starts_closer(seed, interval_s, burst):
         assert len(times) >= 0.6 * 26 / interval_s
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_cluster_starts_a_daily_job_at_once_keeps_an_unused_token_and_remembers_the_start():
     async with open_test_cluster() as cluster:

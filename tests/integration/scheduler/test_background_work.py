@@ -38,6 +38,7 @@ async def test_background_work_does_not_yield_to_retries(monkeypatch: pytest.Mon
         assert (await call(node, "GET", f"/v1/jobs/{job['job_id']}"))["status"] == "QUEUED"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("queue_count", "is_kept"), [(250, False), (1_000, True)])
 async def test_the_overview_of_many_queues_is_kept_longer(monkeypatch: pytest.MonkeyPatch, queue_count: int, is_kept: bool) -> None:
     in_memory(monkeypatch)

@@ -104,6 +104,7 @@ def test_special_timers_are_told_from_plain_ones_wherever_they_stand_in_a_batch(
     assert due == DueTimers(0, 0, plain, held, occurrences)
 
 
+@pytest.mark.slow
 async def test_rows_that_moved_to_another_time_count_as_gone_from_where_they_were() -> None:
     """Else a queue whose jobs are put off again and again never gets a new head, and scans run over all that ever stood there."""
     async with open_test_node() as node:
@@ -194,6 +195,7 @@ async def test_the_start_deadline_of_a_job_that_started_is_forgotten_and_propose
         assert node_status(node.node)["log"]["entries"] == entries + 1
 
 
+@pytest.mark.slow
 async def test_a_fire_goes_before_what_waits_in_the_inbox_of_its_group() -> None:
     """A flood into one group would hold up the firing of all, for a sweep ends when its last Fire is applied."""
     async with open_test_node() as node:

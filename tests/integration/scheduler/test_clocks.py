@@ -119,6 +119,7 @@ async def test_a_long_delay_is_exact_to_the_millisecond(days: float) -> None:
         assert len(await node.claim()) == 1
 
 
+@pytest.mark.slow
 async def test_what_lies_beyond_the_horizon_takes_no_memory() -> None:
     """Creates due over a year do not enter the wheel; each comes in when the horizon reaches it."""
     async with open_test_node(settings={"scheduler": {"horizon_s": 300}}) as node:

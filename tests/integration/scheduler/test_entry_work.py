@@ -48,6 +48,7 @@ def test_a_command_that_carries_a_list_or_a_limit_is_weighed():
             assert list not in kinds and field.name != "limit", f"{command.__name__}.{field.name}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task_count", [0, 8])
 async def test_the_catch_up_after_an_outage_is_spread_over_many_entries(entries, task_count):
     template = {"queue": "q"} | ({"tasks": {f"t{number}": {} for number in range(task_count)}} if task_count else {})
@@ -64,6 +65,7 @@ async def test_the_catch_up_after_an_outage_is_spread_over_many_entries(entries,
     assert max(created) <= WORK_MAX
 
 
+@pytest.mark.slow
 async def test_a_burst_of_claims_is_spread_over_several_entries(entries):
     async with open_test_node(settings=ONE_GROUP) as node:
         jobs = [(reply.state.job_id, 0) for reply in await node.create_many([{}] * 2_000)]
@@ -71,6 +73,7 @@ async def test_a_burst_of_claims_is_spread_over_several_entries(entries):
     assert [entry["claim"] for entry in entries if entry["claim"]] == [1_600, 400]
 
 
+@pytest.mark.slow
 async def test_replacing_the_jobs_of_many_keys_is_spread_over_several_entries(entries):
     async with scheduling(settings=ONE_GROUP) as api:
         jobs = [{"queue": "q", "job_key": f"k{number}"} for number in range(6)]

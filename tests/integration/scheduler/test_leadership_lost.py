@@ -57,6 +57,7 @@ async def test_a_lease_that_ends_with_the_leadership_is_the_next_leaders(monkeyp
         assert (await read(face, job.state.job_id))["status"] in ("RUNNING", "RETRYING", "QUEUED")
 
 
+@pytest.mark.slow
 async def test_a_node_that_gains_many_large_groups_at_once_keeps_serving_between_them(monkeypatch) -> None:
     def slow_lead(self, group):
         loop._now_us += 1_000 * LEAD_BUDGET_MS

@@ -59,6 +59,7 @@ async def test_moves_across_the_mark_leave_no_timer_behind_and_lose_none(window_
         assert await drain(node) == [outwards.job_id]
 
 
+@pytest.mark.slow
 async def test_jobs_changed_while_a_scan_is_under_way_are_in_memory_exactly_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The scan takes a hundred slices; between them jobs are made, cancelled and moved, before and behind where it stands."""
     monkeypatch.setattr("wheelsched.scheduler.firing.timer_loader.SLICE_ROWS", 20)
@@ -86,6 +87,7 @@ async def test_jobs_changed_while_a_scan_is_under_way_are_in_memory_exactly_once
         assert made[0].job_id not in claimed and made[7].job_id not in claimed and made[3].job_id in claimed
 
 
+@pytest.mark.slow
 async def test_a_scan_that_is_cut_short_goes_on_where_it_stopped() -> None:
     """The call that moved a virtual clock hangs up in the middle of the loading: no timer may be missing afterwards."""
     async with open_test_node(settings=small()) as node:

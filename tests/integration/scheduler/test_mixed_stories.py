@@ -151,6 +151,7 @@ def check_namings(node: DirectNode) -> None:
     assert {key for key in rows[keys.META] if key.startswith(naming_key(0, ""))} == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(STORIES))
 async def test_rows_memory_and_feed_agree_and_a_tenant_that_is_wiped_under_calls_leaves_nothing(seed: int) -> None:
     async with open_test_node(settings={"cluster": {"group_count": 1}}) as node:

@@ -60,6 +60,7 @@ async def test_ready_retrying_running_held_and_spilled_jobs_are_all_where_they_w
         check_rows(node.store, node.settings.cluster.group_count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", RESTARTS)
 async def test_the_horizon_is_loaded_again_and_what_was_cancelled_stays_so(how: str) -> None:
     async with open_test_node(settings={"scheduler": {"horizon_s": 60}}) as node:
@@ -120,6 +121,7 @@ async def test_queue_settings_and_pause_survive_a_crash() -> None:
         assert len(await node.claim(jobs_max=10)) == 3
 
 
+@pytest.mark.slow
 async def test_changes_while_the_rows_are_read_again_are_in_memory_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many small slices, so that the loop turns between them; jobs are made, cancelled, claimed and released then."""
     monkeypatch.setattr("wheelsched.scheduler.firing.timer_loader.SLICE_ROWS", 10)
@@ -146,6 +148,7 @@ async def test_changes_while_the_rows_are_read_again_are_in_memory_once(monkeypa
         await check_audit(node)
 
 
+@pytest.mark.slow
 async def test_the_flexible_lane_is_read_while_the_node_works_already(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is claimed, released and made before its rows are read is counted and handed out once."""
     monkeypatch.setattr("wheelsched.scheduler.firing.timer_loader.SLICE_ROWS", 10)

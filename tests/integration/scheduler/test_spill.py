@@ -13,6 +13,8 @@ from tests.harness.node import DirectNode, make_settings, open_test_node
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.schedules import Definition
 
+pytestmark = pytest.mark.slow
+
 BOUND = 20
 
 

@@ -348,6 +348,7 @@ BAD: list[tuple[dict[str, Any], str, list[str]]] = [
 ]
 
 
+@pytest.mark.slow
 async def test_what_is_wrong_is_refused_with_its_place_on_every_path() -> None:
     """Create, replace, change, preview and batch share the check: what one refuses, the others refuse the same way."""
     async with scheduling() as api:
@@ -741,6 +742,7 @@ async def test_time_zones_are_read_again_on_request() -> None:
 # --- the document ---------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_answers_fit_their_schemas() -> None:
     document = openapi.as_dict()
 

@@ -162,6 +162,7 @@ CHANGES: dict[str, Callable[[Story], Awaitable[object]]] = {
 }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("change", CHANGES)
 async def test_a_change_within_the_lead_has_the_same_result_as_without_deciding_ahead(change: str) -> None:
     results = []
@@ -267,6 +268,7 @@ async def test_an_occurrence_whose_outcome_depends_on_its_moment_is_not_decided_
         assert all_rows(story.node.store) == rows
 
 
+@pytest.mark.slow
 async def test_only_a_crowded_second_is_decided_and_only_within_half_the_period(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(early_occurrence_decisions, "CROWD_MIN", 100)
     async with open_test_node() as node:
@@ -317,6 +319,7 @@ async def test_a_restored_backup_runs_each_run_decided_ahead_once_unless_its_sch
         assert [(run.schedule, run.scheduled_for_ms) for run in runs if run] == [("kept", due_ms), ("kept", due_ms + HOUR_MS)]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_cluster_decides_ahead_by_itself_and_runs_each_occurrence_once_after_losing_a_leader() -> None:
     async with open_test_cluster(scheduler={"occurrence_lead_s": 8}) as cluster, asyncio.timeout(120):
@@ -344,6 +347,7 @@ async def test_a_cluster_decides_ahead_by_itself_and_runs_each_occurrence_once_a
         assert sorted(ran) == names[1:]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_deciding_ahead_continues_during_a_burst(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(early_occurrence_decisions, "SLICE", 1)

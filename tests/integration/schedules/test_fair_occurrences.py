@@ -13,6 +13,7 @@ CROWD = 20 * SLICE
 PRECISE, FLEXIBLE = {}, {"timing": {"class": "flexible", "window_s": 1}}
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(
     ("tenant", "crowd_options", "options"),

@@ -61,6 +61,7 @@ async def test_what_the_source_no_longer_has_is_told_and_deleted_on_request(node
     assert await times(node) == ["1 1 * * *"]
 
 
+@pytest.mark.slow
 async def test_schedules_of_other_sources_are_left_alone(node: DirectNode, apply: Apply) -> None:
     """Made by hand, from another file, and from one of the same name on a machine with a prefix of its own."""
     await node.put_schedule("by-hand", cron="1 1 * * *")

@@ -115,6 +115,7 @@ def test_refusals_are_told_with_exit_code_1(call_import: Call, schedules: Schedu
     assert code == 1 and json.loads(out)["refused"] == [{"name": name, "problem": refused}]
 
 
+@pytest.mark.slow
 def test_a_node_that_goes_away_ends_it_with_exit_code_5(call_import: Call, schedules: Schedules, crontab: Path) -> None:
     crontab.write_text("".join(f"1 2 * * * x{number}\n" for number in range(100)))
     names = [schedule["name"] for schedule in json.loads(call_import("crontab", crontab, "--json")[1])["schedules"]]

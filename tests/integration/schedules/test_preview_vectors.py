@@ -37,6 +37,7 @@ async def _previewed(client: AsyncClient, vector: dict[str, Any]) -> list[str]:
     return runs
 
 
+@pytest.mark.slow
 async def test_previews_are_those_of_the_vectors(client: AsyncClient) -> None:
     differing = []
     for vector in VECTORS:
@@ -47,6 +48,7 @@ async def test_previews_are_those_of_the_vectors(client: AsyncClient) -> None:
     assert differing == []
 
 
+@pytest.mark.slow
 async def test_what_the_vectors_refuse_is_refused(client: AsyncClient) -> None:
     refused = [vector for vector in VECTORS if vector.get("error")]
     assert len(refused) > 50

@@ -10,6 +10,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.scheduler.schedules.occurrences import SLICE
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("is_saturated", [False, True])
 async def test_a_saturated_node_proposes_one_slice_of_occurrences_at_a_time(monkeypatch, is_saturated):

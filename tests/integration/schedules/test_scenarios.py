@@ -19,6 +19,8 @@ from tests.sim.simulate_node import quiet_logs
 from tests.support.schedule_model import Model, text
 from wheelsched.cron import ZoneData
 
+pytestmark = pytest.mark.slow
+
 LINES = (Path(__file__).parents[2] / "vectors" / "missed.jsonl").read_text(encoding="ascii").splitlines()
 VECTORS = [pytest.param(json.loads(line), id=json.loads(line)["id"]) for line in LINES]
 ZONES = ZoneData.of_package()
@@ -98,7 +100,6 @@ def a_scenario(**changes: Any) -> dict[str, Any]:
     }
 
 
-@pytest.mark.slow
 @settings(max_examples=share(100), deadline=None)
 @example(a_scenario(down=[[text(START + 50), text(START + 120)], [text(START + 120), text(START + 150)]]))
 @given(scenario=scenarios())

@@ -121,6 +121,7 @@ async def test_a_schedule_says_what_it_was_told() -> None:
         assert {*NewJob.__struct_fields__} - {"queue", "payload"} == set(JobOptions.__annotations__)
 
 
+@pytest.mark.slow
 async def test_a_schedule_becomes_one_of_flows_whose_results_are_asked_for() -> None:
     async with served() as (_, client):
         await client.schedules.put("a", "q", 17, timeout_s=5)
@@ -287,6 +288,7 @@ async def test_the_blocking_client_has_the_same_calls() -> None:
         assert await asyncio.to_thread(calls) == ["other", "report"]
 
 
+@pytest.mark.slow
 async def test_a_handler_sees_what_its_run_is_for() -> None:
     async with served() as (node, client):
         await client.schedules.put("close", "q", cron="30 2 * * *", time_zone="America/Los_Angeles")
@@ -339,6 +341,7 @@ async def document(node: DirectNode, *arguments: str) -> Any:
     return json.loads((await run(node, *arguments, "--json")).output)
 
 
+@pytest.mark.slow
 async def test_commands_make_change_and_show_schedules() -> None:
     async with served() as (node, client):
         told = (await run(node, "create", "report", "--cron", "0 9 * * MON-FRI", "--zone", "Europe/Berlin", "--queue", "reports")).output

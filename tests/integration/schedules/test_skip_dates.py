@@ -22,6 +22,7 @@ DAILY = {"cron": "0 8 * * *", "time_zone": "Asia/Tokyo"}  # at 23:00 UTC on the 
 ZONES = ZoneData.of_package()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("zone", "around"),
     [

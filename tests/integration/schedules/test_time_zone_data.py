@@ -48,6 +48,7 @@ async def wait_until(is_so: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_a_cluster_outlives_new_zone_data_and_follows_it(tmp_path: Path) -> None:
     """`pip install --upgrade tzdata` on all machines at once."""
     folder = zone_data(tmp_path / "zones", "2098a")
@@ -60,6 +61,7 @@ async def test_a_cluster_outlives_new_zone_data_and_follows_it(tmp_path: Path) -
         assert not [number for number, node in cluster.nodes.items() if node.has_ended]
 
 
+@pytest.mark.slow
 async def test_who_comes_to_lead_a_group_with_newer_data_moves_what_waits_there(tmp_path: Path) -> None:
     """One node has the new data, the others do not: what it leads follows, and nobody takes it back."""
     old, new = zone_data(tmp_path / "old", "2098a"), zone_data(tmp_path / "new", "2099a", Berlin="Asia/Tokyo")
@@ -83,6 +85,7 @@ async def test_who_comes_to_lead_a_group_with_newer_data_moves_what_waits_there(
         assert await versions(cluster) == {"2099a"}
 
 
+@pytest.mark.slow
 async def test_a_cluster_asked_to_reload_its_zone_data_moves_each_schedule_once(tmp_path: Path) -> None:
     folder = zone_data(tmp_path / "zones", "2098a")
     async with open_test_cluster(read_zones=lambda: ZoneData.of_folder(folder)) as cluster:

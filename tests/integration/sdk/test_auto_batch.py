@@ -130,6 +130,7 @@ async def test_each_traced_create_keeps_its_trace_context(client: AsyncClient, m
     assert {job.payload: job.traceparent for job in await client.claim("mail", jobs_max=4)} == dict(enumerate(parents))
 
 
+@pytest.mark.slow
 async def test_a_rate_limit_admits_no_more_creates_than_it_would_one_by_one(api: Any, sent: list[Request]) -> None:
     async with AsyncClient(api.url, tenant="acme", retries=0) as client:
         await client.tenants.put("acme", creates_per_s=1)

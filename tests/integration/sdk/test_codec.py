@@ -188,6 +188,7 @@ CREATES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", CREATES)
 def test_an_idempotency_key_accepts_the_same_request_and_rejects_any_other(node, way):
     create = CREATES[way]
@@ -250,6 +251,7 @@ async def test_a_worker_stores_a_changed_payload_without_a_digest_of_it():
     assert [each.version for each in found] == [1, 2, 2, 3] and found[1].labels == found[3].labels and CARD not in str(found[1].tasks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [None, WRONG], ids=["no codec", "wrong key"])
 async def test_a_worker_leaves_what_it_cannot_decode_to_one_that_can(codec):
     async with served() as (node, bare, _):
@@ -271,6 +273,7 @@ async def test_a_worker_leaves_what_it_cannot_decode_to_one_that_can(codec):
     assert [event["event"] for event in events].count("job_not_decoded") == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [None, CODEC])
 async def test_a_payload_names_its_function_whatever_its_size(codec):
     async with served() as (node, bare, _):

@@ -184,6 +184,7 @@ def test_a_hook_that_needs_the_callers_context_does_not_stop_encryption(node):
     assert type(node.work_off(app)[0].exception) is ZeroDivisionError and CARD not in stored(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decoder", [decrypt, decrypt_async])
 async def test_on_dead_receives_the_decrypted_job(decoder):
     async with served() as (_, client, app):

@@ -69,6 +69,7 @@ def test_a_function_runs_in_place_and_its_job_gets_the_same_arguments(node):
     assert book.wait_blocking(job) == NOON.date()
 
 
+@pytest.mark.slow
 async def test_an_async_function_is_enqueued_with_options_and_run_by_a_worker():
     async with served() as (_, client, app):
 

@@ -33,6 +33,7 @@ def billing(app):
     return invoice, app.function("summaries", name="summary")(lambda: ran.append(("summary", current_job().children.total))), ran
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["async", "plain"])
 def test_a_retry_continues_a_fan_out_whose_parent_has_a_key(node, kind):
     app = App()
@@ -59,6 +60,7 @@ def test_a_retry_continues_a_fan_out_whose_parent_has_a_key(node, kind):
     assert (sorted(ran[:-1]), ran[-1:]) == ([0, 1, 2, 3], [("summary", 4)])
 
 
+@pytest.mark.slow
 async def test_the_next_worker_continues_a_fan_out_that_a_shutdown_has_interrupted():
     async with served() as (server, client, _):
         app, half_done = App(server.url, wait_s=0.1, grace_s=0), asyncio.Event()

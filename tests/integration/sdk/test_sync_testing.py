@@ -136,6 +136,7 @@ async def test_the_async_node_stores_schedules_too() -> None:
         assert [end.result for end in await node.work_off(app)] == ["ran"]
 
 
+@pytest.mark.slow
 def test_outbox_rows_are_relayed_with_delays_on_the_virtual_clock(wheelsched_sync: SyncTestNode, tmp_path: Path) -> None:
     engine = sa.create_engine(f"sqlite:///{tmp_path}/db", poolclass=sa.NullPool)
     outbox, chained = Outbox(engine), App(NOWHERE)

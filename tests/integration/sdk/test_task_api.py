@@ -17,7 +17,7 @@ from wheelsched.core.errors import Forbidden, Unavailable
 from wheelsched.testing import open_test_node
 from wheelsched.worker import App, Fatal, Job, ResultUnavailable, Snooze
 
-pytestmark = pytest.mark.blocking_allowed
+pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
 
 INVOICE = Invoice(total=Decimal("19.90"), due=date(2027, 1, 2))
 RECEIPT = Receipt(paid=Decimal("19.90"), on=date(2027, 1, 2))
@@ -115,7 +115,6 @@ async def test_a_job_with_an_oversized_result_succeeds_and_its_waiter_is_told(ca
     assert f"job {jobs[1].job_id} in queue report succeeded without its result" in caplog.text
 
 
-@pytest.mark.slow
 async def test_pool_processes_convert_payloads_and_results_and_use_the_workers_address():
     app = typed_tasks.app
     async with served() as (node, client, _):

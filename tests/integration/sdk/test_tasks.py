@@ -34,6 +34,7 @@ async def working(app: App) -> AsyncIterator[asyncio.Task[None]]:
         await run
 
 
+@pytest.mark.slow
 async def test_a_task_creates_its_jobs_and_is_still_the_function_that_it_was() -> None:
     async with served() as (_, client, app):
 
@@ -70,6 +71,7 @@ async def test_jobs_are_created_by_the_client_that_the_application_is_using() ->
         assert [job.payload async for job in client.jobs.iterate(queue="mail")] == [1, 2]
 
 
+@pytest.mark.slow
 async def test_a_schedule_beside_its_handler_is_there_when_the_worker_starts() -> None:
     async with served() as (node, client, app):
         runs: asyncio.Queue[Any] = asyncio.Queue()
@@ -98,6 +100,7 @@ async def test_a_schedule_that_is_refused_ends_the_worker() -> None:
             await app.serve()
 
 
+@pytest.mark.slow
 async def test_a_schedule_that_cannot_be_stored_yet_holds_up_no_job(monkeypatch: pytest.MonkeyPatch) -> None:
     async with served() as (node, client, app):
         put, asked = node.node.schedules.put, asyncio.Event()

@@ -59,6 +59,7 @@ async def test_a_line_is_what_get_gave_under_the_day_on_which_the_job_ended(node
     assert (there(node), await here(node)) == (sorted([done, dead]), [])
 
 
+@pytest.mark.slow
 async def test_each_job_is_written_once_whatever_the_slices_and_files(node: DirectNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.scheduler.upkeep.retention.SLICE_JOBS", 3)
     monkeypatch.setattr("wheelsched.services.blobs.job_archive.FILE_BYTES_MAX", 10_000)
@@ -114,6 +115,7 @@ async def test_a_low_disk_does_not_wait_for_a_store_that_is_down(node: DirectNod
     assert node.node.archive is not None and node.node.archive.dropped_count == 20
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_the_next_leader_archives_what_a_dead_one_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.store.object_store.DaemonThreadPool", lambda *_: None)  # a virtual loop has no threads

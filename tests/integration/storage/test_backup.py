@@ -50,6 +50,7 @@ async def records(node: DirectNode) -> dict[bytes, Any]:
     return {record.state.job_id: record for queue in ("mail", "ended", "leased", "runs") for record in await node.list_jobs(queue)}
 
 
+@pytest.mark.slow
 async def test_everything_comes_back_as_it_was(tmp_path: Path) -> None:
     async with open_test_node() as node:
         await populate(node)
@@ -146,6 +147,7 @@ async def seen(node: DirectNode, schedule: str) -> dict[str, int]:
     return {status: runs.count(status) for status in ("QUEUED", "SCHEDULED")}
 
 
+@pytest.mark.slow
 async def test_a_backup_holds_what_was_acknowledged_before_it_and_one_instant_of_each_group(tmp_path: Path) -> None:
     """Jobs are created and claimed while slices are read."""
     async with open_test_node() as node:
@@ -179,6 +181,7 @@ async def a_backup(folder: Path) -> Path:
     return folder
 
 
+@pytest.mark.slow
 async def test_a_changed_byte_is_found_wherever_it_is(tmp_path: Path) -> None:
     folder = await a_backup(tmp_path / "b")
     assert verify(folder)[1] == []
@@ -309,6 +312,7 @@ async def test_a_group_is_read_again_under_its_next_leader_and_after_a_lost_view
     assert record.progress.rows == manifest.row_count
 
 
+@pytest.mark.slow
 async def test_a_view_that_nobody_reads_on_is_closed(tmp_path: Path) -> None:
     async with open_test_node() as node:
         await node.create_many([{"queue": "q", "payload": "x" * 60_000} for _ in range(400)])
@@ -418,6 +422,7 @@ def call(url: str, method: str, path: str, body: Any = None) -> tuple[int, Any]:
         return error.code, json.loads(error.read())
 
 
+@pytest.mark.slow
 async def test_a_backup_over_http_has_the_totals_and_is_listed(tmp_path: Path) -> None:
     async with open_test_node(serve=True) as node:
         await populate(node)
@@ -489,6 +494,7 @@ async def test_a_tenant_deleted_during_a_backup_is_wiped_after_a_restore(
             assert (await node.node.schedules.read(node.tenant, "schedule") is not None) == count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("format_max", [2, 3])
 async def test_every_restore_mints_higher_tokens_than_all_earlier_ones(tmp_path: Path, format_max: int, monkeypatch) -> None:
     monkeypatch.setattr("wheelsched.node.components.offered_format", lambda _settings: format_max)

@@ -46,6 +46,7 @@ async def refused_at(call: Awaitable[object]) -> str:
     return refused.value.errors[0]["pointer"]
 
 
+@pytest.mark.slow
 async def test_a_blob_is_kept_until_the_last_job_that_names_it_is_purged(node: DirectNode) -> None:
     client = node.client
     ref, unnamed = await client.put_blob(b"\xff"), await client.put_blob(b"\xff")
@@ -63,6 +64,7 @@ async def test_a_blob_is_kept_until_the_last_job_that_names_it_is_purged(node: D
         await client.get_blob(ref)
 
 
+@pytest.mark.slow
 async def test_each_job_of_a_batch_without_keys_keeps_its_blob(node: DirectNode) -> None:
     refs = [await node.client.put_blob(b"1") for _ in range(40)]
     await node.client.request("POST", "/v1/jobs:batch", {"jobs": [{"queue": "q", "payload_ref": ref} for ref in refs[::2]]})
@@ -123,6 +125,7 @@ async def test_a_flow_keeps_the_blobs_of_tasks_that_have_not_started(node: Direc
     assert await refused_at(client.schedules.put("s", "q", tasks=tasks)) == "/job_template/tasks/b/payload_ref"
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_the_sweep_asks_every_leader_and_deletes_nothing_without_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.store.object_store.DaemonThreadPool", lambda *_: None)  # a virtual loop has no threads
@@ -275,6 +278,7 @@ def test_a_url_that_is_refused_is_not_repeated(url: str) -> None:
     assert "hush" not in str(refused.value)
 
 
+@pytest.mark.slow
 async def test_commands_and_a_backup_under_a_url(call: Call, tmp_path: Path) -> None:
     (tmp_path / "in").write_bytes(b"\xff\n")
     url = store_url(tmp_path / "backup")

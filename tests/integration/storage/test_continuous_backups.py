@@ -76,6 +76,7 @@ def restored_rows(tmp_path, family=keys.STATE):
         store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("second", "count"), [(9.999, 0), (20.001, 20), (29.999, 20), (None, 30)])
 def test_the_recorded_backup_is_restored_to_the_chosen_time(recorded, restore, tmp_path, second, count):
     code, out, error = restore(recorded, *(() if second is None else ("--at", at(second))))
@@ -84,6 +85,7 @@ def test_the_recorded_backup_is_restored_to_the_chosen_time(recorded, restore, t
     assert [blob.stat().st_size for blob in tmp_path.glob("data/blobs/*/*/*")] == [70_002] * (second is None)
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 def test_a_large_group_is_replayed_on_disk(recorded, restore, tmp_path, monkeypatch):
     monkeypatch.setattr(rebuild, "IN_MEMORY_BYTES_MAX", 1_000)
@@ -91,6 +93,7 @@ def test_a_large_group_is_replayed_on_disk(recorded, restore, tmp_path, monkeypa
     assert len(restored_rows(tmp_path)) == 30
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 @pytest.mark.parametrize("second", [9.999, 20.001, 31])
 def test_a_replay_into_the_data_directory_gives_the_same_rows_as_one_through_files(recorded, restore, tmp_path, monkeypatch, second):
@@ -109,6 +112,7 @@ def test_a_replay_into_the_data_directory_gives_the_same_rows_as_one_through_fil
     assert results[0] == results[1]
 
 
+@pytest.mark.slow
 def test_a_replayed_group_forgets_the_old_clusters_forced_promotion(recorded, restore, tmp_path, monkeypatch):
     key, replay_into = keys.group_prefix(0) + PROMOTION_LETTER, rebuild.TimelineReader.replay_into
 
@@ -122,6 +126,7 @@ def test_a_replayed_group_forgets_the_old_clusters_forced_promotion(recorded, re
     assert key not in dict(restored_rows(tmp_path, keys.META))
 
 
+@pytest.mark.slow
 def test_a_restore_that_loses_the_bucket_keeps_its_finished_groups(recorded, restore, tmp_path, monkeypatch):
     read, lost, get = [], ["/log/001/"], ObjectStore.get
 
@@ -139,6 +144,7 @@ def test_a_restore_that_loses_the_bucket_keeps_its_finished_groups(recorded, res
     assert {name.split("/")[2] for name in read if "/heads/" not in name} == {"001", "meta"}
 
 
+@pytest.mark.slow
 def test_a_time_outside_the_range_is_rejected_with_the_range_that_list_shows(recorded, restore, call, tmp_path):
     (timeline,) = json.loads(call("backups", "list", recorded.as_uri(), "--json")[1])["timelines"]
     (listed,) = timeline["ranges"]
@@ -187,6 +193,7 @@ def test_a_mistyped_file_url_is_named_and_not_created(call, tmp_path):
     assert not (tmp_path / "typo").exists()
 
 
+@pytest.mark.slow
 def test_a_lost_blob_does_not_prevent_a_restore_without_blobs(recorded, restore, tmp_path):
     next(recorded.glob("*/blobs/*/*/*")).unlink()
     assert "--without-blobs" in restore(recorded)[2]

@@ -74,6 +74,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 async def test_a_handler_sees_the_same_key_after_a_restore(tmp_path, case):
     before, after, count = CASES[case]

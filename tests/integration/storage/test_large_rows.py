@@ -30,6 +30,7 @@ def event_rows(rows):
     return [(key, row) for key, row in sorted(rows) if key[2:3] == feed.EVENTS]
 
 
+@pytest.mark.slow
 def test_format_2_stores_the_same_events_in_bounded_rows():
     def events(format_version):
         group = EngineGroup()
@@ -51,6 +52,7 @@ def test_format_2_stores_the_same_events_in_bounded_rows():
     assert SENT_BYTES_MAX <= CHUNK_BYTES_MAX
 
 
+@pytest.mark.slow
 def test_no_row_of_the_newest_golden_log_is_too_large():
     replica = Replica()
     for group, payload, *_ in read_golden(NEWEST_FORMAT):

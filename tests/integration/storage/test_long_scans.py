@@ -36,6 +36,7 @@ async def list_jobs(node):
         assert len((await node.jobs.page(JobFilter("default"), cursor=None, limit=100)).jobs) == 100
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 @pytest.mark.parametrize("scan", [purge, read_due_rows, list_jobs])
 def test_the_loop_rests_during_a_long_scan(tmp_path, scan):

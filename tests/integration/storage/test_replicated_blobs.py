@@ -16,7 +16,7 @@ from wheelsched.model.blobs import make_ref
 from wheelsched.model.commands import PutBlobPiece
 from wheelsched.model.replicated_blobs import PIECE_BYTES, group_of_blob
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def text(size):
@@ -101,7 +101,6 @@ async def test_a_backup_restores_blobs_into_more_groups_and_beside_an_object_sto
         assert await stored_bytes(restored.node) == 0
 
 
-@pytest.mark.slow
 async def test_a_promoted_standby_has_the_blobs():
     async with open_regions(active=1, standby=1) as regions:
         ref = await upload(regions, 500_000, "n1")

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.virtual_time
 TRANSFERS = {"one batch": {}, "slices": {"small_snapshot_rows": 0, "copy_rows": 2}, "files": {"file_snapshot_bytes_min": 0}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fsync_s", [0.02, 0.4])
 @pytest.mark.parametrize("transfer", TRANSFERS)
 @pytest.mark.parametrize("learned", ["token", "tenant"])

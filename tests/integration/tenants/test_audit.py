@@ -70,6 +70,7 @@ async def dead_jobs(callers: Callers, count: int) -> list[str]:
     return [job["job_id"] for job in claimed]
 
 
+@pytest.mark.slow
 async def test_each_call_that_changes_something_leaves_one_entry(tmp_path: Path) -> None:
     tested = set()
     async with open_callers(tmp_path) as callers:
@@ -102,6 +103,7 @@ async def test_each_call_that_changes_something_leaves_one_entry(tmp_path: Path)
     assert tested | ELSEWHERE == {route.action for route in ROUTES if route.action}
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_changes_of_the_cluster_leave_one_each(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch)

@@ -181,6 +181,7 @@ def test_commands_take_files_and_a_tenant(fake: ScriptedNode, call: Call, put: C
     assert code == 2 and "token_file gone cannot be read" in err
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 async def test_a_certificate_that_is_shown_may_be_replaced(tmp_path: Path) -> None:
     """Workers live longer than certificates of a day. Half a file is not taken."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit
 from wheelsched.core.schemas.callbacks import origin_of
@@ -40,6 +42,7 @@ async def fill(callers: Callers, tenant: str) -> str:
     return await callers.token("admin", tenant=tenant)
 
 
+@pytest.mark.slow
 async def test_nothing_of_a_deleted_tenant_is_left(tmp_path: Path) -> None:
     """Method: every row of the store is searched for its name, and another tenant with the same things keeps all of them."""
     async with open_callers(tmp_path) as callers:
@@ -106,6 +109,7 @@ async def test_whoever_gets_the_name_of_a_deleted_tenant_sees_neither_its_record
         assert "hooks.example" in operators["entries"][-1]["detail"]
 
 
+@pytest.mark.slow
 async def test_a_tenants_weight_counts_where_calls_and_callbacks_take_turns(tmp_path: Path) -> None:
     async with open_callers(tmp_path) as callers:
         weight_of = callers.node.node.access.weight_of

@@ -7,6 +7,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.harness.callers import Callers, open_callers
 from wheelsched.api import openapi
 from wheelsched.api.routes import ROUTES, Route
@@ -66,6 +68,7 @@ def body_of(route: Route) -> Any:
     return {name: value for name, value in example.items() if name != "wait_s"}
 
 
+@pytest.mark.slow
 async def test_what_is_another_tenants_is_answered_for_as_what_never_was(tmp_path: Path) -> None:
     """Every call that takes a name, by an admin of another tenant: the two answers are the same bytes but for the name."""
     async with open_callers(tmp_path) as callers:

@@ -25,7 +25,7 @@ from wheelsched.node import Node
 from wheelsched.scheduler.claims import broker as claiming
 from wheelsched.services.tenants.quotas import QuotaEnforcer
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 NAMES = ("n1", "n2", "n3")
 JOB = {"queue": "mail"}
@@ -58,7 +58,6 @@ async def succeed(node: Node, job: Any, **told: Any) -> None:
     await post(node, f"attempts/{job['lease_token']}:complete", {"outcome": "succeeded", **told})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 10])
 async def test_all_nodes_together_keep_a_rate(size: int) -> None:
     """All are called at once, as fast as they answer."""
@@ -218,7 +217,6 @@ async def test_a_limit_holds_where_every_count_is_slow(monkeypatch: pytest.Monke
             await create(node)
 
 
-@pytest.mark.slow
 async def test_results_count_as_stored_until_they_are_purged() -> None:
     async with cluster_of(*NAMES) as cluster:
         await limit(cluster, max_stored_bytes=3_000)

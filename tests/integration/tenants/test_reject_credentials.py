@@ -76,6 +76,7 @@ def test_lookalikes_are_not_credentials() -> None:
     assert [text for text in harmless if find_credential(json.dumps(text, separators=(",", ":")).encode())] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", [b"\\", b":", b"a", b"://", b"://a:", b"a:@/", b"@", b"AKIA", b"wst_-", b"-----BEGIN ", b"\\u00"])
 def test_repetitive_text_is_searched_in_linear_time(unit: bytes) -> None:
     """A quadratic search of a megabyte would run into the test's time limit."""

@@ -104,6 +104,7 @@ async def serve_until(app, url, scopes, finished):
     return result
 
 
+@pytest.mark.slow
 async def test_a_worker_with_only_the_work_scope_reads_children_and_upstream_results(url):
     app = App()
 
@@ -130,6 +131,7 @@ async def test_a_worker_with_only_the_work_scope_reads_children_and_upstream_res
         assert (parent.result, (await client.jobs.get(flow.tasks["double"].job_id)).result) == (7, 10)
 
 
+@pytest.mark.slow
 async def test_the_deployment_guides_worker_token_runs_schedules_fan_outs_and_hooks(url):
     (line,) = re.findall(r"tokens create mailer .*", (ROOT / "docs/deploying.md").read_text())
     app, dead, loop = App(), asyncio.Queue(), asyncio.get_running_loop()

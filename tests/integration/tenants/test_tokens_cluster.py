@@ -17,7 +17,7 @@ from wheelsched.core.errors import Forbidden, NotFound, Unauthenticated, Unavail
 from wheelsched.core.settings import AuthSettings
 from wheelsched.model.keys import META, META_GROUP, STATE_FAMILIES
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 NAMES = ("n1", "n2", "n3")
 ROUNDS = 200
@@ -54,7 +54,6 @@ async def test_what_was_made_on_one_node_is_known_on_all_at_once(auth: AuthSetti
                     assert token["token_id"] == made["token_id"]
 
 
-@pytest.mark.slow
 async def test_a_revoked_token_is_good_nowhere_a_second_later(auth: AuthSettings, capsys: pytest.CaptureFixture[str]) -> None:
     """Callers on all nodes ask without a pause, and workers wait, while the token is revoked on any node."""
     loop = asyncio.get_running_loop()
@@ -133,7 +132,6 @@ async def test_without_the_others_what_is_known_stays_in_force(auth: AuthSetting
             await ask(cluster, "n3", "GET", "/v1/nothing", token="")
 
 
-@pytest.mark.slow
 async def test_a_tenant_goes_from_all_groups_whoever_leads_them(auth: AuthSettings) -> None:
     """It is deleted while calls make jobs of it on every node, and the leader of the meta group is killed on the way."""
     async with cluster_of(*NAMES, auth=auth) as cluster:

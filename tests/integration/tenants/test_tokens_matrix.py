@@ -62,6 +62,7 @@ async def everybody(callers: Callers) -> dict[str, tuple[str | None, bool, froze
     return kinds
 
 
+@pytest.mark.slow
 async def test_every_call_by_everybody(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Nobody without the right token gets past the checks, and everybody with it does. What a call says to those is not looked at here."""
     cells = refused = 0

@@ -48,6 +48,7 @@ async def flooded(node: Node, floods: dict[str, tuple[int, int]], for_s: float) 
     assert node.turns.waiting_count == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [*itertools.product((10, 100, 1_000), repeat=2)], ids=str)
 async def test_two_who_flood_a_node_share_it_by_their_weights(sizes: tuple[int, int]) -> None:
     node = Node(small=1, large=3)
@@ -57,6 +58,7 @@ async def test_two_who_flood_a_node_share_it_by_their_weights(sizes: tuple[int, 
     assert node.done.total() > 0.98 * 200_000
 
 
+@pytest.mark.slow
 async def test_one_call_waits_for_what_is_in_flight_and_not_for_all_that_others_have_sent() -> None:
     node = Node()
     flooding = asyncio.ensure_future(flooded(node, {"flood": (150, 100)}, 20))
@@ -106,6 +108,7 @@ async def test_a_tenant_that_is_alone_has_twice_the_room_until_another_calls() -
     assert [turns.enter(tenant, 1) for tenant in "ba"] == [False, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "weight"), [(1, 1), (10, 1), (100, 1), (100, 1_000)])
 async def test_on_a_saturated_node_a_request_waits_for_only_a_few_items_of_a_flood(size: int, weight: int) -> None:
     node = Node(flood=weight)
@@ -120,6 +123,7 @@ async def test_on_a_saturated_node_a_request_waits_for_only_a_few_items_of_a_flo
     assert node.turns._in_flight_of == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [*itertools.product((10, 100, 1_000), repeat=2)], ids=str)
 async def test_weights_still_divide_a_saturated_node(sizes: tuple[int, int]) -> None:
     node = Node(small=1, large=3)

@@ -113,6 +113,7 @@ def test_what_json_writes_is_taken_and_kept(value: object, indent: int | None) -
     assert payload_of(b'{"payload":%b,"queue":"a"}' % text) == text
 
 
+@pytest.mark.slow
 @given(st.text(alphabet='[]{}"\\ab, :', max_size=40), st.integers(0, 12))
 def test_depth_agrees_with_counting(text: str, limit: int) -> None:
     """Against an obvious scanner, on nested JSON around text that looks like brackets."""

@@ -6,11 +6,14 @@ import json
 import runpy
 from pathlib import Path
 
+import pytest
+
 from wheelsched import __version__
 
 FOLDER = Path(__file__).resolve().parents[3] / "sdk/typescript"
 
 
+@pytest.mark.slow
 def test_the_generated_types_are_up_to_date() -> None:
     wanted = runpy.run_path(str(FOLDER / "generate_types.py"))["files"]()
     found = {path.name: path.read_text(encoding="utf-8") for path in (FOLDER / "src/generated").iterdir()}

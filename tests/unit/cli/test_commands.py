@@ -63,6 +63,7 @@ def test_no_summary_is_cut_off_in_an_80_column_terminal(path: tuple[str, ...]) -
     assert listing and "..." not in listing
 
 
+@pytest.mark.slow
 def test_a_command_that_asks_a_node_loads_nothing_of_a_node() -> None:
     """A script may call it a thousand times; with metrics, logs and progress bars it took three times as long to start."""
     script = "import sys, wheelsched.cli.main, wheelsched.cli.jobs; print(*sys.modules)"

@@ -42,6 +42,7 @@ async def test_names_come_from_the_node(monkeypatch: pytest.MonkeyPatch) -> None
         assert await asyncio.to_thread(offered, "tenants get ") == []
 
 
+@pytest.mark.slow
 def test_a_node_that_is_silent_is_not_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         assert offered(f"queues pause --url http://127.0.0.1:{silent.getsockname()[1]} ") == []

@@ -11,6 +11,7 @@ from wheelsched.cli.doctor import examine
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, PeerTlsSettings, Settings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node", "days", "verdict", "found"),
     [("n1", 2, "good", "is for n1, n2"), ("n4", 2, "bad", "is for n1, n2, not for n4"), ("n1", -1, "bad", "has expired")],

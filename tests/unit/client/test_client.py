@@ -69,6 +69,7 @@ json_values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(json_values)
 def test_json_comes_back_as_it_went_in(value: Any) -> None:
     assert decode_json(encode_json(value)) == value
@@ -472,6 +473,7 @@ def test_retry_after_is_read_as_seconds_or_date_and_never_negative() -> None:
 # --- batches --------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_create_many_splits_at_a_thousand_and_keeps_the_order(server: FakeServer) -> None:
     async with client_of(server) as client:
         jobs = await client.jobs.create_many(NewJob("mail", number) for number in range(2_001))
@@ -551,6 +553,7 @@ def test_closing_the_blocking_client_ends_a_call_in_another_thread(server: FakeS
     server.wait(lambda: server.hung_up == 1, "the hang-up")
 
 
+@pytest.mark.slow
 def test_the_blocking_client_needs_neither_thread_nor_event_loop(server: FakeServer) -> None:
     """Importing aiohttp takes longer than a call, and a command is one call."""
     script = f"""
@@ -573,6 +576,7 @@ def test_the_blocking_client_works_beside_a_running_loop(server: FakeServer) -> 
     assert asyncio.run(main()) in server.jobs
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # of Python 3.12 and later: a fork beside threads, as it happens
 def test_a_blocking_client_goes_on_after_a_fork_in_both_processes(server: FakeServer) -> None:
     """gunicorn --preload, Celery's prefork. On one connection each would read the other's answers."""

@@ -16,7 +16,7 @@ from tests.support.fake_server import FakeServer
 from wheelsched.client import AsyncClient, Client, JobFailed, jobs
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 
-pytestmark = pytest.mark.blocking_allowed
+pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
 
 JOB = b'{"job_id": "job_1", "queue": "mail", "status": "QUEUED", "fire_at": "2026-01-01T00:00:00Z"}'
 
@@ -119,7 +119,6 @@ def test_closing_a_client_in_a_forked_child_leaves_the_parents_requests_alone():
         assert [claimed.job_id for claimed in claim.result()] == [job.job_id]
 
 
-@pytest.mark.slow
 def test_the_blocking_client_works_under_eventlet():
     code = """
 import sys, eventlet

@@ -52,6 +52,7 @@ def test_any_value_is_encoded_as_by_the_standard_library(value: Any) -> None:
     check_same(value)
 
 
+@pytest.mark.slow
 def test_unusual_values_are_encoded_or_rejected_as_by_the_standard_library() -> None:
     circular: list[Any] = []
     circular += [circular, circular]

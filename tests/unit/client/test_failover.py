@@ -75,6 +75,7 @@ def test_clients_start_at_random_addresses() -> None:
     assert {blocking_transport.BlockingTransport(urls, timeout_s=1, retries=0, backoff=SOON).url for _ in range(200)} == set(urls)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("in_order")
 def test_a_silent_node_is_left_long_before_the_timeout(server: FakeServer, request_of: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (blocking_transport, async_transport):
@@ -96,6 +97,7 @@ async def test_an_async_client_leaves_a_node_when_its_caller_gives_up(server: Fa
     assert len(server.jobs) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("in_order")
 def test_a_blocking_client_leaves_a_node_when_it_is_interrupted(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupt(*_: Any) -> None:
@@ -173,6 +175,7 @@ def test_certificates_are_verified_alike_on_every_python(tmp_path: Path, monkeyp
     assert flags == ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
 
 
+@pytest.mark.slow
 async def test_a_cancelled_claim_over_tls_ends_without_an_orderly_shutdown(tmp_path: Path) -> None:
     """An orderly shutdown would tell the node that the client has read everything, including jobs that were on their way."""
     authority = Authority(tmp_path)

@@ -150,6 +150,7 @@ async def test_a_fire_never_passes_the_stamp_of_its_entry() -> None:
     await running
 
 
+@pytest.mark.slow
 async def test_a_full_inbox_refuses_new_work_later_the_ends_of_attempts_and_never_the_nodes_own_timers() -> None:
     group = await Group.open(MemoryStore(), VirtualClock(START_MS))
     group.replicas.propose_many([(0, a_create(number)) for number in range(INBOX_COMMANDS_MAX)])
@@ -178,6 +179,7 @@ async def test_a_node_that_ends_tells_all_who_wait_also_those_whose_entry_is_in_
             await waiting
 
 
+@pytest.mark.slow
 async def test_every_acknowledged_job_survives_a_crash_at_any_turn() -> None:
     """Creates one after the other, a crash after each possible number of turns of the loop."""
     for turns in range(12):

@@ -80,6 +80,7 @@ def test_it_does_not_depend_on_what_is_kept_in_memory() -> None:
     assert state_after(MemoryStore()) == state_after(MemoryStore(), keeps_cache=False)
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 def test_it_does_not_depend_on_the_store(tmp_path: Path) -> None:
     store = RocksStore(tmp_path, StoreSettings(free_bytes_min=0, free_bytes_stop=0))
@@ -181,6 +182,7 @@ async def windows(cluster: ReplicaCluster, count: int, *, first: int = 1_000) ->
     await cluster.advance(500)
 
 
+@pytest.mark.slow
 async def test_replicas_agree_through_crashes_snapshots_and_changes_of_the_leader() -> None:
     """`applied_agrees`, which the simulation checks at every event, covers the checksums: they are in the state."""
     async with ReplicaCluster(
@@ -264,6 +266,7 @@ async def test_a_group_of_one_folds_nothing_and_is_compared_once_others_are_ther
         assert states[0] == states[1] and states[0].digest and states[0].checked_digest
 
 
+@pytest.mark.slow
 async def test_the_checksum_of_a_window_is_told_once() -> None:
     async with ReplicaCluster(3, settings=SETTINGS) as cluster:
         await windows(cluster, 1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -40,6 +41,7 @@ def a_world(node_count: int = 3, **ahead_ms: int) -> World:
     return World(ClockOffsets(node_count), peer_ahead_ms=peers)
 
 
+@pytest.mark.slow
 @given(
     ahead_ms=st.integers(-(10**9), 10**9),
     rounds=st.lists(st.tuples(st.integers(0, 400), st.integers(0, 400), st.integers(0, 50)), min_size=1, max_size=20),

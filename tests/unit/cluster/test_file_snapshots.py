@@ -132,6 +132,7 @@ async def test_a_crash_at_any_point_leaves_the_old_rows_or_the_new_ones(victim, 
     assert phases >= {(False, False), (False, True), (True, True)} and point > 10
 
 
+@pytest.mark.slow
 async def test_a_copy_resumes_after_the_receiver_restarts_even_if_the_log_moves_on():
     async with behind() as (cluster, away):
         cluster._restart(away)
@@ -145,6 +146,7 @@ async def test_a_copy_resumes_after_the_receiver_restarts_even_if_the_log_moves_
         assert len(cluster.attempts) == 2 and len(skipped) >= 15 - CHUNKS_IN_TRANSIT_MAX // 2 - 1
 
 
+@pytest.mark.slow
 async def test_a_copy_starts_again_if_the_receiver_has_lost_its_files():
     async with behind() as (cluster, away):
         cluster._restart(away)
@@ -181,6 +183,7 @@ async def test_rows_are_sent_if_no_view_can_be_opened():
         assert [tags(attempt)[:1] for attempt in cluster.attempts] == ["", "h"]
 
 
+@pytest.mark.slow
 async def test_a_node_with_a_nearly_full_disk_stores_no_files():
     async with behind() as (cluster, away):
         away.store.writable = False
@@ -191,6 +194,7 @@ async def test_a_node_with_a_nearly_full_disk_stores_no_files():
         await catch_up(cluster, away)
 
 
+@pytest.mark.slow
 async def test_both_sides_give_up_a_copy_that_does_not_resume(monkeypatch):
     for module in (file_snapshot_sources, snapshot_transfer):
         monkeypatch.setattr(module, "RESUME_MS", 3_000)

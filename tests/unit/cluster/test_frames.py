@@ -87,17 +87,20 @@ def read_all(reader: FrameReader, data: bytes) -> list[tuple[int, int, bytes]]:
     return [(kind, version, bytes(body)) for kind, version, body in reader.feed(data)]
 
 
+@pytest.mark.slow
 @given(batch=BATCH)
 def test_batch_of_messages_comes_out_as_it_went_in(batch: list[tuple[int, AnyMessage]]) -> None:
     assert decode_raft_batch(encode_raft_batch(batch)) == batch
 
 
+@pytest.mark.slow
 @given(sent=BODY)
 def test_bodies_come_out_as_they_went_in(sent: tuple[FrameKind, frames.PeerFrameBody]) -> None:
     kind, body = sent
     assert decode_body(kind, encode_body(body), type(body)) == body
 
 
+@pytest.mark.slow
 @given(sent=st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=300)), max_size=6), cuts=st.lists(st.integers(1, 200)))
 def test_frames_are_read_from_whatever_pieces_they_come_in(sent: list[tuple[int, bytes]], cuts: list[int]) -> None:
     stream = b"".join(encode_frame(kind, body, 1) for kind, body in sent)
@@ -108,6 +111,7 @@ def test_frames_are_read_from_whatever_pieces_they_come_in(sent: list[tuple[int,
     assert found == [(kind, 1, body) for kind, body in sent]
 
 
+@pytest.mark.slow
 @given(body=st.binary(max_size=120), data=st.data())
 def test_a_changed_byte_never_passes_the_checksum(body: bytes, data: st.DataObject) -> None:
     """Any change of up to four neighbouring bytes, at any place: CRC-32 sees every burst of 32 bits, and a changed length moves
@@ -147,6 +151,7 @@ def test_a_body_that_is_none_is_refused_and_nothing_else_is_raised(body: bytes, 
             assert "cannot be read" in str(error)
 
 
+@pytest.mark.slow
 @given(batch=BATCH.filter(bool), data=st.data())
 def test_a_mutated_batch_is_refused_or_another_batch(batch: list[tuple[int, AnyMessage]], data: st.DataObject) -> None:
     body = bytearray(encode_raft_batch(batch))

@@ -116,6 +116,7 @@ async def test_the_leader_of_all_can_be_removed() -> None:
     assert len(cluster.groups[META_GROUP].configuration.voters) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead", [1, 2, 3, 5, 8, 13])
 async def test_another_driver_goes_on_where_one_stopped(ahead: int) -> None:
     cluster = await a_cluster(4)
@@ -173,6 +174,7 @@ async def test_with_force_a_cluster_may_shrink_below_its_factor() -> None:
     assert all(len(group.configuration.voters) == 2 for group in cluster.groups.values())
 
 
+@pytest.mark.slow
 async def test_a_change_whose_newcomer_dies_is_given_up_after_a_while() -> None:
     cluster = await a_cluster(4)
     cluster.pace = 0  # nobody catches up
@@ -191,6 +193,7 @@ async def test_a_change_whose_newcomer_dies_is_given_up_after_a_while() -> None:
     assert not any(change.change for change in cluster.table().groups.values())
 
 
+@pytest.mark.slow
 async def test_a_group_that_lost_a_node_for_a_while_is_left_alone() -> None:
     cluster = await a_cluster(4)
     cluster.kill("n2")
@@ -255,6 +258,7 @@ async def test_a_node_does_not_leave_the_meta_group_while_it_is_needed_for_the_m
 # ---- leaders
 
 
+@pytest.mark.slow
 async def test_leaders_are_evened_after_half_a_minute_one_by_one_and_not_onto_young_nodes() -> None:
     cluster = await a_cluster(3)
     await cluster.ticks(YOUNG_MS // 250 + 4)
@@ -276,6 +280,7 @@ async def test_leaders_are_evened_after_half_a_minute_one_by_one_and_not_onto_yo
     assert max(counts.values()) - min(counts[name] for name in ("n1", "n2", "n3")) <= 1
 
 
+@pytest.mark.slow
 async def test_no_leadership_goes_to_one_that_lags() -> None:
     cluster = await a_cluster(3)
     await cluster.ticks(YOUNG_MS // 250 + 4)
@@ -325,7 +330,7 @@ async def test_two_operators_at_once_both_get_what_they_asked_for() -> None:
 # ---- whatever happens
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(share(10)))
 async def test_whatever_is_asked_for_and_whoever_dies_it_ends_in_order(seed: int) -> None:
     """Operators, crashes, elections and new drivers by chance, one node down at a time; then peace, and all has to be in its place."""

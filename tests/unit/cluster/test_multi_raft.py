@@ -211,6 +211,7 @@ async def test_a_follower_refuses_and_names_the_leader() -> None:
         assert follower.replicas.inbox_count == 0
 
 
+@pytest.mark.slow
 async def test_what_another_leader_overwrote_is_told_to_have_lost() -> None:
     """The entry was in the log of the old leader alone; once another one is committed in its place nothing happened, for certain."""
     async with ReplicaCluster(3) as cluster:
@@ -229,6 +230,7 @@ async def test_what_another_leader_overwrote_is_told_to_have_lost() -> None:
         assert jobs_of(old) == set() == jobs_of(cluster.leader)
 
 
+@pytest.mark.slow
 async def test_all_that_lost_is_told_so_when_the_next_leader_is_heard() -> None:
     """Several entries were under way, and one of the new term takes the place of the first: behind it there is none of an older term, so
     the others lost as well, though nothing is committed in their places yet. The old leader leads again before it gives its callers up."""
@@ -312,6 +314,7 @@ async def test_abort_tells_everybody_wherever_their_command_stands() -> None:
             replicas.propose(GROUP, a_create(3))
 
 
+@pytest.mark.slow
 async def test_stop_answers_what_was_proposed_and_gives_up_where_nobody_confirms_it() -> None:
     async with ReplicaCluster(3) as cluster:
         replicas, leader = cluster.replicas, cluster.leader
@@ -628,6 +631,7 @@ def test_no_change_is_let_in_while_another_one_is_under_way() -> None:
         check_change(joint, [gone(4)], matches={}, last_index=10, voters_min=1, force=True)
 
 
+@pytest.mark.slow
 async def test_a_blank_node_joins_by_snapshot_learns_and_takes_the_place_of_another() -> None:
     async with ReplicaCluster(4, voters=3) as cluster:
         await cluster.create_many(range(100))
@@ -679,6 +683,7 @@ async def test_a_leader_that_is_removed_stops_leading() -> None:
 STAGED = RaftReplicaSettings(compact_entries=8, keep_entries=40, small_snapshot_rows=0, copy_rows=7)
 
 
+@pytest.mark.slow
 async def test_the_log_is_kept_for_a_peer_that_lags_and_dropped_past_a_bound() -> None:
     async with ReplicaCluster(3, settings=SMALL) as cluster:
         leader, replicas = cluster.leader, cluster.replicas
@@ -696,6 +701,7 @@ async def test_the_log_is_kept_for_a_peer_that_lags_and_dropped_past_a_bound() -
         await cluster.until(lambda: jobs_of(slow) == set(range(80)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [SMALL, STAGED], ids=["small", "staged"])
 async def test_a_node_that_was_away_gets_a_snapshot_and_goes_on_by_the_log(settings: RaftReplicaSettings) -> None:
     async with ReplicaCluster(3, settings=settings) as cluster:
@@ -718,6 +724,7 @@ async def test_a_node_that_was_away_gets_a_snapshot_and_goes_on_by_the_log(setti
         assert away.digest(GROUP) == cluster.leader.digest(GROUP)
 
 
+@pytest.mark.slow
 async def test_what_is_kept_of_leased_jobs_agrees_with_the_store_while_a_snapshot_is_copied(monkeypatch: pytest.MonkeyPatch) -> None:
     async with ReplicaCluster(3, settings=STAGED) as cluster:
         away = cluster.others(cluster.leader)[0]
@@ -744,6 +751,7 @@ async def test_what_is_kept_of_leased_jobs_agrees_with_the_store_while_a_snapsho
         assert len(slices) > 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [SMALL, STAGED], ids=["small", "staged"])
 async def test_a_crash_after_any_write_of_an_installation_leaves_the_old_state_or_the_new_one(settings: RaftReplicaSettings) -> None:
     """The disk keeps a prefix of what was written, as long as each possible one. Before the first write that belongs to the
@@ -795,6 +803,7 @@ async def test_a_crash_after_any_write_of_an_installation_leaves_the_old_state_o
         assert (again > 5) == (settings is STAGED), "the interesting ones were among them"
 
 
+@pytest.mark.slow
 async def test_what_a_start_installed_again_is_told_to_nobody_before_it_is_durable() -> None:
     """The network compares an acknowledgement with the sender's disk; the fsync of the start takes half a second here."""
     async with ReplicaCluster(3, settings=dataclasses.replace(STAGED, keep_entries=8)) as cluster:
@@ -866,6 +875,7 @@ def a_snapshot(rows: int) -> tuple[MemoryStore, GroupState, InstallSnapshot]:
     return store, state, InstallSnapshot(3, 1, 2, 2, 50, 2, make_configuration([1, 2]), 9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("small_rows_max", [0, 100_000], ids=["staged", "in memory"])
 async def test_a_snapshot_arrives_as_it_was_when_it_was_opened(small_rows_max: int) -> None:
     store, state, message = a_snapshot(1_000)
@@ -923,6 +933,7 @@ async def test_a_snapshot_with_a_chunk_missing_doubled_damaged_or_of_another_gro
         incoming.take(rows_of_another[1])
 
 
+@pytest.mark.slow
 async def test_a_snapshot_that_breaks_off_leaves_nothing_and_the_next_one_is_taken() -> None:
     async with ReplicaCluster(3, settings=STAGED) as cluster:
         leader = cluster.leader
@@ -958,6 +969,7 @@ def test_the_lease_is_shorter_than_the_promise_by_what_clocks_and_ticks_may_diff
 # ---- on RocksDB
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 @pytest.mark.virtual_time(False)  # its disk has a thread
 async def test_a_snapshot_moves_between_two_databases_while_the_first_one_changes(tmp_path: Path) -> None:
@@ -998,6 +1010,7 @@ class NoPeers:
         raise AssertionError("a node alone has nobody to speak to")
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 @pytest.mark.virtual_time(False)  # its disk has a thread
 async def test_a_node_alone_on_rocksdb_and_the_real_clock_keeps_what_it_answered(tmp_path: Path) -> None:

@@ -90,6 +90,7 @@ async def test_a_caller_that_does_not_prove_the_secret_is_rejected(secret):
     await assert_rejected(Node(1, secret=secret, extra_secret=SECRET), Node(2, secret=SECRET), "n1 failed to authenticate")
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 async def test_a_caller_with_another_nodes_certificate_is_rejected(tmp_path):
     await asyncio.to_thread(lambda: Authority(tmp_path).issue("n2", "DNS:n2"))

@@ -74,6 +74,7 @@ def test_one_report_after_a_long_gap_degrades_no_node():
     assert not judge_health({}, range(3), {0: SLOW, 1: WELL, 2: WELL}, 60_000)[0].cause
 
 
+@pytest.mark.slow
 def test_the_probation_doubles_with_each_relapse_until_the_node_has_been_well_for_an_hour():
     judge = Judge()
 
@@ -93,6 +94,7 @@ def test_a_sick_node_takes_the_place_of_one_that_no_longer_has_symptoms(later):
     assert judge.after(5, SILENT, later, WELL) == [0]
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.sampled_from([WELL, SLOW, STARVED, SILENT, None]), min_size=1, max_size=7), max_size=8))
 def test_only_a_minority_is_ever_degraded_even_if_the_cluster_shrinks(rounds):
     judge = Judge()

@@ -44,7 +44,7 @@ from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 from wheelsched.store.rocks import RocksStore
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 LEAVE_MS = 500
 SETTINGS = RaftReplicaSettings(leave_ms=LEAVE_MS)
@@ -394,7 +394,6 @@ async def test_an_acknowledgement_of_before_that_comes_late_does_not_keep_it_fro
         assert leaving.digest(GROUP) == cluster.leader.digest(GROUP)
 
 
-@pytest.mark.slow
 async def test_one_that_is_taken_back_in_time_goes_on_from_its_log() -> None:
     async with ReplicaCluster(4, voters=3, settings=RaftReplicaSettings(leave_ms=60_000)) as cluster:
         await cluster.create_many(range(20))

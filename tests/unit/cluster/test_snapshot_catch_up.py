@@ -14,7 +14,7 @@ from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettin
 from wheelsched.raft import FollowerReplicationMode
 from wheelsched.store.raftlog import RaftLog
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def test_the_log_written_during_a_transfer_is_kept_until_the_node_has_it() -> None:

@@ -953,6 +953,7 @@ async def test_a_request_that_was_still_queued_was_not_sent() -> None:
             await asked
 
 
+@pytest.mark.slow
 async def test_a_failed_request_does_not_keep_its_body_in_memory() -> None:
     one, two = Node(1), Node(2)
 
@@ -1207,6 +1208,7 @@ async def test_no_more_pieces_are_under_way_than_the_window() -> None:
         assert len(taken) == 20
 
 
+@pytest.mark.slow
 async def test_a_broken_connection_is_taken_up_where_it_ended_and_no_piece_comes_twice() -> None:
     one, two = Node(1), Node(2)
     async with running(one, two, meet=False), Proxy(two.transport.port) as proxy:
@@ -1463,6 +1465,7 @@ def tls_of(folder: Path, file: str) -> PeerTlsContexts:
     return read_tls(PeerTlsSettings(**{name: str(path) for name, path in paths.items()}))
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 async def test_nodes_with_certificates_of_the_cluster_talk(certificates: Path) -> None:
     one, two = Node(1, tls=tls_of(certificates, "n1")), Node(2, tls=tls_of(certificates, "n2"))
@@ -1473,6 +1476,7 @@ async def test_nodes_with_certificates_of_the_cluster_talk(certificates: Path) -
         assert await one.transport.send_snapshot(2, 1, 1, pieces_of(bytes(1024 * 1024)))
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 async def test_certificates_and_authority_are_replaced_while_nodes_run(certificates: Path, tmp_path: Path) -> None:
     """What connects from then on goes by the new ones, on both sides."""
@@ -1548,6 +1552,7 @@ def replace_settings(settings: Settings, **cluster: Any) -> Settings:
     return msgspec.structs.replace(settings, cluster=msgspec.structs.replace(settings.cluster, **cluster))
 
 
+@pytest.mark.slow
 def test_all_of_it_works_on_the_loop_of_production() -> None:
     """uvloop has its own flow control: a large exchange in both directions, with requests and a snapshot in between."""
     uvloop = pytest.importorskip("uvloop")

@@ -42,7 +42,7 @@ def damaged(sample: str, seed: str) -> Iterator[bytes]:
         yield data
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_a_damaged_file_yields_a_result_or_a_located_error(kind: Kind, tmp_path: Path) -> None:
     file, outcomes = tmp_path / "input", set()

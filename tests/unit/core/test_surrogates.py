@@ -28,6 +28,7 @@ class Page(msgspec.Struct):
 PIECES = ("\\ud83d", "\\ude00", "\\uD83D", "\\uDE00", "\\\\", "\\n", '\\"', "ud83d", "\\u00e9", "é", "a", "\\/")
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(PIECES), max_size=8).map("".join))
 def test_what_is_kept_raw_comes_back_byte_for_byte(text: str) -> None:
     raw = f'["{text}",{{"{text}": 1}}]'.encode()
@@ -38,6 +39,7 @@ def test_what_is_kept_raw_comes_back_byte_for_byte(text: str) -> None:
     assert page.items[0].name == "a\\u"
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(PIECES), max_size=8).map("".join))
 def test_a_half_is_what_python_decodes_to_one(text: str) -> None:
     decoded = json.loads(f'"{text}"')
@@ -56,6 +58,7 @@ def test_an_escape_that_is_none_stays_malformed(text: bytes) -> None:
         decode_with_halves(msgspec.json.Decoder(Raw).decode, text)
 
 
+@pytest.mark.slow
 def test_escapes_by_the_million_cost_no_call_each() -> None:
     """Eight megabytes of line breaks around one half: more than half a second when each escape was looked at in Python."""
     body = b'"' + b"\\n\\\\" * 2_000_000 + b'\\ud83d"'

@@ -116,6 +116,7 @@ def test_the_maximum_length_counts_the_blanks_at_the_ends() -> None:
     assert "1001 characters" in refusal(text.rjust(EXPRESSION_LENGTH_MAX + 1))
 
 
+@pytest.mark.slow
 @given(text=st.text(st.sampled_from("0123456789*/-,LW#HR?@ \tMONFEBjan()~=."), max_size=40) | st.text(max_size=60))
 @settings(max_examples=share(300))
 def test_any_text_is_understood_or_refused_in_a_short_ascii_sentence(text: str) -> None:
@@ -181,6 +182,7 @@ def test_a_name_gives_the_values_it_gave_in_the_first_release() -> None:
     assert parse("H H H H H", name="\u00fcbersicht").resolved == GOLDEN["\u00fcbersicht"]
 
 
+@pytest.mark.slow
 def test_the_hash_of_a_name_is_not_the_interpreters() -> None:
     code = "from wheelsched.cron import parse; print(parse('H H H H H', name='nightly').resolved)"
     for seed in ("0", "1"):
@@ -189,6 +191,7 @@ def test_the_hash_of_a_name_is_not_the_interpreters() -> None:
         assert found.stdout.strip() == GOLDEN["nightly"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("index", "field", "allowed"),
     [
@@ -216,6 +219,7 @@ def test_one_hashed_value_is_spread_evenly_over_those_allowed(index: int, field:
     assert sum((count - expected) ** 2 / expected for count in counts.values()) <= degrees + 6 * (2 * degrees) ** 0.5
 
 
+@pytest.mark.slow
 def test_the_fields_of_one_name_are_hashed_independently() -> None:
     """Each pair (hour, weekday) about as often as every other; and the minute says nothing about the hour."""
     resolved = [parse("H H * * H", name=f"tenant-{n}").resolved.split() for n in range(NAMES * 2)]
@@ -224,6 +228,7 @@ def test_the_fields_of_one_name_are_hashed_independently() -> None:
     assert 0.2 / 24 < sum(int(fields[0]) % 24 == int(fields[1]) for fields in resolved) / len(resolved) < 2 / 24
 
 
+@pytest.mark.slow
 @given(
     name=st.text(max_size=30).filter(lambda text: text.isprintable()),
     low=st.integers(0, 59),
@@ -241,6 +246,7 @@ def test_a_hashed_step_starts_below_the_step_and_goes_on_by_it(name: str, low: i
         assert values(parse(expression.resolved).minutes) == minutes
 
 
+@pytest.mark.slow
 def test_every_hashed_offset_of_a_step_is_used() -> None:
     starts = Counter(min(values(parse("H/15 * * * *", name=f"job-{n}").minutes)) for n in range(NAMES))
     assert set(starts) == set(range(15))

@@ -178,6 +178,7 @@ def test_a_program_is_named_with_the_command_that_exports_it(text: str, cause: s
         read(text)
 
 
+@pytest.mark.slow
 def test_references_that_multiply_are_bounded() -> None:
     doubling = "".join(f"  v{n + 1}: ${{self:custom.v{n}}}${{self:custom.v{n}}}\n" for n in range(40))
     text = SERVICE.replace(RATE, "${self:custom.v40}") + f"custom:\n  v0: {'x' * 4000}\n{doubling}"

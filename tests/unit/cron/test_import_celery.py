@@ -126,6 +126,7 @@ def test_what_cannot_be_read_at_all_is_told_with_its_line(text: str, what: str) 
     assert what in refused.value.detail
 
 
+@pytest.mark.slow
 def test_an_expression_of_great_depth_is_a_problem() -> None:
     text = "A = " + "1+" * 900 + "1\nbeat_schedule = {'a': {'task': 't', 'schedule': A}}"
     assert read_celery_beat(text, the_settings()).problems
@@ -359,6 +360,7 @@ def test_the_times_are_celerys(minute: str, hour: str) -> None:
     assert found == theirs(celery_field(minute, 0, 59), celery_field(hour, 0, 23), lambda one: True, day)
 
 
+@pytest.mark.slow
 @given(
     day=fields(1, 31), month=st.just("*") | fields(1, 12), weekday=fields(0, 6, ("sun", "monday", "tue", "wednesday", "thu", "fri", "sat"))
 )
@@ -377,6 +379,7 @@ def test_the_days_are_celerys_or_there_are_none(day: str, month: str, weekday: s
     assert ours(only(plan)) == theirs({0, 20, 40}, {9}, matches), plan.schedules[0].cron
 
 
+@pytest.mark.slow
 @given(st.sets(st.integers(1, 31), min_size=1), st.sets(st.integers(0, 6), min_size=1))
 def test_any_sets_of_days_are_said_exactly_or_refused(days: set[int], weekdays: set[int]) -> None:
     plan = read_crontab_call(minute=0, hour=12, day_of_month=sorted(days), day_of_week=sorted(weekdays))

@@ -346,6 +346,7 @@ def some(items: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
     return st.lists(items, min_size=1, max_size=3).map(",".join)
 
 
+@pytest.mark.slow
 @given(minute=some(plain_items(0, 59)), hour=some(plain_items(0, 23)))
 def test_the_times_are_eventbridges(minute: str, hour: str) -> None:
     minutes = {value for item in minute.split(",") for value in plain(item, 0, 59)}
@@ -354,6 +355,7 @@ def test_the_times_are_eventbridges(minute: str, hour: str) -> None:
     assert ours(planned(f"cron({minute} {hour} * * ? *)"), day) == theirs(minutes, hours, lambda one: True, day)
 
 
+@pytest.mark.slow
 @given(
     month=st.just("*") | some(plain_items(1, 12)),
     day=some(plain_items(1, 31) | day_rules),
@@ -382,6 +384,7 @@ leaves = st.none() | st.booleans() | st.integers() | st.text(max_size=5)
 documents = st.recursive(leaves, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from(MEMBERS), inner))
 
 
+@pytest.mark.slow
 @given(documents)
 def test_any_document_is_read_or_refused(document: Any) -> None:
     text = json.dumps(document)

@@ -210,6 +210,7 @@ def test_a_clock_change_that_kubernetes_treats_otherwise_is_told() -> None:
     assert not any("only Kubernetes" in text for text in planned("30 5 * * *", timeZone="Europe/Berlin").warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "what"),
     [

@@ -334,6 +334,7 @@ def test_where_the_tuples_of_a_zone_end_the_search_goes_on_at_their_beginning(zo
     assert counts[0] == counts[1] == counts[2]
 
 
+@pytest.mark.slow
 @given(zone=st.sampled_from(["Asia/Almaty", "Africa/Casablanca", *ZONE_NAMES]), text=st.sampled_from(RARE), data=st.data())
 @settings(max_examples=share(150))
 def test_at_the_end_of_a_turn_a_search_stays_within_the_rule_that_holds_for_ever(zone: str, text: str, data: st.DataObject) -> None:
@@ -351,6 +352,7 @@ def test_at_the_end_of_a_turn_a_search_stays_within_the_rule_that_holds_for_ever
 # -- forwards, backwards and counted are one set --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=share(200))
 def test_what_comes_next_is_what_came_last_and_nothing_lies_between(data: st.DataObject) -> None:
@@ -372,6 +374,7 @@ def test_what_comes_next_is_what_came_last_and_nothing_lies_between(data: st.Dat
     assert count_between(expression, zone, after_ms + 1, next_ms + 1) == 1
 
 
+@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=share(100))
 def test_as_many_are_counted_as_there_are(data: st.DataObject) -> None:
@@ -536,6 +539,7 @@ def test_the_rarest_runs_are_found_in_bounded_steps(text: str) -> None:
             assert 0 < lines_of(lambda: last_before(expression, zone, utc_ms(after) + DAY_MS)) <= LINES_MAX  # noqa: B023
 
 
+@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=share(60))
 def test_random_expressions_are_found_in_bounded_steps(data: st.DataObject) -> None:

@@ -68,6 +68,7 @@ def test_an_interval_is_counted_as_a_list_of_it_is(every: int, anchor: int, firs
 # -- jitter -------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_jitter_is_the_same_for_ever_and_on_every_node() -> None:
     """Golden values: they are what stored runs were moved by."""
     assert [jitter_of(name, 600_000) for name in ("nightly", "reports/eu", "\u00fcbersicht", "")] == GOLDEN
@@ -102,6 +103,7 @@ def timings(data: st.DataObject, from_ms: int, to_ms: int) -> tuple[ScheduleTimi
     return timing, [run for run in runs if start_at_ms <= run and (end_at_ms == -1 or run < end_at_ms)]
 
 
+@pytest.mark.slow
 @given(data=st.data(), from_ms=st.integers(70_000_000_000, FAR_MS))
 @settings(max_examples=share(150))
 def test_a_timing_answers_as_a_list_of_its_runs_would(data: st.DataObject, from_ms: int) -> None:

@@ -225,6 +225,7 @@ def test_a_damaged_file_is_not_taken_for_a_zone(data: bytes) -> None:
         build_zone("Test", data)
 
 
+@pytest.mark.slow
 @given(zone=st.sampled_from(ZONE_NAMES), at_s=st.integers(70_000_000, 60_000_000_000))
 def test_an_instant_survives_the_way_to_local_text_and_back(zone: str, at_s: int) -> None:
     text = ZONES.zone(zone).local_text(at_s * 1000)

@@ -13,7 +13,7 @@ from wheelsched.model import keys, rows
 from wheelsched.model.commands import AnyCommand, ChangeMembers, PutTenant, decode_entry, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 
-SERVED = range(OLDEST_SERVED, NEWEST_FORMAT + 1)
+SERVED = [*(pytest.param(older, marks=pytest.mark.slow) for older in range(OLDEST_SERVED, NEWEST_FORMAT)), NEWEST_FORMAT]
 ADVICE = (
     "Replicas of two releases would now write different rows. Gate the change on `group_state.format`. "
     "If this format is not released yet, record it again with `python -m tests.formats.golden`."

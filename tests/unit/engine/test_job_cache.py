@@ -47,7 +47,7 @@ class Group:
         return {family: self.store.scan(family, b"", b"", 10_000) for family in keys.STATE_FAMILIES}
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_any_story_leaves_the_cache_as_the_store_has_it(seed: int) -> None:
     for story in random_stories(random.Random(seed), 10):

@@ -16,6 +16,7 @@ from wheelsched.model.rows import decode_attempt
 from wheelsched.model.states import FINAL, LEGAL, Status
 
 
+@pytest.mark.slow
 @settings(max_examples=share(400), deadline=None)
 @given(steps=STEPS)
 def test_the_machine_does_what_the_obvious_model_does(steps: list[Step]) -> None:
@@ -32,6 +33,7 @@ def without_entry_bounds(reader):
     return rows | {keys.ATTEMPTS: {key: replace(decode_attempt(row), event_count=0) for key, row in rows[keys.ATTEMPTS].items()}}
 
 
+@pytest.mark.slow
 @settings(max_examples=share(200), deadline=None)
 @given(steps=STEPS)
 @example(steps=[Step("create", "a", 0, 0, False), Step("cancel", "a", 0, 0, False)])

@@ -213,6 +213,7 @@ _ACTIONS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(stored=st.sets(_KEYS), actions=st.lists(_ACTIONS, max_size=12), limit=st.integers(1, 6))
 def test_a_transaction_reads_what_the_store_holds_after_its_write(
     stored: set[bytes], actions: list[tuple[str, bytes, bytes]], limit: int

@@ -341,6 +341,7 @@ def told(steps: list[Step]) -> Story:
     return story
 
 
+@pytest.mark.slow
 @settings(max_examples=share(120), deadline=None)
 @given(steps=STEPS)
 def test_the_promises_hold_whatever_is_done_to_schedules(steps: list[Step]) -> None:

@@ -197,6 +197,7 @@ async def test_a_text_body_is_sent_and_signed_byte_for_byte(caller: CallbackSend
 # What an answer means
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retry_on", [(), tuple(range(400, 500))])
 async def test_every_status_ends_an_attempt_as_the_table_says(caller: CallbackSender, retry_on: tuple[int, ...]) -> None:
     async with Receiver() as receiver:
@@ -365,6 +366,7 @@ async def test_http_1_0_and_a_body_until_the_end_of_the_connection_are_good(call
     assert isinstance(came, CallbackHttpResponse) and came.body == b"all of it"
 
 
+@pytest.mark.slow
 async def test_no_answer_raises_or_leaves_anything_in_memory(caller: CallbackSender) -> None:
     """Good ones with random damage, and large ones. What raised here would end the executor, and with it the calls of all tenants."""
     rng = random.Random(1)
@@ -489,6 +491,7 @@ async def test_connections_have_tcp_keep_alive(caller: CallbackSender) -> None:
         assert progress.handler.transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 
 
+@pytest.mark.slow
 async def test_calls_to_many_hosts_leave_files_to_open_for_the_next() -> None:
     """Each host's connection is kept for a while."""
     names = {f"{number}.example": ["127.0.0.1"] for number in range(300)}
@@ -722,6 +725,7 @@ async def test_a_secret_goes_to_its_own_host_over_tls_and_nowhere_else(tmp_path:
         assert len(receiver.received) == 2 and not plain.received
 
 
+@pytest.mark.slow
 async def test_a_401_is_retried_only_if_the_secret_file_has_changed(tmp_path: Path, folder: Path, certificates: Path) -> None:
     (folder / "key").write_text("old")
     hosts = CallbackHostSecretCache(str(tmp_path), now_s=lambda: 100.0)
@@ -796,6 +800,7 @@ async def test_certificates_are_checked(tmp_path: Path, folder: Path, certificat
             assert isinstance(unknown, CallbackTransportFailure) and unknown.trouble == "tls", "its authority is another tenant's"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_loop", [uvloop.new_event_loop, asyncio.new_event_loop], ids=["uvloop", "asyncio"])
 @pytest.mark.parametrize("is_complete", [True, False])
 @pytest.mark.parametrize(

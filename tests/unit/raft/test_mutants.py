@@ -32,6 +32,7 @@ def test_every_mutant_is_asked_after() -> None:
     assert all(mutant.topics or mutant.walk_seeds or mutant.plan_seeds for mutant in MUTANTS)
 
 
+@pytest.mark.slow
 def test_without_a_mutant_nothing_is_caught() -> None:
     nothing = Mutant("nothing", (Mutant, "unused", None))
     Mutant.unused = None  # type: ignore[attr-defined]

@@ -144,12 +144,14 @@ def test_committed_is_what_counting_says(voters: list[int], outgoing: list[int],
     assert committed_index(voters, outgoing, acked) == min(halves, default=None)
 
 
+@pytest.mark.slow
 @given(voters=voter_sets, acked=acks)
 def test_committed_is_the_middle_of_the_sorted(voters: list[int], acked: dict[int, int]) -> None:
     held = sorted((acked.get(voter, 0) for voter in voters), reverse=True)
     assert committed_index(voters, (), acked) == (held[len(voters) // 2] if voters else None)
 
 
+@pytest.mark.slow
 @given(voters=voter_sets, outgoing=voter_sets, votes=st.dictionaries(ids, st.booleans()))
 def test_an_election_is_pending_while_it_can_go_either_way(voters: list[int], outgoing: list[int], votes: dict[int, bool]) -> None:
     def is_won(answers: dict[int, bool]) -> bool:
@@ -161,6 +163,7 @@ def test_an_election_is_pending_while_it_can_go_either_way(voters: list[int], ou
     assert vote_result(voters, outgoing, votes) is (VoteResult.WON if is_won(votes) else undecided)
 
 
+@pytest.mark.slow
 @given(voters=st.lists(ids, min_size=1, max_size=7, unique=True), acked=acks)
 def test_two_majorities_meet(voters: list[int], acked: dict[int, int]) -> None:
     """Whoever is elected holds what is committed: a voter that granted is among those that acknowledged."""
@@ -195,6 +198,7 @@ def test_a_configuration_survives_the_wire_and_the_disk(conf: Configuration) -> 
     assert decode_configuration(conf.encode()) == conf
 
 
+@pytest.mark.slow
 @given(conf=configurations(), batch=changes)
 def test_joint_and_back_is_what_simple_steps_give(conf: Configuration, batch: list[MemberChange]) -> None:
     """confchange quick_test: one change after the other, or all through a joint configuration."""
@@ -242,6 +246,7 @@ def log_moves(draw: st.DrawFn) -> list[tuple[str, int, int]]:
     return draw(st.lists(moves, max_size=40))
 
 
+@pytest.mark.slow
 @given(moves=log_moves())
 def test_the_log_is_a_list_with_a_start(moves: list[tuple[str, int, int]]) -> None:
     """Appends that replace tails, writes in flight, compaction and eviction, against lists of what memory and disk hold."""

@@ -27,14 +27,14 @@ BATCH = 20
 PLAN_SEEDS = 16
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(1, SEEDS + 1, BATCH))
 def test_walk(first: int) -> None:
     for seed in range(first, first + BATCH):
         run_seed(seed, 600)
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", sorted(PLANS))
 def test_plan(plan: str) -> None:
     for seed in range(1, PLAN_SEEDS + 1):
@@ -46,6 +46,7 @@ def test_regressions() -> None:
         run_seed(seed, steps)
 
 
+@pytest.mark.slow
 def test_the_walks_do_something() -> None:
     """A simulator that never elects, crashes or cuts anything finds nothing either."""
     events, terms, commits, reads = 0, 0, 0, 0

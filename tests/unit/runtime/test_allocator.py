@@ -25,6 +25,7 @@ print(send_chunks(100))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc's allocator is tuned")
 def test_the_chunks_of_a_copy_do_not_each_need_new_pages():
     done = subprocess.run([sys.executable, "-c", COUNT_NEW_BYTES], capture_output=True, text=True, check=True)

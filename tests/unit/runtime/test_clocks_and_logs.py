@@ -107,6 +107,7 @@ async def test_cancelled_sleeper_of_a_virtual_clock_is_forgotten(clock: VirtualC
     clock.advance(ms=100)
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 async def test_loop_lag_sees_a_blocked_loop_at_once_and_later_forgets_it() -> None:
     lag = LoopLagMonitor()

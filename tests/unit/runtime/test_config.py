@@ -74,6 +74,7 @@ def test_reference_read_back_is_the_defaults_and_names_every_key() -> None:
     assert all(key.description for key in KEYS.values())
 
 
+@pytest.mark.slow
 def test_every_example_in_conf_is_good(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where the files that they name are there."""
     made = Authority(tmp_path).issue("made", "DNS:n1")

@@ -92,6 +92,7 @@ def test_work_continues_on_a_loop_that_is_never_idle():
     assert run(main()).time_us() < 10 * 100_000
 
 
+@pytest.mark.slow
 def test_a_tenant_with_many_scans_gets_no_more_turns_than_one_with_a_single_scan():
     async def small():
         await scan(200, 100, tenant="small")

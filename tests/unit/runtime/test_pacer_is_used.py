@@ -37,6 +37,7 @@ def yields_by_itself(source, constants):
     return any(ast.unparse(call.func).endswith("sleep") and is_short(call.args[0]) for call in calls)
 
 
+@pytest.mark.slow
 def test_only_the_listed_modules_yield_without_the_pacer():
     found = set()
     for file in (file for package in SERVER for file in (ROOT / package).rglob("*.py")):

@@ -304,7 +304,7 @@ def goes_on(node: Node) -> None:
     node.epoch += 1
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "broken"),
     [
@@ -475,6 +475,7 @@ def test_a_lower_cap_takes_back_what_is_over() -> None:
     assert held == dict.fromkeys(NODES, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cap", [1, 2, 4, 100])
 def test_nodes_with_endless_work_have_their_turns(cap: int) -> None:
     """Jobs of 10 s: each node starts about as many, however few may run."""
@@ -555,6 +556,7 @@ def test_a_rate_holds_over_all_nodes_whatever_is_lost(seed: int, rate: float, mo
             assert last - first + 1 <= burst + rate * (started[last] - started[first]) / 1000 + 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [0.5, 5.0, 500.0])
 def test_a_rate_is_used_to_the_full_and_by_all(rate: float) -> None:
     coordinator = a_coordinator(cap=-1, rate=rate)

@@ -102,6 +102,7 @@ def test_queue_gives_what_a_sorted_list_gives(ready: Any, bound: int, moves: lis
     assert (len(queue), queue.head()) == (0, None)
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 1 << 32), shape=st.sampled_from(["random", "ascending", "descending", "equal"]))
 @settings(max_examples=20, deadline=None)
 def test_spill_keeps_the_earliest_of_many(ready: Any, seed: int, shape: str) -> None:
@@ -164,6 +165,7 @@ def test_bad_arguments_are_refused(ready: Any) -> None:
         ready.split_by_queue(b"x" * 23)
 
 
+@pytest.mark.slow
 @given(words=st.lists(st.integers(0, 100) | st.integers(0, (1 << 32) - 1), max_size=200))
 @settings(max_examples=100, deadline=None)
 def test_split_groups_by_queue_and_priority_and_keeps_the_order(ready: Any, words: list[int]) -> None:

@@ -272,6 +272,7 @@ def test_times_beyond_the_top_level_fire_and_can_be_cancelled(wheels: Any, beyon
     assert sorted(serial for _, serial, version, _ in late if version == 1) == list(range(50, 100))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rest", [5, 10_000])
 def test_cancel_reaches_timers_on_their_way_down(wheels: Any, rest: int) -> None:
     """The cascade budget runs out in the middle of a slot, most of whose timers are already a level below.
@@ -313,6 +314,7 @@ def test_cancel_reaches_timers_of_a_slot_being_drained(wheels: Any) -> None:
     assert seen | cancelled == set(range(1_000))
 
 
+@pytest.mark.slow
 def test_cancel_churn_does_not_leak(native: Any) -> None:
     """A million timers set and cancelled in one far slot, and as many cancels of what was never there."""
     wheel, at_ms = native.TimingWheel(0), 1 << 35
@@ -407,6 +409,7 @@ def test_bad_arguments_are_refused(wheels: Any, call: Callable[[Any], Any]) -> N
         call(wheels)
 
 
+@pytest.mark.slow
 @given(
     timers=st.lists(st.tuples(st.integers(0, 6), st.integers(-10, 5_000)), max_size=120),
     due_max=st.integers(1, 50),
@@ -457,6 +460,7 @@ def test_twins_offer_the_same_names(native: Any) -> None:
         assert theirs == ours - {"run"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pure", ["0", "1"])
 def test_environment_chooses_the_twin(native: Any, pure: str) -> None:
     code = "import wheelsched.scheduler.structures as w, wheelsched.scheduler.structures as f; print(w.NATIVE, f.NATIVE)"

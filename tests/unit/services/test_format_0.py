@@ -48,6 +48,7 @@ def schedule_keys(store):
     return [key[:-4] if key[2:3] == b"k" else key for key, _ in rows(store, keys.SCHEDULES)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fixture", "node", "cluster", "group_count"), [("single", "n1", "wheelsched", 8), ("cluster", "n2", "processes", 4)]
 )

@@ -66,6 +66,7 @@ def test_the_new_groups_pass_the_checks_that_any_cluster_must_pass(replayed):
             assert {key[2:]: row for key, row in after[family].items()} == {key[2:]: row for key, row in rows[family].items()}
 
 
+@pytest.mark.slow
 def test_schedules_stay_with_their_runs(tmp_path):
     """The golden log's schedules have arbitrary ids, so this uses the backup that a real node wrote."""
     unpack(RECORDED[-1], "single", tmp_path)
@@ -75,6 +76,7 @@ def test_schedules_stay_with_their_runs(tmp_path):
     check_schedules(store, 128)
 
 
+@pytest.mark.slow
 def test_every_kind_of_row_has_a_place(replayed):
     placed = Counter()
     splitter = BackupGroupSplitter(DATA, 1, 4, range(4))
@@ -104,12 +106,14 @@ def test_a_job_keeps_its_events_in_order_and_none_moves_to_an_earlier_position(r
             assert new.number >= old.number and new.group == group_of(job_id, 32)
 
 
+@pytest.mark.slow
 def test_a_node_gets_the_same_rows_for_its_groups_as_a_node_that_holds_all(replayed):
     rows = replayed[0][-1]
     whole, some = all_rows(split(rows, 1, 8)), all_rows(split(rows, 1, 8, wanted={2, 5}))
     assert some == {family: {key: row for key, row in of.items() if key[1] in (2, 5)} for family, of in whole.items()}
 
 
+@pytest.mark.slow
 def test_splitting_twice_gives_the_same_jobs_as_splitting_once(replayed):
     rows = replayed[0][-1]
     twice, once = all_rows(split(all_rows(split(rows, 1, 4)), 4, 32)), all_rows(split(rows, 1, 32))

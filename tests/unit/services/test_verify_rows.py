@@ -20,6 +20,7 @@ def verify_row(family, key, row):
     _read_rows(SnapshotRowsChunk(family=family, rows=[(key, row)], crc=0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("format_version", range(OLDEST_SERVED, NEWEST_FORMAT + 1))
 def test_every_row_of_a_golden_log_is_accepted(format_version):
     written = written_rows(format_version)

@@ -49,6 +49,7 @@ def table_files(store):
     return {file["name"] for file in store._db.live_files()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [JOBS, INDEX])
 @pytest.mark.parametrize(("finished", "created"), [(4_000, 4_000), (10, 1)], ids=["busy", "quiet"])
 def test_jobs_that_come_and_go_do_not_rewrite_the_backlog_at_every_flush(open_store, family, finished, created):
@@ -71,6 +72,7 @@ def test_a_long_run_of_deleted_rows_is_removed_without_further_writes(open_store
     assert store.scan(family, b"", b"", 10) == [(key_at(0), b"row")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("disk_bytes", "files_max"), [(100 * GIB, 15), (16 * GIB, 14), (8 * GIB, 3), (GIB, 3)])
 def test_a_small_disk_gets_smaller_compactions(open_store, disk_bytes, files_max):
     store, counts = open_store(disk_bytes), []

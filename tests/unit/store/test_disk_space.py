@@ -6,6 +6,8 @@ import os
 import threading
 from contextlib import closing
 
+import pytest
+
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.store import disk_space
@@ -52,6 +54,7 @@ def test_a_compaction_may_borrow_most_of_the_last_reserve(tmp_path):
     assert [must_stop(*case) for case in ((60, False), (40, False), (40, True), (10, True))] == [False, True, False, True]
 
 
+@pytest.mark.slow
 def test_the_rows_of_finished_jobs_are_compacted_away_while_space_is_short(tmp_path):
     def table_bytes():
         return store._columns[keys.JOBS].property_int_value("rocksdb.live-sst-files-size")

@@ -22,6 +22,7 @@ def policies(count, step=lambda: None):
     return seen
 
 
+@pytest.mark.slow
 def test_work_runs_at_idle_priority_and_leaves_the_callers_priority_alone(monkeypatch):
     monkeypatch.setattr(idle_work, "_SHARE_MIN", 0)
     before = os.sched_getscheduler(0)
@@ -29,6 +30,7 @@ def test_work_runs_at_idle_priority_and_leaves_the_callers_priority_alone(monkey
     assert os.sched_getscheduler(0) == before
 
 
+@pytest.mark.slow
 def test_work_that_gets_too_little_cpu_continues_at_the_callers_priority(monkeypatch):
     monkeypatch.setattr(idle_work, "_WINDOW_S", 0.01)
     own = os.sched_getscheduler(0)

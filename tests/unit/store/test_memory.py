@@ -71,6 +71,7 @@ OPERATIONS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(operations=OPERATIONS)
 def test_sorted_rows_agree_with_a_dict_and_snapshots_stay_as_they_were(operations: list[tuple[str, int, int]]) -> None:

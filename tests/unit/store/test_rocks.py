@@ -26,6 +26,8 @@ from wheelsched.store.fail_stop import EXIT_STORAGE_FAILED
 from wheelsched.store.rocks import RocksStore
 from wheelsched.store.wal_sync_marker import MARK_NAME
 
+pytestmark = pytest.mark.slow
+
 SMALL = StoreSettings(block_cache_mib=8, write_buffer_mib=4, free_bytes_min=1_000, free_bytes_stop=500)
 ROOT = Path(__file__).resolve().parents[3]
 OpenStore = Callable[..., RocksStore]
@@ -67,7 +69,6 @@ def test_cursors_left_open_do_not_keep_the_database_locked(open_store: OpenStore
         cursor.next()
 
 
-@pytest.mark.slow
 def test_a_second_process_is_told_directory_and_pid_file(open_store: OpenStore, tmp_path: Path) -> None:
     open_store(tmp_path)
     with pytest.raises(DataDirectoryUnusable, match=f"{tmp_path} is in use by process {os.getpid()} .*{PID_NAME}"):
@@ -154,7 +155,6 @@ def run_child(code: str, path: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.CompletedProcess(process.args, process.returncode, out, err)
 
 
-@pytest.mark.slow
 def test_every_synced_batch_survives_kill_9(open_store: OpenStore, tmp_path: Path) -> None:
     """Ten rounds on one directory: a child numbers batches and says which are synced; it is killed wherever it is just then.
     4 MiB of write buffers make memtables flush and WAL files change within a few hundred batches."""
@@ -222,7 +222,6 @@ def copy_of(crashed: Path, number: int) -> Path:
     return Path(shutil.copytree(crashed, crashed.parent / str(number)))
 
 
-@pytest.mark.slow
 def test_a_torn_tail_loses_only_what_was_not_synced(open_store: OpenStore, crashed: tuple[Path, Path, int]) -> None:
     directory, wal, synced_bytes = crashed
     rng, size_bytes = random.Random(3), wal.stat().st_size
@@ -240,7 +239,6 @@ def test_a_torn_tail_loses_only_what_was_not_synced(open_store: OpenStore, crash
     assert len(lengths) > 5 and min(lengths) == SYNCED
 
 
-@pytest.mark.slow
 def test_a_flipped_bit_in_the_synced_wal_is_refused(open_store: OpenStore, crashed: tuple[Path, Path, int]) -> None:
     """Wherever it is. RocksDB alone takes a flipped length in the last 32 KiB for a torn tail: the mark tells."""
     directory, wal, synced_bytes = crashed

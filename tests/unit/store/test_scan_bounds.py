@@ -92,6 +92,7 @@ def test_trimming_looks_from_the_last_bound_on() -> None:
 MOVES = st.lists(st.tuples(st.sampled_from(["put", "eat", "delete", "trim"]), st.integers(0, 30)), max_size=60)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(moves=MOVES)
 def test_no_live_row_is_ever_below_the_bound_or_lost(moves: list[tuple[str, int]]) -> None:
@@ -113,6 +114,7 @@ def test_no_live_row_is_ever_below_the_bound_or_lost(moves: list[tuple[str, int]
         assert [row[0] for row in found] == sorted(live)
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(moves=MOVES)
 def test_a_put_nobody_noted_is_overlooked_at_worst_and_never_deleted(moves: list[tuple[str, int]]) -> None:

@@ -17,6 +17,8 @@ from wheelsched.store.memory import MemoryStore
 from wheelsched.store.rocks import RocksStore
 from wheelsched.store.tombstones import DeletedKeyRanges
 
+pytestmark = pytest.mark.slow
+
 SMALL = StoreSettings(block_cache_mib=8, write_buffer_mib=16, free_bytes_min=0, free_bytes_stop=0)
 
 

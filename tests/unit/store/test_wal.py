@@ -77,6 +77,7 @@ DAMAGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("position", range(3))
 def test_a_lost_wal_file_is_refused_and_can_be_put_back(three_files, position, damage):
@@ -123,6 +124,7 @@ def test_the_empty_wal_file_of_a_clean_stop_is_not_needed(tmp_path):
     assert keys_in(tmp_path) == list(range(ROWS_PER_FILE))
 
 
+@pytest.mark.slow
 def test_a_gap_in_the_unsynced_tail_ends_the_wal(tmp_path):
     """A power cut can shorten one file at the end of a batch and keep the next file. RocksDB alone would replay across the gap."""
     live, crashed = tmp_path / "live", tmp_path / "crashed"

@@ -41,6 +41,7 @@ def test_what_is_signed_here_is_accepted_by_the_reference_and_the_other_way_roun
     assert verify(body, theirs, [other, secret]).body == body
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_each_changed_byte_of_id_time_body_or_signature_is_refused(data: st.DataObject) -> None:
     body = data.draw(st.binary(min_size=1, max_size=50))

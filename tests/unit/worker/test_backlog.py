@@ -31,6 +31,7 @@ def server() -> Iterator[FakeServer]:
     structlog.configure(**before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("extra_claims_fail", [False, True])
 async def test_overlapping_claims_fill_every_slot_and_no_more(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch, extra_claims_fail: bool

@@ -44,6 +44,7 @@ def worker_command(server: FakeServer, folder: Path, source: str) -> Iterator[su
         process.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [True, False])
 def test_plain_and_async_hooks_wrap_a_handler_in_order(server: FakeServer, is_async: bool) -> None:
     app = app_of(server)

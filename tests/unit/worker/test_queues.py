@@ -61,6 +61,7 @@ def test_hundreds_of_queues_share_the_slots_and_none_starves(server: FakeServer)
     assert {"q1", "q2", "q3", "q4", "q349"} <= set(order[:20])
 
 
+@pytest.mark.slow
 def test_a_job_claimed_out_of_turn_is_released_if_no_slot_becomes_free(server: FakeServer) -> None:
     app, gate = app_of(server, slots=1), threading.Event()
     for number in range(101):
@@ -92,6 +93,7 @@ def test_a_claim_that_is_rejected_for_good_ends_the_worker(server: FakeServer) -
         asyncio.run(asyncio.wait_for(app.serve(), 20))
 
 
+@pytest.mark.slow
 def test_work_resumes_after_a_400_from_a_proxy(server: FakeServer) -> None:
     app = app_of(server)
     app.task("mail")(worker_tasks.quick)

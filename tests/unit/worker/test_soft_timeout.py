@@ -46,6 +46,7 @@ def in_process(job: Job) -> str:
     return "cleaned up, 0"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("handler", [in_coroutine, in_thread, pytest.param(in_process, marks=pytest.mark.slow)])
 def test_a_handler_can_catch_its_soft_timeout_or_fail_of_it(handler):
     with FakeServer() as server:
@@ -60,6 +61,7 @@ def test_a_handler_can_catch_its_soft_timeout_or_fail_of_it(handler):
     assert f"in {handler.__name__}" in report["error"]["traceback"]
 
 
+@pytest.mark.slow
 def test_the_hard_limit_ends_a_cleanup_that_hangs():
     with FakeServer() as server:
         app = app_of(server)

@@ -58,6 +58,7 @@ def cancel(server: FakeServer, job: FakeJob) -> dict[str, Any]:
     return server.wait_report(job)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("handler", "processes"),
     [
@@ -91,6 +92,7 @@ def test_a_coroutine_behind_a_plain_wrapper_is_cancelled_at_its_timeout(server: 
     assert app.statistics().abandoned == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("handler", "processes"),
     [
@@ -133,6 +135,7 @@ def test_a_crashed_pool_process_takes_its_programs_along(server: FakeServer, tmp
         until(lambda: is_gone((tmp_path / "pid").read_text()))
 
 
+@pytest.mark.slow
 def test_stopping_a_handler_spares_a_shared_executor(server: FakeServer) -> None:
     app = app_of(server, lease_s=3)
     app.task("mail")(unruly_tasks.use_shared_executor)
@@ -144,6 +147,7 @@ def test_stopping_a_handler_spares_a_shared_executor(server: FakeServer) -> None
         assert server.wait_report(server.add("mail")).get("result") == job.progress[0]
 
 
+@pytest.mark.slow
 def test_an_attempt_cancels_the_tasks_that_it_owns_and_no_others(server: FakeServer) -> None:
     app, tasks = app_of(server), dict[str, asyncio.Task[None]]()
 
@@ -231,6 +235,7 @@ def test_an_exit_in_a_child_task_fails_only_its_job(server: FakeServer) -> None:
         assert "SystemExit(3)" in server.wait_report(server.add("mail"))["error"]["message"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["thread", "to_thread", "own thread", "deaf coroutine"])
 def test_a_handler_that_does_not_stop_gives_up_its_slot(server: FakeServer, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     monkeypatch.setattr(attempts, "ABANDON_S", 0.1)
@@ -316,6 +321,7 @@ def test_an_unusable_limit_is_rejected(limit: dict[str, Any]) -> None:
         App(**limit)
 
 
+@pytest.mark.slow
 def test_a_burst_of_short_jobs_does_not_start_a_process_for_each(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "_STARTING_MAX", 1)
     app = app_of(server, slots=12)
@@ -325,6 +331,7 @@ def test_a_burst_of_short_jobs_does_not_start_a_process_for_each(server: FakeSer
         assert len({server.wait_report(job)["result"]["pid"] for job in jobs}) < 12
 
 
+@pytest.mark.slow
 def test_a_pool_process_reports_progress(server: FakeServer) -> None:
     app = app_of(server, grace_s=0)
     app.task("mail", processes=True)(unruly_tasks.show_progress)

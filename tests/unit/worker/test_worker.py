@@ -264,6 +264,7 @@ def test_a_job_whose_result_cannot_be_stored_succeeds_and_says_why(server: FakeS
         assert server.wait_report(small)["outcome"] == "succeeded"
 
 
+@pytest.mark.slow
 def test_each_job_of_a_batch_has_its_own_outcome(server: FakeServer) -> None:
     """One that fails does not take nine others with it, and one request spoilt by one is sent again one by one."""
     app = app_of(server, slots=10)
@@ -304,6 +305,7 @@ def test_a_busy_worker_reports_with_its_next_claim(server: FakeServer, monkeypat
     assert claims[:5] == [(0, True), (1, False), (1, False), (1, False), (0, True)]
 
 
+@pytest.mark.slow
 def test_a_report_is_repeated_until_the_server_answers(server: FakeServer) -> None:
     app = app_of(server)
     server.script(":complete", Fault(503, code="unavailable"), Fault(0), Fault(504, then=True))
@@ -486,6 +488,7 @@ def test_without_an_answer_until_its_end_the_lease_is_lost_and_the_attempt_not_r
     assert statistics.heartbeats_missed >= 1
 
 
+@pytest.mark.slow
 def test_a_thread_is_told_that_another_has_its_job(server: FakeServer) -> None:
     app = app_of(server, lease_s=SHORT_LEASE_S)
     started, told = threading.Event(), threading.Event()
@@ -508,6 +511,7 @@ def test_a_thread_is_told_that_another_has_its_job(server: FakeServer) -> None:
     assert app.statistics().lost == 1
 
 
+@pytest.mark.slow
 def test_heartbeats_carry_the_password_of_the_address(server: FakeServer) -> None:
     """A proxy that asks for one lets claims and reports through, and each job that is longer than its lease was lost."""
     app = App(server.url.replace("//", "//me:s%20cret@"), worker="w-1", lease_s=SHORT_LEASE_S)
@@ -550,6 +554,7 @@ def test_work_finished_in_time_is_reported_though_the_node_was_away_for_longer_t
     assert app.statistics().succeeded == 1
 
 
+@pytest.mark.slow
 def test_a_blocked_loop_does_not_report_what_it_no_longer_owns(server: FakeServer) -> None:
     """The handler sees the sign while it blocks the loop, and its result does not count."""
     app = app_of(server, lease_s=SHORT_LEASE_S)
@@ -574,6 +579,7 @@ def test_a_blocked_loop_does_not_report_what_it_no_longer_owns(server: FakeServe
     assert job.reports == []
 
 
+@pytest.mark.slow
 def test_a_cancel_request_stops_a_coroutine_and_is_reported(server: FakeServer) -> None:
     app = app_of(server, lease_s=SHORT_LEASE_S)
     started = threading.Event()
@@ -592,6 +598,7 @@ def test_a_cancel_request_stops_a_coroutine_and_is_reported(server: FakeServer) 
     assert app.statistics().cancelled == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("finishes", [True, False])
 def test_a_thread_sees_the_cancel_request_and_success_still_counts(server: FakeServer, finishes: bool) -> None:
     """After a cancel request only `succeeded` counts; a handler that had done its work says so."""
@@ -657,6 +664,7 @@ def test_news_that_are_refused_cost_no_lease(server: FakeServer, status: int) ->
     assert (job_in_server.expired, job_in_server.progress) == (0, [])
 
 
+@pytest.mark.slow
 def test_a_timeout_stops_a_coroutine_and_tells_a_thread(server: FakeServer) -> None:
     app = app_of(server)
 
@@ -769,6 +777,7 @@ def test_only_known_queues_are_claimed_and_a_strange_job_is_given_back(server: F
     assert server.bodies("/v1/claims")[0]["queues"] == ["mail"]
 
 
+@pytest.mark.slow
 def test_a_server_that_fails_is_asked_again(server: FakeServer) -> None:
     app = app_of(server)
     server.script("/v1/claims", Fault(500), Fault(0), Fault(503, code="unavailable"))
@@ -842,6 +851,7 @@ def test_jobs_claimed_in_the_instant_of_the_stop_are_given_back(server: FakeServ
     assert all((job.status, job.attempt, job.reports) == ("QUEUED", 0, []) for job in jobs)
 
 
+@pytest.mark.slow
 def test_after_the_grace_period_coroutines_are_released_and_threads_left_to_their_lease(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -881,6 +891,7 @@ def test_after_the_grace_period_coroutines_are_released_and_threads_left_to_thei
     assert (statistics.released, statistics.abandoned, statistics.running) == (2, 1, 0)
 
 
+@pytest.mark.slow
 def test_a_thread_that_ends_in_the_instant_it_is_left_behind_is_reported(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """And does not end the worker before the reports of others are out."""
     monkeypatch.setattr(runner_module, "STOP_S", 0.1)
@@ -933,6 +944,7 @@ def test_a_coroutine_may_finish_its_cleanup_when_it_is_stopped(server: FakeServe
     assert server.released == []
 
 
+@pytest.mark.slow
 def test_each_slot_has_a_thread_for_asyncio(server: FakeServer) -> None:
     """Forty handlers wait for one another, each in `asyncio.to_thread`, of which asyncio allows 32 at most, and six on two cores."""
     app = app_of(server, slots=40)
