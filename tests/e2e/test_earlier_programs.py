@@ -64,7 +64,7 @@ def test_a_program_written_for_a_release_works_with_todays_node(release, sdk, tm
         done = subprocess.run(
             [sys.executable, "-W", "error::DeprecationWarning:wheelsched", "-c", check, node.url],
             cwd=tmp_path,
-            env=environment | {"PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": "1"},
+            env=environment | {"PYTHONPATH": str(tree)},
             capture_output=True,
             text=True,
             timeout=120,

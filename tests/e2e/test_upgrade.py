@@ -86,11 +86,11 @@ def under_load(cluster):
     wait_until(lambda: all(api.ok("GET", f"/v1/jobs/{job_id}")["status"] == "SUCCEEDED" or load.work(api) for job_id in load.created))
 
 
-# CI upgrades from the oldest and the latest release, and `make soak` from those in between too.
-OLDEST, *BETWEEN, LATEST = ROLLING_RELEASES
+# CI upgrades only the latest release under load. `test_upgrade_requests.py` upgrades every release without load.
+*OLDER, LATEST = ROLLING_RELEASES
 
 
-@pytest.fixture(params=[OLDEST, *(pytest.param(commit, marks=pytest.mark.soak) for commit in BETWEEN), LATEST])
+@pytest.fixture(params=[*(pytest.param(commit, marks=pytest.mark.soak) for commit in OLDER), LATEST])
 def previous(request, tmp_path):
     """Three nodes of an earlier release, with two data groups."""
     tree = release_tree(request.param)

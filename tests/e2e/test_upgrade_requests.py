@@ -1,4 +1,4 @@
-"""Requests that an upgraded node forwards to a leader of an earlier release."""
+"""Requests that an upgraded node forwards to a leader of an earlier release, and the end of that rolling upgrade."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ from functools import partial
 import pytest
 from http_calls import Http
 
+from tests.e2e.test_upgrade import create_placed, formats
 from tests.formats.story import Caller
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.releases import FORMAT_OF_RELEASE, ROLLING_RELEASES, release_tree
 from wheelsched.api.codec.settings import QUEUE_SETTINGS
+from wheelsched.model.formats import NEWEST_FORMAT
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -46,6 +48,11 @@ def cluster(tmp_path_factory, release):
 @pytest.fixture
 def old(cluster):
     """Call n1, which leads every group."""
+    assert cluster.nodes["n1"].release, "the test that upgrades n1 must be the last in this file"
+    return lead_all(cluster)
+
+
+def lead_all(cluster):
     api = Caller(cluster.nodes["n1"].url)
 
     def leads_all():
@@ -127,3 +134,28 @@ def test_settings_read_from_an_upgraded_node_can_be_sent_to_an_old_one(cluster, 
     cluster.wait("n2 knows the queue", lambda: cluster.ask("n2", "/v1/queues/echo"))
     for queue in (new.ok("GET", "/v1/queues/echo"), *new.ok("GET", "/v1/queues?prefix=echo")["queues"]):
         assert old.ok("PUT", "/v1/queues/echo", queue["settings"])["settings"] == stored
+
+
+def test_upgrading_the_last_node_keeps_jobs_leases_and_keys_and_switches_the_format(cluster, release, old, new):
+    job_ids = [api.create("kept", f"key-{number}", payload=number, timeout_s=3_000) for number, api in enumerate([old, new] * 3)]
+    finished, running = old.claim("kept", 2)
+    new.end(finished, "succeeded")
+    placed_id = create_placed(cluster, "n2")[1]
+    # A node of format 1 rejects a placed key, which it would hash.
+    assert create_placed(cluster, "n1")[:2] == ((400, None) if FORMAT_OF_RELEASE[release] == 1 else (200, placed_id))
+
+    last = cluster.nodes["n1"]
+    assert last.terminate(60)[0] == 0
+    last.release = None
+    upgraded = Caller(last.start())
+    cluster.wait_ready()
+    cluster.wait("the format has risen", lambda: formats(cluster, "n1") == {NEWEST_FORMAT})
+    lead_all(cluster)  # The rows that the earlier release wrote now decide each response.
+
+    assert create_placed(cluster, "n1")[:2] == (200, placed_id)
+    for job in (running, *upgraded.claim("kept", 4)):
+        assert upgraded.create("kept", f"key-{job['payload']}", payload=job["payload"], timeout_s=3_000) == job["job_id"]
+        assert job["attempt"] == 1
+        upgraded.end(job, "succeeded")
+    assert [upgraded.ok("GET", f"/v1/jobs/{job_id}")["status"] for job_id in job_ids] == ["SUCCEEDED"] * 6
+    assert [fault for node in cluster.nodes.values() for fault in node.log_faults()] == []

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from tests.harness.pages import blocks_of
 from tests.harness.releases import RELEASES, ROOT, release_tree
-from tests.previous.selection import Module, Selection, unchanged_tests
+from tests.previous.repeats import has_unchanged_helpers, unchanged_tests
+from tests.previous.selection import Module, Selection
 
 TEST_FOLDERS = ("tests/e2e", "tests/integration", *(f"tests/unit/{name}" for name in ("cli", "client", "webhooks", "worker")), "examples")
 # These run the release's manual or its example, which may differ from today's although the tests do not.
@@ -52,7 +53,7 @@ def select_tests(release: Path, tree: Path) -> tuple[list[str], list[str]]:
         if not name.startswith(REPOSITORY_TESTS) and Module(tree / name).tests:
             files.append(name)
             if not name.startswith(EXAMPLE_TESTS) and (ROOT / name).exists():
-                unchanged += [f"{name}::{test}" for test in unchanged_tests(selection.module(path), Module(ROOT / name))]
+                unchanged += [f"{name}::{test}" for test in unchanged_tests(release, name)]
     return files, unchanged
 
 
@@ -69,7 +70,7 @@ def unchanged_pages(release: Path) -> list[str]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--release", default=RELEASES[-1], help="The release's commit.")
-    parser.add_argument("--all", action="store_true", help="Also run the slow tests that `make test-slow` still has unchanged.")
+    parser.add_argument("--all", action="store_true", help="Also run the tests that today's suite still has unchanged.")
     options, pytest_options = parser.parse_known_args()
     release = release_tree(options.release)
     with tempfile.TemporaryDirectory(prefix="previous-") as folder:
@@ -81,6 +82,7 @@ def main() -> int:
             "release": options.release,
             "source": str(release),
             "unchanged": [] if options.all else unchanged + unchanged_pages(release),
+            "identical": [] if options.all else [test for test in unchanged if has_unchanged_helpers(release, *test.split("::"))],
         }
         (tree / "previous.json").write_text(json.dumps(plan))
         command = [sys.executable, "-m", "pytest", "-p", "tests.previous.plugin", *pytest_options, "tests/previous/checks.py", *files]

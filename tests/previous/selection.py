@@ -34,7 +34,7 @@ class Module:
 
     @property
     def tests(self):
-        return [name for name in self._definitions if name.startswith(("test_", "Test")) and not _imports(self._definitions[name][0])]
+        return [name for name in self._definitions if name.startswith(("test_", "Test")) and not imports_of(self._definitions[name][0])]
 
     def needed_by(self, *roots):
         """Return the statements or names in `roots`, and all the statements that those refer to. An argument may name a fixture."""
@@ -81,7 +81,7 @@ class Selection:
             name = getattr(statement, "name", None)
             if self.are_public(module.needed_by_test(name) if name in tests else module.needed_by(statement)):
                 first = min(node.lineno for node in (statement, *getattr(statement, "decorator_list", ()))) - 1
-                if _imports(statement):
+                if imports_of(statement):
                     kept[first] += ast.unparse(statement) + ";"
                 else:
                     kept[first : statement.end_lineno] = lines[first : statement.end_lineno]
@@ -100,7 +100,7 @@ class Selection:
         if isinstance(node, ast.Constant) and isinstance(node.value, str) and "\n" in node.value:
             with suppress(SyntaxError, ValueError):  # The text may be a program that the test runs.
                 return self._has_internal_part(ast.parse(textwrap.dedent(node.value)))
-        return any(map(self._is_internal_import, _imports(node)))
+        return any(map(self._is_internal_import, imports_of(node)))
 
     def _is_internal_import(self, dotted):
         module, _, name = dotted.rpartition(".")
@@ -108,12 +108,6 @@ class Selection:
         if path.name.startswith("test_") and path.exists():
             return not self.are_public(self.module(path).needed_by(name))
         return dotted not in PUBLIC and not dotted.startswith(PUBLIC_PACKAGES) and bool(INTERNAL_MODULES.match(dotted))
-
-
-def unchanged_tests(old: Module, new: Module):
-    """Return the tests that are the same in two versions of a file, with everything in the file that they use."""
-    text = {statement: ast.dump(statement) for statement in (*old.statements, *new.statements)}
-    return [name for name in old.tests if {*map(text.get, old.needed_by_test(name))} == {*map(text.get, new.needed_by_test(name))}]
 
 
 @functools.cache
@@ -124,7 +118,7 @@ def _names_in(statement):
     return names | {argument.value for call in calls for argument in call.args}
 
 
-def _imports(node):
+def imports_of(node):
     prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
     return [prefix + alias.name for alias in node.names] if isinstance(node, ast.Import | ast.ImportFrom) else []
 
@@ -136,7 +130,7 @@ def _split_import(statement):
 
 
 def _defined_by(statement):
-    if _imports(statement):
+    if imports_of(statement):
         return [alias.asname or alias.name.partition(".")[0] for alias in statement.names]
     if hasattr(statement, "name"):
         return [statement.name]
