@@ -1,5 +1,5 @@
-# make setup | test | test-slow | test-previous | soak | demo | example | drill | chaos | bench | peers | conformance | generate | lint | docs |
-# lock | fuzz | release-record | dist | binary | binary-test | image | image-test | chart | clean.
+# make setup | test | test-slow | test-previous | release-check | demo | example | drill | chaos | bench | peers | conformance | generate |
+# lint | docs | lock | fuzz | release-record | dist | binary | binary-test | image | image-test | chart | clean.
 # Everything lives in .venv and two node_modules folders; nothing outside the tree is touched.
 
 # Not .SHELLFLAGS: the make of macOS (3.81) does not know it.
@@ -22,7 +22,8 @@ IS_SUPPORTED := $(filter $(PYTHON_VERSION),$(PYTHONS))
 LOCK_URL = $(shell $(PYTHON3) -c 'import pathlib; print(pathlib.Path("requirements.lock").resolve().as_uri())')
 LOCKED = $(if $(IS_SUPPORTED),PIP_CONSTRAINT=$(LOCK_URL) PIP_BUILD_CONSTRAINT=$(LOCK_URL))
 BUILD_INPUTS := pyproject.toml requirements.lock $(wildcard setup.py native/*.pyx native/*.pxd)
-TESTS := $(wildcard tests/e2e tests/sim tests/public tests/unit tests/integration tests/contract tests/attempts tests/drill examples)
+# Tests start in this order. The longest come first, so that short ones keep all workers busy at the end.
+TESTS := $(wildcard tests/drill tests/e2e tests/attempts tests/sim tests/public tests/integration tests/contract examples tests/unit)
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
 PURE_TESTS := tests/integration/claims/test_long_polls.py tests/integration/scheduler/test_rebuild.py tests/integration/sdk/test_test_node.py
 # Five workers keep two cores busy, because tests that start processes mostly wait.
@@ -39,7 +40,7 @@ VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py
 IMAGE ?= wheelsched:$(VERSION)
 ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
-.PHONY: setup test test-slow test-previous soak demo example drill chaos bench peers conformance cron-year generate lint lock fuzz docs release-record dist binary binary-test image image-test chart clean
+.PHONY: setup test test-slow test-previous release-check soak demo example drill chaos bench peers conformance cron-year generate lint lock fuzz docs release-record dist binary binary-test image image-test chart clean
 
 setup: $(STAMP)
 
@@ -62,7 +63,7 @@ $(STAMP): $(BUILD_INPUTS)
 $(VENV)/.extra-%: $(STAMP)
 	@$(PYTHON) -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["$*"], sep="\n")' <pyproject.toml >$@
 	@echo "installing the extra '$*'"
-	@$(PIP_INSTALL) -r $@ $(WITHOUT_HOSTS)
+	@$(PIP_INSTALL) --no-compile -r $@ $(WITHOUT_HOSTS)
 
 $(TYPESCRIPT)/node_modules/.installed: $(TYPESCRIPT)/package-lock.json
 	@echo "installing the TypeScript SDK's compiler and linter"
@@ -89,19 +90,17 @@ test-slow: $(VENV)/.extra-test $(NODE_STAMP)
 	@echo "== a node without the compiled parts"
 	WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(PURE_TESTS)
 	@echo "== the slow tests"
-	$(PYTHON) -m pytest -q --maxfail=5 --durations=10 $(LANES) -m slow $(TESTS)
+	$(PYTHON) -m pytest -q --maxfail=5 --durations=10 $(LANES) --no-loadscope-reorder -m 'slow and not alone' $(TESTS)
+	@echo "== the tests that need the machine to themselves"
+	$(PYTHON) -m pytest -q -m alone $$(grep -rl --include 'test_*.py' pytest.mark.alone tests)
 
 # The previous release's tests and examples, on today's code. RELEASE=7bbb9fb4 chooses another release.
 test-previous: $(VENV)/.extra-test $(NODE_STAMP)
 	$(PYTHON) -m tests.previous $(if $(RELEASE),--release $(RELEASE)) -q --durations=5 $(LANES)
 
-# The same at length: an hour or so. ROUNDS of kills; all seeds and zones; thousands of examples; all units without the compiled parts.
-soak: $(VENV)/.extra-test $(if $(NODE_STAMP),benchmarks/peers/node_modules/.installed)
-	WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(LANES) tests/unit tests/integration tests/contract
-	HYPOTHESIS_PROFILE=thorough WHEELSCHED_TEST_ALL=1 WHEELSCHED_TEST_ZONES=1 $(PYTHON) -m pytest --maxfail=5 $(LANES) tests/unit tests/integration tests/contract tests/sim
-	E2E_CRASH_ROUNDS=$(or $(ROUNDS),60) E2E_SCHEMA_EXAMPLES=100 E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 E2E_SOCKET_ROUNDS=20000 \
-	  E2E_FLOW_KILLS=20 WHEELSCHED_TEST_ALL=1 $(PYTHON) -m pytest --maxfail=5 tests/e2e
-	WHEELSCHED_TEST_ALL=1 $(PYTHON) -m pytest --maxfail=5 -m soak tests/attempts tests/drill
+# Everything that CI omits, in named parts. PARTS=list shows them, and PARTS="plain mutants" runs only those.
+release-check soak: $(VENV)/.extra-test $(NODE_STAMP)
+	@VENV=$(VENV) .ci/release-check $(PARTS)
 
 # make demo DEMO=cluster: three nodes, and the one that leads most is killed.
 # DEMO=region: all three are killed, and three standby nodes take over. DEMO=watch: the node stays, for a look at its console.
@@ -119,7 +118,7 @@ drill: $(VENV)/.extra-test $(NODE_STAMP)
 
 # make chaos FAULTS=100 NODES=5 SEED=7
 chaos: $(VENV)/.extra-test
-	@$(PYTHON) -m tests.sim.chaos --faults $(or $(FAULTS),100) --nodes $(or $(NODES),3) $(if $(SEED),--seed $(SEED))
+	@$(PYTHON) -m tests.sim chaos --faults $(or $(FAULTS),100) --nodes $(or $(NODES),3) $(if $(SEED),--seed $(SEED))
 
 bench: $(VENV)/.extra-test
 	@$(PYTHON) -m benchmarks.run --size $(or $(SIZE),small) $(if $(ONLY),--only $(ONLY))
@@ -140,7 +139,7 @@ conformance: $(STAMP)
 
 # A virtual year of schedules in a dozen zones, compared with the rules minute by minute.
 cron-year: $(VENV)/.extra-test
-	@$(PYTHON) -m tests.sim.cron_year
+	@$(PYTHON) -m tests.sim cron-year
 
 # Writes the code, types and pages that follow from declarations. `make lint` fails if one of them is out of date.
 generate: $(VENV)/.extra-dev

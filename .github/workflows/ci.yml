@@ -6,7 +6,7 @@ on:
     tags: ["v*"]
   pull_request:
   schedule:
-    - cron: "17 3 * * 0" # runs the soak instead of the usual checks
+    - cron: "17 3 * * 0" # runs the release check instead of the usual checks
 
 permissions:
   contents: read
@@ -14,7 +14,7 @@ permissions:
 jobs:
   checks:
     runs-on: ubuntu-latest
-    timeout-minutes: ${{ github.event_name == 'schedule' && 300 || 90 }}
+    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     container:
       image: python:3.11-bookworm
       options: --privileged --init # The tests create network namespaces and mount file systems.
@@ -27,9 +27,9 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run ${{ github.event_name == 'schedule' && 'make soak' || '' }}
       - if: github.event_name == 'schedule'
-        run: .ci/run make VENV=/tmp/newest PYTHON3=python3.14 test
+        run: apt-get update && apt-get install -y --no-install-recommends buildah clang debootstrap libclang-rt-dev
+      - run: .ci/run ${{ github.event_name == 'schedule' && 'make release-check' || '' }}
 
   wheels:
     if: github.event_name == 'push'

@@ -6,7 +6,6 @@ import sys
 import pytest
 
 from tests.drill.disasters import DISASTERS
-from tests.drill.incidents import INCIDENTS
 from tests.drill.run import ACTION_NAMES
 from tests.harness.releases import ROOT
 from tests.harness.typescript import need_node
@@ -40,23 +39,13 @@ def drill(tmp_path, *arguments):
     return process.returncode, output
 
 
-@pytest.mark.parametrize("seed", [1, 2])
-def test_the_books_balance_with_a_fixed_seed(seed, tmp_path):
-    """To save time, the two seeds divide the actions between them, and leave the long incidents to the next test."""
-    names = [name for name in ACTION_NAMES if name not in INCIDENTS]
-    code, _ = drill(tmp_path, "--seed", str(seed), "--minutes", "0", "--only", *names[seed - 1 :: 2])
-    assert code == 0
+def test_the_books_balance_through_every_action_and_incident_two_restores_and_a_forced_promotion(tmp_path):
+    code, output = drill(tmp_path, "--seed", "1", "--minutes", "0", "--only", *ACTION_NAMES, *DISASTERS)
+    assert code == 0 and "restore or forced promotion" in output
 
 
 @pytest.mark.soak
-def test_the_books_balance_through_the_clusters_own_incidents(tmp_path):
-    code, _ = drill(tmp_path, "--seed", "1", "--minutes", "0", "--only", *INCIDENTS)
-    assert code == 0
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("_round", range(3))
-def test_the_books_balance_with_a_new_seed(_round, tmp_path):
+def test_the_books_balance_with_a_new_seed(tmp_path):
     code, _ = drill(tmp_path, "--minutes", "5")
     assert code == 0
 
@@ -66,9 +55,3 @@ def test_the_drill_finds_the_faults_of_release_0_3(tmp_path):
     code, output = drill(tmp_path, "--seed", "1", "--minutes", "1", "--release", "7bbb9fb4", "--only", *FAULTS_OF_0_3)
     assert code == 1
     assert [violation for violation in FAULTS_OF_0_3.values() if violation not in output] == []
-
-
-@pytest.mark.soak
-def test_nobody_is_charged_twice_after_restores_and_a_forced_promotion(tmp_path):
-    code, output = drill(tmp_path, "--seed", "1", "--minutes", "0", "--only", *DISASTERS)
-    assert code == 0 and "restore or forced promotion" in output

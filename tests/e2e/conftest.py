@@ -1,4 +1,4 @@
-"""Fixtures for tests of real node processes. The sizes of the long tests come from the environment, as in `make soak`:
+"""Fixtures for tests of real node processes. The sizes of the long tests come from the environment, as in `make release-check`:
 
 E2E_CRASH_ROUNDS=200 E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 pytest tests/e2e
 """

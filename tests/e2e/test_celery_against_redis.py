@@ -22,6 +22,11 @@ soak = pytest.mark.soak
 on_a_cluster = pytest.mark.parametrize("broker", ["redis", "cluster"], indirect=True)
 
 
+def in_ci_only_on(broker):
+    """Run a long test on one of our brokers in CI, and leave its comparison with Redis to `make release-check`."""
+    return pytest.mark.parametrize("broker", [pytest.param("redis", marks=soak), broker], indirect=True)
+
+
 @dataclass
 class Broker:
     url: str
@@ -84,7 +89,7 @@ def test_a_time_limit_counts_only_the_tasks_own_time_while_the_broker_is_frozen(
         assert final_states(shop.send("hold", "too long", time_limit=0.5)) == ["FAILURE"]
 
 
-@soak
+@in_ci_only_on("node")
 def test_running_tasks_and_their_chains_outlast_a_frozen_broker(broker, tmp_path):
     with Shop(broker.url, tmp_path, broker_transport_options={}) as shop:
         shop.start_worker()
@@ -158,7 +163,7 @@ def test_a_task_that_holds_the_gil_runs_once(broker, tmp_path, pool):
         assert started(shop) == ["native"]
 
 
-@soak
+@in_ci_only_on("node")
 def test_a_late_task_is_cancelled_when_its_worker_is_cut_off(broker, tmp_path):
     with Shop(broker.url, tmp_path, worker_cancel_long_running_tasks_on_connection_loss=True) as shop, closing(Link(broker.url)) as link:
         shop.start_worker(url=link.url)
@@ -190,16 +195,16 @@ def test_large_messages_arrive(broker, tmp_path):
             assert (dead.job_key, dead.labels["task"]) == (huge.id, "measure") and "blobs.url" in dead.last_error["message"]
 
 
-@soak
-@on_a_cluster
+@in_ci_only_on("cluster")
+@pytest.mark.parametrize("width", [100, pytest.param(1_400, marks=soak)])
 @pytest.mark.timeout(1_200)
-def test_long_chains_and_wide_chords_finish(broker, tmp_path):
+def test_long_chains_and_wide_chords_finish(broker, tmp_path, width):
     with Shop(broker.url, tmp_path, broker_transport_options={}) as shop:
         add = shop.app.tasks["add"]
         shop.start_worker("-l", "warning")
         long = chain(add.s(0, 1), *(add.s(1) for _ in range(299)), app=shop.app).delay()
-        wide = chord([add.s(0, 1) for _ in range(1_400)], shop.app.tasks["total"].s(), app=shop.app).delay()
-        assert [shop.app.AsyncResult(result.id).get(timeout=5 * WAIT_S) for result in (long, wide)] == [300, 1_400]
+        wide = chord([add.s(0, 1) for _ in range(width)], shop.app.tasks["total"].s(), app=shop.app).delay()
+        assert [shop.app.AsyncResult(result.id).get(timeout=5 * WAIT_S) for result in (long, wide)] == [300, width]
 
 
 @soak

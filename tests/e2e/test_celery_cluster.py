@@ -1,4 +1,4 @@
-"""Celery and large uploads on three real nodes. These tests depend on a machine that is not overloaded, so CI runs the drill instead."""
+"""Celery and large uploads on three real nodes. These tests depend on a machine that is not overloaded."""
 
 import multiprocessing
 import os
@@ -14,7 +14,7 @@ from tests.harness.cluster_process import ClusterProcesses
 from wheelsched.client import Client
 from wheelsched.core.limits import REPLICATED_BLOB_BYTES_MAX
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.alone, pytest.mark.timeout(900)]
 
 
 @pytest.fixture
@@ -39,14 +39,14 @@ def publish_from_a_new_process(shop, name, size):
     return process.exitcode == 0
 
 
-@pytest.mark.parametrize("size", [0, 200_000])
-def test_no_task_fails_while_any_one_node_is_frozen(cluster, tmp_path, size):
+@pytest.mark.parametrize(("size", "task_count"), [(0, 5), *(pytest.param(size, 25, marks=pytest.mark.soak) for size in (0, 200_000))])
+def test_no_task_fails_while_any_one_node_is_frozen(cluster, tmp_path, size, task_count):
     with Shop(broker_url(*cluster.urls), tmp_path, broker_transport_options={}, task_time_limit=3) as shop, Client(cluster.urls) as client:
         shop.start_worker("-E")
         shop.send("mark", "connects the parent")
         tries = []
         for node_name, node in cluster.nodes.items():
-            names = [f"{node_name}-{number}" for number in range(25)]
+            names = [f"{node_name}-{number}" for number in range(task_count)]
             with frozen(node.signal):
                 tries += [next((n for n in (1, 2, 3, 4) if publish_from_a_new_process(shop, name, size)), None) for name in names]
                 assert None not in tries
@@ -60,6 +60,7 @@ def test_no_task_fails_while_any_one_node_is_frozen(cluster, tmp_path, size):
         assert not client.jobs.list(status="DEAD").items
 
 
+@pytest.mark.soak
 def test_the_largest_replicated_uploads_cause_no_election_and_keep_another_tenant_on_time(cluster):
     def terms():
         return [group["term"] for group in cluster.ask("n1", "/v1/cluster")["groups"]]

@@ -44,7 +44,6 @@ def test_moving_in_and_back_keeps_waiting_and_delayed_tasks(node, tmp_path):
         assert [shop.runs()[name] for name in (*names, "delayed")] == [1] * len(names) + [0]
 
 
-@pytest.mark.soak
 def test_a_chain_that_began_on_redis_continues_on_wheelsched(node, tmp_path):
     new = broker_url(node.url)
     with running_redis() as (redis, _), Client(node.url) as client, Shop(redis, tmp_path) as shop:

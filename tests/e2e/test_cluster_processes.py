@@ -107,7 +107,7 @@ def test_each_node_stops_at_sigterm_and_comes_back(cluster: ClusterProcesses) ->
         cluster.wait_ready()
 
 
-@pytest.mark.soak  # CI runs it alone, because it limits how long a node may take to stop.
+@pytest.mark.alone  # It limits how long a node may take to stop.
 @pytest.mark.timeout(120 + 60 * FAULTS)
 def test_a_cluster_keeps_its_word_through_faults(tmp_path: Path) -> None:
     """Kills, cuts, stops and stepped clocks under load, then the history of all clients against the cluster; see tests/sim/chaos.py."""

@@ -92,7 +92,6 @@ def wait_covered(cluster):
     return format_instant(now_ms)
 
 
-@pytest.mark.soak
 def test_stopping_the_nodes_in_turn_completes_the_backup(start, restore):
     cluster = start(3)
     job_ids = create(cluster, 200)
@@ -101,7 +100,6 @@ def test_stopping_the_nodes_in_turn_completes_the_backup(start, restore):
     assert restore("backup") == job_ids
 
 
-@pytest.mark.soak
 def test_a_slow_rsync_of_a_live_backup_is_restored_to_a_time_before_it_began(start, restore, tmp_path):
     if shutil.which("rsync") is None:
         pytest.skip("no rsync")

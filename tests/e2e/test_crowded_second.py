@@ -104,7 +104,7 @@ def test_nothing_is_sent_early_and_changes_in_the_last_half_second_take_effect(t
         assert not cluster.nodes["n1"].log_faults()
 
 
-@pytest.mark.parametrize("kill_at_s", [None, pytest.param(-0.15, marks=pytest.mark.soak), pytest.param(0.03, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("kill_at_s", [None, pytest.param(-0.15, marks=pytest.mark.soak), 0.03])
 def test_a_mixed_cluster_loses_no_job_of_a_crowd(tmp_path, kill_at_s):
     """With `kill_at_s`, a node is killed that long after the instant."""
     with running(tmp_path, 3, older=["n3"]) as (cluster, receiver), Http(cluster.nodes["n2"].url) as http:

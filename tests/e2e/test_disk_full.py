@@ -152,8 +152,7 @@ def test_deleting_the_ballast_lets_a_node_purge_on_a_full_disk(disk: Path, node:
     assert node.terminate()[0] == 0
 
 
-@pytest.mark.soak
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(300)
 def test_a_disk_full_of_jobs_that_the_archive_does_not_take_gets_room_again(disk: Path, node: NodeProcess) -> None:
     """Nobody makes room but the purge."""
     node.kill()

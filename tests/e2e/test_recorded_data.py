@@ -171,17 +171,19 @@ def check_timers_fired_once(api, held):
         assert api.end(resumed, "retryable_failure", error="still full")["status"] == "RETRYING"
         assert api.claim("resting")[0]["payload"] == "waits for the pause to end"
         assert api.claim("debounced")[0]["payload"] == "kept"
-        api.run_application("finish")
-    if "numbered" in held:
-        api.run_application("finish", program="application_4.py")
     if "ledger" in held:
         check_key_runs_in_order(api, held["ledger"]["ada"])
-        api.run_application("finish", program="application_5.py")
     assert api.claim("hourly")[0]["payload"] == {"n": 1}
     runs = [run["scheduled_for"] for run in api.ok("GET", "/v1/schedules/hourly/runs")["jobs"]]
     assert len(runs) == len(set(runs)) >= 2
     for name in held["puts"]:
         api.ok("DELETE", f"/v1/schedules/{name}")
+
+
+def check_applications_finish(api, held):
+    for added_with_it, program in (("parents", "application.py"), ("numbered", "application_4.py"), ("ledger", "application_5.py")):
+        if added_with_it in held:
+            api.run_application("finish", program=program)
 
 
 def check_purged(api, held):
@@ -225,6 +227,9 @@ def test_a_single_node(format_version, source, tmp_path):
         check_work_goes_on(api, held)
         api.ok("POST", "/v1/clock:advance", {"by_s": 7_200})
         check_timers_fired_once(api, held)
+        # A restore copies the applications' payloads as it does any other, so an older format runs them only on its directory.
+        if source == "directory" or format_version == RECORDED[-1]:
+            check_applications_finish(api, held)
         api.ok("POST", "/v1/clock:advance", {"by_s": 3 * 86_400})
         check_purged(api, held)
     finally:
@@ -256,6 +261,8 @@ def test_three_nodes(format_version, source, tmp_path):
             wait_until(lambda: {replica["lag"] for group in api.ok("GET", "/v1/cluster")["groups"] for replica in group["replicas"]} == {0})
             start_at(story["ended_ms"] + 2 * HOUR_MS)
             check_timers_fired_once(api, held)
+            if format_version == RECORDED[-1]:
+                check_applications_finish(api, held)
             start_at(story["ended_ms"] + 3 * DAY_MS)
             check_purged(api, held)
         assert len(api.ok("GET", "/v1/cluster")["groups"]) == CLUSTER_GROUPS + 1
@@ -300,6 +307,7 @@ def test_the_data_of_dev_is_split_into_32_groups_on_three_nodes(source, tmp_path
         set_clock([cluster.clock_file(name) for name in cluster.names], story["ended_ms"] + 2 * HOUR_MS)
         cluster.start()
         check_timers_fired_once(api, held)
+        check_applications_finish(api, held)
     finally:
         cluster.kill()
     assert [fault for node in cluster.nodes.values() for fault in node.log_faults()] == []

@@ -52,7 +52,7 @@ def size(name: str, default: int) -> int:
 
 
 def share(count: int) -> int:
-    """Return how many of `count` seeds or examples to run: a third, or all if `WHEELSCHED_TEST_ALL` is set, as in `make soak`."""
+    """Return how many of `count` seeds or examples to run: a third, or all if `WHEELSCHED_TEST_ALL` is set, as in `make release-check`."""
     return count if os.environ.get("WHEELSCHED_TEST_ALL") else -(-count // 3)
 
 

@@ -45,7 +45,7 @@ def pytest_make_collect_report():
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "soak: too long for CI; runs only with WHEELSCHED_TEST_ALL=1, as in `make soak`")
+    config.addinivalue_line("markers", "soak: too long for CI; runs only with WHEELSCHED_TEST_ALL=1, as in `make release-check`")
 
 
 def pytest_collection_modifyitems(config, items):
