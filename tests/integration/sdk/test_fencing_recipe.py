@@ -1,5 +1,7 @@
 """The fencing recipe in `docs/guarantees.md`, run as it is printed with the tokens of real claims."""
 
+import sqlite3
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -11,16 +13,23 @@ pytestmark = pytest.mark.blocking_allowed
 
 
 @pytest.fixture
-def recipe():
+def write(tmp_path, monkeypatch):
+    """The recipe's function, which is called in another thread, as a handler is."""
+    monkeypatch.chdir(tmp_path)
     (block,) = (block for block in blocks_of(ROOT / "docs/guarantees.md") if "fencing_token" in block.text)
     exec(block.text, names := {})
-    with closing(names["db"]):
-        yield names["write"], lambda account: names["db"].execute("SELECT plan FROM plans WHERE account = ?", [account]).fetchone()[0]
+    with ThreadPoolExecutor() as threads:
+        yield lambda *arguments: threads.submit(names["write"], *arguments).result()
+
+
+def plan_of(account):
+    with closing(sqlite3.connect("plans.db")) as db:
+        return db.execute("SELECT plan FROM plans WHERE account = ?", [account]).fetchone()[0]
 
 
 @pytest.mark.slow
-def test_it_accepts_the_writes_of_400_jobs_for_one_account(recipe):
-    (write, plan_of), tokens = recipe, []
+def test_it_accepts_the_writes_of_400_jobs_for_one_account(write):
+    tokens = []
     with SyncTestNode(settings={"cluster": {"group_count": 8}}) as node:
         for number in range(400):
             node.client.jobs.create("plans", f"plan {number}", idempotency_key=str(number))
@@ -31,8 +40,7 @@ def test_it_accepts_the_writes_of_400_jobs_for_one_account(recipe):
     assert tokens != sorted(tokens)  # One highest token for the whole account would have rejected some of them.
 
 
-def test_it_rejects_a_stalled_attempt_once_its_successor_has_written(recipe):
-    write, plan_of = recipe
+def test_it_rejects_a_stalled_attempt_once_its_successor_has_written(write):
     with SyncTestNode(settings={"cluster": {"group_count": 1}}) as node:
         node.client.jobs.create("plans")
         (stalled,) = node.client.claim("plans", lease_s=5)
