@@ -4,7 +4,7 @@ The process moves into a network namespace whose only interface is loopback, and
 inherits that. pytest does this in `tests/conftest.py`, and the packages `tests.sim` and `benchmarks` do it when they are imported.
 `python -m tests.harness.isolation COMMAND...` runs any other command in the same way.
 
-`TESTS_USE_NETWORK=1` turns it off, for the release checks and for a real object store in `TEST_STORE_URL`.
+`TESTS_USE_NETWORK=1` turns it off, for the checks of packages and images, and for a real object store in `TEST_STORE_URL`.
 """
 
 from __future__ import annotations

@@ -6,7 +6,8 @@ import random
 
 def fresh_seeds(count: int, below: int = 2**32) -> list[int]:
     """Return new random seeds. CI gets the same ones each time, so that its verdict depends only on the change under test."""
-    source = random.Random(1) if os.environ.get("CI") else random.SystemRandom()
+    is_fixed = os.environ.get("CI") and not os.environ.get("WHEELSCHED_TEST_ALL")  # The release check always tries new ones.
+    source = random.Random(1) if is_fixed else random.SystemRandom()
     return [source.randrange(below) for _ in range(count)]
 
 

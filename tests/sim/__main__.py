@@ -64,7 +64,7 @@ SIMULATORS: Final = {
     "crash": Simulator("crash", "A real node that is killed again and again under load.", _in_separate_runs),
     "chaos": Simulator("chaos", "A real cluster under load, with every kind of fault.", _in_separate_runs),
     "celery": Simulator("celery_shutdowns", "Real Celery workers, through faults and a shutdown.", _as_arguments),
-    "alerts": Simulator("alerts", "A real Prometheus, in which each fault must fire its own alert. It needs root."),
+    "alerts": Simulator("alerts", "A real Prometheus, in which each fault must fire its own alert. Use `sudo unshare -m`."),
     "cron-year": Simulator("cron_year", "A virtual year of schedules in twelve time zones."),
     "mutants": Simulator("mutants", "Planted bugs in every layer, which the simulators must find."),
     "raft-mutants": Simulator("raft_mutants", "Planted bugs in the Raft core, which its simulators must find."),
@@ -96,6 +96,8 @@ def main(arguments: Sequence[str]) -> int:
         parser.error(f"{options.name} takes no seed")
     if simulator.pass_seeds is None or {"-h", "--help"} & set(own):
         return _run(simulator, own)
+    if other := {"--range", "--fresh"} & {argument.partition("=")[0] for argument in own}:
+        parser.error(f"choose the seeds with --seed and --seeds instead of {other.pop()}")
     first = secrets.randbelow(10**6) if options.seed is None else options.seed
     if first < 0 or not 1 <= options.seeds <= 50_000:
         parser.error("--seed must not be negative, and --seeds must be from 1 to 50000")

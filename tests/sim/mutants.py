@@ -448,6 +448,8 @@ def main() -> int:
     parser.add_argument("names", nargs="*", help="bugs whose name begins so; none: all")
     parser.add_argument("--scale", type=float, default=1.0, help="times the number of schedules each may take")
     arguments = parser.parse_args()
+    if unknown := [name for name in arguments.names if not any(bug.name.startswith(name) for bug in BUGS)]:
+        parser.error(f"no bug's name starts with {unknown[0]}")
     quiet_logs()
     survivors = 0
     print(f"{'bug':42} {'caught by':14} {'schedules':>9} {'seconds':>7}  how it showed")

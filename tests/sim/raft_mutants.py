@@ -354,6 +354,8 @@ MUTANTS = (
 
 def main(names: list[str]) -> int:
     """Search afresh: all scenarios, all plans, and the walk."""
+    if unknown := set(names) - {mutant.name for mutant in MUTANTS}:
+        sys.exit(f"there is no bug named {min(unknown)}")
     directory = Path(__file__).parents[2] / "tests" / "vectors" / "raft"
     survivors = 0
     print(f"{'mutant':40} {'vectors':46} {'walk':>4}  plans")
