@@ -13,8 +13,9 @@ def main() -> None:
     # The bundled interpreter ignores Python's environment variables, but the systemd unit relies on this one.
     if os.environ.get("PYTHONFAULTHANDLER") and sys.stderr is not None:
         faulthandler.enable()
-    if bundle := next(filter(os.path.exists, CA_BUNDLES), None):
-        os.environ.setdefault("SSL_CERT_FILE", bundle)
+    if "SSL_CERT_FILE" not in os.environ and (bundle := next(filter(os.path.exists, CA_BUNDLES), None)):
+        # The second variable tells `exec` and `crontab` not to pass the first on to their commands.
+        os.environ.update(SSL_CERT_FILE=bundle, _WHEELSCHED_SET_SSL_CERT_FILE="1")
     match sys.argv[1:]:
         case ["-P", "-m", module, *arguments] | ["-m", module, *arguments] if module.startswith("wheelsched."):
             sys.argv[1:] = arguments

@@ -21,6 +21,8 @@ def become_init(command: Sequence[str]) -> NoReturn:
     signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
     for stream in (sys.stdout, sys.stderr):
         stream.flush()
+    if getattr(sys, "frozen", False):  # The single executable cannot run a script.
+        sys.exit(main([sys.executable, *sys.argv[1:]]))
     os.execv(sys.executable, [sys.executable, "-I", "-S", __file__, *command])
 
 

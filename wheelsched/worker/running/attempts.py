@@ -129,6 +129,7 @@ class Attempts:
         self._client = client
         self._codec = settings.codec
         self._starters = starters
+        self._abandons_handlers = settings.abandons_handlers
         self._lanes = lanes
         self._counts = counts
         self._lease_ms = max(1, round(settings.lease_s * 1000))
@@ -453,7 +454,7 @@ class Attempts:
             attempt.abandon_timer = self._loop.call_later(ABANDON_S, self._stop_waiting, attempt)
 
     def _stop_waiting(self, attempt: _Attempt) -> None:
-        if Phase.ABANDONED in NEXT_PHASES[phase := attempt.signs.phase]:
+        if self._abandons_handlers and Phase.ABANDONED in NEXT_PHASES[phase := attempt.signs.phase]:
             self._counts["abandoned"] += 1
             attempt.signs.enter(Phase.ABANDONED)
             if phase is Phase.RUNNING:

@@ -183,6 +183,8 @@ class Runner:
                     claiming.create_task(
                         self._store(keep_schedules(self._client, self._tasks.values(), self._settings.schedules)), name="schedules"
                     )
+                    if self._settings.schedule_keeper is not None:
+                        claiming.create_task(self._store(self._settings.schedule_keeper(self._client)), name="schedule keeper")
                     claiming.create_task(self._watch_limits(), name="limits")
                     if self._dead_jobs.tasks:
                         claiming.create_task(self._store(self._dead_jobs.watch()), name="dead jobs")

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Coroutine
 from dataclasses import asdict, dataclass, field
 
-from wheelsched.client import Codec
+from wheelsched.client import AsyncClient, Codec
 from wheelsched.client.access import AccessOptions
 from wheelsched.worker.attempt.links import JobLogs
 from wheelsched.worker.tasks.schedules import SchedulePolicy
@@ -43,3 +44,7 @@ class WorkerSettings:
     strict_order: bool = False
     job_logs: JobLogs = "failed"
     limits: Limits = field(default_factory=Limits)
+    # False for the handlers in `commands/`, which limit the time that they take to stop.
+    abandons_handlers: bool = True
+    # Stores schedules that no task declares, such as a crontab's. It is cancelled when the worker stops claiming.
+    schedule_keeper: Callable[[AsyncClient], Coroutine[object, object, None]] | None = None
