@@ -104,9 +104,9 @@ release-check soak: $(VENV)/.extra-test $(NODE_STAMP)
 
 # make demo DEMO=cluster: three nodes, and the one that leads most is killed.
 # DEMO=region: all three are killed, and three standby nodes take over. DEMO=watch: the node stays, for a look at its console.
-# DEMO=celery: delayed Celery tasks survive the kill of the node and the worker.
+# DEMO=celery: delayed Celery tasks survive the kill of the node and the worker. DEMO=cron: two workers run a crontab, and one is killed.
 demo: setup $(if $(filter celery,$(DEMO)),$(VENV)/.extra-celery)
-	@$(PYTHON) -m wheelsched.cli demo $(if $(filter cluster,$(DEMO)),--cluster) $(if $(filter region,$(DEMO)),--region) $(addprefix --,$(filter watch celery,$(DEMO)))
+	@$(PYTHON) -m wheelsched.cli demo $(if $(filter cluster,$(DEMO)),--cluster) $(if $(filter region,$(DEMO)),--region) $(addprefix --,$(filter watch celery cron,$(DEMO)))
 
 example: $(VENV)/.extra-example
 	@$(PYTHON) -m examples.billing

@@ -31,6 +31,8 @@ def cells_of(runtime, ending):
     for difference in TABLE["differences"]:
         if runtime in difference["runtimes"] and ending in difference["endings"]:
             row |= dict.fromkeys(difference.get("reactions", row), difference.get("cell", ()))
+    if runtime == "exec":  # A program cannot acknowledge its job.
+        row = {reaction: cell[:1] for reaction, cell in row.items()}
     return {(reaction, bool(index)): outcome for reaction, cell in row.items() for index, outcome in enumerate(cell)}
 
 
@@ -60,6 +62,19 @@ class Trial:
         command = [sys.executable, "-m", "wheelsched.worker", app]
         if self.runtime == "node.js":
             command = ["node", Path(__file__).with_name("handlers.cjs"), self.folder / "sdk"]
+        if self.runtime == "exec":
+            options = ["--slots", "10", "--grace", "1s", "--lease-s", "9"]
+            command = [
+                sys.executable,
+                "-m",
+                "wheelsched.cli",
+                "exec",
+                "cells",
+                *options,
+                "--",
+                "sh",
+                Path(__file__).with_name("handlers.sh"),
+            ]
         env = {**os.environ, "WHEELSCHED_URL": self.node.url, "DJANGO_SETTINGS_MODULE": "tests.attempts.django_settings"}
         with (self.folder / f"{self.runtime}.log").open("a") as log:
             self.worker = subprocess.Popen(command, cwd=ROOT, env=env, stdout=log, stderr=log, start_new_session=True)
@@ -67,12 +82,17 @@ class Trial:
     def has_exited(self):
         return self.worker is not None and self.worker.poll() is not None
 
+    def queue_of(self, ending):
+        return ending if ending in handlers.QUEUES and self.runtime != "exec" else "cells"
+
     async def create(self, ending, reaction, is_acknowledged):
         path = self.folder / f"{self.runtime} {ending} {reaction}{' acknowledged' * is_acknowledged}"
         payload = {"ending": ending, "reaction": reaction, "is_acknowledged": is_acknowledged, "path": str(path)}
         if self.runtime == "django":
             payload = {"task": "tests.attempts.tasks.play", "args": [payload], "kwargs": {}}
-        queue, timeout_s = ending if ending in handlers.QUEUES else "cells", 3 if ending == "timeout" else 600
+        if self.runtime == "exec":
+            payload = f"{ending} {reaction} {path}"
+        queue, timeout_s = self.queue_of(ending), 3 if ending == "timeout" else 600
         return (await self.node.client.jobs.create(queue, payload, retry=RETRY, timeout_s=timeout_s)).job_id, path
 
     async def play(self, ending):
@@ -96,6 +116,10 @@ class Trial:
         self.played += jobs
         if ending in SIGNALS:
             await self.check()
+        elif (self.runtime, ending) == ("exec", "lost-lease"):  # The other rows need its only queue.
+            await self.interrupt("sigterm", [])
+            await self.check()
+            await self.node.client.queues.resume("cells")
 
     async def is_unfinished(self, job_id):
         return status_of(await self.node.client.jobs.get(job_id)) in ("QUEUED", "RUNNING", "CANCEL_REQUESTED")
@@ -109,7 +133,7 @@ class Trial:
             for job_id in job_ids:
                 await self.node.client.jobs.cancel(job_id)
         elif ending == "lost-lease":
-            await self.node.client.queues.pause("lost-lease")
+            await self.node.client.queues.pause(self.queue_of(ending))
             for job_id in job_ids:
                 while (await self.node.client.jobs.get(job_id)).status == "RUNNING":
                     await self.node.advance(s=600)
@@ -153,7 +177,7 @@ async def problems_in(runtime, folder):
 
 
 # Most runtimes spend their time waiting, so they share a test.
-@pytest.mark.parametrize("runtimes", ["coroutine+thread+django+test-node", "pool", "node.js"])
+@pytest.mark.parametrize("runtimes", ["coroutine+thread+django+test-node", "exec", "pool", "node.js"])
 async def test_every_cell_has_its_outcome(runtimes, tmp_path):
     if runtimes == "node.js":
         typescript.need_node()

@@ -54,6 +54,16 @@ def test_the_celery_demo_runs_each_delayed_task_once_through_the_kills(tmp_path:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.timeout(TOOK_S_MAX + 30)
+def test_the_cron_demo_accounts_for_every_run_through_the_kill_of_a_worker(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "wheelsched.cli", "demo", "--cron", "--fast", "--output-dir", str(tmp_path), "--json"]
+    run = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TOOK_S_MAX)
+    assert run.returncode == 0, run.stdout + run.stderr
+    report = json.loads(run.stdout)
+    assert report["succeeded"] >= 5
+    assert (report["lost"], report["run_twice"], set(report["dead_letters"])) == (0, 0, {"worker_lost"})
+
+
 def test_a_demo_that_is_terminated_stops_its_node(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "wheelsched.cli", "demo", "--output-dir", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as demo:

@@ -10,7 +10,9 @@ import ssl
 import subprocess
 import threading
 from contextlib import suppress
+from datetime import datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -20,7 +22,10 @@ import wheelsched
 from tests.e2e.http_calls import Http, wait_until
 from tests.formats.story import Caller
 from tests.harness.certificates import Authority
+from tests.harness.command_workers import is_running, lines_of, output_of, wait_finished
 from tests.harness.releases import ROOT
+from wheelsched.client import Client
+from wheelsched.worker.host import system
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -55,8 +60,19 @@ class Machine:
         target.write_bytes(content)
         target.chmod(0o755)
 
-    def start(self, line, **environment):
-        command = ["unshare", "--mount", "sh", "-ec", ENTER, "sh", self.root, "/wheelsched", *line.split()]
+    def start(self, line, *, as_process_1=False, **environment):
+        command = [
+            "unshare",
+            "--mount",
+            *["--pid", "--fork"] * as_process_1,
+            "sh",
+            "-ec",
+            ENTER,
+            "sh",
+            self.root,
+            "/wheelsched",
+            *line.split(),
+        ]
         with self.log.open("a") as log:
             options = {"env": {"PATH": os.environ["PATH"], **environment}, "text": True, "start_new_session": True}
             self.processes.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, **options))
@@ -170,6 +186,111 @@ def test_jobs_survive_a_kill_a_stop_and_a_restore(machine, receiver, cluster):
     assert "Europe/Berlin" in machine.run("schedules get daily")
     machine.stop(nodes, signal.SIGTERM)
     assert len(list(machine.cache.iterdir())) == 1
+
+
+CRONTAB = """HOME=/data
+@every 2s echo $WHEELSCHED_JOB_IDEMPOTENCY_KEY >> steady
+@every 2s echo $WHEELSCHED_JOB_IDEMPOTENCY_KEY >> before
+@yearly echo $PPID $$ >> long; sleep 600
+"""
+
+
+def install_shell(machine):
+    for name in ("sh", "sleep", "env"):
+        machine.write(f"/usr/bin/{name}", Path(shutil.which(name)).read_bytes())
+    (machine.root / "bin").symlink_to("usr/bin")
+
+
+@pytest.mark.soak
+def test_two_workers_run_a_crontab_through_a_failover_an_edit_and_a_rolling_restart(machine):
+    def wait(condition):
+        return wait_until(condition, timeout_s=120, every_s=0.3)
+
+    def due_times(name):
+        return sorted(datetime.fromisoformat(key.partition("@")[2]) for key in lines_of(machine.root / "data" / name))
+
+    def gaps_s(name):
+        return {(later - earlier).total_seconds() for earlier, later in pairwise(due_times(name))}
+
+    def wait_for_runs(name):
+        count = len(due_times(name))
+        wait(lambda: len(due_times(name)) >= count + 2 and max(gaps_s(name)) <= 2)
+
+    def schedule_of(word):
+        return wait(lambda: [each.name for each in client.schedules.list() if word in each.payload["command"]])[0]
+
+    def catch_up(word):
+        """Only the latest missed run would start, and an election can outlast these short intervals."""
+        client.schedules.set(schedule_of(word), missed_runs="run_all")
+
+    def start_worker():
+        count = machine.log.read_text().count("crontab_stored")
+        worker = machine.start(f"crontab cron /crontab --lease-s 15 --url {','.join(urls.values())}")
+        wait(lambda: machine.log.read_text().count("crontab_stored") > count)
+        return worker
+
+    def start_node(name):
+        (nodes[name],) = machine.serve(name)
+        with Client(urls[name]) as one:
+            wait(one.ready)
+
+    install_shell(machine)
+    settings = {"cluster": {"nodes": THREE_NODES, "group_count": 1}, "node": {"data_dir": "/data/{id}"}}
+    machine.write("/node.yaml", yaml.safe_dump(settings).encode())
+    machine.write("/crontab", CRONTAB.encode())
+    urls = {node["id"]: f"http://{node['http']}" for node in THREE_NODES}
+    nodes = dict(zip(urls, machine.serve(*urls), strict=True))
+    with Client(list(urls.values())) as client:
+        workers = [start_worker()]
+        catch_up("steady")
+        catch_up("before")
+        workers.append(start_worker())
+        wait_for_runs("before")
+
+        leader = wait(lambda: [name for name, url in urls.items() if 0 in Caller(url).ok("GET", "/status")["led"]])[0]
+        nodes[leader].kill()
+        wait_for_runs("before")
+        start_node(leader)
+
+        machine.write("/crontab", CRONTAB.replace("before", "after").encode())
+        catch_up("after")
+        wait_for_runs("after")
+
+        for name in urls:
+            nodes[name].terminate()
+            assert nodes[name].wait(120) == 0
+            start_node(name)
+        for index, worker in enumerate(workers):
+            worker.terminate()
+            assert worker.wait(120) == 0
+            workers[index] = start_worker()
+        wait_for_runs("after")
+        for word in ("steady", "after"):
+            client.schedules.pause(schedule_of(word))
+        wait(lambda: not client.jobs.list(status=("QUEUED", "RUNNING", "RETRYING"), queue="cron").items)
+
+        job = client.schedules.run(schedule_of("long"))
+        worker_pid, command_pid = map(int, wait(lambda: lines_of(machine.root / "data/long"))[0].split())
+        next(worker for worker in workers if worker.pid == worker_pid).kill()
+        wait(lambda: not is_running(command_pid))
+        job = wait_finished(client, job)
+    assert (job.status, job.last_error["type"], len(lines_of(machine.root / "data/long"))) == ("DEAD", "worker_lost", 1)
+    assert [gaps_s(name) for name in ("steady", "before", "after")] == [{2}] * 3
+    assert due_times("before")[-1] < due_times("after")[0]
+
+
+def test_as_process_1_exec_reaps_orphans_and_passes_on_none_of_the_executable_s_variables(machine):
+    install_shell(machine)
+    machine.write("/etc/ssl/cert.pem", b"")
+    machine.write("/node.yaml", b"node: {data_dir: /data/n1}\ncluster: {group_count: 2}")
+    machine.write("/handler", b"#!/bin/sh\norphan=$(sleep 0.2 & echo $!)\nwhile [ -e /proc/$orphan ]; do sleep 0.1; done\nenv\n")
+    machine.serve("n1")
+    worker = machine.start("exec mail -- /handler", as_process_1=True, LD_LIBRARY_PATH="/mine", WHEELSCHED_TOKEN="secret")
+    with Client("http://127.0.0.1:8080") as client:
+        output = output_of(client, client.jobs.wait(client.jobs.create("mail"), timeout_s=120))
+    assert [line for line in output if not line.startswith(("WHEELSCHED_JOB_", "PATH=", "PWD="))] == ["LD_LIBRARY_PATH=/mine"]
+    os.kill(*system.children(worker.pid), signal.SIGTERM)
+    assert worker.wait(120) == 0
 
 
 def test_the_commands_work_or_say_that_they_need_the_python_package(machine):

@@ -22,7 +22,7 @@ ARCHITECTURE = ROOT.parent / "docs" / "architecture.md"
 LAYERS = ("cli", "api", "node", "services", "scheduler", "cluster", "store runtime cron", "engine raft", "model", "core")
 # The same rule within a package. "." stands for the modules that lie directly in it.
 SUBLAYERS = {
-    "cli": ("demo importing", "."),
+    "cli": ("demo programs", "importing", "."),
     "api": (".", "handlers", "codec", "context console"),
     "services": ("backup diagnostics events", ". blobs broadcasts callbacks format0 tenants"),
     "scheduler": (
@@ -64,10 +64,11 @@ BESIDE = {
     "outbox": {"client", "core"},
     "worker": {"client", "core", "leasing", "outbox"},
     "django": {"client", "core", "outbox", "worker"},
+    "commands": {"client", "core", "cron", "worker"},
     "executor": {"client", "core", "leasing", "runtime"},
 }
 # Only these packages may import the two converters, which are not needed to serve jobs.
-RESTRICTED = {"cron.importers": {"cli"}, "services.format0": {"node", "services"}}
+RESTRICTED = {"cron.importers": {"cli", "commands"}, "services.format0": {"node", "services"}}
 PURE = ("engine", "raft", "model", "scheduler.structures", "core.schemas")
 
 FORBIDDEN_MODULES = {"asyncio", "time", "random", "secrets", "uuid", "socket", "threading", "zoneinfo", "datetime", "pathlib"}

@@ -47,6 +47,8 @@ COMMANDS: Final = {
     "restore": ("backup", "restore", "Restore a backup into a new cluster."),
     "import": ("importing.commands", "imports", "Import schedules from another scheduler."),
     "worker": ("worker", "worker", "Run an application's handlers."),
+    "exec": ("programs.commands", "exec_program", "Run a program for each job in a queue."),
+    "crontab": ("programs.commands", "crontab", "Run a crontab on any number of machines."),
     "config": ("config", "config", "Check a configuration file, or list all settings."),
     "doctor": ("doctor", "doctor", "Check that this machine is ready to run a node."),
     "completion": ("completion", "completion", "Print the completion script for bash, zsh or fish."),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -13,7 +13,7 @@ from wheelsched.cli.executable import require_python_package
 from wheelsched.cli.options import F, ParamType, json_option
 from wheelsched.cli.output import Output
 from wheelsched.worker.command import run_worker
-from wheelsched.worker.options import OPTIONS, UsageError, WorkerOptions
+from wheelsched.worker.options import OPTIONS, Option, UsageError, WorkerOptions
 
 
 class _Parsed(ParamType[Any]):
@@ -31,8 +31,8 @@ class _Parsed(ParamType[Any]):
             self.fail(str(error), param, ctx)
 
 
-def _worker_options(command: F) -> F:
-    for option in reversed(OPTIONS):
+def worker_options(command: F, options: Sequence[Option] = OPTIONS) -> F:
+    for option in reversed(options):
         how: dict[str, Any]
         if option.is_flag:
             how = {"is_flag": True}
@@ -46,7 +46,7 @@ def _worker_options(command: F) -> F:
 
 @click.command()
 @click.argument("application", metavar="MODULE:APP")
-@_worker_options
+@worker_options
 @json_option
 def worker(output: Output, application: str, **options: Any) -> int:
     """Run an application's handlers.

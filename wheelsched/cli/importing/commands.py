@@ -63,7 +63,7 @@ class _ImportOptions:
     strict: bool
 
 
-def _name(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
+def check_name(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
     from wheelsched.core.names import NAME
 
     if value and not NAME.fullmatch(value):
@@ -71,19 +71,19 @@ def _name(_ctx: click.Context, _param: click.Parameter, value: str | None) -> st
     return value
 
 
-def _prefix(ctx: click.Context, param: click.Parameter, value: str) -> str:
+def check_prefix(ctx: click.Context, param: click.Parameter, value: str) -> str:
     if len(value) > _PREFIX_LENGTH_MAX:
         raise click.BadParameter(f"it has {len(value)} characters; the limit is {_PREFIX_LENGTH_MAX}")
-    return _name(ctx, param, value) or ""
+    return check_name(ctx, param, value) or ""
 
 
 def _plan_options(command: F, *, needs_file: bool = True) -> F:
     """Add the FILE argument and the common import options. The command receives them as `file` and `wanted` (`_ImportOptions`)."""
 
     @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), required=needs_file)
-    @click.option("--queue", callback=_name, help="Send all jobs to this queue.")
+    @click.option("--queue", callback=check_name, help="Send all jobs to this queue.")
     @click.option(
-        "--prefix", default="", callback=_prefix, help="A prefix for every schedule's name. Use one per machine to avoid clashes."
+        "--prefix", default="", callback=check_prefix, help="A prefix for every schedule's name. Use one per machine to avoid clashes."
     )
     @click.option("--zone", callback=check_zone, help="The time zone to use if the source specifies none.  [default: UTC]")
     @click.option("--source", help="A stable name for the source, used to detect removed entries.  [default: FILE]")
@@ -126,15 +126,20 @@ def crontab(session: CommandContext, file: Path, wanted: _ImportOptions, system:
     Each command becomes a payload, which your worker must run. Names are derived from the commands, so you can edit the times and import
     again. As with cron, failed commands are not retried and missed runs are not caught up.
 
+    To run the commands without a worker of your own, use `wheelsched crontab` instead.
+
     \b
     Example:
       crontab -l | wheelsched import crontab - --zone Europe/Berlin
       wheelsched import crontab /etc/cron.d/backup --prefix web1- --apply --shadow
     """
-    from wheelsched.cron.importers import read_crontab
+    from wheelsched.cron.importers.crontab import DEFAULT_QUEUE, read_crontab
 
     path = None if str(file) == "-" else str(file.absolute())
-    return _import(session, wanted, lambda settings: read_crontab(read_file(file), settings, system=system, path=path))
+    code = _import(session, wanted, lambda settings: read_crontab(read_file(file), settings, system=system, path=path))
+    if not session.output.as_json:
+        click.echo(f"to run these commands, use `wheelsched crontab {wanted.queue or DEFAULT_QUEUE} FILE`; see docs/crontab.md", err=True)
+    return code
 
 
 @imports.command("k8s-cronjob")
@@ -226,7 +231,7 @@ def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[Imp
 
     plan = read(ImportSettings(ZoneData.of_package(), common.now_ms(), wanted.queue, wanted.prefix, wanted.zone, wanted.source))
     stopped: CommandFailed | None = None
-    _tell_plan(session.output, plan)
+    print_plan(session.output, plan)
     document = plan.document(shadow=wanted.shadow)
     failed = wanted.strict and bool(plan.problems)
     if failed:
@@ -247,7 +252,7 @@ def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[Imp
 # Output
 
 
-def _tell_plan(output: Output, plan: ImportPlan) -> None:
+def print_plan(output: Output, plan: ImportPlan) -> None:
     if plan.schedules:
         output.table(
             ("NAME", "WHEN", "ZONE", "~NEXT RUNS (UTC)", ">WARNINGS"),

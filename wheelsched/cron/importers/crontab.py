@@ -163,11 +163,22 @@ def _split(line: str, *, system: bool) -> tuple[list[str], str]:
     return words[:count], parts[count] if len(parts) > count else ""
 
 
-def _set_variable(collector: ImportPlanBuilder, reading: _ParserState, place: str, match: re.Match[str]) -> None:
+def read_variable(line: str) -> tuple[str, str] | None:
+    """Return the name and value that a stripped line assigns, or None if it is no assignment."""
+    match = _variable(line)
+    return None if match is None else _name_and_value(match)
+
+
+def _name_and_value(match: re.Match[str]) -> tuple[str, str]:
     name = match[1] or match[2] or match[3] or ""
     value = match[4]
     if len(value) >= 2 and value[0] == value[-1] and value[0] in "'\"":
         value = value[1:-1]
+    return name, value
+
+
+def _set_variable(collector: ImportPlanBuilder, reading: _ParserState, place: str, match: re.Match[str]) -> None:
+    name, value = _name_and_value(match)
     if name == "CRON_TZ":
         reading.zone, reading.zone_is_tz = value.removeprefix(":") or None, False
         collector.note(place, f"CRON_TZ={value} is the time zone of the entries below it")

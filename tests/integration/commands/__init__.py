@@ -1,0 +1,1 @@
+"""Tests of `wheelsched exec` and `wheelsched crontab`."""

@@ -1,0 +1,102 @@
+"""What a crontab's text becomes, and what the commands reject before they connect."""
+
+import os
+import time
+
+import pytest
+
+from wheelsched.commands import machine_zone
+from wheelsched.commands.crontab_file import CrontabFile
+from wheelsched.cron import ZoneData
+from wheelsched.worker.options import UsageError
+
+TEXT = "PASSWORD=hunter2\n5 4 * * * backup --all%swordfish\n@hourly report\n"
+
+
+def parsed(tmp_path, content, **options):
+    file = CrontabFile(path=tmp_path / "crontab", queue="cron", zone="UTC", **options)
+    file.path.write_bytes(content)
+    return file.parse(file.read())
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        TEXT.replace("\n", "\r\n").encode(),
+        TEXT.encode("utf-8-sig"),
+        TEXT.encode("utf-16"),
+        TEXT.replace("* ", "*\t").encode(),
+        TEXT.rstrip().encode(),
+    ],
+    ids=["CRLF", "byte order mark", "UTF-16", "tabs", "no final newline"],
+)
+def test_a_file_gives_the_same_runs_however_it_was_saved(tmp_path, content):
+    plain, saved = parsed(tmp_path, TEXT.encode()), parsed(tmp_path, content)
+    assert len(plain.entries) == 2
+    assert (saved.entries, saved.schedules) == (plain.entries, plain.schedules)
+
+
+def test_variables_and_input_are_neither_stored_nor_shown(tmp_path):
+    crontab = parsed(tmp_path, TEXT.encode())
+    shared = repr([crontab.schedules, crontab.plan])
+    assert "backup --all" in shared and "hunter2" not in shared and "swordfish" not in shared
+
+
+def test_without_root_the_line_of_another_or_unknown_user_is_a_problem(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 1)
+    crontab = parsed(tmp_path, b"@daily daemon mine\n@daily root theirs\n@daily no-such-user lost\n", system=True)
+    assert [entry.command for entry in crontab.entries.values()] == ["mine"]
+    assert [str(problem).partition(";")[0] for problem in crontab.plan.problems] == [
+        "line 2: only root can run a command as root",
+        "line 3: this machine has no user no-such-user",
+    ]
+
+
+def test_strict_names_the_bad_line_and_runs_nothing(call, tmp_path, monkeypatch):
+    monkeypatch.setenv("TZ", ":Asia/Tokyo")
+    (path := tmp_path / "crontab").write_text(TEXT + "61 * * * * late\n")
+    code, printed, _ = call("crontab", "cron", str(path), "--strict")
+    assert code == 1 and "problem: line 4" in printed and "time zone Asia/Tokyo" in printed
+
+
+def test_a_zone_name_that_contradicts_the_local_time_is_not_used(monkeypatch):
+    monkeypatch.delenv("TZ", raising=False)
+    monkeypatch.setattr(time, "localtime", lambda _: time.struct_time((0,) * 9 + ("JST", 9 * 3600)))
+    monkeypatch.setattr(machine_zone, "_candidates", lambda: ["/usr/share/zoneinfo/Etc/UTC", "Asia/Tokyo"])
+    assert machine_zone.machine_zone(ZoneData.of_package()) == "Asia/Tokyo"
+    monkeypatch.setattr(machine_zone, "_candidates", lambda: ["UTC"])
+    with pytest.raises(UsageError, match="--zone"):
+        machine_zone.machine_zone(ZoneData.of_package())
+
+
+@pytest.mark.parametrize(
+    ("create", "advice"), [(str, "No such file"), (os.mkfifo, "not a regular file"), (lambda path: path.write_text("#" * 2**21), "1 MiB")]
+)
+def test_an_unreadable_crontab_is_a_usage_error(call, tmp_path, create, advice):
+    create(tmp_path / "crontab")
+    code, _, error = call("crontab", "cron", str(tmp_path / "crontab"), "--zone", "UTC")
+    assert code == 2 and advice in error
+
+
+@pytest.mark.parametrize(
+    ("content", "mode", "advice"),
+    [
+        (None, 0, "cannot find the program"),
+        (b"#!/bin/sh\n", 0o644, "chmod +x"),
+        (b"#!/bin/sh\r\n", 0o755, "Windows line ends"),
+        (b"#!/no/such/shell\n", 0o755, "/no/such/shell"),
+        (b"echo hello\n", 0o755, "#!/bin/sh"),
+    ],
+)
+def test_a_program_that_cannot_start_is_a_usage_error(call, tmp_path, content, mode, advice):
+    path = tmp_path / "program"
+    if content is not None:
+        path.write_bytes(content)
+        path.chmod(mode)
+    code, _, error = call("exec", "mail", "--", str(path))
+    assert code == 2 and advice in error
+
+
+def test_the_importer_points_to_the_guide(call, tmp_path):
+    (path := tmp_path / "crontab").write_text(TEXT)
+    assert "`wheelsched crontab nightly FILE`; see docs/crontab.md" in call("import", "crontab", str(path), "--queue", "nightly")[2]

@@ -1,0 +1,76 @@
+"""The application behind `wheelsched crontab`, which runs the line of its own file that a job's schedule names."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import OrderedDict
+from dataclasses import replace
+from typing import Any, Final
+
+import structlog
+
+from wheelsched.commands.crontab_entry import CrontabEntry
+from wheelsched.commands.crontab_file import DEFAULT_ATTEMPTS, CrontabFile, CrontabVersion
+from wheelsched.commands.crontab_keeper import CrontabKeeper
+from wheelsched.commands.launcher import Launcher, not_started
+from wheelsched.core.limits import TIMEOUT_S_MAX
+from wheelsched.worker import App, Fatal, Job, Retry, Snooze
+
+log = structlog.get_logger("wheelsched.worker")
+
+SLOTS: Final = 100
+# How long a job is handed back for a worker that has its line.
+UNKNOWN_WAIT_S: Final = 300.0
+_UNKNOWN_JOBS_MAX: Final = 100_000
+
+
+def crontab_app(file: CrontabFile, crontab: CrontabVersion, *, lease_s: float) -> App:
+    """Return an app that stores the file's schedules, runs their commands and follows its edits. `crontab` is its first version."""
+    app = App(slots=SLOTS, lease_s=lease_s, grace_s=TIMEOUT_S_MAX, job_logs="always")  # No attempt outlasts this grace period.
+    launcher, keeper, unknown = Launcher(app), CrontabKeeper(file, crontab), _UnknownJobs()
+    app._settings = replace(app._settings, schedule_keeper=keeper.run)
+
+    @app.task(file.queue)
+    async def run_entry(job: Job) -> None:
+        if job.schedule is None:
+            raise Fatal({"type": "NotInCrontab", "message": "the job has no schedule; to run a line now, use wheelsched schedules run"})
+        if (entry := keeper.entry(job.schedule)) is None:
+            raise unknown.refusal(job)
+        if error := await _run(launcher, job, entry, outlives_lease=await keeper.allows_overlap(job.schedule)):
+            log.warning("command_failed", error=error["message"])
+            raise Fatal(error) if job.max_attempts == DEFAULT_ATTEMPTS else Retry(error=error)
+        log.info("command_succeeded")
+
+    return app
+
+
+async def _run(launcher: Launcher, job: Job, entry: CrontabEntry, *, outlives_lease: bool) -> dict[str, Any] | None:
+    try:
+        invocation = await asyncio.to_thread(entry.invocation, launcher.inherited)
+    except (LookupError, OSError) as error:
+        return not_started(error)
+    await job.acknowledge()
+    log.info("command_starting", schedule=job.schedule)
+    return await launcher.run(job, invocation, outlives_lease=outlives_lease)
+
+
+class _UnknownJobs:
+    """Remembers when this worker first refused each job. The due time would not do, because a job can be late or redriven."""
+
+    def __init__(self) -> None:
+        self._refused_at_s: OrderedDict[tuple[str, int], float] = OrderedDict()
+
+    def refusal(self, job: Job) -> Exception:
+        """Return the exception that hands the job back, or that fails it if it has waited for long enough."""
+        key, now_s = (job.job_id, job.attempt), time.monotonic()
+        if key not in self._refused_at_s:
+            log.warning("crontab_entry_unknown", schedule=job.schedule)
+            if len(self._refused_at_s) >= _UNKNOWN_JOBS_MAX:
+                self._refused_at_s.popitem(last=False)
+        waited_s = now_s - self._refused_at_s.setdefault(key, now_s)
+        if waited_s < UNKNOWN_WAIT_S:
+            return Snooze(max(1.0, waited_s / 10), count=False)
+        del self._refused_at_s[key]
+        message = f"no worker has run the schedule {job.schedule}; check that its line is in the crontab, and that --shadow is not set"
+        return Fatal({"type": "NotInCrontab", "message": message})

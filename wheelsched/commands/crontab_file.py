@@ -1,0 +1,121 @@
+"""Reads a crontab with the importer's parser, and separates what the nodes store from what stays on this machine."""
+
+from __future__ import annotations
+
+import stat
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from wheelsched.client import NewSchedule
+from wheelsched.commands.crontab_entry import CrontabEntry
+from wheelsched.core.schemas.enums import OverlapPolicy
+from wheelsched.core.text_files import MIB, TextFileReadError, read_text
+from wheelsched.cron import ZoneData
+from wheelsched.cron.importers import ImportPlan, ImportProblem, ImportSettings, ScheduleToImport, read_crontab
+from wheelsched.cron.importers.crontab import read_variable
+from wheelsched.worker.attempt.retry_rules import SERVER_POLICY
+from wheelsched.worker.options import UsageError
+
+FILE_BYTES_MAX: Final = MIB
+# A claim that never reaches a worker uses an attempt, so with a single one, a failover could lose a run. The worker does not retry a
+# failed command whose job has this default, just as it applies a task's own policy to such a job.
+DEFAULT_ATTEMPTS: Final = SERVER_POLICY["max_attempts"]
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class CrontabVersion:
+    """The contents of a crontab at one time. `entries` is keyed by schedule name, and `plan` is for showing to the user."""
+
+    text: str
+    plan: ImportPlan
+    entries: Mapping[str, CrontabEntry]
+    schedules: Sequence[NewSchedule]
+    bad_lines: Sequence[str]
+
+    @property
+    def is_unusable(self) -> bool:
+        """Whether the file is empty or has only bad lines, which is probably an accident. Commenting out every line is not."""
+        return not self.text.strip() or (bool(self.bad_lines) and not self.entries)
+
+    def has_lost(self, name: str, command: str) -> bool:
+        """Return whether an entry has been removed, and not merely mistyped."""
+        return name not in self.entries and not any(command in line.replace("\\%", "%") for line in self.bad_lines)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CrontabFile:
+    """A crontab's path, and the options with which it is read."""
+
+    path: Path
+    queue: str
+    zone: str
+    prefix: str = ""
+    system: bool | None = None
+    overlap: OverlapPolicy | None = None
+    shadow: bool = False
+    strict: bool = False
+
+    def read(self) -> str:
+        """Return the file's text, or raise `UsageError`."""
+        try:
+            if not stat.S_ISREG(self.path.stat().st_mode):
+                raise UsageError(f"{self.path} is not a regular file; save the crontab in one, as with crontab -l > FILE")
+            return read_text(self.path, bytes_max=FILE_BYTES_MAX)
+        except TextFileReadError as error:
+            raise UsageError(f"{self.path}: {error}") from None
+        except OSError as error:
+            raise UsageError(f"cannot read {self.path}: {error.strerror}") from None
+
+    def parse(self, text: str) -> CrontabVersion:
+        settings = ImportSettings(ZoneData.of_package(), time.time_ns() // 1_000_000, self.queue, self.prefix, self.zone)
+        plan = read_crontab(text, settings, system=self.system, path=str(self.path.absolute()))
+        lines = {f"line {number}": line.strip() for number, line in enumerate(text.split("\n"), 1)}
+        planned_at = {planned.place: planned for planned in plan.schedules}
+        entries, usable, problems = {}, [], list(plan.problems)
+        variables: dict[str, str] = {}
+        for place, line in lines.items():
+            if variable := read_variable(line):
+                variables = {**variables, variable[0]: variable[1]}
+            elif planned := planned_at.get(place):
+                payload = planned.job_template["payload"]
+                entry = CrontabEntry(payload["command"], payload.get("stdin", ""), payload.get("user"), variables)
+                try:
+                    entry.account()
+                except LookupError as error:
+                    problems.append(ImportProblem(place, str(error)))
+                else:
+                    entries[planned.name] = entry
+                    usable.append(_without_secrets(planned))
+        notes = tuple(note for note in plan.notes if "payload.env" not in note.what)  # Those quote the variables' values.
+        plan = replace(plan, schedules=tuple(usable), problems=tuple(problems), notes=notes)
+        # `@reboot` is no typing mistake, and often repeats a scheduled command.
+        bad_lines = [line for problem in problems if not (line := lines[problem.place]).startswith("@reboot")]
+        return CrontabVersion(text, plan, entries, [self._schedule(planned) for planned in usable], bad_lines)
+
+    def _schedule(self, planned: ScheduleToImport) -> NewSchedule:
+        assert planned.missed_runs is not None
+        return NewSchedule(
+            planned.name,
+            self.queue,
+            planned.job_template["payload"],
+            cron=planned.cron,
+            time_zone=None if planned.cron is None else planned.time_zone,
+            every_s=planned.every_s,
+            jitter_s=planned.jitter_s,
+            missed_runs=planned.missed_runs["policy"],
+            starting_deadline_s=planned.missed_runs["starting_deadline_s"],
+            timeout_s=planned.job_template["timeout_s"],
+            retry={"max_attempts": DEFAULT_ATTEMPTS},
+            overlap=self.overlap,
+            shadow=self.shadow,
+        )
+
+
+def _without_secrets(planned: ScheduleToImport) -> ScheduleToImport:
+    """Leave only the command and the user in the payload, where they tell people what the job is."""
+    payload = {name: value for name, value in planned.job_template["payload"].items() if name in ("command", "user")}
+    warnings = tuple(warning.replace("payload.stdin", "its standard input") for warning in planned.warnings)
+    return replace(planned, job_template={**planned.job_template, "payload": payload}, warnings=warnings)
