@@ -15,6 +15,7 @@ from wheelsched.core.schemas.enums import OverlapPolicy
 from wheelsched.core.text_files import MIB, TextFileReadError, read_text
 from wheelsched.cron import ZoneData
 from wheelsched.cron.importers import ImportPlan, ImportProblem, ImportSettings, ScheduleToImport, read_crontab
+from wheelsched.cron.importers.cron_fields import REWRITE
 from wheelsched.cron.importers.crontab import read_variable
 from wheelsched.worker.attempt.retry_rules import SERVER_POLICY
 from wheelsched.worker.options import UsageError
@@ -23,6 +24,12 @@ FILE_BYTES_MAX: Final = MIB
 # A claim that never reaches a worker uses an attempt, so with a single one, a failover could lose a run. The worker does not retry a
 # failed command whose job has this default, just as it applies a task's own policy to such a job.
 DEFAULT_ATTEMPTS: Final = SERVER_POLICY["max_attempts"]
+# These phrases of the importer do not fit a file that is run. For example, no worker would run a schedule that was created by hand.
+_REWORDINGS: Final = {
+    REWRITE: "correct the line",
+    "payload.stdin": "its standard input",
+    "the start of the old scheduler, but every_s counts from the import": "when its schedule is stored",
+}
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -39,6 +46,10 @@ class CrontabVersion:
     def is_unusable(self) -> bool:
         """Whether the file is empty or has only bad lines, which is probably an accident. Commenting out every line is not."""
         return not self.text.strip() or (bool(self.bad_lines) and not self.entries)
+
+    def differs_in_format(self, other: CrontabVersion) -> bool:
+        """Return whether one version's entries were read with a user column, and the other's without."""
+        return len({entry.user is None for version in (self, other) for entry in version.entries.values()}) > 1
 
     def has_lost(self, name: str, command: str) -> bool:
         """Return whether an entry has been removed, and not merely mistyped."""
@@ -74,7 +85,7 @@ class CrontabFile:
         plan = read_crontab(text, settings, system=self.system, path=str(self.path.absolute()))
         lines = {f"line {number}": line.strip() for number, line in enumerate(text.split("\n"), 1)}
         planned_at = {planned.place: planned for planned in plan.schedules}
-        entries, usable, problems = {}, [], list(plan.problems)
+        entries, usable, problems = {}, [], [replace(problem, remedy=_reworded(problem.remedy)) for problem in plan.problems]
         variables: dict[str, str] = {}
         for place, line in lines.items():
             if variable := read_variable(line):
@@ -114,8 +125,14 @@ class CrontabFile:
         )
 
 
+def _reworded(message: str) -> str:
+    for phrase, replacement in _REWORDINGS.items():
+        message = message.replace(phrase, replacement)
+    return message
+
+
 def _without_secrets(planned: ScheduleToImport) -> ScheduleToImport:
     """Leave only the command and the user in the payload, where they tell people what the job is."""
     payload = {name: value for name, value in planned.job_template["payload"].items() if name in ("command", "user")}
-    warnings = tuple(warning.replace("payload.stdin", "its standard input") for warning in planned.warnings)
+    warnings = tuple(_reworded(warning) for warning in planned.warnings)
     return replace(planned, job_template={**planned.job_template, "payload": payload}, warnings=warnings)

@@ -93,6 +93,8 @@ class CrontabKeeper:
             log.warning("crontab_problem", problem=str(problem))
         if crontab.is_unusable:
             self._ignore(why_unusable)
+        elif crontab.differs_in_format(self._crontab):
+            self._ignore("it seems to have gained or lost a user column; correct the edit, or restart with --system or --user-format")
         elif self._file.strict and crontab.plan.problems:
             self._ignore("it has problems, and --strict is set")
         else:

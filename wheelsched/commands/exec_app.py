@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import shutil
 from collections.abc import Collection, Sequence
@@ -55,5 +56,7 @@ def _check_script(name: str, header: bytes) -> None:
         interpreter = next(iter(line.split()), "")
         if shutil.which(interpreter) is None:
             raise UsageError(f"cannot find {interpreter!r}, the interpreter of {name!r}; correct the script's first line")
+    elif header.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise UsageError(f"the script {name!r} starts with a byte order mark (BOM); save it as UTF-8 without one")
     elif b"\0" not in header:
         raise UsageError(f"the script {name!r} does not name its interpreter; start it with a line such as #!/bin/sh")

@@ -7,6 +7,7 @@ import pytest
 
 from wheelsched.commands import machine_zone
 from wheelsched.commands.crontab_file import CrontabFile
+from wheelsched.commands.crontab_keeper import SETTLED_POLLS, CrontabKeeper
 from wheelsched.cron import ZoneData
 from wheelsched.worker.options import UsageError
 
@@ -52,6 +53,31 @@ def test_without_root_the_line_of_another_or_unknown_user_is_a_problem(tmp_path,
     ]
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "is_loaded"),
+    [
+        ("@daily root backup", "@daily root backup\n@daily /bin/report", False),
+        ("@daily backup all", "@daily backup all\n@daily root report", False),
+        ("@daily root backup", "@daily root backup\n@daily root report", True),
+        ("# nothing yet", "@daily root report", True),
+    ],
+)
+async def test_an_edit_cannot_change_whether_the_file_has_a_user_column(tmp_path, monkeypatch, before, after, is_loaded):
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    file = CrontabFile(path=tmp_path / "crontab", queue="cron", zone="UTC")
+    keeper = CrontabKeeper(file, file.parse(before))
+    file.path.write_text(after)
+    for _ in range(SETTLED_POLLS):
+        await keeper.poll_file()
+    assert {keeper.entry(name) is not None for name in file.parse(after).entries} == {is_loaded}
+
+
+def test_advice_fits_a_file_that_is_run_and_not_imported(tmp_path):
+    plan = parsed(tmp_path, b"@every 5m poll\n61 * * * * late\n* * * * echo short\n").plan
+    assert plan.schedules[0].warnings == ("@every counts from when its schedule is stored",)
+    assert [problem.remedy for problem in plan.problems] == ["correct the line"] * 2
+
+
 def test_strict_names_the_bad_line_and_runs_nothing(call, tmp_path, monkeypatch):
     monkeypatch.setenv("TZ", ":Asia/Tokyo")
     (path := tmp_path / "crontab").write_text(TEXT + "61 * * * * late\n")
@@ -84,6 +110,8 @@ def test_an_unreadable_crontab_is_a_usage_error(call, tmp_path, create, advice):
         (None, 0, "cannot find the program"),
         (b"#!/bin/sh\n", 0o644, "chmod +x"),
         (b"#!/bin/sh\r\n", 0o755, "Windows line ends"),
+        ("#!/bin/sh\n".encode("utf-8-sig"), 0o755, "byte order mark"),
+        ("#!/bin/sh\n".encode("utf-16"), 0o755, "byte order mark"),
         (b"#!/no/such/shell\n", 0o755, "/no/such/shell"),
         (b"echo hello\n", 0o755, "#!/bin/sh"),
     ],
