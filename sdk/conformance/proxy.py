@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
+from http import HTTPStatus
 from typing import Any, Final
 
 import aiohttp
@@ -26,6 +27,8 @@ _UNKNOWN_FIELDS: Final = {"added_later": {"payload": [1.5, None], "status": 500,
 
 
 class Effect(Enum):
+    REJECT_404 = auto()  # a proxy's own error page, which says nothing about the lease
+    REJECT_409 = auto()  # likewise
     REJECT_429 = auto()
     REJECT_500 = auto()  # a proxy's own error, without a problem document
     REJECT_503 = auto()
@@ -128,8 +131,9 @@ class FaultyProxy:
                 rejection = {"status": Unavailable.status, "problem": _problem(Unavailable)}
                 results = {call.results_field: [rejection] * (call.item_index + 1) for call in items}
                 return _Response(200, json.dumps(results | ({"jobs": []} if is_claim else {})).encode())
-            case Effect.REJECT_500:
-                return _Response(500, b"Internal Server Error", {"Content-Type": "text/plain"})
+            case Effect.REJECT_404 | Effect.REJECT_409 | Effect.REJECT_500:
+                status = HTTPStatus(int(effect.name.removeprefix("REJECT_")))
+                return _Response(status.value, status.phrase.encode(), {"Content-Type": "text/plain"})
             case Effect.REJECT_429 | Effect.REJECT_503 | Effect.REJECT_ITEMS:
                 error = QuotaExceeded if effect is Effect.REJECT_429 else Unavailable
                 headers = {"Content-Type": "application/problem+json", "Retry-After": str(RETRY_AFTER_S)}

@@ -276,6 +276,9 @@ async def overload(trial: Trial) -> None:
     for effect in (Effect.REJECT_ITEMS, Effect.REJECT_429, Effect.REJECT_503):
         trial.proxy.inject("complete", effect)
     await trial.echo(Rule.RETRY_COMPLETIONS)
+    for effect in (Effect.REJECT_404, Effect.REJECT_409):
+        trial.proxy.inject("complete", effect)
+    await trial.echo(Rule.RETRY_COMPLETIONS)
 
 
 @scenario()
