@@ -76,6 +76,8 @@ def verify(
         now: Returns the current Unix time. Replace it in tests.
     """
     keys = [_key_of(secret) for secret in ((secrets,) if isinstance(secrets, str) else secrets)]
+    del secrets  # An error tracker would send it with the traceback.
+    _check_keys(keys)
     if not keys:
         raise ValueError("at least one signing secret is required")
     found = {name.lower(): value for name, value in headers.items()}
@@ -109,7 +111,10 @@ def signed(body: bytes, *, idempotency_key: str, at_s: int, secrets: Sequence[st
         at_s: The request's timestamp, in Unix seconds.
         secrets: The signing secrets. There is one signature for each, in order.
     """
-    signer = Signer(idempotency_key=idempotency_key, at_s=at_s, secrets=secrets)
+    try:
+        signer = Signer(idempotency_key=idempotency_key, at_s=at_s, secrets=secrets)
+    finally:
+        del secrets
     signer.update(body)
     return signer.headers()
 
@@ -124,9 +129,12 @@ class Signer:
     """
 
     def __init__(self, *, idempotency_key: str, at_s: int, secrets: Sequence[str]) -> None:
+        keys = [_key_of(secret) for secret in secrets]
+        del secrets
+        _check_keys(keys)
         # Standard Webhooks wants no full stop in the id, which stands before one in what is signed.
         self._id, self._timestamp = idempotency_key.replace(".", "_"), str(at_s)
-        self._macs = [HMAC(_key_of(secret), _bytes(f"{self._id}.{at_s}."), "sha256") for secret in secrets]
+        self._macs = [HMAC(key, _bytes(f"{self._id}.{at_s}."), "sha256") for key in keys]
 
     def update(self, piece: bytes) -> None:
         """Add `piece`, the next chunk of the body."""
@@ -148,16 +156,25 @@ def _bytes(text: str) -> bytes:
     return text.encode(errors="surrogatepass")
 
 
+class _Key(bytes):
+    """A signing key that a traceback's local variables do not show."""
+
+    def __repr__(self) -> str:
+        return "<masked>"
+
+
 @lru_cache(maxsize=1_024)
 def _key_of(secret: str) -> bytes:
+    """Return the key in a secret, or nothing if the secret is malformed."""
     try:
-        key = b64decode(secret.removeprefix(SECRET_PREFIX), validate=True)
-    except (binascii.Error, ValueError):
-        key = b""
-    if not key or not secret.startswith(SECRET_PREFIX):
-        # Not the text itself: it may be a secret of something else.
+        return _Key(b64decode(secret.removeprefix(SECRET_PREFIX), validate=True)) if secret.startswith(SECRET_PREFIX) else b""
+    except (binascii.Error, ValueError, TypeError, AttributeError):
+        return b""
+
+
+def _check_keys(keys: Sequence[bytes]) -> None:
+    if not all(keys):
         raise ValueError(f"invalid signing secret: expected {SECRET_PREFIX} followed by base64")
-    return key
 
 
 def _key_from(message_id: str) -> str:

@@ -23,6 +23,7 @@ from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.transport import Answer, Repeat, is_repeatable
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, TIMEOUT_S_LONG, TIMEOUT_S_MAX
+from wheelsched.core.masking import hides_frames
 
 DEFAULT_PORT: Final = 8080
 # These errors pass without anyone's help, for example when an election ends.
@@ -94,6 +95,7 @@ class Broker:
     attempt_s: float
 
     @classmethod
+    @hides_frames
     def of(cls, connection: Any, *, is_secure: bool) -> Broker:
         """Read a kombu connection's URLs and transport options. A URL's password is the token, and its path is the tenant."""
         options = connection.transport_options

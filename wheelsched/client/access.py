@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypedDict
 
 from wheelsched.client.encoding import header_value
 from wheelsched.core.limits import NAME_LENGTH_MAX
+from wheelsched.core.masking import MaskedText, hides_frames
 from wheelsched.core.tokens import tokens_of
 
 if TYPE_CHECKING:
@@ -33,9 +34,16 @@ class AccessOptions(TypedDict, total=False):
     cert_file: str | os.PathLike[str] | None
 
 
+def mask_token(options: AccessOptions) -> None:
+    """Mask the token in `options`, in place, because they stay in a frame or an object for as long as a worker runs."""
+    if isinstance(token := options.get("token"), str):
+        options["token"] = MaskedText(token)
+
+
 class Access:
     """`AccessOptions` as they are in use; `token` "" where there is none. Raises ValueError for what cannot be used, without showing it."""
 
+    @hides_frames
     def __init__(
         self,
         *,
@@ -53,7 +61,7 @@ class Access:
             token_file = environment.get("WHEELSCHED_TOKEN_FILE")
             token = None if token_file else environment.get("WHEELSCHED_TOKEN")
         self._token_file = token_file
-        self.token = _read_token(token_file) if token_file else token or ""
+        self.token: str = _read_token(token_file) if token_file else MaskedText(token or "")
         if self.token and not all("!" <= letter <= "~" for letter in self.token):
             raise ValueError("the token contains invalid characters; check it for spaces or a line break")
         tenant = tenant or environment.get("WHEELSCHED_TENANT")
@@ -67,9 +75,9 @@ class Access:
 
     def headers(self) -> dict[str, str]:
         """What every call says of itself."""
-        found = {}
+        found: dict[str, str] = {}
         if self.token:
-            found["Authorization"] = f"Bearer {self.token}"
+            found["Authorization"] = MaskedText("Bearer " + self.token)
         if self._tenant:
             found["Wheelsched-Tenant"] = self._tenant
         return found
@@ -125,7 +133,7 @@ def _context(ca_file: str | os.PathLike[str] | None, cert_file: str | os.PathLik
 
 def _read_token(file: str | os.PathLike[str]) -> str:
     try:
-        return tokens_of(Path(file).read_bytes())[0]
+        return MaskedText(tokens_of(Path(file).read_bytes())[0])
     except OSError as error:
         raise ValueError(f"token_file {file} cannot be read: {error.strerror}") from error
     except ValueError as error:

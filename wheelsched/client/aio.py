@@ -45,6 +45,7 @@ from wheelsched.client.workers import Workers
 from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX, WORKER_SLOTS_HEADER
+from wheelsched.core.masking import hides_frames
 from wheelsched.core.schemas.enums import EventTypeName, OutcomeName
 
 if TYPE_CHECKING:
@@ -214,6 +215,7 @@ class AsyncClient(EarlierAsyncClient):
 
     cursor: str | None = None  # see `follow`
 
+    @hides_frames
     def __init__(
         self,
         base_url: str | Sequence[str] | None = None,

@@ -17,6 +17,7 @@ from msgspec import Raw
 
 from wheelsched.client.encoding import decode, decode_json, encode_json
 from wheelsched.core.errors import WheelschedError
+from wheelsched.core.masking import hides_frames
 
 log = logging.getLogger("wheelsched.client")
 
@@ -44,6 +45,7 @@ class Codec:
         decode: Restores what `encode` was given, or raises if it cannot.
     """
 
+    @hides_frames
     def __init__(self, encode: Callable[[bytes], bytes], decode: Callable[[bytes], bytes]) -> None:
         if not callable(encode) or not callable(decode):
             raise TypeError("a Codec needs two functions from bytes to bytes, as in Codec(keys.encrypt, keys.decrypt)")
@@ -103,6 +105,7 @@ def require_decoded(raw: bytes | Raw) -> None:
         raise CodecError("the value is encoded; the client needs the application's codec, with the key that encoded it")
 
 
+@hides_frames
 def _convert(verb: str, function: Callable[[bytes], bytes], data: bytes) -> bytes:
     try:
         converted: object = function(data)

@@ -24,6 +24,7 @@ from wheelsched.client.tasks import Tasks
 from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Transport, urls_of
 from wheelsched.client.workers import Workers
+from wheelsched.core.masking import hides_frames
 
 
 # BEGIN GENERATED classes: `make generate` writes them from the async classes.
@@ -170,6 +171,7 @@ class Client(EarlierClient[AsyncClient]):
         codec: Encodes the payloads, results and checkpoints that the client sends, and decodes those that it receives.
     """
 
+    @hides_frames
     def __init__(
         self,
         base_url: str | Sequence[str] | None = None,

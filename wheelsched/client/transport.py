@@ -17,6 +17,7 @@ import math
 import os
 import socket
 import struct
+import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
@@ -45,6 +46,7 @@ from wheelsched.core.errors import (
     Unavailable,
     WheelschedError,
 )
+from wheelsched.core.masking import drop_tracebacks, masked_url
 from wheelsched.core.schemas.problem import from_problem
 from wheelsched.core.urls import DEFAULT_URL, URL_VARIABLE, NodeEndpoint, parse_addresses, split_addresses
 
@@ -75,7 +77,8 @@ def urls_of(given: str | Sequence[str] | None) -> list[str]:
     """Return the URLs in a sequence or a comma-separated string. The default is `WHEELSCHED_URL`, or else the local node."""
     if given is None:
         given = os.environ.get(URL_VARIABLE) or DEFAULT_URL
-    return split_addresses(given) if isinstance(given, str) else list(given)
+    urls = split_addresses(given) if isinstance(given, str) else given
+    return [masked_url(url) for url in urls]
 
 
 class Unreachable(Unavailable):
@@ -310,9 +313,11 @@ class Transport(ABC):
         return self.backoff.wait_s(tries, self._rng, retry_after_s=retry_after_s)
 
     async def _try(self, address: NodeEndpoint, request: Request) -> tuple[int, bytes]:
+        earlier = sys.exception()
         try:
             status, headers, content = await self.exchange(address, request)
-        except BaseException:
+        except BaseException as failure:
+            drop_tracebacks(failure, earlier)  # Those frames hold the encoded request, with its token.
             self.leave(address.url)
             raise
         if 200 <= status < 300:

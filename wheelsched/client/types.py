@@ -307,6 +307,9 @@ class SigningSecret(_Record, frozen=True, kw_only=True):
     created_at: datetime
     expires_at: datetime | None = None
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} created at {self.created_at.isoformat()}>"
+
 
 class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
     """A job that is leased to the caller.

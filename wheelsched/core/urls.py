@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from base64 import b64encode
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote, unquote, urlsplit
+
+from wheelsched.core.masking import MaskedText
 
 # Where `wheelsched dev` listens.
 DEFAULT_URL: Final = "http://127.0.0.1:8080"
@@ -32,18 +35,20 @@ def split_addresses(text: str) -> list[str]:
 
 def parse_address(url: str) -> NodeEndpoint:
     """Parse a node's URL, converting any `user:password@` to Basic authentication. Raise `ValueError` if the URL is invalid."""
+    shown = re.sub(r"(?s)^(\w+://)?.*@", r"\1", str(url))
     try:
         parts = urlsplit(url)
         _ = parts.port  # reading the port validates it
     except ValueError as error:
-        raise ValueError(f"{url} is not a URL ({error})") from None
+        reason = error if shown == url else "check the port, and percent-encode the password"
+        raise ValueError(f"{shown} is not a URL ({reason})") from None
     proof, _, host = parts.netloc.rpartition("@")
     if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise ValueError(f"{url} is not an http URL; use one like {DEFAULT_URL}")
+        raise ValueError(f"{shown} is not an http URL; use one like {DEFAULT_URL}")
     authorization = None
     if proof:
         user, _, password = proof.partition(":")
-        authorization = "Basic " + b64encode(f"{unquote(user)}:{unquote(password)}".encode()).decode()
+        authorization = MaskedText("Basic " + b64encode(f"{unquote(user)}:{unquote(password)}".encode()).decode())
     return NodeEndpoint(f"{parts.scheme}://{host}{quote(parts.path.rstrip('/'), safe='/%')}", authorization)
 
 

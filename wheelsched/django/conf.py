@@ -13,6 +13,7 @@ from django.db import DEFAULT_DB_ALIAS
 
 from wheelsched.client import Client
 from wheelsched.client.access import AccessOptions
+from wheelsched.core.masking import hides_frames
 from wheelsched.worker import App
 
 _ACCESS: Final = frozenset(name.upper() for name in AccessOptions.__annotations__)
@@ -22,6 +23,7 @@ _APP_OPTIONS: Final = _ACCESS | {
 _KEYS: Final = _APP_OPTIONS | {"URL", "APP", "OUTBOX_DATABASES"}
 
 
+@hides_frames
 def read_settings() -> Mapping[str, Any]:
     """Return `settings.WHEELSCHED`. Raise `ImproperlyConfigured` if it has an unknown key or names an unknown database."""
     given = getattr(settings, "WHEELSCHED", {})

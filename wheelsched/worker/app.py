@@ -22,11 +22,12 @@ from typing import Any, Final, ParamSpec, TypeVar, Unpack, overload
 import structlog
 
 from wheelsched.client import AsyncClient, Codec, NewJob, RetryPolicy
-from wheelsched.client.access import AccessOptions
+from wheelsched.client.access import AccessOptions, mask_token
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WAIT_S_MAX
+from wheelsched.core.masking import masked_url
 from wheelsched.worker import handover
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
@@ -112,6 +113,8 @@ class App(LoadableApp):
         codec: Codec | None = None,
         **access: Unpack[AccessOptions],
     ) -> None:
+        mask_token(access)
+        base_url = urls_of(base_url)  # This masks any password.
         lease_s, wait_s, grace_s = seconds(lease_s), seconds(wait_s), seconds(grace_s)
         if slots < 1:
             raise ValueError(f"slots must be at least 1, not {slots}")
@@ -124,7 +127,7 @@ class App(LoadableApp):
         if job_logs not in JOB_LOGS:
             raise ValueError(f"unknown job_logs {job_logs!r}; expected one of {', '.join(JOB_LOGS)}")
         self._settings = WorkerSettings(
-            base_urls=tuple(urls_of(base_url)),
+            base_urls=tuple(base_url),
             worker=worker or _default_worker(),
             slots=slots,
             lease_s=lease_s,
@@ -385,6 +388,8 @@ class App(LoadableApp):
             concurrency: Overrides the app's `slots`.
             name: Overrides the app's `worker` name.
         """
+        mask_token(access)
+        url = url and masked_url(url)
         if not self._tasks:
             raise ValueError("the app has no handlers; register one with @app.task(queue)")
         for task in members_of(self._tasks.values()):
@@ -424,6 +429,8 @@ class App(LoadableApp):
             concurrency: Overrides the app's `slots`.
             name: Overrides the app's `worker` name.
         """
+        mask_token(access)
+        url = url and masked_url(url)
         if _is_loop_running():
             raise RuntimeError("App.run cannot be called from a running event loop; await App.serve instead")
         # asyncio has six threads on two cores. Handlers that use `asyncio.to_thread` would wait for one while their time runs out, and

@@ -27,6 +27,7 @@ from wheelsched import tracing
 from wheelsched.client import NewJob
 from wheelsched.client.access import AccessOptions
 from wheelsched.core.job_logs import fitted
+from wheelsched.core.masking import MaskedBytes
 from wheelsched.worker.attempt import log_capture, logs, soft_timeout
 from wheelsched.worker.attempt.current import dedicated_to_jobs
 from wheelsched.worker.attempt.ending import Ending, ending_with
@@ -130,7 +131,8 @@ class Finished:
 
 def frame(message: object) -> bytes:
     body = pickle.dumps(message)
-    return HEADER.pack(len(body)) + body
+    framed = HEADER.pack(len(body)) + body
+    return MaskedBytes(framed) if isinstance(message, Setup) else framed
 
 
 class _Connection:
