@@ -254,10 +254,22 @@ class RevealedLogin(Login):
 
 
 @pytest.mark.parametrize("kind", [list[Login], Any])
-async def test_a_masked_secret_is_an_error_that_is_not_retried(kind):
-    end = await perform(lambda job: job.step_blocking("generate", lambda: [Login(password="made" + "-up")], kind))
-    assert (end.outcome, end.error["type"], end.job.checkpoint) == ("fatal_failure", "CheckpointNotSaved", None)
-    assert "returned a SecretStr" in end.error["message"] and "made-up" not in str(end.error)
+async def test_a_step_with_a_masked_secret_succeeds_with_a_warning(kind):
+    with capture_logs() as logs:
+        end = await perform(lambda job: job.step_blocking("generate", lambda: [Login(password="made-up")], kind))
+    assert (end.result, [line["event"] for line in logs]) == ([{"password": "**********"}], ["step_secret_not_saved"])
+
+
+async def test_reading_a_masked_secret_raises_in_every_attempt():
+    def handle(job):
+        login = job.step_blocking("outer", lambda: job.step_blocking("inner", lambda: Login(password="made-up"), Login), Login)
+        job.log(repr(login))
+        return login.password.get_secret_value()
+
+    first = await perform(handle)
+    for end in (first, await perform(handle, checkpoint=first.job.checkpoint)):
+        assert "only the mask of this SecretStr" in end.error["message"]
+        assert end.log[-1].message == "Login(password=SecretStr('**********'))"
 
 
 async def test_a_secret_that_its_model_reveals_is_saved():

@@ -16,6 +16,7 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.testing.threads import TestThreads
+from wheelsched.worker.attempt import hazards
 from wheelsched.worker.attempt.ending import ending_of, predict_outcome
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job, Signs, mono_ms
@@ -23,7 +24,7 @@ from wheelsched.worker.attempt.links import LocalLink
 from wheelsched.worker.attempt.phases import Phase
 from wheelsched.worker.execution.handlers import Coroutines, Starter
 from wheelsched.worker.outcomes import Postponement, StopReason
-from wheelsched.worker.running.attempts import ABANDON_S, timeout_of
+from wheelsched.worker.running.attempts import ABANDON_S, has_default_timeout, timeout_of
 from wheelsched.worker.tasks.function import Function
 from wheelsched.worker.tasks.task import Kind, Task, kind_of
 
@@ -139,6 +140,7 @@ async def run_attempt(
     signs.cancel_requested = cancel_requested
     if task.soft_timeout_s is not None:
         signs.soft_deadline_ms = mono_ms() + round(task.soft_timeout_s * 1000)
+        signs.has_default_timeout = has_default_timeout(claimed, task)
     job = Job(claimed, signs)
     # One that would have a process to itself gets a thread: what a test has patched holds there, too.
     starter: Starter = Coroutines(hooks) if task.kind is Kind.COROUTINE else TestThreads(hooks)
@@ -161,6 +163,8 @@ async def run_attempt(
     # After a lost lease a worker reports nothing, but `Ended` needs an outcome.
     end = predict_outcome(job, ending, timeout_s) or Completion(claimed.lease_token, "retryable_failure", ending.completion.error)
     assert isinstance(end, Completion), "only a shutdown releases a job"
+    if end.outcome == "succeeded":
+        hazards.check_success(job)
     end = task._retry.apply(end, claimed)
     return Ended(
         job=job,

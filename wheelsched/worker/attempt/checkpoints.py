@@ -22,6 +22,8 @@ class Checkpoints:
         self._saved = checkpoint
         self._newest = checkpoint  # includes what is still being saved
         self._step_names: set[str] = set()
+        # The function and the result of each step that has run, until that is saved.
+        self.unsaved: dict[str, tuple[object, Any]] = {}
 
     def value(self) -> Any:
         return decode_json(self._saved)

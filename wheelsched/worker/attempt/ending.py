@@ -69,6 +69,8 @@ def ending_with(job: Job[Any], error: BaseException) -> Ending:
 
 
 def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
+    if retry_on == () and isinstance(error, asyncio.CancelledError):
+        return False  # The task retries nothing. If the worker has caused this, `choose_outcome` knows that from its own reason.
     if retry_on is None or isinstance(error, (*retry_on, *_ALWAYS_RETRIED)):
         return True
     return isinstance(error, BaseExceptionGroup) and all(_is_retried(member, retry_on) for member in error.exceptions)

@@ -131,7 +131,11 @@ class Hooks:
             loop = asyncio.get_running_loop()
             if (encoded := self._add_codec(job, stored, lambda: loop)) is not None:
                 job._resume_from(await self.decoding(is_certain=True).decode(*as_payload(job._claimed, encoded)))
-            result = await resolve(handler(job))
+            try:
+                result = await resolve(handler(job))
+            finally:
+                if job._signs.live_steps():
+                    await scope.drain_steps(job)
         return result
 
     def call_blocking(self, handler: Callable[[Job], Any], job: Job, get_loop: GetLoop) -> Any:
@@ -141,7 +145,11 @@ class Hooks:
             self._enter_blocking(stack, job, get_loop)
             if (encoded := self._add_codec(job, stored, get_loop, stack)) is not None:
                 job._resume_from(self.decoding(is_certain=True).decode_blocking(*as_payload(job._claimed, encoded), get_loop, stack))
-            result = resolve_blocking(handler(job), get_loop)
+            try:
+                result = resolve_blocking(handler(job), get_loop)
+            finally:
+                if self.around and job._signs.live_steps():
+                    scope.drain_steps_blocking(job)
         return result
 
     def _enter_blocking(self, stack: ExitStack, job: Job, get_loop: GetLoop) -> None:

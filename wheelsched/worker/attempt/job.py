@@ -24,6 +24,7 @@ from wheelsched.client.encoding import encode_json
 from wheelsched.core.limits import PAGE_MAX, PROGRESS_BYTES_MAX
 from wheelsched.core.schemas.enums import LogLevelName
 from wheelsched.leasing.clock import mono_ms as mono_ms
+from wheelsched.worker.attempt import hazards
 from wheelsched.worker.attempt.checkpoints import Checkpoints
 from wheelsched.worker.attempt.phases import NEXT_PHASES, Phase, ShutdownStage
 from wheelsched.worker.attempt.steps import ENCLOSING, RunningStep, Steps
@@ -48,6 +49,7 @@ else:  # Before Python 3.13, a type variable cannot have a default at run time.
 T = TypeVar("T")
 
 _OWNABLE: Final = (asyncio.Future, concurrent.futures.Future, threading.Thread, multiprocessing.pool.Pool, *PROGRAMS)
+_LOOK_AGAIN_S: Final = 0.05
 _OWNING: Final = threading.Lock()
 _CREATING_CHECKPOINTS: Final = threading.Lock()
 _LOG_LEVELS: Final = get_args(LogLevelName)
@@ -67,6 +69,14 @@ class Link(Protocol):
 
     def would_deadlock(self) -> bool:
         """Return whether the calling thread is the one that has to complete such a future."""
+        ...
+
+    def has_context(self, job: Job) -> bool:
+        """Return whether the calling code has inherited the job's context variables, which a plain thread has not."""
+        ...
+
+    def is_handler(self) -> bool:
+        """Return whether the caller is the task or thread of a handler whose late steps are refused, and not one that it has started."""
         ...
 
     def refuses_late_steps(self) -> bool:
@@ -99,6 +109,10 @@ class Signs:
     lost_programs = False
     soft_deadline_ms: int | None = None
     had_soft_timeout = False
+    has_default_timeout = False
+    # Whether `soft_timeout.py` raises the soft timeout in the handler, so that no step has to.
+    is_interruptible = False
+    has_warned_of_transaction = False
     log: JobLog | None = None
     steps: Steps | None = None
     # Called in the handler's thread before each save.
@@ -156,6 +170,9 @@ class Signs:
     def live_steps(self) -> list[RunningStep]:
         return [] if self.steps is None else self.steps.live()
 
+    def has_handler_ended(self) -> bool:
+        return self.phase is not Phase.RUNNING or (self.steps is not None and self.steps.is_draining)
+
     def has_skipped_steps(self) -> bool:
         return self.steps is not None and bool(self.steps.skipped)
 
@@ -202,7 +219,7 @@ class Job(Generic[P_co]):
         self._state: SimpleNamespace | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return (_copy, (self._claimed, self._signs.deadline_ms, self._signs.soft_deadline_ms))
+        return (_copy, (self._claimed, self._signs.deadline_ms, self._signs.soft_deadline_ms, self._signs.has_default_timeout))
 
     def __repr__(self) -> str:
         return f"<Job {self.job_id} of {self.queue}, attempt {self.attempt}>"
@@ -524,10 +541,10 @@ class Job(Generic[P_co]):
 
     async def _step(self, name: str, function: Callable[[], Any], schema: Schema) -> Any:
         async def run(step: RunningStep) -> bytes:
-            returned = function()
+            returned = self._call_step(name, function)
             if inspect.isawaitable(returned):
                 returned = await returned
-            with self._saving_step(step, returned, schema) as result:
+            with self._saving_step(step, function, returned, schema) as result:
                 await _wait(checkpoints.save_step(name, result, self._send))
             return result
 
@@ -539,6 +556,8 @@ class Job(Generic[P_co]):
                 await self._codec.prepare()
             try:
                 with self._running_step(name) as step:
+                    for pause_s in self._admit(step, may_wait=True):
+                        await asyncio.sleep(pause_s)
                     result = await step.guard(run(step))
             except (Stopped, asyncio.CancelledError) as error:
                 if isinstance(error, Stopped) or (self._signs.shutdown and self._signs.has_skipped_steps()):
@@ -559,55 +578,107 @@ class Job(Generic[P_co]):
                 return step_result(name, encode_json(results[name]), schema)
             if self._codec is not None:
                 self._codec.prepare_blocking()
-            with self._running_step(name) as step, self._saving_step(step, function(), schema) as result:
-                checkpoints.save_step(name, result, self._send).result()
+            with self._running_step(name) as step:
+                for pause_s in self._admit(step, may_wait=asyncio._get_running_loop() is None):
+                    time.sleep(pause_s)
+                with self._saving_step(step, function, self._call_step(name, function), schema) as result:
+                    checkpoints.save_step(name, result, self._send).result()
             return step_result(name, result, schema)
 
     @contextmanager
     def _running_step(self, name: str) -> Iterator[RunningStep]:
-        """Make the attempt own a step, unless that must not start. Take note if the worker refuses or interrupts it."""
+        """Make the attempt own a step, and take note if the worker interrupts it."""
         signs = self._signs
         with _OWNING:
             steps = signs.steps = signs.steps or Steps(signs.deadline_ms)
-        step, is_refused = RunningStep(name, steps, signs.is_stopping), False
-        enclosing = [outer for outer in ENCLOSING.get() if outer in steps.running]
-        # This comes before the checks, so that an attempt which is just ending either waits for the step or refuses it.
+        step = RunningStep(name, steps, signs.is_stopping)
+        step.outer_steps = enclosing = [outer for outer in ENCLOSING.get() if outer in steps.running]
+        if signs.link is not None and not signs.link.has_context(self):
+            # Any of the handler's steps may have started this thread.
+            step.has_context = False
+            step.outer_steps = enclosing + [other for other in steps.live() if other.has_context and not other.is_waiting]
+        # This comes before `_admit`, so that an attempt which is just ending either waits for the step or refuses it.
         steps.running.append(step)
         ENCLOSING.set((*enclosing, step))
         try:
-            if not enclosing:  # Refusing an inner step would cut the outer one in half.
-                if signs.link is not None:
-                    signs.link.refresh(self)
-                    if signs.shutdown >= ShutdownStage.LATE and not signs.is_acknowledged and signs.link.refuses_late_steps():
-                        is_refused = True
-                        raise asyncio.CancelledError  # `except Exception` must not take it for a failure.
-                if signs.phase is not Phase.RUNNING:
-                    raise Stopped
-            self.raise_if_stopped()
             yield step
+            steps.soft_timed_out.discard(name)
         except BaseException as error:
-            if is_refused or signs.is_stopping():
-                if signs.phase is Phase.RUNNING:  # A handler that has ended did not need the step.
-                    steps.skipped.add(name)
-                for outer in enclosing:
-                    outer.has_skipped_inner_step = True
-            if is_refused or not isinstance(error, asyncio.CancelledError):
+            if signs.is_stopping():
+                self._note_skipped(step, steps)
+            elif signs.had_soft_timeout and isinstance(error, SoftTimeout | asyncio.CancelledError) and not step.is_saving:
+                steps.soft_timed_out.add(name)
+            if step.is_refused or not isinstance(error, asyncio.CancelledError):
                 steps.failure_count += 1
-            if is_refused and signs.link is not None:
+            if step.is_refused and signs.link is not None:
                 signs.link.on_step_refused()  # This comes last, because the handler's loop may be in another thread.
             raise
         finally:
             steps.running.remove(step)
             ENCLOSING.set(tuple(enclosing))
 
+    def _note_skipped(self, step: RunningStep, steps: Steps) -> None:
+        if not self._signs.has_handler_ended():  # A handler that has ended did not need the step.
+            steps.skipped.add(step.name)
+        for outer in step.outer_steps:
+            outer.has_skipped_inner_step = True
+
+    def _admit(self, step: RunningStep, *, may_wait: bool) -> Iterator[float]:
+        """Yield pauses until a step may start, or raise if it must not."""
+        signs, link = self._signs, self._signs.link
+        # The soft timeout is raised only once. In a task or thread that the handler has started, it might never reach the handler.
+        leaves_soft_timeout = may_wait and signs.is_interruptible
+        if leaves_soft_timeout and signs.is_past_soft_deadline() and not signs.had_soft_timeout:
+            step.is_waiting = True
+            while signs.soft_deadline_ms is not None and not (signs.is_stopping() or signs.has_handler_ended()):
+                yield _LOOK_AGAIN_S
+            yield _LOOK_AGAIN_S  # The handler's task groups need a moment to pass the cancellation on.
+            step.is_waiting = False
+        if not step.outer_steps:  # Refusing an inner step would cut the outer one in half.
+            if link is not None:
+                link.refresh(self)
+                if signs.shutdown >= ShutdownStage.LATE and not signs.is_acknowledged and link.refuses_late_steps():
+                    yield from self._refuse(step, link, may_wait=may_wait)
+            if signs.has_handler_ended():
+                raise Stopped
+        if self.should_stop or not leaves_soft_timeout:
+            self.raise_if_stopped()
+
+    def _refuse(self, step: RunningStep, link: Link, *, may_wait: bool) -> Iterator[float]:
+        """Yield pauses while other steps are running, and then raise. The exception may cancel them, or close what they are using."""
+        signs, steps = self._signs, self._signs.steps
+        assert steps is not None
+        self._note_skipped(step, steps)
+        step.is_waiting = True
+        # A running step may be waiting for the handler's clean-up, and then needs some of the grace period after that.
+        last_stage = ShutdownStage.LAST_QUARTER if link.is_handler() else ShutdownStage.GRACE_OVER
+        while may_wait and steps.can_progress() and signs.shutdown < last_stage and not signs.is_stopping():
+            yield _LOOK_AGAIN_S
+            link.refresh(self)
+        step.is_refused = True
+        raise asyncio.CancelledError  # `except Exception` must not take it for a failure.
+
+    def _call_step(self, name: str, function: Callable[[], Any]) -> Any:
+        """Call a step's function, unless it has already returned in this attempt and only its save has failed."""
+        if (unsaved := self._own_checkpoints().unsaved.get(name)) is not None:
+            earlier_function, returned = unsaved
+            if earlier_function == function:
+                return returned
+            hazards.warn_of_repeat(self, name)
+        return function()
+
     @contextmanager
-    def _saving_step(self, step: RunningStep, returned: Any, schema: Schema) -> Iterator[bytes]:
+    def _saving_step(self, step: RunningStep, function: object, returned: Any, schema: Schema) -> Iterator[bytes]:
         """Yield the result to save. A step is not saved if the worker has stopped a part of its work."""
         if step.has_skipped_inner_step or self._signs.lost_programs:
             raise Stopped
         step.is_saving = True
+        hazards.check_return(self, step.name)
+        unsaved = self._own_checkpoints().unsaved
+        unsaved[step.name] = function, returned
         with self._signs.saving(step.name):
             yield encode_step_result(step.name, returned, schema)
+        del unsaved[step.name]
 
     def _own_checkpoints(self) -> Checkpoints:
         with _CREATING_CHECKPOINTS:
@@ -627,6 +698,8 @@ class Job(Generic[P_co]):
             raise RuntimeError("a copy of a job cannot reach the node; use the job that the handler received")
         if checkpoint is None and self._signs.has_skipped_steps() and not self._signs.is_acknowledged:
             raise Stopped  # The job has to run again, which an acknowledgement would prevent.
+        if checkpoint is not None:
+            hazards.check_transactions(self)
         if checkpoint is not None and (on_save := self._signs.on_save) is not None:
             on_save(self)
         if checkpoint is not None and self._codec is not None:
@@ -720,7 +793,8 @@ async def _wait(future: concurrent.futures.Future[None]) -> None:
     await asyncio.wrap_future(future)
 
 
-def _copy(claimed: ClaimedJob, deadline_ms: int | None, soft_deadline_ms: int | None = None) -> Job:
+def _copy(claimed: ClaimedJob, deadline_ms: int | None, soft_deadline_ms: int | None = None, has_default_timeout: bool = False) -> Job:
     signs = Signs(deadline_ms)
     signs.soft_deadline_ms = soft_deadline_ms
+    signs.has_default_timeout = has_default_timeout
     return Job(claimed, signs)

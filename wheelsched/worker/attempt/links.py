@@ -61,6 +61,12 @@ class LocalLink:
     def would_deadlock(self) -> bool:
         return False
 
+    def has_context(self, job: Job) -> bool:
+        return scope.running_job() is job
+
+    def is_handler(self) -> bool:
+        return asyncio._get_running_loop() is not None and asyncio.current_task() is _handler_task()
+
     def refuses_late_steps(self) -> bool:
         # The end of the grace period does not interrupt a thread's step, so the thread can use all of it.
         return _handler_task() is not None

@@ -29,4 +29,5 @@ class ShutdownStage(IntEnum):
     NONE = 0
     REQUESTED = auto()
     LATE = auto()  # Half the grace period is over, so only threads and acknowledged attempts start further steps.
+    LAST_QUARTER = auto()  # A handler whose own step was refused no longer waits for its other steps.
     GRACE_OVER = auto()

@@ -252,6 +252,32 @@ class Scope:
         system.send_signal(self._terminated | system.process_tree(running), signal.SIGKILL)
 
 
+async def drain_steps(job: Job) -> None:
+    """Wait for the steps that a handler has left running, before its hooks close what those are using."""
+    with _draining(job):
+        await _wait_while(Scope(job).waits_for_steps)
+
+
+def drain_steps_blocking(job: Job) -> None:
+    """Wait for the steps that a handler has left running, like `drain_steps`, in its thread."""
+    with _draining(job):
+        Scope(job).wait_steps_blocking()
+
+
+@contextmanager
+def _draining(job: Job) -> Iterator[None]:
+    """Refuse new steps. The handler has ended, so neither the soft timeout nor a cancellation may change its outcome."""
+    signs = job._signs
+    assert signs.steps is not None
+    signs.had_soft_timeout, signs.soft_deadline_ms = signs.is_past_soft_deadline(), None
+    signs.steps.is_draining = True
+    try:
+        with suppress(asyncio.CancelledError):
+            yield
+    finally:
+        signs.steps.is_draining = False  # A hook may have steps of its own.
+
+
 async def _wait_while(condition: Callable[[], bool]) -> None:
     pause_s = 0.001
     while condition():

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from wheelsched.worker.attempt.job import Signs, mono_ms
+from wheelsched.worker.attempt.steps import PATIENCE_S_MAX
 from wheelsched.worker.outcomes import SoftTimeout
 
 _SIGNAL: Final = signal.SIGUSR1
@@ -29,7 +30,9 @@ def _left_s(signs: Signs) -> float:
 
 def _waits_for_steps(signs: Signs) -> bool:
     """Return whether running steps hold the soft timeout back. They get half the time until the hard one, and the cleanup gets the rest."""
-    if (soft_ms := signs.soft_deadline_ms) is None or not signs.live_steps():
+    if (soft_ms := signs.soft_deadline_ms) is None or signs.steps is None or not signs.steps.can_progress():
+        return False
+    if signs.has_default_timeout and mono_ms() >= soft_ms + PATIENCE_S_MAX * 1000:
         return False
     return signs.deadline_ms is not None and mono_ms() < (soft_ms + signs.deadline_ms) / 2
 
@@ -48,6 +51,7 @@ async def in_coroutine(coroutine: Coroutine[Any, Any, Any], signs: Signs) -> Any
         elif not signs.is_stopping() and signs.take_soft_timeout():
             expired.append(task.cancel())
 
+    signs.is_interruptible = True
     timer = asyncio.get_running_loop().call_later(_left_s(signs), expire)
     try:
         return await _replacing_cancellation(coroutine, task, expired)
@@ -92,6 +96,7 @@ def in_main_thread(signs: Signs) -> Iterator[None]:
             time.sleep(_LOOK_AGAIN_S)
         signal.pthread_kill(thread_id, _SIGNAL)
 
+    signs.is_interruptible = True
     previous = signal.signal(_SIGNAL, interrupt)
     timer = threading.Timer(_left_s(signs), expire, (threading.get_ident(),))
     try:

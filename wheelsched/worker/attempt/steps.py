@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import types
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -34,6 +34,11 @@ class RunningStep:
 
     task: asyncio.Task[Any] | None = None  # None for a blocking step
     is_saving = False
+    is_waiting = False  # It has not started, because of the soft timeout or a shutdown.
+    is_refused = False
+    has_context = True  # False in a thread that has not inherited the job's context variables
+    outer_steps: Sequence[RunningStep] = ()
+    _cancel_message: Any = None
     has_skipped_inner_step = False
     deferred_cancellations = 0
     is_given_up = False
@@ -56,7 +61,7 @@ class RunningStep:
             if self.task is not None and self.deferred_cancellations and not isinstance(sys.exception(), GeneratorExit):
                 while self.deferred_cancellations:
                     self.deferred_cancellations -= 1
-                    self.task.cancel()
+                    self.task.cancel(self._cancel_message)
                 await asyncio.sleep(0)
 
     @types.coroutine
@@ -73,11 +78,14 @@ class RunningStep:
             except BaseException as thrown:
                 error = thrown
 
-    def defer(self, canceller: str) -> bool:
+    def defer(self, canceller: str, message: Any) -> bool:
         """Hold back a cancellation that comes from the module `canceller`, or return False if it applies at once."""
         if self.task is None or not (self.is_saving or self._is_due_to_sibling(canceller)):
             return False
         self.task.uncancel()  # Otherwise the step's own timeouts and task groups would act on it.
+        # anyio recognises its own cancellations by their message. It must not also swallow one that had none.
+        if not self.deferred_cancellations or message is None:
+            self._cancel_message = message
         self.deferred_cancellations += 1
         self._timer = self._timer or self.task.get_loop().call_later(self._steps.patience_s(), self.give_up)
         return True
@@ -131,17 +139,25 @@ class _GuardedWait(asyncio.Future[None]):
         frame = sys._getframe()
         while frame.f_back is not None and frame.f_code.co_name == "cancel":
             frame = frame.f_back
-        return self._step.defer(frame.f_globals.get("__name__", "")) or self._cancel_awaited(msg)
+        return self._step.defer(frame.f_globals.get("__name__", ""), msg) or self._cancel_awaited(msg)
 
 
 class Steps:
-    """The steps of one attempt. `skipped` names those that the worker has refused or interrupted."""
+    """The steps of one attempt.
+
+    Attributes:
+        skipped: The steps that the worker has refused or interrupted, so that the attempt cannot succeed.
+        soft_timed_out: The steps that the soft timeout has left undone. The handler decides whether it needs them.
+        is_draining: The handler has ended, and its `around` hooks are waiting for the running steps.
+    """
 
     def __init__(self, deadline_ms: int | None = None) -> None:
         self._deadline_ms = deadline_ms
         self.running: list[RunningStep] = []
         self.failure_count = 0
         self.skipped: set[str] = set()
+        self.soft_timed_out: set[str] = set()
+        self.is_draining = False
 
     def patience_s(self) -> float:
         """Return how long to wait for a step that the handler no longer needs. It may hang, and the outcome must precede the timeout."""
@@ -150,3 +166,9 @@ class Steps:
     def live(self) -> list[RunningStep]:
         """Return the running steps, except those that were given up or whose event loop has stopped."""
         return [step for step in self.running[:] if not step.is_given_up and (step.task is None or step.task.get_loop().is_running())]
+
+    def can_progress(self) -> bool:
+        """Return whether any step could still finish while the waiting ones are held back."""
+        live = self.live()
+        held_back = {each for step in live if step.is_waiting for each in (step, *step.outer_steps)}
+        return not held_back.issuperset(live)

@@ -28,7 +28,7 @@ from wheelsched.client import NewJob
 from wheelsched.client.access import AccessOptions
 from wheelsched.core.job_logs import fitted
 from wheelsched.core.masking import MaskedBytes
-from wheelsched.worker.attempt import log_capture, logs, soft_timeout
+from wheelsched.worker.attempt import hazards, log_capture, logs, soft_timeout
 from wheelsched.worker.attempt.current import dedicated_to_jobs
 from wheelsched.worker.attempt.ending import Ending, ending_with
 from wheelsched.worker.attempt.failures import PortableError
@@ -207,6 +207,12 @@ class _WorkerLink:
     def would_deadlock(self) -> bool:
         return False
 
+    def has_context(self, job: Job) -> bool:
+        return POOL_JOB.get() is job
+
+    def is_handler(self) -> bool:
+        return threading.current_thread() is threading.main_thread() and asyncio._get_running_loop() is None
+
     def refuses_late_steps(self) -> bool:
         return True
 
@@ -322,6 +328,7 @@ def _run(call: Call, hooks: Hooks) -> Ending:
             handler = pickle.loads(call.handler)
             with soft_timeout.in_main_thread(job._signs):
                 result = hooks.call_blocking(handler, job, _event_loop)
+            hazards.check_success(job)
             return Ending(succeeded(job.lease_token, result))
     except BaseException as error:
         return replace(ending_with(job, raised := contain(error)), error=PortableError(raised))

@@ -12,7 +12,7 @@ from wheelsched.client.codec import require_decoded
 from wheelsched.client.values import to_plain
 from wheelsched.core.errors import NotFound
 from wheelsched.worker.outcomes import ResultUnavailable, encode_result, lost_result_reason
-from wheelsched.worker.payloads.round_trip import find_masked_secret
+from wheelsched.worker.payloads.masked_secrets import disable_masked_secrets, find_masked_secret
 from wheelsched.worker.payloads.schema import Schema
 
 log = structlog.get_logger("wheelsched.worker")
@@ -47,16 +47,14 @@ def as_child(job: Job, schema: Schema | None) -> Job:
 
 
 def encode_step_result(name: str, result: Any, schema: Schema) -> bytes:
-    """Return a step's result as JSON. Raise ValueError if that masks a secret, and warn if a typed result changes in another way.
+    """Return a step's result as JSON. Warn if that masks a secret, or if a typed result changes in another way.
 
     Bytes become base64 if the step has a type that restores them, and are otherwise taken as JSON.
     """
     raw = encode_result(to_plain(result) if isinstance(result, bytes | bytearray) and schema.kind is not Any else result)
     if (secret := find_masked_secret(result, raw)) is not None:
-        raise ValueError(
-            f"step {name[:100]!r} returned a {secret}, of which only the mask would be saved; return a reference to the secret"
-        )
-    if schema.kind is not Any:
+        log.warning("step_secret_not_saved", step=name[:100], secret_type=secret)
+    elif schema.kind is not Any:
         try:
             schema.prepare(result)
         except Exception as error:  # The work is done, so nothing that a validator raises may prevent the save.
@@ -67,9 +65,12 @@ def encode_step_result(name: str, result: Any, schema: Schema) -> bytes:
 def step_result(name: str, raw: bytes, schema: Schema) -> Any:
     """Return the saved result of a step. Raise `ResultUnavailable` if it does not match `schema`."""
     try:
-        return schema.decode(raw, reject_ambiguous=True)
+        result = schema.decode(raw, reject_ambiguous=True)
     except ValueError as error:
         raise ResultUnavailable(f"step {name[:100]!r} is saved, but its result is not a valid {schema.name}: {error}") from None
+    if schema.kind is not Any:
+        disable_masked_secrets(result)
+    return result
 
 
 def result_of(job: Job, schema: Schema) -> Any:

@@ -11,7 +11,6 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
-from wheelsched.client.encoding import encode_json
 from wheelsched.worker.payloads.annotations import class_of, fields_of, is_record, item_members, key_members, members_of, value_members
 
 
@@ -40,24 +39,6 @@ def check_unchanged(sent: Any, received: Any, members: list[Any], path: str = "$
             raise ValueError(f"an item of a set would change on its way through JSON{_at(path)}")
     elif kind is other and _is_different(sent, received):
         raise ValueError(f"a {kind.__qualname__} would change on its way through JSON{_at(path)}")
-
-
-def find_masked_secret(value: Any, raw: bytes) -> str | None:
-    """Return the class name of a secret in `value`, such as pydantic's `SecretStr`, whose mask appears in the value's JSON, `raw`."""
-    pending, seen = [value], set()
-    while pending:
-        if isinstance(item := pending.pop(), str | int | float | None) or id(item) in seen:
-            continue
-        seen.add(id(item))
-        if hasattr(type(item), "get_secret_value"):
-            masks = (b'"**********"', encode_json(str(item)))
-            if item.get_secret_value() and any(mask in raw for mask in masks):
-                return type(item).__qualname__
-        elif is_record(kind := item.__class__):
-            pending += (getattr(item, name, None) for name in fields_of(kind))
-        elif isinstance(item, Mapping | list | tuple | deque | set | frozenset):
-            pending += item.values() if isinstance(item, Mapping) else item
-    return None
 
 
 def _check_mapping(sent: Mapping[Any, Any], received: Mapping[Any, Any], members: list[Any], path: str) -> None:

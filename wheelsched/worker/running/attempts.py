@@ -26,7 +26,7 @@ from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.leasing.heartbeats import Heartbeats
 from wheelsched.leasing.lease import is_lost, needs_confirmation
 from wheelsched.leasing.reporter import Answer, Reporter
-from wheelsched.worker.attempt import logs
+from wheelsched.worker.attempt import hazards, logs
 from wheelsched.worker.attempt.ending import choose_outcome, ending_of, ending_with
 from wheelsched.worker.attempt.failures import FailureLog
 from wheelsched.worker.attempt.job import Job, Signs, mono_ms
@@ -67,6 +67,11 @@ def timeout_of(claimed: ClaimedJob, of_task_s: float | None) -> float | None:
     return min(claimed.timeout_s, of_task_s) if claimed.timeout_s == SERVER_TIMEOUT_S else claimed.timeout_s
 
 
+def has_default_timeout(claimed: ClaimedJob, task: Task[Any]) -> bool:
+    """Return whether neither the job nor its task has chosen the attempt's time limit."""
+    return task.timeout_s is None and claimed.timeout_s == SERVER_TIMEOUT_S
+
+
 class _Attempt:
     """One attempt. `future` is done when its handler is, and `context` has its log fields and its span."""
 
@@ -96,6 +101,8 @@ class _Attempt:
         self.timeout_s = timeout_s = timeout_of(self.claimed, task.timeout_s)
         self.signs.deadline_ms = None if timeout_s is None else self.began_ms + round(timeout_s * 1000)
         self.signs.soft_deadline_ms = None if task.soft_timeout_s is None else self.began_ms + round(task.soft_timeout_s * 1000)
+        if task.soft_timeout_s is not None:
+            self.signs.has_default_timeout = has_default_timeout(self.claimed, task)
 
     def timeout_error(self) -> dict[str, str] | None:
         """Return the error of a timeout if that can explain why the server has ended this attempt. The server's clock starts earlier."""
@@ -321,6 +328,8 @@ class Attempts:
         self._mark_ended(attempt)
         ending = ending_of(attempt.job, future) if future.done() else ending_with(attempt.job, Stopped())
         end = choose_outcome(attempt.job, ending, attempt.timeout_s)
+        if isinstance(end, Completion) and end.outcome == "succeeded":
+            hazards.check_success(attempt.job)
         if is_left := not future.done() or scope.is_active():
             self._abandon(attempt)
             self.leftovers.add_abandoned(scope)

@@ -243,9 +243,9 @@ class Runner:
             await asyncio.wait((idle, self._stop.shutdown), return_when=asyncio.FIRST_COMPLETED)
         finally:
             idle.cancel()
-        for stage in (ShutdownStage.REQUESTED, ShutdownStage.LATE):
+        for stage, share in ((ShutdownStage.REQUESTED, 0.5), (ShutdownStage.LATE, 0.25), (ShutdownStage.LAST_QUARTER, 0.25)):
             self._attempts.signal_shutdown(stage)
-            if await self._wait_idle(self._settings.grace_s / 2):
+            if await self._wait_idle(self._settings.grace_s * share):
                 return
         self._attempts.stop_all()
         if await self._wait_idle(STOP_S):

@@ -1,0 +1,181 @@
+"""An interruption reaches the handler itself, spares the running steps, and causes a warning if it may have lost work."""
+
+import asyncio
+import sqlite3
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+from structlog.testing import capture_logs
+
+from tests.attempts.test_steps import fail, hang, in_group, virtual_deadlines  # noqa: F401
+from tests.integration.sdk.test_tasks import served, working
+from tests.support import pooled_steps
+from wheelsched.client import NewJob
+from wheelsched.testing import perform
+from wheelsched.testing.perform import run_attempt
+from wheelsched.worker import App, SoftTimeout, Stopped
+from wheelsched.worker.attempt.current import local_claim
+
+pytestmark = pytest.mark.blocking_allowed
+
+
+def in_virtual_time(test):
+    return pytest.mark.virtual_time(pytest.mark.usefixtures("virtual_deadlines")(test))
+
+
+@pytest.fixture
+def logged():
+    with capture_logs() as logs:
+        yield lambda: [line["event"] for line in logs]
+
+
+@in_virtual_time
+@pytest.mark.parametrize("together", [in_group, lambda *works: asyncio.gather(*works, return_exceptions=True)])
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_the_soft_timeout_reaches_a_handler_whose_tasks_keep_starting_steps(together, is_nested):
+    paid, limit = [], asyncio.Semaphore(2)
+
+    @App().task("q", soft_timeout_s=2, timeout_s=60)
+    async def handle(job):
+        async def pay(name):
+            async with limit:
+                await job.step(name, lambda: asyncio.sleep(0.4 + len(paid) / 50, paid.append(name)))
+
+        async def pay_all():
+            await together(*(pay(str(number)) for number in range(12)))
+
+        try:
+            await (job.step("all", pay_all) if is_nested else pay_all())
+        except SoftTimeout:
+            return job.remaining_s
+
+    end = await perform(handle)
+    assert end.result > 57 and sorted(end.job.checkpoint["steps"]) == sorted(paid)
+
+
+@in_virtual_time
+@pytest.mark.parametrize(("timeout_s", "raised_at_s"), [(None, 31), (99, 50)])
+async def test_a_hung_step_delays_the_soft_timeout_by_30_seconds_unless_a_timeout_was_chosen(timeout_s, raised_at_s):
+    @App().task("q", soft_timeout_s=1, timeout_s=timeout_s)
+    async def handle(job):
+        with suppress(SoftTimeout):
+            await job.step("rate", hang)
+        return round(asyncio.get_running_loop().time())
+
+    assert (await perform(handle, timeout_s=3_600)).result == raised_at_s
+
+
+@in_virtual_time
+async def test_a_loop_that_swallows_its_soft_timeout_gets_a_warning(logged):
+    @App().task("q", soft_timeout_s=1, timeout_s=60)
+    async def handle(job):
+        for name in "abc":
+            with suppress(Exception):
+                await job.step(name, lambda: asyncio.sleep(2))
+
+    assert (list((await perform(handle)).job.checkpoint["steps"]), logged()) == (["a", "c"], ["succeeded_without_step"])
+
+
+async def test_a_step_and_a_handler_that_swallow_a_stop_get_warnings(logged):
+    def handle(job):
+        def work():
+            job._signs.cancel_requested = True
+            with suppress(Stopped):
+                job.raise_if_stopped()
+
+        job.step_blocking("work", work)
+
+    assert ((await perform(handle)).outcome, logged()) == ("succeeded", ["returned_after_stop"] * 2)
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+async def test_a_hook_closes_its_client_only_after_the_running_steps(in_thread):
+    app, seen, has_started = App(), [], threading.Event()
+
+    @app.around
+    def connect(job):
+        try:
+            yield
+        finally:
+            seen.append("closed")
+
+    def charge():
+        has_started.set()
+        time.sleep(0.05)
+        seen.append("charged")
+
+    async def as_coroutine(job):
+        await asyncio.gather(job.step("charge", lambda: asyncio.to_thread(charge)), fail())
+
+    def as_function(job):
+        job.own(threading.Thread(target=job.step_blocking, args=("charge", charge))).start()
+        has_started.wait()
+        raise ConnectionError
+
+    end = await run_attempt(app.task("q")(as_function if in_thread else as_coroutine), local_claim(NewJob("q")), hooks=app._hooks)
+    assert (seen, end.error["type"]) == (["charged", "closed"], "ConnectionError")
+
+
+async def test_an_outer_step_is_not_saved_if_a_step_in_one_of_its_threads_was_refused():
+    def handle(job):
+        def pay_all():
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(job.step_blocking, "first", lambda: None).result()
+                job._signs.cancel_requested = True
+                pool.submit(job.step_blocking, "second", lambda: None)
+
+        job.step_blocking("all", pay_all)
+
+    assert (await perform(handle)).job.checkpoint == {"steps": {"first": None}}
+
+
+@pytest.mark.slow
+async def test_a_pool_process_skips_no_step_in_its_threads():
+    async with served() as (node, client, _):
+        app = App(node.url, wait_s=0.1, slots=1, processes=True)
+        app.task("late")(pooled_steps.pay_during_shutdown)
+        app.task("soft", soft_timeout_s=600)(pooled_steps.pay_after_soft_timeout)
+        async with working(app):
+            results = [(await client.jobs.wait(await client.jobs.create(queue), timeout_s=120)).result for queue in ("late", "soft")]
+    assert results == [[0, 1, 2]] * 2
+
+
+@pytest.mark.parametrize("commits", [False, True])
+@pytest.mark.parametrize("library", ["sqlite3", "SQLAlchemy"])
+async def test_a_step_in_an_open_transaction_gets_one_warning(logged, library, commits):
+    def handle(job):
+        def book():
+            if library == "sqlite3":
+                job.state.db.execute("SAVEPOINT booking")
+            else:
+                job.state.db.connection()
+            if commits:
+                job.state.db.commit()
+
+        engine = sa.create_engine("sqlite://", poolclass=sa.NullPool)
+        with closing(sqlite3.connect(":memory:") if library == "sqlite3" else Session(engine)) as job.state.db:
+            for name in "ab":
+                job.step_blocking(name, book)
+
+    assert ((await perform(handle)).outcome, logged()) == ("succeeded", [] if commits else ["checkpoint_in_transaction"])
+
+
+async def test_retrying_an_unsaved_step_calls_only_a_different_function(logged):
+    calls = []
+
+    def charge():
+        calls.append("charge")
+        return object()
+
+    async def handle(job):
+        for function in (charge, charge, charge, lambda: calls.append("fallback")):
+            with suppress(TypeError):
+                await job.step("charge", function)
+
+    await perform(handle)
+    assert (calls, logged()) == (["charge", "fallback"], ["unsaved_step_repeated"])

@@ -1,0 +1,64 @@
+"""Secrets in a step's result, such as pydantic's `SecretStr`, of which JSON keeps only a mask."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Mapping
+from functools import cache
+from typing import Any, Final, NoReturn
+
+from wheelsched.client.encoding import encode_json
+from wheelsched.worker.outcomes import ResultUnavailable
+from wheelsched.worker.payloads.annotations import fields_of, is_record
+
+_MASK: Final = "**********"
+
+
+def find_masked_secret(value: Any, raw: bytes) -> str | None:
+    """Return the class name of a secret in `value` whose mask appears in the value's JSON, `raw`."""
+    for secret in _secrets_in(value):
+        if secret.get_secret_value() and any(encode_json(mask) in raw for mask in (_MASK, str(secret))):
+            return type(secret).__qualname__
+    return None
+
+
+def disable_masked_secrets(decoded: Any) -> None:
+    """Make each secret that was decoded from its own mask raise when it is read, so that the mask is never used as a password."""
+    for secret in _secrets_in(decoded):
+        content = secret.get_secret_value()
+        if content and (content.decode(errors="replace") if isinstance(content, bytes) else content) in (_MASK, str(secret)):
+            object.__setattr__(secret, "__class__", _unreadable(secret.__class__))
+
+
+def _secrets_in(value: Any) -> Iterator[Any]:
+    """Yield the readable secrets in a value."""
+    pending, seen = [value], set()
+    while pending:
+        if isinstance(item := pending.pop(), str | int | float | None) or id(item) in seen:
+            continue
+        seen.add(id(item))
+        if (read := getattr(type(item), "get_secret_value", None)) is not None:
+            if read is not _raise_unavailable:
+                yield item
+        elif is_record(kind := item.__class__):
+            pending += (getattr(item, name, None) for name in fields_of(kind))
+        elif isinstance(item, Mapping | list | tuple | deque | set | frozenset):
+            pending += item.values() if isinstance(item, Mapping) else item
+
+
+def _raise_unavailable(secret: object) -> NoReturn:
+    raise ResultUnavailable(f"a step has saved only the mask of this {type(secret).__name__}; use it inside the step, or fetch it again")
+
+
+@cache
+def _unreadable(kind: type) -> type:
+    """Return a subclass that can still be printed, compared and serialised."""
+    members = {
+        "__slots__": (),
+        "get_secret_value": _raise_unavailable,
+        "__str__": lambda _: _MASK,
+        "__repr__": lambda _: f"{kind.__name__}({_MASK!r})",
+        "__eq__": lambda secret, other: type(other) is type(secret),
+        "__hash__": lambda _: hash(_MASK),
+    }
+    return type(kind.__name__, (kind,), members)
