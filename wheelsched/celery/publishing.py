@@ -18,6 +18,7 @@ from wheelsched.celery.compatibility import is_in_task
 from wheelsched.celery.messages import Envelope
 from wheelsched.client import JobOptions
 from wheelsched.client.blocking_transport import finished
+from wheelsched.client.error_facts import rejects_field
 from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, JobFinished, PayloadTooLarge, WheelschedError
 from wheelsched.core.limits import PAYLOAD_BYTES_DEFAULT, TIMEOUT_S_LONG
 from wheelsched.core.names import valid_name
@@ -67,7 +68,7 @@ class OutgoingJob:
         try:
             self._send()
         except InvalidRequest as error:
-            if "timeout_s" not in error.detail or self._options["timeout_s"] == TIMEOUT_S_LONG:
+            if not rejects_field(error, "timeout_s") or self._options["timeout_s"] == TIMEOUT_S_LONG:
                 raise
             self._options["timeout_s"] = TIMEOUT_S_LONG  # Nodes before 0.4.0 accept no more.
             self.create()

@@ -11,7 +11,7 @@ import msgspec
 from wheelsched.client.codec import Codec, unseal_response
 from wheelsched.client.durations import in_seconds
 from wheelsched.client.encoding import decode, header_value
-from wheelsched.client.places import rejects_placed_key
+from wheelsched.client.error_facts import rejects_placed_key
 from wheelsched.client.transport import Answer, Repeat, Transport, after_unknown, is_repeatable
 from wheelsched.core.errors import OutcomeUnknown, WheelschedError
 from wheelsched.core.limits import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, IDEMPOTENCY_KEY_LENGTH_MAX

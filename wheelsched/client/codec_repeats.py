@@ -7,55 +7,141 @@ compares the decoded payloads, and sends the stored envelope in place of its own
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Awaitable, Callable, Mapping
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
 from wheelsched.client.blobs import download
-from wheelsched.client.calls import Calls
+from wheelsched.client.calls import Calls, decoded, paging
 from wheelsched.client.codec import MARK, Codec, CodecError, fields_of, is_envelope, seal_work, unseal
+from wheelsched.client.creating import create_in_batches
 from wheelsched.client.encoding import decode_json, encode_json
+from wheelsched.client.error_facts import existing_job_id
 from wheelsched.client.insight import JobMatches
 from wheelsched.client.types import Job
-from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound
+from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound, WheelschedError
+from wheelsched.core.limits import PAGE_MAX
 
-_JOB_ID: Final = re.compile(r"job_[0-9a-f]{32}")
+log = logging.getLogger("wheelsched.client")
+
+
+# A page of jobs costs about as much as this many single reads.
+_READS_PER_PAGE: Final = 50
+
+
+class _StoredPage(msgspec.Struct):
+    jobs: list[dict[str, msgspec.Raw]]
+    next_cursor: str | None = None
 
 
 async def original_job(
     calls: Calls, codec: Codec | None, body: bytes, error: IdempotencyKeyReused, resend: Callable[[bytes], Awaitable[Job]]
 ) -> Job:
-    """Return the job that the rejected request `body` repeats, or raise if they differ. What the client cannot read counts as equal."""
+    """Return the job that the rejected request `body` repeats, or raise if they differ."""
+    found = await _compare(calls, codec, body, error, {})
+    return await resend(found) if isinstance(found, bytes) else found
+
+
+async def resolve_repeats(
+    calls: Calls, results: list[Job | WheelschedError], requests: Sequence[tuple[bytes, str | None, Codec | None]], tail: bytes
+) -> None:
+    """Do `original_job` for a batch, in place and with few requests. `requests` has each job's body, idempotency key and codec."""
+    rejected = {index: each for index, each in enumerate(results) if isinstance(each, IdempotencyKeyReused) and MARK in requests[index][0]}
+    known = await _read_siblings(calls, [(requests[index][0], error) for index, error in rejected.items()])
+    again: dict[int, bytes] = {}
+    for index, error in rejected.items():
+        body, _, codec = requests[index]
+        try:
+            found = await _compare(calls, codec, body, error, known)
+        except WheelschedError as failure:
+            results[index] = failure
+            continue
+        if isinstance(found, bytes):
+            again[index] = found
+        else:
+            results[index] = found
+    resent = await create_in_batches(calls, list(again.values()), [requests[index][1] for index in again], tail)
+    for index, result in zip(again, resent, strict=True):
+        results[index] = result
+
+
+async def _read_siblings(calls: Calls, rejected: Sequence[tuple[bytes, IdempotencyKeyReused]]) -> dict[str, dict[str, Any]]:
+    """Return the stored jobs, by id, that the first pages of their parent's children have. Any others must be read one at a time."""
+    found: dict[str, dict[str, Any]] = {}
+    if not rejected or (parent := _field(first := fields_of(rejected[0][0]), "parent")) is None:
+        return found
+    missing, cursor = {existing_job_id(error) for _, error in rejected}, None
+    with suppress(WheelschedError):
+        for _ in range(len(rejected) // _READS_PER_PAGE):
+            query = [("parent", parent), ("queue", _field(first, "queue")), *paging(PAGE_MAX, cursor)]
+            page = decoded((await calls.raw_transport.call("GET", "/v1/jobs", query=query)).body, _StoredPage)
+            found |= {job_id: job for job in page.jobs if (job_id := _field(job, "job_id")) in missing and "payload" in job}
+            missing -= found.keys()
+            if not missing or (cursor := page.next_cursor) is None:
+                break
+    return found
+
+
+def assume_repeat(error: IdempotencyKeyReused, queue: str | None) -> bool:
+    """Return whether a create whose payload cannot be compared counts as a repeat, and warn if so."""
+    if error.same_queue is False or error.same_task is False:
+        return False
+    _warn_of_assumption(queue)
+    return True
+
+
+@lru_cache(maxsize=1_000)  # Warn once for each queue.
+def _warn_of_assumption(queue: str | None) -> None:
+    log.warning(
+        "a create for the queue %r reused an idempotency key, and counts as a repeat although its encoded payload could not be compared; "
+        "make sure that different jobs never share a key",
+        queue,
+    )
+
+
+async def _compare(
+    calls: Calls, codec: Codec | None, body: bytes, error: IdempotencyKeyReused, known: Mapping[str, dict[str, Any]]
+) -> Job | bytes:
+    """Return the job that `body` repeats, or a request with which the server can decide that. Raise `error` if they differ."""
     wanted = fields_of(body)
     has_encoded_tasks = any(is_envelope(_payload(fields_of(task))) for task in fields_of(wanted.get("tasks")).values())
     if not has_encoded_tasks and not is_envelope(_payload(wanted)):
         raise error
-    if (named := _JOB_ID.match(error.detail)) is None:
+    if (job_id := existing_job_id(error)) is None:
         return await _kept_job(calls, wanted, error)
-    path, queue = f"/v1/jobs/{named[0]}", _field(wanted, "queue")
+    path, queue = f"/v1/jobs/{job_id}", _field(wanted, "queue")
     try:
-        stored = await _read(calls, path)
+        is_listed = job_id in known and "tasks" not in wanted  # A listing omits the tasks of a flow.
+        stored = known[job_id] if is_listed else await _read(calls, path)
         payload = await _stored_payload(calls, stored)
     except NotFound:
         raise error from None
     except Forbidden:
-        return Job(job_id=named[0], queue=queue or "", status="SCHEDULED", fire_at=datetime.now(UTC), parent=_field(wanted, "parent"))
+        if not assume_repeat(error, queue):
+            raise error from None
+        return Job(job_id=job_id, queue=queue or "", status="SCHEDULED", fire_at=datetime.now(UTC), parent=_field(wanted, "parent"))
     if queue not in (None, _field(stored, "queue")):
         raise error
     if queue is not None and fields_of(wanted.get("tasks")).keys() != fields_of(stored.get("tasks")).keys():
         raise error
+    is_same = None
     with suppress(CodecError):
-        if payload is not None and not is_same_json(unseal(codec, payload), unseal(codec, _payload(wanted))):
-            raise error
+        if payload is not None:
+            is_same = is_same_json(unseal(codec, payload), unseal(codec, _payload(wanted)))
+    if is_same is False:
+        raise error
+    if (is_same is None or has_encoded_tasks) and not assume_repeat(error, queue):
+        raise error
     # The server does not show the payloads of a flow's tasks, and a payload from before the codec must not be sent again.
     if has_encoded_tasks or payload is None or not is_envelope(payload):
         return await calls.ask("GET", path, Job)
-    return await resend(msgspec.json.encode(_with_payload_of(wanted, stored)))
+    return msgspec.json.encode(_with_payload_of(wanted, stored))
 
 
 async def _kept_job(calls: Calls, wanted: Mapping[str, Any], error: IdempotencyKeyReused) -> Job:
@@ -98,8 +184,11 @@ async def seal_new_payload(calls: Calls, path: str, body: bytes) -> bytes:
         raise Forbidden(f"a client with a codec must first read whether this payload is for a callback: {error.detail}") from error
     work = fields_of(stored.get("job_template", stored))
     sealed = seal_work(calls.codec, {**wanted, "target": work.get("target"), "tasks": work.get("tasks")})
-    # A job would lose its checkpoint if the same payload arrived in another envelope.
-    return msgspec.json.encode(await _keep_unchanged(calls, {name: sealed[name] for name in wanted}, stored))
+    changes = {name: sealed[name] for name in wanted}
+    # A job would lose its checkpoint if the same payload arrived in another envelope. Any other job moves to the current key.
+    if _field(stored, "checkpoint") is not None:
+        changes = await _keep_unchanged(calls, changes, stored)
+    return msgspec.json.encode(changes)
 
 
 def is_same_json(first: bytes, second: bytes) -> bool:

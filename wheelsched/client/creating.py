@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from wheelsched.client.calls import Calls, chunks, decoded, item_error
-from wheelsched.client.places import rejects_placed_key
+from wheelsched.client.error_facts import rejects_placed_key
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Job
 from wheelsched.core.errors import InvalidRequest, WheelschedError

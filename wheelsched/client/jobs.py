@@ -20,9 +20,9 @@ from wheelsched.client import quotas
 from wheelsched.client.blobs import as_sent, by_reference, holding
 from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, paging
-from wheelsched.client.codec import MARK, Codec, seal_request, unseal, unseal_or_keep
-from wheelsched.client.codec_repeats import original_job, seal_new_payload
-from wheelsched.client.creating import create_alone, create_as_item, create_in_batches
+from wheelsched.client.codec import Codec, seal_request, unseal, unseal_or_keep
+from wheelsched.client.codec_repeats import original_job, resolve_repeats, seal_new_payload
+from wheelsched.client.creating import create_alone, create_in_batches
 from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, header_value, path_segment
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
@@ -566,13 +566,8 @@ class Jobs:
         tail = b"" if spread_s is None else b',"spread_s":' + encode_json(seconds(spread_s))
         with tracing.creating((job.queue for job in wanted), count=len(wanted)):
             results = await create_in_batches(self._calls, items, keys, tail)
-        for index, result in enumerate(results) if any(keys) else ():
-            if isinstance(result, IdempotencyKeyReused) and MARK in whole[index]:
-                resend = partial(create_as_item, self._calls, keys[index], tail)
-                try:
-                    results[index] = await original_job(self._calls, wanted[index]._codec or codec, whole[index], result, resend)
-                except WheelschedError as error:
-                    results[index] = error
+        if any(keys) and IdempotencyKeyReused in map(type, results):
+            await resolve_repeats(self._calls, results, list(zip(whole, keys, (new._codec or codec for new in wanted), strict=True)), tail)
         if any(map(_job_key_of, wanted)):
             pairs = zip(wanted, results, strict=True)
             await self._key_conflicts.check((task_in(new.labels), job) for new, job in pairs if new.job_key and isinstance(job, Job))

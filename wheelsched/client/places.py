@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.placed_keys import read_place
 
 # A node names places only in groups that it leads. So that one busy producer does not fill just those, it moves to its next address once
@@ -43,8 +42,3 @@ class Places:
             return False
         self._job_count, self._since_s = 0, time.monotonic()
         return any(place for place, _ in self._by_url.copy().values())
-
-
-def rejects_placed_key(result: object) -> bool:
-    """Return whether `result` is the error with which releases from before placed keys reject one, because of its space."""
-    return isinstance(result, InvalidRequest) and result.detail.lower().startswith("idempotency") and "(U+0020)" in result.detail

@@ -34,7 +34,8 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client.access import Access
 from wheelsched.client.durations import Seconds, seconds
-from wheelsched.client.places import Places, rejects_placed_key
+from wheelsched.client.error_facts import rejects_placed_key
+from wheelsched.client.places import Places
 from wheelsched.core import placed_keys
 from wheelsched.core.errors import (
     BY_CODE,

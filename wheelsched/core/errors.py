@@ -19,11 +19,15 @@ class WheelschedError(Exception):
         detail: A readable explanation.
         errors: The invalid fields, as in `{"pointer": "/retry/max_attempts", "detail": "..."}`.
         retry_after_s: How long to wait before retrying, if the server said.
+        required_format: The data format that the request needs, if the server said that the cluster's is too old.
+        requires_tls: True if the request reached a TLS port as plain HTTP.
     """
 
     code: ClassVar[str] = "internal"
     status: ClassVar[int] = 500
     title: ClassVar[str] = "Internal error"
+    required_format: int | None = None
+    requires_tls: bool | None = None
 
     def __init__(self, detail: str, *, errors: Sequence[Mapping[str, str]] = (), retry_after_s: float | None = None) -> None:
         super().__init__(detail)
@@ -181,9 +185,18 @@ class UnsupportedMediaType(WheelschedError):
 
 
 class IdempotencyKeyReused(WheelschedError):
-    """The idempotency key was already used for a different request."""
+    """The idempotency key was already used for a different request.
+
+    Attributes:
+        job_id: The job that the key has created, or None if the server did not say.
+        same_queue: Whether that job is in the request's queue, or None if the server did not say.
+        same_task: Whether it has the request's label `task`, or None if the server did not say.
+    """
 
     code, status, title = "idempotency-key-reused", 422, "Idempotency key reused"
+    job_id: str | None = None
+    same_queue: bool | None = None
+    same_task: bool | None = None
 
 
 class QuotaExceeded(WheelschedError):
@@ -224,6 +237,9 @@ class OutcomeUnknown(WheelschedError):
 
     code, status, title = "timeout", 504, "Outcome unknown"
 
+
+# The optional members of a problem document that are attributes of its error, with their types.
+PROBLEM_EXTENSIONS: dict[str, type] = {"required_format": int, "requires_tls": bool, "job_id": str, "same_queue": bool, "same_task": bool}
 
 BY_CODE: dict[str, type[WheelschedError]] = {
     cls.code: cls
@@ -271,6 +287,9 @@ def from_problem(problem: Mapping[str, Any], *, retry_after_s: float | None = No
         errors=problem.get("errors") or (),
         retry_after_s=retry_after_s,
     )
+    for name, kind in PROBLEM_EXTENSIONS.items():
+        if isinstance(problem.get(name), kind):
+            setattr(error, name, problem[name])
     if isinstance(error, QuotaExceeded):
         error.quota = str(problem.get("quota", ""))
     return error

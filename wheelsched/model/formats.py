@@ -32,8 +32,10 @@ def offered_format(settings: Settings) -> int:
 
 def format_unavailable(feature: str, needed: int, current: int) -> Unavailable:
     """Return the error for a feature that the cluster's current data format cannot store."""
-    return Unavailable(
+    error = Unavailable(
         f"{feature} needs data format {needed}, but the cluster still uses format {current}; it switches once every "
         "node runs this release and no cluster.format_max holds it back",
         retry_after_s=1,
     )
+    error.required_format = needed
+    return error

@@ -23,6 +23,7 @@ from wheelsched.client.codec import MARK, seal_request
 from wheelsched.client.codec_repeats import original_job
 from wheelsched.client.creating import create_as_item
 from wheelsched.client.encoding import decode, encode_object
+from wheelsched.client.error_facts import rejects_field
 from wheelsched.client.quotas import stays_full
 from wheelsched.client.transport import Backoff
 from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, PayloadTooLarge, QuotaExceeded, Unauthenticated, WheelschedError
@@ -232,7 +233,7 @@ class Relay:
         """Return the error of each row, or None if its job exists. Raise if the whole request failed for a reason that no row caused."""
         errors = self._send_items(rows)
         # A node of release 0.3.0 or earlier does not know `requested_at`.
-        if again := [index for index, error in enumerate(errors) if isinstance(error, InvalidRequest) and _REQUESTED_AT in error.detail]:
+        if again := [index for index, error in enumerate(errors) if rejects_field(error, _REQUESTED_AT)]:
             for index, error in zip(again, self._send_items([rows[index] for index in again], without=_REQUESTED_AT), strict=True):
                 errors[index] = error
         return errors

@@ -20,6 +20,7 @@ from wheelsched.api.codec.idempotency import job_exists
 from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate, with_default_retry
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.retry_safety import after_change
+from wheelsched.api.handlers.reused_keys import reused_key_error
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.cluster.routing.router import FORWARD_BYTES_MAX
 from wheelsched.core import ids, limits
@@ -247,6 +248,8 @@ async def _created(node: Node, request: Request, draft: ValidatedJobCreate, repl
     """Return the response to a create: 201 for a new job, or 200 for an existing one. Raise the error if the create was rejected."""
     if reply.refusal == QuotaExceeded.code:
         raise node.quotas.minute_is_full(request.tenant, reply.detail)
+    if reply.refusal == IdempotencyKeyReused.code:
+        raise await reused_key_error(request, draft.command, dict(draft.spec.spec.labels), reply.detail)
     if reply.refusal:
         raise refusal(reply)
     state = reply.state

@@ -10,7 +10,7 @@ from typing import Protocol
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from wheelsched.core.errors import BY_CODE, InvalidRequest, MethodNotAllowed, QuotaExceeded, WheelschedError
+from wheelsched.core.errors import BY_CODE, PROBLEM_EXTENSIONS, InvalidRequest, MethodNotAllowed, QuotaExceeded, WheelschedError
 from wheelsched.core.errors import from_problem as from_problem
 
 Fault = dict[str, str]
@@ -34,6 +34,11 @@ class Problem(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False
     code: str
     errors: list[FaultInfo] | UnsetType = UNSET
     quota: str | UnsetType = UNSET
+    required_format: int | UnsetType = UNSET
+    requires_tls: bool | UnsetType = UNSET
+    job_id: str | UnsetType = UNSET
+    same_queue: bool | UnsetType = UNSET
+    same_task: bool | UnsetType = UNSET
     request_id: str
 
 
@@ -52,6 +57,7 @@ def problem_of(error: WheelschedError, request_id: str) -> Problem:
         errors=faults or UNSET,
         quota=error.quota if isinstance(error, QuotaExceeded) and error.quota else UNSET,
         request_id=request_id,
+        **{name: value for name in PROBLEM_EXTENSIONS if (value := getattr(error, name, None)) is not None},
     )
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from wheelsched.client import ClaimedJob
+from wheelsched.client.error_facts import requires_tls
 from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.worker.tasks.task import Task
 
@@ -123,7 +124,7 @@ class Claimer:
 
 def is_invalid_claim(error: WheelschedError, url: str) -> bool:
     """Return whether a claim failed by the worker's own mistake. A proxy may return a 400 of its own, or forward HTTPS as plain HTTP."""
-    return isinstance(error, InvalidRequest) and not (url.startswith("https:") and "requires TLS" in error.detail)
+    return isinstance(error, InvalidRequest) and not (url.startswith("https:") and requires_tls(error))
 
 
 def claimers_of(lane: Lane, *, strict_order: bool) -> list[Claimer]:

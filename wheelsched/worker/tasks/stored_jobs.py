@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import re
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import Final
@@ -16,6 +15,8 @@ from msgspec.structs import replace
 from wheelsched.client import AsyncClient, ClaimedJob, Job, NewJob
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.codec import unseal_or_keep
+from wheelsched.client.codec_repeats import assume_repeat
+from wheelsched.client.error_facts import existing_job_id
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound
 from wheelsched.worker.attempt.hooks import GetLoop, Hooks
 from wheelsched.worker.payloads.checkpoint_codec import as_payload, encoded_part, payload_or_bytes
@@ -23,7 +24,6 @@ from wheelsched.worker.tasks.task import NAME_LABEL
 
 log = structlog.get_logger("wheelsched.worker")
 
-_JOB_ID: Final = re.compile(r"job_[0-9a-f]{32}")
 _CLAIM_FIELDS: Final = (
     "job_id",
     "queue",
@@ -63,21 +63,23 @@ class StoredJobs:
     async def original_of(self, client: AsyncClient, new: NewJob, error: IdempotencyKeyReused) -> Job | None:
         """Return the job that has the idempotency key of `new`, if `error` is only due to the encoding. Otherwise return None."""
         may_encode = self._hooks.on_enqueue or self._hooks.has_codec  # The stored job may be from before the codec.
-        if not may_encode or not self._hooks.decoding().around or (named := _JOB_ID.match(error.detail)) is None:
+        if not may_encode or not self._hooks.decoding().around or (job_id := existing_job_id(error)) is None:
             return None
         try:
-            job = await client.jobs.get(named[0])
+            job = await client.jobs.get(job_id)
         except NotFound:
             return None
-        except Forbidden:  # Without the scope `read`, the key alone identifies the job.
-            return Job(job_id=named[0], queue=new.queue, status="SCHEDULED", fire_at=datetime.now(UTC), parent=new.parent)
+        except Forbidden:
+            if not assume_repeat(error, new.queue):
+                return None
+            return Job(job_id=job_id, queue=new.queue, status="SCHEDULED", fire_at=datetime.now(UTC), parent=new.parent)
         if (job.queue, job.labels.get(NAME_LABEL)) != (new.queue, (new.labels or {}).get(NAME_LABEL)):
             return None
         payload = unseal_or_keep(client._calls.codec, new.payload_raw)
         if bytes(job.payload_raw) == payload and not new.tasks:  # The requests differ in an option.
             return None
         if bytes(job.payload_raw) == b"null" and (await client.queues.get(job.queue)).settings.private:
-            return job
+            return job if assume_repeat(error, new.queue) else None
         is_blocking = isinstance(client._transport, BlockingTransport)
         stored, wanted = [
             self.payload_blocking(each, raw) if is_blocking else await self._payload(each, raw)
