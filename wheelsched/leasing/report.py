@@ -14,12 +14,14 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from wheelsched.client import Completion
-from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, WheelschedError
+from wheelsched.client import CodecError, Completion
+from wheelsched.core.errors import CredentialInPayload, InvalidRequest, MethodNotAllowed, PayloadTooLarge, WheelschedError
 from wheelsched.leasing.lease import is_lost
 
 RESULT_REFUSED: Final = "ResultRefused"
 _REASON_LENGTH_MAX: Final = 1_000
+# The request itself is at fault. A proxy's own 400, 404 or 405 is none of these.
+_FINAL_ERRORS: Final = (InvalidRequest, PayloadTooLarge, CredentialInPayload, MethodNotAllowed, CodecError)
 
 
 class Resend(Enum):
@@ -40,8 +42,8 @@ class OutcomeReport(msgspec.Struct, gc=False):
 
 
 def is_temporary(response: object) -> bool:
-    """Return whether an outcome or a release has failed, but may succeed if it is sent again unchanged."""
-    return isinstance(response, WheelschedError) and not (is_lost(response) or isinstance(response, InvalidRequest | PayloadTooLarge))
+    """Return whether a request for an attempt has failed, but may succeed if it is sent again unchanged."""
+    return isinstance(response, WheelschedError) and not (is_lost(response) or isinstance(response, _FINAL_ERRORS))
 
 
 def judge_report(report: OutcomeReport, response: object, batch: Sequence[object] = ()) -> Resend | None:

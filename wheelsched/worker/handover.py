@@ -24,7 +24,9 @@ from dataclasses import asdict, dataclass, field
 from typing import IO, Any, Final, NoReturn
 
 from wheelsched.client import Client
+from wheelsched.client.blocking_transport import finished
 from wheelsched.core.errors import StaleLease, WheelschedError
+from wheelsched.leasing.retries import send_patiently
 from wheelsched.worker.host import system
 
 # The leases of jobs that are handed over are extended by at least this much, because no heartbeats follow.
@@ -126,8 +128,9 @@ def main(handover: dict[str, Any], *, waits: bool = False, status: int = 0, rest
     elif not select.select([sys.stdin], [], [], jobs.lease_s)[0]:
         return
     if jobs.tokens:
+        until_s = time.monotonic() + jobs.lease_s
         with Client(jobs.urls, timeout_s=_REQUEST_S, **jobs.access) as client, ThreadPoolExecutor(_REQUESTS_AT_ONCE) as threads:
-            list(threads.map(lambda token: _release(client, token), jobs.tokens))
+            list(threads.map(lambda token: _release(client, token, until_s - time.monotonic()), jobs.tokens))
     if restart is not None:
         if signal.sigpending() & set(system.SHUTDOWN_SIGNALS):
             sys.exit(0)
@@ -138,9 +141,9 @@ def main(handover: dict[str, Any], *, waits: bool = False, status: int = 0, rest
     sys.exit(status)
 
 
-def _release(client: Client, token: str) -> None:
+def _release(client: Client, token: str, lease_s: float) -> None:
     try:
-        client.release(token)
+        finished(send_patiently(client._noun, lambda sdk: sdk.release(token), lease_s))
     except StaleLease:
         pass
     except WheelschedError as error:

@@ -24,6 +24,7 @@ from wheelsched.client.encoding import encode_json
 from wheelsched.core.limits import PAGE_MAX, PROGRESS_BYTES_MAX
 from wheelsched.core.schemas.enums import LogLevelName
 from wheelsched.leasing.clock import mono_ms as mono_ms
+from wheelsched.leasing.retries import send_patiently
 from wheelsched.worker.attempt import hazards
 from wheelsched.worker.attempt.checkpoints import Checkpoints
 from wheelsched.worker.attempt.phases import NEXT_PHASES, Phase, ShutdownStage
@@ -57,6 +58,8 @@ _LOG_LEVELS: Final = get_args(LogLevelName)
 
 class Link(Protocol):
     """A job's way to its node. Any thread may use it."""
+
+    lease_s: float  # 0 if no worker holds a lease
 
     @property
     def lend_slot(self) -> Callable[[Job, frozenset[str], float], None] | None:
@@ -778,15 +781,23 @@ class Job(Generic[P_co]):
         if self.children is None or self._producer is None:
             raise RuntimeError(f"{self.job_id} is not running as a parent, so it has no children")
         cursor = None if previous is None else previous.next_cursor
-        return self._producer, lambda sdk: sdk.jobs.list(
-            parent=self.job_id, status=status, queue=queue, limit=PAGE_MAX, cursor=cursor, lease_token=self.lease_token
+        return self._producer, self._patient(
+            lambda sdk: sdk.jobs.list(
+                parent=self.job_id, status=status, queue=queue, limit=PAGE_MAX, cursor=cursor, lease_token=self.lease_token
+            )
         )
 
     def _upstream(self, task: str, kind: Any) -> tuple[Producer, Call[Any]]:
         if (flow_run := self.flow_run) is None or self._producer is None:
             raise RuntimeError(f"{self.job_id} is not running as a task of a flow, so it has no upstream task {task!r}")
         schema = Schema(kind)
-        return self._producer, lambda client: upstream_result(client, flow_run, task, schema, self.lease_token)
+        return self._producer, self._patient(lambda client: upstream_result(client, flow_run, task, schema, self.lease_token))
+
+    def _patient(self, read: Call[T]) -> Call[T]:
+        """Return a call that repeats `read` after temporary errors."""
+        signs = self._signs
+        lease_s = 0.0 if signs.link is None else signs.link.lease_s
+        return lambda sdk: send_patiently(sdk, read, lease_s, lambda: signs.is_stopping() or signs.phase is Phase.ENDED, is_read=True)
 
 
 async def _wait(future: concurrent.futures.Future[None]) -> None:

@@ -12,8 +12,11 @@ from contextlib import suppress
 from typing import Any, Final, Literal, get_args
 
 from wheelsched.client import AsyncClient, Heartbeat, LogLine
+from wheelsched.client.error_facts import needs_newer_format
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.core.job_logs import fitted
+from wheelsched.leasing.report import is_temporary
+from wheelsched.leasing.retries import RETRY_INTERVAL_S
 from wheelsched.worker.attempt import scope
 from wheelsched.worker.attempt.job import Job, Signs
 from wheelsched.worker.attempt.job_log import JobLog
@@ -29,7 +32,6 @@ JOB_LOGS: Final[tuple[str, ...]] = get_args(JobLogs)
 
 # A save is retried for as long as the attempt lasts, but only for this long if the cluster's data format is too old for it.
 FORMAT_WAIT_S: Final = 60.0
-RETRY_INTERVAL_S: Final = 0.25
 LOG_INTERVAL_S: Final = 1.0
 _REFRESH_S_MAX: Final = 1.0
 # Full logs of this many attempts fit into the 1 MiB that proxies commonly allow.
@@ -45,6 +47,7 @@ class LocalLink:
     """The link of a job that has no node, as in eager mode. Every request succeeds, and the log stays in memory."""
 
     lend_slot: LendSlot | None = None
+    lease_s = 0.0
 
     def __init__(self, job_logs: JobLogs = "never") -> None:
         self.job_logs = job_logs
@@ -97,9 +100,10 @@ class LocalLink:
 class ClientLink(LocalLink):
     """Sends requests through a client. Create it on that client's event loop."""
 
-    def __init__(self, client: AsyncClient, job_logs: JobLogs, lend_slot: LendSlot | None = None) -> None:
+    def __init__(self, client: AsyncClient, job_logs: JobLogs, lend_slot: LendSlot | None = None, lease_s: float = 0.0) -> None:
         super().__init__(job_logs)
         self.lend_slot = lend_slot
+        self.lease_s = lease_s
         self._client = client
         self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()
@@ -133,16 +137,19 @@ class ClientLink(LocalLink):
 
     async def _send(self, job: Job, checkpoint: bytes | None) -> None:
         token, signs = job.lease_token, job._signs
-        until_s, number, client = self._loop.time() + FORMAT_WAIT_S, next(self._numbers), self._client
+        began_s, number, client = self._loop.time(), next(self._numbers), self._client
         while not signs.lease_lost:
             try:
                 response = await (client.acknowledge(token) if checkpoint is None else client.checkpoint(token, checkpoint, number=number))
             except StaleLease:
                 signs.lease_lost = True
             except WheelschedError as error:
-                if error.status < 500 or ("needs data format" in error.detail and self._loop.time() >= until_s):
+                waited_s, is_over = self._loop.time() - began_s, signs.phase is Phase.ENDED or job.timed_out
+                # A rejection that outlasts the lease concerns this request alone, so another attempt would repeat the work in vain.
+                is_rejected = error.status < 500 and (is_over or waited_s >= self.lease_s)
+                if not is_temporary(error) or is_rejected or (needs_newer_format(error) and waited_s >= FORMAT_WAIT_S):
                     raise
-                if signs.phase is Phase.ENDED or job.timed_out:
+                if is_over:
                     break
                 await asyncio.sleep(RETRY_INTERVAL_S)
             else:

@@ -55,6 +55,7 @@ class Setup:
     access: AccessOptions = field(repr=False)
     job_logs: str = "never"
     pickled_codec: bytes | None = field(default=None, repr=False)
+    lease_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,7 +190,8 @@ class _Connection:
 class _WorkerLink:
     """Passes a handler's requests and log to the worker. A thread does that, because a soft timeout could interrupt half a message."""
 
-    def __init__(self, connection: _Connection, *, keeps_logs: bool) -> None:
+    def __init__(self, connection: _Connection, *, keeps_logs: bool, lease_s: float) -> None:
+        self.lease_s = lease_s
         self._connection = connection
         self._keeps_logs = keeps_logs
         self._messages: queue.SimpleQueue[tuple[Job, Message, Future[Any]]] = queue.SimpleQueue()
@@ -281,7 +283,7 @@ def main(connected: socket.socket) -> None:
             connection.finish(Finished(error=PortableError(contain(error))))
             return
         connection.finish(Finished())
-        link = _WorkerLink(connection, keeps_logs=setup.job_logs != "never")
+        link = _WorkerLink(connection, keeps_logs=setup.job_logs != "never", lease_s=setup.lease_s)
         while (call := connection.receive()) is not None:
             job = call.job
             job._signs.link = link

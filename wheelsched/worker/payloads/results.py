@@ -42,7 +42,9 @@ class Child(Job, Generic[T], frozen=True, kw_only=True):
 
 
 def as_child(job: Job, schema: Schema | None) -> Job:
-    """Return `job` with a result of the given type, or unchanged if there is no `schema`."""
+    """Return `job` with a result of the given type, or unchanged if there is no `schema` and its result was stored."""
+    if schema is None and job.status == "SUCCEEDED" and lost_result_reason(job.last_error) is not None:
+        schema = Schema(Any)
     return job if schema is None else Child(**asdict(job), _schema=schema)
 
 

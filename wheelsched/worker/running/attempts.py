@@ -20,12 +20,13 @@ from msgspec.structs import replace
 from wheelsched import tracing
 from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
 from wheelsched.client.access import Access
-from wheelsched.client.durations import seconds
+from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.types import UndecodedJob
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.leasing.heartbeats import Heartbeats
 from wheelsched.leasing.lease import is_lost, needs_confirmation
 from wheelsched.leasing.reporter import Answer, Reporter
+from wheelsched.leasing.retries import send_patiently
 from wheelsched.worker.attempt import hazards, logs
 from wheelsched.worker.attempt.ending import choose_outcome, ending_of, ending_with
 from wheelsched.worker.attempt.failures import FailureLog
@@ -38,6 +39,7 @@ from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReas
 from wheelsched.worker.running.codec_failures import put_off, with_encoded_result
 from wheelsched.worker.running.lanes import Lane, Loan
 from wheelsched.worker.running.settings import WorkerSettings
+from wheelsched.worker.running.stop_state import RESPONSE_WAIT_S
 from wheelsched.worker.tasks.task import SERVER_TIMEOUT_S, Kind, Task
 
 log = structlog.get_logger("wheelsched.worker")
@@ -145,7 +147,7 @@ class Attempts:
         self.reports_pending_max = max(REPORTS_PENDING_MAX, settings.slots)
         self.heartbeats = Heartbeats(settings.base_urls, lease_ms=self._lease_ms, owner=self, access=Access(**settings.access))
         self.reporter = Reporter(client.complete_many, self)
-        self._link = ClientLink(client, settings.job_logs, self._lend_slot)
+        self._link = ClientLink(client, settings.job_logs, self._lend_slot, settings.lease_s)
         self.failures = FailureLog(client)
         self.leftovers = Leftovers()
         self.unreleased: list[str] = []
@@ -158,6 +160,7 @@ class Attempts:
         self._changed: list[_Attempt] = []
         self._has_changed = asyncio.Event()
         self._winding_up = asyncio.TaskGroup()
+        self._releases: set[asyncio.Task[None]] = set()
         self._log = log
 
     # Starting
@@ -202,8 +205,10 @@ class Attempts:
         async def both() -> Any:
             if attempt.confirmed is not None:
                 await attempt.confirmed.wait()
-            if attempt.claimed.payload_ref is not None:
-                fetched = await self._client._fetch_blob(attempt.claimed, attempt.claimed.payload_ref)
+            if (payload_ref := attempt.claimed.payload_ref) is not None:
+                fetched = await send_patiently(
+                    self._client, lambda sdk: sdk._fetch_blob(attempt.claimed, payload_ref), self._link.lease_s, is_read=True
+                )
                 attempt.job = Job(fetched, attempt.signs)
                 if (task := self.tasks[fetched.queue]._for_job(fetched)) is not attempt.task:  # The payload names its handler.
                     attempt.assign(task)
@@ -371,7 +376,7 @@ class Attempts:
             self.unreleased.append(claimed.lease_token)
             return
         if end is GiveBack.RELEASE:
-            await self.release(claimed)
+            await self._release(claimed)
         self.forget(claimed.lease_token)
 
     def _report(self, attempt: _Attempt, error: BaseException | None, end: Completion) -> None:
@@ -391,7 +396,7 @@ class Attempts:
         if signs.log is not None and self._link.job_logs == "always":
             await self._link.send_logs([(claimed.lease_token, signs.log)])
         try:
-            await self._client.release(claimed.lease_token, delay_s=delay_s)
+            await self._send_release(claimed.lease_token, delay_s)
         except StaleLease:
             return True
         except WheelschedError as error:
@@ -400,10 +405,27 @@ class Attempts:
         self._counts["released"] += 1
         return True
 
+    async def _send_release(self, token: str, delay_s: Seconds | None = None) -> None:
+        def is_lease_lost() -> bool:
+            return token in self._by_token and self._by_token[token].signs.lease_lost
+
+        await send_patiently(self._client, lambda sdk: sdk.release(token, delay_s=delay_s), self._link.lease_s, is_lease_lost)
+
     async def release(self, claimed: ClaimedJob) -> None:
+        """Return a job that has not started. If that takes long, it continues in the background, so that claims and a shutdown go on."""
+        task = self._winding_up.create_task(self._release(claimed), name=f"release {claimed.job_id}")
+        self._releases.add(task)
+        task.add_done_callback(self._releases.discard)
+        await asyncio.wait((task,), timeout=RESPONSE_WAIT_S)
+
+    async def wait_released(self) -> None:
+        """Wait for the releases in the background, each of which ends with its lease."""
+        await asyncio.gather(*self._releases)
+
+    async def _release(self, claimed: ClaimedJob) -> None:
         """Return a job to its queue without using an attempt."""
         try:
-            await self._client.release(claimed.lease_token)
+            await self._send_release(claimed.lease_token)
         except StaleLease:
             return
         except WheelschedError as error:

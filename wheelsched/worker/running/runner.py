@@ -103,6 +103,7 @@ class Runner:
                     settings.access,
                     settings.job_logs,
                     pickle_if_possible(settings.codec),
+                    settings.lease_s,
                 )
             ),
             on_enqueue=hooks.on_enqueue,
@@ -195,6 +196,7 @@ class Runner:
                         claiming.create_task(self._claims.run(claimer, claiming), name=f"claims {claimer.lane.name}")
                 await self._drain()
                 await self._wait_reported()
+                await self._attempts.wait_released()
                 await self._extend_unreleased()
                 reporting.cancel()
                 ending.cancel()
