@@ -35,6 +35,15 @@ def is_on() -> bool:
     return "opentelemetry.trace" in sys.modules
 
 
+def is_in_use() -> bool:
+    """Return whether there is a provider of spans, or a trace to continue. Some libraries import OpenTelemetry if it is installed."""
+    if not is_on():
+        return False
+    from opentelemetry.trace import NoOpTracerProvider, ProxyTracerProvider, get_tracer_provider
+
+    return not isinstance(get_tracer_provider(), ProxyTracerProvider | NoOpTracerProvider) or traceparent() is not None
+
+
 # Producers.
 
 

@@ -147,11 +147,12 @@ class Channel(virtual.Channel):
         with kombu_errors(), self._broker.within(options.get("timeout")):
             if self._routing.is_internal(exchange):
                 groups.flush()
-                # A worker must be able to learn of a revocation by the time that it sees the cancellation.
-                revoked_keys = revocation.store(self._broker.client, message) if is_control(exchange) else ()
-                self._broker.client.broadcasts.publish(channel_of(exchange), messages.to_payload(message))
-                for job_key in revoked_keys:
-                    self._broker.client.jobs.change_many("cancel", job_key=job_key)
+                revoked_keys: list[str] = []
+                for part in revocation.split(message) if is_control(exchange) else [message]:
+                    # A worker must be able to learn of a revocation by the time that it sees the cancellation.
+                    revoked_keys += revocation.store(self._broker.client, part) if is_control(exchange) else ()
+                    self._broker.client.broadcasts.publish(channel_of(exchange), messages.to_payload(part))
+                revocation.cancel_jobs(self._broker.client, revoked_keys)
                 return
             queues = self._route(message, exchange, routing_key)
             stored = [queue for queue in queues if not (exchange and self._is_subscriber(queue, exchange))]

@@ -34,6 +34,7 @@ log = logging.getLogger("wheelsched.celery")
 _LINGER_S: Final = 0.02
 # After a claim has emptied its queues, the next waits this long for the tasks to start, so that it does not delay their acknowledgement.
 _START_S: Final = 0.005
+_POSTPONE_S: Final = 5.0
 
 Callback = Callable[[Message], object]
 
@@ -49,6 +50,8 @@ class AttachedWorker:
         free_slots: Returns how many more tasks could start now, or None if tasks may be prefetched.
         after_claim: Called in the claiming thread with each batch of deliveries. It may release them.
         before_delivery: Called with each delivery before its consumer gets it.
+        after_failure: Called with a delivery whose consumer has raised, to free its slot.
+        handle_notice: Takes the revocation notices for `own_strategies`, which might run them as tasks.
     """
 
     name: str
@@ -57,6 +60,8 @@ class AttachedWorker:
     free_slots: Callable[[], int | None]
     after_claim: Callable[[list[Delivery]], None]
     before_delivery: Callable[[Delivery], None]
+    after_failure: Callable[[Delivery], None]
+    handle_notice: Callback
 
 
 class JobConsumer:
@@ -212,6 +217,8 @@ class JobConsumer:
         callback, no_ack = self._callbacks[delivery.queue]
         if self._worker is not None:
             self._worker.before_delivery(delivery)
+            if "revoked" in delivery.job.labels and self._has_own_strategy(delivery):
+                callback = self._worker.handle_notice
         elif no_ack:
             self.acknowledge(delivery.message.delivery_tag)
         try:
@@ -222,6 +229,11 @@ class JobConsumer:
             # Celery lets the errors of a malformed message through, which would stop each worker in turn.
             log.exception("Rejected job %s, because Celery cannot read its message", delivery.job.job_id)
             self.reject(delivery.message.delivery_tag, requeue=False)
+        except Exception as error:
+            if self._worker is None or delivery.is_dispatched or isinstance(error, MemoryError):
+                raise
+            self.postpone(delivery)
+            self._worker.after_failure(delivery)
         finally:
             with self._room_changed:
                 delivery.is_delivered = True
@@ -290,6 +302,11 @@ class JobConsumer:
     def release(self, delivery: Delivery, delay_s: float | None = None) -> None:
         self.make_room(delivery.message.delivery_tag)
         self.leases.release(delivery, delay_s)
+
+    def postpone(self, delivery: Delivery) -> None:
+        """Log the current exception, and return a job that has not started. Celery uses the result backend even to discard a task."""
+        log.exception("Job %s will be delivered again in %g s, because Celery could not handle it", delivery.job.job_id, _POSTPONE_S)
+        self.release(delivery, _POSTPONE_S)
 
     def release_waiting(self, *, except_own_strategies: bool = False) -> None:
         """Return every job whose task has not started. The others keep their leases until they end."""

@@ -7,11 +7,13 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from billiard.pool import EX_OK, EX_RECYCLE, ApplyResult
+from celery import signals
 from celery.concurrency import solo, thread
 from celery.exceptions import Ignore, Reject, Retry, TimeLimitExceeded, WorkerLostError
 from celery.worker import state
@@ -27,10 +29,22 @@ log = logging.getLogger("wheelsched.celery")
 _PREFETCHED_S_MAX: Final = 3_600.0
 # A snooze returns a job even if its attempt was acknowledged, whereas a plain release would end it.
 _AT_ONCE_S: Final = 0.001
+_running: ContextVar[Execution | None] = ContextVar("wheelsched_execution", default=None)
 
 
 def runs_in_worker_process(pool: Any) -> bool:
     return bool(pool.is_green) or isinstance(pool, solo.TaskPool | thread.TaskPool)
+
+
+def follow_outcomes() -> None:
+    """Note how each task in this process ends. If `task_postrun` then stops the worker, the pool never reports that."""
+    for signal in (signals.task_success, signals.task_failure, signals.task_retry):
+        signal.connect(_note_outcome)
+
+
+def _note_outcome(sender: Any, einfo: Any = None, **_: Any) -> None:
+    if (execution := _running.get()) is not None and sender.request.id == execution.request.id:
+        execution.on_traced(einfo)
 
 
 class Execution:
@@ -54,6 +68,8 @@ class Execution:
         self._on_end = on_end
         self._is_requeued = False
         self._is_killed = False
+        self._has_outcome = False
+        self._has_exited = False
         self._is_interrupted = False
         self._pool: Any = None
         self._pool_job: ApplyResult | None = None
@@ -80,7 +96,12 @@ class Execution:
 
     def submit(self, pool: Any, apply_async: Callable[..., Any]) -> None:
         """Give the task to the pool, unless it was revoked or has expired while it waited."""
-        if self.request.revoked():
+        try:
+            is_revoked = self.request.revoked()
+        except Exception:
+            self._jobs.postpone(self.delivery)
+            return
+        if is_revoked:
             self._finish()
             return
         callbacks = {
@@ -95,7 +116,8 @@ class Execution:
         except Exception as error:  # For example, the arguments cannot be pickled for a pool process.
             self._finish_after(self._note_failure, ExceptionInfo())
             # The solo pool runs the task and its callbacks within this call. As in the other pools, their errors do not stop the worker.
-            if not isinstance(pool, solo.TaskPool) or isinstance(error, MemoryError) or self._is_failed_cancellation(error):
+            stops_worker = self._has_exited or isinstance(error, MemoryError) or self._is_failed_cancellation(error)
+            if stops_worker or not isinstance(pool, solo.TaskPool):
                 raise
             log.exception("Task %s has failed outside its body", self.request.id)
             return
@@ -126,12 +148,27 @@ class Execution:
             self._leases.reports.wait_outcomes_sent()
         if not self._start_permit.acquire(blocking=False):
             raise Ignore("the worker has returned the task to its queue")
+        token = _running.set(self)
         try:
             return self._target(*args, **kwargs)
         except (Exception, SystemExit) as error:  # These pools call no callback for an exception that Celery's tracer lets through.
-            self._is_requeued = isinstance(error, Reject) and error.requeue and self.request.task.acks_late
+            self._has_exited = isinstance(error, SystemExit)
+            if self._has_exited and self._has_outcome:
+                self._finish()
+                raise
+            self._is_requeued = self.request.task.acks_late and (self._has_exited or (isinstance(error, Reject) and error.requeue))
+            self._raised_type = None
             self._finish_after(self._note_failure, ExceptionInfo())
             raise
+        finally:
+            _running.reset(token)
+
+    def on_traced(self, failure: Any) -> None:
+        """Keep the outcome that Celery has recorded. `failure` is None for a success."""
+        self._has_outcome = failure is None or not issubclass(failure.type, SystemExit)
+        if failure is not None:
+            self._note_failure(failure)
+            self._raised_type = failure.type
 
     def _on_reject(self, logger: Any, errors: Any, requeue: bool) -> None:
         self._is_requeued = requeue
@@ -248,6 +285,9 @@ class Execution:
         elif self._is_expected and not self._is_requeued:
             reason = f"{_name_of(error)}: {_message_of(error)}"
             self._leases.complete(delivery, "succeeded", result={"state": "FAILURE", "reason": reason[:500]})
+        elif isinstance(error, SystemExit):
+            described = describe_failure("worker_lost", f"the task raised {_name_of(error)}({_message_of(error)})", self._traceback)
+            self._leases.complete(delivery, "retryable_failure" if self._is_requeued else "fatal_failure", error=described)
         else:
             described = describe_failure(_name_of(error), _message_of(error), self._traceback)
             self._leases.complete(delivery, "retryable_failure" if self._is_requeued else "fatal_failure", error=described)

@@ -16,7 +16,7 @@ from functools import wraps
 from typing import Any, Final
 
 import msgspec
-from celery import signals
+from celery import Task, signals
 from celery.exceptions import SoftTimeLimitExceeded
 from kombu.exceptions import OperationalError
 from kombu.utils.functional import retry_over_time
@@ -32,6 +32,8 @@ log = logging.getLogger("wheelsched.celery")
 _WAITING_MAX: Final = 250
 # Starting a thread does not pay for fewer members. An error that affects every member also surfaces before any is deferred.
 _SENT_ALONE: Final = 2
+# How long an interrupted call waits for the members that it has already taken.
+_LAST_BATCH_S: Final = 2.0
 _PUBLISH_LIMITS: Final = ("retry", "retry_policy", "timeout")
 
 _current: ContextVar[GroupSender | None] = ContextVar("wheelsched_group", default=None)
@@ -68,7 +70,9 @@ class GroupSender:
                 threading.Thread(target=self._send_batches, args=(job.broker,), name="wheelsched group", daemon=True).start()
             except RuntimeError:  # No thread can be started while the interpreter exits.
                 self._is_sending = False
-        if not self._is_sending or job.broker is not self._broker or (body := job.plain_body()) is None:
+        if not self._is_sending or self._error is not None or job.broker is not self._broker:
+            return False
+        if self._has_own_apply_async(job.task_name) or (body := job.plain_body()) is None:
             return False
         with self._changed:
             self._waiting.append((job, body))
@@ -80,12 +84,17 @@ class GroupSender:
 
     @contextmanager
     def _failing_for_good(self) -> Iterator[None]:
-        """Send nothing more after an exception. It may be a time limit that has interrupted a wait, which `flush` must not resume."""
+        """Take no more members after an exception. It may be a time limit that has interrupted a wait, which `flush` must not resume."""
         try:
             yield
         except Exception as error:
-            self._error, self._is_sending = error, False
+            self._error = error
             raise
+
+    def _has_own_apply_async(self, task_name: str | None) -> bool:
+        """Return whether a task overrides `apply_async`. It may need to see a failure, as celery-singleton does to free its lock."""
+        task = self._group.app.tasks.get(task_name)
+        return task is not None and getattr(task.apply_async, "__func__", None) is not Task.apply_async
 
     def _may_batch(self) -> bool:
         # Those who are told that a task was sent may rely on its being stored. A caller's own limits apply to each publish.
@@ -139,9 +148,13 @@ class GroupSender:
             raise OperationalError(str(error)) from error
 
     def close(self) -> None:
+        """End the thread. After an interruption, first give it a moment to send the deferred members."""
         with self._changed:
-            self.owner, self._is_sending = None, False
-            self._changed.notify_all()
+            try:
+                self._changed.wait_for(lambda: not (self._waiting and self._is_sending), _LAST_BATCH_S)
+            finally:
+                self.owner, self._is_sending = None, False
+                self._changed.notify_all()
 
 
 def _this_thread() -> tuple[int, int]:

@@ -49,6 +49,7 @@ class OutgoingJob:
     def __init__(self, broker: Broker, queue: str, message: Envelope, priority: PriorityName) -> None:
         self.broker = broker
         self.key = new_key("")
+        self.task_name = messages.task_of(message).name
         self._queue = valid_name(queue)
         self._payload, self._options = messages.to_job(message, priority)
         self._options["timeout_s"] = broker.attempt_s
@@ -62,7 +63,7 @@ class OutgoingJob:
             body = msgspec.json.encode({"queue": self._queue, **self._options, "payload": msgspec.Raw(self._payload)})
         except UnicodeError:
             return None
-        return None if len(body) > PAYLOAD_BYTES_DEFAULT or tracing.is_on() else body
+        return None if len(body) > PAYLOAD_BYTES_DEFAULT or tracing.is_in_use() else body
 
     def create(self) -> None:
         try:

@@ -18,14 +18,16 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Any, Final
 from urllib.parse import urlencode
 
 import msgspec
-from kombu.serialization import loads
+from kombu.serialization import dumps, loads, registry
 from kombu.utils.functional import maybe_list
 
 from wheelsched.celery.broker import Broker
@@ -41,6 +43,10 @@ log = logging.getLogger("wheelsched.celery")
 QUEUE: Final = "celery.revocations"
 _KEPT: Final = timedelta(days=7)
 _KEYS_PER_JOB: Final = 50
+# This many ids of the usual length fill about half a broadcast.
+_IDS_PER_BROADCAST: Final = 10_000
+# The API cancels one job key in each request, but concurrent requests share an fsync.
+_CANCEL_THREADS_MAX: Final = 16
 # As many as Celery itself remembers.
 _KEYS_MAX: Final = 50_000
 # Each read overlaps the previous one by this much, because the nodes' clocks differ and a write takes time.
@@ -60,11 +66,51 @@ class Revocation(msgspec.Struct):
     signal: str | int | None = None
 
 
-def store(client: Client, command: Envelope) -> list[str]:
-    """Store what a remote control command revokes, unless it is meant only for certain workers. Return the job keys of those tasks."""
+def _revocation_in(command: Envelope) -> dict[str, Any] | None:
+    """Return the body of a remote control command if it revokes tasks by their ids."""
     content_type = command["content-type"]
     body = loads(command["body"], content_type, command["content-encoding"], accept=[content_type])
-    if not isinstance(body, dict) or body.get("method") not in ("revoke", "terminate") or body.get("destination") or body.get("pattern"):
+    return body if isinstance(body, dict) and body.get("method") in ("revoke", "terminate") else None
+
+
+def split(command: Envelope) -> list[Envelope]:
+    """Divide a large revocation into commands that each fit in a broadcast. Only the last asks for replies."""
+    if (body := _revocation_in(command)) is None or len(
+        task_ids := list(maybe_list(body["arguments"].get("task_id")) or ())
+    ) <= _IDS_PER_BROADCAST:
+        return [command]
+    parts = []
+    for start in range(0, len(task_ids), _IDS_PER_BROADCAST):
+        end = start + _IDS_PER_BROADCAST
+        part = body | {"arguments": body["arguments"] | {"task_id": task_ids[start:end]}}
+        if end < len(task_ids):
+            part.pop("reply_to", None)
+        parts.append(command | {"body": dumps(part, registry.type_to_name[command["content-type"]])[2]})
+    return parts
+
+
+def cancel_jobs(client: Client, job_keys: list[str]) -> None:
+    """Cancel the jobs that have these keys. Each request keeps the caller's time limit."""
+    context = copy_context()
+
+    def cancel(job_key: str) -> None:
+        context.copy().run(lambda: client.jobs.change_many("cancel", job_key=job_key))
+
+    # No thread can be started while the interpreter exits.
+    if len(job_keys) < _CANCEL_THREADS_MAX or not threading.main_thread().is_alive():
+        for job_key in job_keys:
+            cancel(job_key)
+        return
+    threads = ThreadPoolExecutor(_CANCEL_THREADS_MAX, "wheelsched revocations")
+    try:
+        list(threads.map(cancel, job_keys))
+    finally:
+        threads.shutdown(wait=False, cancel_futures=True)
+
+
+def store(client: Client, command: Envelope) -> list[str]:
+    """Store what a remote control command revokes, unless it is meant only for certain workers. Return the job keys of those tasks."""
+    if (body := _revocation_in(command)) is None or body.get("destination") or body.get("pattern"):
         return []
     arguments = body["arguments"]
     job_keys = [job_key_of(task_id) for task_id in maybe_list(arguments.get("task_id")) or ()]

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from celery import Task, bootsteps, signals
 from celery.backends.rpc import RPCBackend
-from celery.worker import state
+from celery.worker import state, strategy
 from celery.worker.consumer.connection import Connection
 from celery.worker.consumer.control import Control
 from celery.worker.consumer.mingle import Mingle
@@ -26,7 +26,7 @@ from wheelsched.celery import messages, redrives
 from wheelsched.celery.broker import Broker
 from wheelsched.celery.compatibility import DRIVER, WORKER_NAMES, UnsupportedFeature, check_names
 from wheelsched.celery.consumer import AttachedWorker, JobConsumer
-from wheelsched.celery.execution import Execution, runs_in_worker_process
+from wheelsched.celery.execution import Execution, follow_outcomes, runs_in_worker_process
 from wheelsched.celery.lease_keeper import LeaseKeeper
 from wheelsched.celery.leases import Delivery
 from wheelsched.celery.polling import Periodic, Poller
@@ -61,7 +61,10 @@ class WheelschedStep(bootsteps.StartStopStep):
         super().__init__(consumer, **options)
         if isinstance(consumer.app.backend, RPCBackend):
             raise UnsupportedFeature(RPC_BACKEND)
+        _warn_if_results_are_not_retried(consumer.app)
         self._pool = consumer.pool
+        if runs_in_worker_process(self._pool):
+            follow_outcomes()
         self._broker: Broker = consumer.conninfo.transport.broker
         self._consumers: list[JobConsumer] = []  # The last is current. The tasks of earlier ones may still be running.
         self._executions: weakref.WeakValueDictionary[Delivery, Execution] = weakref.WeakValueDictionary()
@@ -84,7 +87,18 @@ class WheelschedStep(bootsteps.StartStopStep):
         jobs: JobConsumer = consumer.task_consumer.channel.jobs
         strategies = {name for name, task in consumer.app.tasks.items() if task.Strategy != Task.Strategy}
         prepare = partial(self._prepare, jobs)
-        jobs.attach(AttachedWorker(consumer.hostname, self._keeper, strategies, self._free_slots, prepare, self._note_revocation))
+        jobs.attach(
+            AttachedWorker(
+                consumer.hostname,
+                self._keeper,
+                strategies,
+                self._free_slots,
+                prepare,
+                self._note_revocation,
+                partial(_free_slot, consumer),
+                partial(_handle_notice, consumer),
+            )
+        )
         self._consumers = [*(earlier for earlier in self._consumers if earlier is not jobs and earlier.leases.deliveries()), jobs]
         node = consumer.blueprint.steps[Control.name].box.node
         node.reply = partial(_reply_or_explain, node)
@@ -252,6 +266,27 @@ class WheelschedStep(bootsteps.StartStopStep):
         request = {"id": task_id, "name": name, "args": args, "kwargs": kwargs, "type": name, "hostname": self._controller.hostname}
         request |= {"time_start": None, "acknowledged": False, "delivery_info": delivery_info, "worker_pid": None}
         return {"eta": eta.isoformat(), "priority": 6, "request": request}
+
+
+def _warn_if_results_are_not_retried(app: Any) -> None:
+    is_redis = any(kind.__module__ == "celery.backends.redis" for kind in type(app.backend).__mro__)
+    if is_redis and not app.conf.result_backend_always_retry:
+        log.warning("Set result_backend_always_retry = True. Without it, tasks become dead letters while the Redis result backend is down")
+
+
+def _free_slot(consumer: Any, delivery: Delivery) -> None:
+    """Forget the request of a delivery that Celery had reserved before it failed."""
+    for request in list(state.reserved_requests):
+        if request.message is delivery.message:
+            state.task_ready(request)
+            _pass_turn(consumer, request)
+
+
+def _handle_notice(consumer: Any, message: Any) -> None:
+    """Give a revocation notice to Celery's own strategy, which records the revocation and discards the message."""
+    handle = strategy.default(consumer.app.tasks[message.delivery.job.labels["task"]], consumer.app, consumer)
+    body = None if "task" in message.headers else message.decode()  # The first protocol has no headers.
+    handle(message, body, message.ack_log_error, message.reject_log_error, ())
 
 
 def _describe_without_tokens(describe: Callable[[Any], dict[str, Any]], consumer: Any) -> dict[str, Any]:

@@ -8,6 +8,8 @@ import os
 import select
 import selectors
 import socket
+import sys
+import threading
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -61,13 +63,14 @@ class BlockingTransport(Transport):
         super().__init__(*args, **options)
         self._idle: dict[str, list[_Connection]] = {address.url: [] for address in self._addresses}
         self._busy: set[_Connection] = set()
+        self._idle_of_thread = threading.local()
         self._pid = os.getpid()
         self._closed = False
 
     async def close(self) -> None:
         self._closed = True
         self.forget_inherited()
-        for idle in self._idle.values():
+        for idle in self._idle_lists():
             while (connection := _take(idle)) is not None:
                 connection.socket.close()
         for connection in list(self._busy):
@@ -111,7 +114,7 @@ class BlockingTransport(Transport):
         finally:
             self._busy.discard(connection)
             if is_reusable and not self._closed:
-                self._idle[address.url].append(connection)
+                self._idle_for(address.url).append(connection)
             else:
                 connection.socket.close()
         return response
@@ -119,14 +122,26 @@ class BlockingTransport(Transport):
     def forget_inherited(self) -> None:
         """Drop the connections inherited through a fork. Using one, or shutting it down, would break the parent's requests."""
         if self._pid != os.getpid():
-            inherited = [*self._busy, *(connection for idle in self._idle.values() for connection in idle)]
+            inherited = [*self._busy, *(connection for idle in self._idle_lists() for connection in idle)]
             self._pid, self._idle, self._busy = os.getpid(), {url: [] for url in self._idle}, set()
+            self._idle_of_thread = threading.local()
             for connection in inherited:
                 connection.socket.close()  # This closes only this process's descriptor.
 
+    def _idle_for(self, url: str) -> list[_Connection]:
+        """Return the idle connections that this thread may use. If gevent has patched sockets but not threads, each has its own."""
+        monkey = sys.modules.get("gevent.monkey")
+        if monkey is None or not monkey.is_module_patched("socket") or monkey.is_module_patched("threading"):
+            return self._idle[url]
+        own: list[_Connection] = vars(self._idle_of_thread).setdefault(url, [])
+        return own
+
+    def _idle_lists(self) -> list[list[_Connection]]:
+        return [*self._idle.values(), *vars(self._idle_of_thread).values()]
+
     def _connected(self, address: NodeEndpoint, request: Request) -> _Connection:
         self.forget_inherited()
-        while (connection := _take(self._idle[address.url])) is not None:
+        while (connection := _take(self._idle_for(address.url))) is not None:
             if connection.is_quiet():
                 return connection
             connection.socket.close()
