@@ -8,15 +8,19 @@
 import { isDeepStrictEqual } from "node:util";
 import { download } from "./blobs.js";
 import { isEnvelope, sealWork, unseal, type Work } from "./envelopes.js";
+import { existingJobId } from "./error-facts.js";
 import { CodecError } from "./errors.js";
 import { ForbiddenError, IdempotencyKeyReusedError, NotFoundError } from "./generated/errors.js";
 import type { Job } from "./jobs.js";
 import { parse } from "./json.js";
 import { bodyOf, type Transport } from "./transport.js";
 
-type Create = Work & { queue?: string; jobKey?: string; onConflict?: string };
+type Create = Work & { queue?: string; jobKey?: string; onConflict?: string; checkpoint?: unknown };
 
-/** Sends an encoded create. If it repeats an earlier one, returns that job. What the client cannot read counts as equal. */
+const WARNED_QUEUES_MAX = 1_000;
+const warnedQueues = new Set<string | undefined>();
+
+/** Sends an encoded create. If it repeats an earlier one, returns that job. */
 export async function createOnce(transport: Transport, body: object, send: (body: object) => Promise<Job>): Promise<Job> {
   try {
     return await send(body);
@@ -24,22 +28,34 @@ export async function createOnce(transport: Transport, body: object, send: (body
     const wanted: Create = body;
     const hasEncodedTasks = Object.values(wanted.tasks ?? {}).some((task) => isEnvelope(task.payload));
     if (!(error instanceof IdempotencyKeyReusedError && (hasEncodedTasks || isEnvelope(wanted.payload)))) throw error;
-    const jobId = /^job_[0-9a-f]{32}/.exec(error.message)?.[0];
+    const jobId = existingJobId(error);
     if (jobId === undefined) return keptJob(transport, wanted, error);
     let stored: Create;
     try {
       stored = await read(transport, `/v1/jobs/${jobId}`);
     } catch (failure) {
-      if (failure instanceof ForbiddenError) return { jobId, queue: wanted.queue, status: "SCHEDULED", labels: {} } as Job;
-      throw failure instanceof NotFoundError ? error : failure;
+      if (!(failure instanceof ForbiddenError)) throw failure instanceof NotFoundError ? error : failure;
+      assumeRepeat(error, wanted.queue);
+      return { jobId, queue: wanted.queue, status: "SCHEDULED", labels: {} } as Job;
     }
     const payload = await storedPayload(transport, stored);
-    if ((wanted.queue ?? stored.queue) !== stored.queue || isSame(transport, payload, wanted.payload ?? null) === false) throw error;
+    const isSamePayload = isSame(transport, payload, wanted.payload ?? null);
+    if ((wanted.queue ?? stored.queue) !== stored.queue || isSamePayload === false) throw error;
     const namesOf = (work: Work) => new Set(Object.keys(work.tasks ?? {}));
     if (wanted.queue !== undefined && !isDeepStrictEqual(namesOf(wanted), namesOf(stored))) throw error;
+    if (isSamePayload === undefined || hasEncodedTasks) assumeRepeat(error, wanted.queue);
     // The server does not show the payloads of a flow's tasks, and a payload from before the codec must not be sent again.
     return hasEncodedTasks || !isEnvelope(payload) ? transport.json("GET", `/v1/jobs/${jobId}`) : send(withPayloadOf(wanted, stored));
   }
+}
+
+/** Throws if a create whose payload cannot be compared is for another queue or name. Otherwise warns, once for each queue. */
+function assumeRepeat(error: IdempotencyKeyReusedError, queue: string | undefined): void {
+  if (error.sameQueue === false || error.sameTask === false) throw error;
+  if (warnedQueues.has(queue) || warnedQueues.size >= WARNED_QUEUES_MAX) return;
+  warnedQueues.add(queue);
+  const problem = "reused an idempotency key, and counts as a repeat although its encoded payload could not be compared";
+  process.emitWarning(`a create for the queue ${queue} ${problem}; make sure that different jobs never share a key`, "WheelschedWarning");
 }
 
 /** Returns the newest job with the request's job key. The first request stored no payload, because it kept another job. */
@@ -69,7 +85,8 @@ export async function sealNewPayload(transport: Transport, path: string, body: o
   const stored = await read(transport, path);
   const { target, tasks } = stored.jobTemplate ?? stored;
   const { payload } = sealWork(transport.codec, { ...wanted, target, tasks });
-  // A job would lose its checkpoint if the same payload arrived in another envelope.
+  // A job would lose its checkpoint if the same payload arrived in another envelope. Any other job moves to the current key.
+  if (stored.checkpoint == null) return { ...wanted, payload };
   return keepUnchanged(transport, { ...wanted, payload }, stored);
 }
 

@@ -8,6 +8,11 @@ export interface ErrorDetails {
   retryAfterS?: number | undefined;
   quota?: string | undefined;
   requestId?: string | undefined;
+  requiredFormat?: number | undefined;
+  requiresTls?: boolean | undefined;
+  jobId?: string | undefined;
+  sameQueue?: boolean | undefined;
+  sameTask?: boolean | undefined;
   status?: number | undefined;
   code?: string | undefined;
   cause?: unknown;
@@ -28,6 +33,16 @@ export class WheelschedError extends Error {
   readonly quota: string | undefined;
   /** Identifies the request in the node's log. */
   readonly requestId: string | undefined;
+  /** The data format that the request needs, if the server said that the cluster's is too old. */
+  readonly requiredFormat?: number | undefined;
+  /** True if the request reached a TLS port as plain HTTP. */
+  readonly requiresTls?: boolean | undefined;
+  /** The job that the key has created, for the code `idempotency-key-reused`. */
+  readonly jobId?: string | undefined;
+  /** Whether that job is in the request's queue. */
+  readonly sameQueue?: boolean | undefined;
+  /** Whether that job has the request's name. */
+  readonly sameTask?: boolean | undefined;
 
   constructor(message: string, details: ErrorDetails = {}) {
     super(message, details.cause === undefined ? {} : { cause: details.cause });
@@ -37,5 +52,10 @@ export class WheelschedError extends Error {
     this.retryAfterS = details.retryAfterS;
     this.quota = details.quota;
     this.requestId = details.requestId;
+    this.requiredFormat = details.requiredFormat;
+    this.requiresTls = details.requiresTls;
+    this.jobId = details.jobId;
+    this.sameQueue = details.sameQueue;
+    this.sameTask = details.sameTask;
   }
 }

@@ -13,6 +13,7 @@ import { InvalidRequestError, OutcomeUnknownError, UnavailableError } from "./ge
 import type * as api from "./generated/models.js";
 import { parse } from "./json.js";
 import { KeyConflicts } from "./key-conflicts.js";
+import { storedResult } from "./results.js";
 import { atVersion, type CallOptions, checkKey, checkRange, segment, type Transport } from "./transport.js";
 
 /** The label that holds a job's name. Python workers route by the same label. */
@@ -330,13 +331,13 @@ export class Jobs<Payloads = AnyPayloads> {
     await this.#transport.call("POST", `${pathOf(job)}:discard`, { body, alreadyDone: "not-found" });
   }
 
-  /** Returns the result of a flow's task, or `undefined` unless that task has succeeded. */
+  /** Returns the result of a flow's task, or `undefined` unless that task has succeeded. Throws if the result was not stored. */
   async taskResult<Result = unknown>(flow: JobRef, task: string, options: LeaseOptions = {}): Promise<Result | undefined> {
     const { jobId, tasks = {} } = await this.get(flow, { ...options, fetchBlob: false });
     const found = Object.hasOwn(tasks, task) ? tasks[task] : undefined;
     if (!found) throw new RangeError(`${jobId} has no task ${JSON.stringify(task)}; it has [${Object.keys(tasks).join(", ")}]`);
     if (found.jobId === null || found.status !== "SUCCEEDED") return undefined;
-    return (await this.get<unknown, Result>(found.jobId, { ...options, fetchBlob: false })).result;
+    return storedResult(await this.get<unknown, Result>(found.jobId, { ...options, fetchBlob: false }));
   }
 
   /** Returns a job's attempts, oldest first. */

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
 import { type TestContext, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { byName, FatalError, type Handler, RetryError, Snooze, StoppedError, Worker, type WorkerOptions } from "wheelsched";
 import { clientOf, fakeNode, problem, type Received, type Reply, until } from "./fake-node.js";
 
@@ -303,4 +304,68 @@ test("a step that hangs does not change the outcome that its handler chose", asy
     (await outcomes()).map(({ outcome }) => outcome),
     ["succeeded", "fatal_failure"],
   );
+});
+
+for (const kind of ["checkpoints", "steps"]) {
+  test(`a shutdown skips and cuts no item of a loop with ${kind} that catches each item's errors`, async (t) => {
+    let [started, finished] = [0, 0];
+    const handler: Handler = async (job, signal) => {
+      const send = () => {
+        if (++started === 2) void worker.close();
+        return sleep(20, null, { signal }).then(() => finished++, String);
+      };
+      for (let next = 1; next <= 500; next++) {
+        if (kind === "steps") await job.step(`${next}`, send);
+        else await send().then(() => job.saveCheckpoint(next));
+      }
+    };
+    const { worker, running, requests } = await work(t, [{}], handler, { graceS: 0 });
+    await running;
+    const count = (verb: string) => requests.filter(({ path }) => path.endsWith(verb)).length;
+    assert.deepEqual([finished, count(":checkpoint"), count(":release")], [started, started, 1]);
+  });
+}
+
+test("an aborted handler can save one more checkpoint, and gets a warning if it returns", async (t) => {
+  const logged = t.mock.method(console, "error", () => {});
+  const handler: Handler = async (job, signal) => {
+    void worker.close();
+    await until(() => signal.aborted);
+    await job.saveCheckpoint(1);
+    await assert.rejects(job.saveCheckpoint(2), StoppedError);
+    return job.checkpoint;
+  };
+  const { worker, outcomes } = await work(t, [{}], handler, { graceS: 0 });
+  assert.equal((await outcomes())[0]?.result, 1);
+  assert.match(String(logged.mock.calls[0]?.arguments[1]), /returned after it was told to stop/);
+});
+
+test("retrying an unsaved step repeats only its save", async (t) => {
+  let [charges, saves] = [0, 0];
+  const intercept = ({ path }: Received) => (path.endsWith(":checkpoint") && saves++ === 0 ? problem(413, "payload-too-large") : undefined);
+  const charge = () => ++charges;
+  const { outcomes } = await work(t, [{}], (job) => job.step("charge", charge).catch(() => job.step("charge", charge)), { intercept });
+  assert.deepEqual([(await outcomes())[0]?.result, saves], [1, 2]);
+});
+
+for (const [expected, stored] of Object.entries({
+  "is encoded": { result: ["wheelsched.codec", "AAAA"] },
+  "was not stored": { status: "SUCCEEDED", last_error: { type: "ResultRefused", message: "too large" } },
+})) {
+  test(`a handler cannot read a result that ${expected}`, async (t) => {
+    const body = { tasks: { a: { job_id: "a", status: "SUCCEEDED" } }, ...stored, jobs: [stored], next_cursor: null };
+    const intercept = ({ method }: Received) => (method === "GET" ? { body } : undefined);
+    const handler: Handler = async (job) => {
+      if (job.children) for await (const child of job.iterateChildren()) return child.result;
+      return job.upstream("a");
+    };
+    const { outcomes } = await work(t, [{ flow_run: "f" }, { job_id: "j", children: {} }], handler, { intercept });
+    for (const { error } of await outcomes()) assert.match(error?.message ?? "", new RegExp(expected));
+  });
+}
+
+test("the log of a job that cannot be decoded says why it was snoozed", async (t) => {
+  const { requests } = await work(t, [{ payload: ["wheelsched.codec", "AAAA"] }], () => {});
+  await until(() => requests.some(({ path }) => path.endsWith(":release")));
+  assert.ok(requests.some(({ text }) => text.includes("lacks the codec or the key")));
 });

@@ -1252,6 +1252,11 @@ export interface Problem {
   code: "concurrency-limit" | "credential-in-payload" | "cursor-expired" | "forbidden" | "idempotency-key-reused" | "internal" | "invalid-request" | "invalid-schedule" | "job-finished" | "job-not-scheduled" | "method-not-allowed" | "name-taken" | "not-acceptable" | "not-found" | "parent-not-waiting" | "parent-unfinished" | "payload-too-large" | "queue-in-use" | "quota-exceeded" | "run-at-too-far" | "stale-lease" | "task-running" | "timeout" | "too-many-children" | "too-many-to-replace" | "unauthenticated" | "unavailable" | "unsupported-media-type" | "unsupported-transfer-coding" | "version-mismatch";
   errors?: Array<FaultInfo>;
   quota?: string;
+  requiredFormat?: number;
+  requiresTls?: boolean;
+  jobId?: string;
+  sameQueue?: boolean;
+  sameTask?: boolean;
   requestId: string;
 }
 

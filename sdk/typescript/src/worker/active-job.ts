@@ -26,7 +26,11 @@ export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobIn
    * Afterwards a crash, a timeout or a shutdown makes the job DEAD with the error type `worker_lost`. An error is still retried.
    */
   acknowledge(): Promise<void>;
-  /** Durably stores any JSON value up to the payload limit, as the `checkpoint` of this and later attempts. It replaces any steps. */
+  /**
+   * Durably stores any JSON value up to the payload limit, as the `checkpoint` of this and later attempts. It replaces any steps.
+   *
+   * Once the grace period is over, this throws `StoppedError` after the save. Let that propagate, and another worker continues the job.
+   */
   saveCheckpoint(state: unknown): Promise<void>;
   /**
    * Calls `run` and saves its result in the checkpoint, unless an earlier attempt has done so. An attempt may use each `name` once.
@@ -35,8 +39,8 @@ export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobIn
    * is saved. If the result cannot be saved, this throws, and a failure of the attempt then makes the job DEAD, because a retry would
    * call `run` again.
    *
-   * No step starts once the handler's signal is aborted. This then throws `StoppedError`, and the attempt cannot succeed, even if the
-   * handler returns.
+   * No step starts once the grace period is over or the handler's signal is aborted. This then throws `StoppedError`, and the attempt
+   * cannot succeed, even if the handler returns.
    */
   step<Result>(name: string, run: () => Result): Promise<Awaited<Result>>;
   /** In a flow, returns the result of another task, or `undefined` unless that task has succeeded. */
@@ -64,6 +68,8 @@ export interface JobServices {
   /** Gives the attempt its checkpoints, because a failed save affects its outcome. Returns them. */
   keep(token: string, checkpoints: Checkpoints): Checkpoints;
   runStep(token: string, name: string, run: () => unknown, save: (returned: unknown) => Promise<unknown>): Promise<unknown>;
+  runSave(token: string, save: () => Promise<void>): Promise<void>;
+  warn(token: string, problem: string): void;
   /** Returns whether the handler has ended or been asked to stop. */
   isOver(token: string): boolean;
   taskResult(token: string, flowRun: string, task: string): Promise<unknown>;
@@ -96,9 +102,12 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
       services.log(leaseToken, level, String(message));
     },
     acknowledge: () => harmless(services.store(leaseToken)),
-    saveCheckpoint: (state: unknown) => harmless(withCheckpoints((own) => own.save(state))),
+    saveCheckpoint: (state: unknown) => harmless(services.runSave(leaseToken, () => withCheckpoints((own) => own.save(state)))),
     step<Result>(name: string, run: () => Result) {
-      const stepping = withCheckpoints((own) => own.step(name, (save) => services.runStep(leaseToken, name, run, save)));
+      const unsaved = checkpoints?.unsavedSteps.get(name);
+      if (unsaved && unsaved.work !== run)
+        services.warn(leaseToken, `repeats step ${JSON.stringify(name.slice(0, 100))}, although only its save has failed`);
+      const stepping = withCheckpoints((own) => own.step(name, run, (work, save) => services.runStep(leaseToken, name, work, save)));
       return harmless(stepping) as Promise<Awaited<Result>>;
     },
     async upstream<Result>(task: string) {

@@ -3,15 +3,18 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { sealBytes } from "../envelopes.js";
 import { WheelschedError } from "../error.js";
+import { needsNewerFormat } from "../error-facts.js";
 import { StaleLeaseError } from "../generated/errors.js";
 import type { AttemptInfo, HeartbeatResults } from "../generated/models.js";
 import { bodyOf, segment, type Transport } from "../transport.js";
 import type { Attempt } from "./attempt.js";
 import { StoppedError } from "./outcomes.js";
+import { isTemporary, RETRY_INTERVAL_MS } from "./retries.js";
+
+export type LogOwner = Pick<Attempt, "token" | "log">;
 
 // A save is retried for as long as the attempt lasts, but only for this long if the cluster's data format is too old for it.
 const FORMAT_WAIT_MS = 60_000;
-const RETRY_INTERVAL_MS = 250;
 // Full logs of this many attempts fit into the 1 MiB that proxies commonly allow.
 const LOGS_PER_REQUEST = 10;
 const LOG_TIMEOUT_S = 2;
@@ -20,11 +23,11 @@ const LOG_TIMEOUT_S = 2;
 let checkpointCount = 0;
 
 /** Stores a checkpoint, given as JSON, or acknowledges the attempt if there is none. Throws `StoppedError` if the handler must stop. */
-export async function store(transport: Transport, attempt: Attempt, checkpoint?: string): Promise<void> {
+export async function store(transport: Transport, attempt: Attempt, leaseS: number, checkpoint?: string): Promise<void> {
   const path = `/v1/attempts/${segment(attempt.token)}:${checkpoint === undefined ? "acknowledge" : "checkpoint"}`;
   const body = checkpoint === undefined ? undefined : `{"state":${sealBytes(transport.codec, checkpoint)}}`;
   const headers = checkpoint === undefined ? undefined : { "Wheelsched-Checkpoint-Number": String(++checkpointCount) };
-  const untilMs = performance.now() + FORMAT_WAIT_MS;
+  const beganMs = performance.now();
   // The job has to run again, which an acknowledgement would prevent.
   if (checkpoint === undefined && attempt.hasSkippedStep) throw new StoppedError(attempt.stopReason ?? "shutdown");
   while (attempt.stopReason !== "lease-lost" && attempt.phase !== "ended") {
@@ -35,10 +38,15 @@ export async function store(transport: Transport, attempt: Attempt, checkpoint?:
       if (cancelRequested && checkpoint === undefined) throw new StoppedError("cancelled");
       return;
     } catch (error) {
-      const isTemporary = error instanceof WheelschedError && error.status >= 500;
-      if (error instanceof StaleLeaseError) attempt.stop("lease-lost");
-      else if (isTemporary && (performance.now() < untilMs || !error.message.includes("needs data format"))) await sleep(RETRY_INTERVAL_MS);
-      else throw error;
+      if (error instanceof StaleLeaseError) {
+        attempt.stop("lease-lost");
+        break;
+      }
+      const waitedMs = performance.now() - beganMs;
+      if (!isTemporary(error) || (needsNewerFormat(error) && waitedMs >= FORMAT_WAIT_MS)) throw error;
+      // A rejection that outlasts the lease concerns this request alone, so another attempt would repeat the work in vain.
+      if (error.status < 500 && (waitedMs >= leaseS * 1000 || attempt.stopReason === "timeout")) throw error;
+      await sleep(RETRY_INTERVAL_MS);
     }
   }
   throw new StoppedError("lease-lost");
@@ -49,7 +57,7 @@ export async function store(transport: Transport, attempt: Attempt, checkpoint?:
  *
  * They travel in heartbeats of their own, so that a large log cannot delay those that keep the leases.
  */
-export async function sendLogs(transport: Transport, attempts: readonly Attempt[]): Promise<void> {
+export async function sendLogs(transport: Transport, attempts: readonly LogOwner[]): Promise<void> {
   for (let first = 0; first < attempts.length; first += LOGS_PER_REQUEST) {
     const logs = attempts.slice(first, first + LOGS_PER_REQUEST).flatMap(({ token, log }) => {
       const unsent = log?.unsent();

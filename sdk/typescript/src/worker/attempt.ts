@@ -1,7 +1,6 @@
 /** Runs a handler for one claimed job, and stops it on request. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import type { Blobs } from "../blobs.js";
 import type { ClaimedJobInfo } from "../generated/models.js";
 import { parse } from "../json.js";
 import type { ActiveJob, Handler } from "./active-job.js";
@@ -15,6 +14,8 @@ const ABANDON_MS: Partial<Record<StopReason, number>> = { timeout: 10_000, "leas
 
 // How long to wait for the steps of a handler that has ended. They also get only half the time that is left until the timeout.
 const PATIENCE_MS_MAX = 30_000;
+// After the grace period, a handler that saves its progress gets this long to reach its next step or checkpoint.
+const ABORT_DELAY_MS = 3_000;
 
 export type Ending = { type: "returned"; result: unknown } | { type: "threw"; error: unknown } | { type: "abandoned" };
 
@@ -47,6 +48,7 @@ export class Attempt {
   #resume: (() => void) | undefined;
   readonly #onEnded: (ending: Ending) => void;
   #ending: Ending | undefined;
+  #hasSavedAfterAbort = false;
   #steps: Set<RunningStep> | undefined;
   #onStepEnded: (() => void) | undefined;
 
@@ -61,7 +63,11 @@ export class Attempt {
    *
    * @param needsConfirmation Whether the lease may be over already. The handler then starts only after `confirm`.
    */
-  async run(handler: Handler, blobs: Pick<Blobs, "get">, needsConfirmation: boolean): Promise<void> {
+  async run(
+    handler: Handler,
+    download: (payloadRef: string, attempt: Attempt) => Promise<Buffer>,
+    needsConfirmation: boolean,
+  ): Promise<void> {
     const { job } = this;
     const { signal } = this.#abort;
     this.#timers.push(setTimeout(() => this.stop("timeout"), job.timeoutS * 1000));
@@ -74,7 +80,7 @@ export class Attempt {
         });
         signal.throwIfAborted();
       }
-      if (job.payloadRef !== undefined) attachBlob(job, await blobs.get(job.payloadRef, { signal }));
+      if (job.payloadRef !== undefined) attachBlob(job, await download(job.payloadRef, this));
       ending = { type: "returned", result: await handler(job, signal) };
     } catch (error) {
       ending = { type: "threw", error };
@@ -130,6 +136,30 @@ export class Attempt {
     this.#resume?.();
   }
 
+  /** Ends the grace period. An abort would cut a step in half, and a loop that catches each item's errors would skip all the rest. */
+  shutDown(): void {
+    const canResume = !this.isAcknowledged && (this.checkpoints !== undefined || this.job.checkpoint != null);
+    if (canResume && this.stopReason === undefined) {
+      this.stopReason = "shutdown";
+      this.#timers.push(setTimeout(() => this.stop("shutdown"), ABORT_DELAY_MS));
+    } else {
+      this.stop("shutdown");
+    }
+  }
+
+  /** Saves a checkpoint. After the grace period, this then stops the handler, so that another worker continues from there. */
+  async runSave(save: () => Promise<void>): Promise<void> {
+    const isLeaving = () => this.stopReason === "shutdown" && !this.isAcknowledged;
+    if (isLeaving() && this.signal.aborted) {
+      // One save may be the handler's clean-up. Further ones would record items that have only failed because of the abort.
+      if (this.#hasSavedAfterAbort) throw new StoppedError("shutdown");
+      this.#hasSavedAfterAbort = true;
+      return save();
+    }
+    await save();
+    if (isLeaving()) throw new StoppedError("shutdown");
+  }
+
   stop(reason: StopReason): void {
     if (this.phase === "ended") return;
     if (this.stopReason === undefined || reason === "lease-lost") this.stopReason = reason;
@@ -151,6 +181,7 @@ export class Attempt {
     this.phase = "ended";
     for (const timer of this.#timers) clearTimeout(timer);
     this.#onEnded(ending);
+    if (this.stopReason) this.#abort.abort(new StoppedError(this.stopReason)); // The handler may have left work running.
   }
 }
 

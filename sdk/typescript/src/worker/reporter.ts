@@ -11,6 +11,7 @@ import { WheelschedError } from "../error.js";
 import type { CompletionResult, CompletionResults } from "../generated/models.js";
 import { bodyOf, type Transport } from "../transport.js";
 import { type Outcome, reduced } from "./outcomes.js";
+import { isTemporary } from "./retries.js";
 
 const BATCH_ITEMS_MAX = 100;
 // The outcomes in a claim count towards the 1 MiB limit of an ordinary request, and a character takes up to three bytes.
@@ -117,7 +118,7 @@ export class Reporter {
       report.outcome = reduced(report.outcome, result.message);
       report.isReduced = true;
       this.#enqueue(this.#retries, report);
-    } else if (isUnacceptable(result) || performance.now() - report.submittedAtMs > GIVE_UP_MS) {
+    } else if (performance.now() - report.submittedAtMs > GIVE_UP_MS || !isTemporary(result)) {
       this.#finish(report, result);
     } else {
       setTimeout(() => this.#enqueue(this.#retries, report), backoffMs(BACKOFF, ++report.tries, result.retryAfterS)).unref();

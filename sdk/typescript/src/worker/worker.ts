@@ -8,12 +8,13 @@ import { CodecError } from "../errors.js";
 import { type SlotLender, slotLenderFinders } from "../fan-out.js";
 import { StaleLeaseError } from "../generated/errors.js";
 import { CLAIM_QUEUES_MAX, LEASE_S_MAX, LEASE_S_MIN, WAIT_S_MAX } from "../generated/limits.js";
-import type { ClaimedJobInfo } from "../generated/models.js";
-import type { AnyPayloads } from "../jobs.js";
+import type { ClaimedJobInfo, JobPage } from "../generated/models.js";
+import type { AnyPayloads, Job, JobFilter } from "../jobs.js";
+import { guardValues } from "../results.js";
 import { checkRange, segment, type Transport } from "../transport.js";
 import { type ActiveJob, activeJobOf, type Handler, type Handlers, type JobServices } from "./active-job.js";
 import { Attempt, type Ending } from "./attempt.js";
-import { sendLogs, store } from "./attempt-requests.js";
+import { type LogOwner, sendLogs, store } from "./attempt-requests.js";
 import { changedByJson } from "./checkpoints.js";
 import { Claimer, type ClaimSettings } from "./claimer.js";
 import { chooseOutcome } from "./ending.js";
@@ -22,6 +23,7 @@ import { type HeartbeatNews, nowMs } from "./heartbeats.js";
 import { JobLog } from "./job-log.js";
 import { type Outcome, Snooze, StoppedError, stackOf, withLog } from "./outcomes.js";
 import { Reporter } from "./reporter.js";
+import { sendPatiently } from "./retries.js";
 import { SlotLoans } from "./slot-loans.js";
 
 const CONCURRENCY_MAX = 100_000;
@@ -126,7 +128,12 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
         attempt.log.add(level, message);
         if (this.#settings.jobLogs === "always") this.#sendLogsSoon();
       },
-      store: async (token, checkpoint) => store(this.#transport, this.#attemptOf(token), checkpoint),
+      store: async (token, checkpoint) => store(this.#transport, this.#attemptOf(token), this.#settings.leaseS, checkpoint),
+      runSave: async (token, save) => this.#attemptOf(token).runSave(save),
+      warn: (token, problem) => {
+        const attempt = this.#running.get(token);
+        if (attempt) log(`${titleOf(attempt.job)} ${problem}`);
+      },
       keep: (token, checkpoints) => {
         const attempt = this.#running.get(token);
         if (attempt) attempt.checkpoints = checkpoints;
@@ -135,6 +142,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
       runStep: (token, name, run, save) => {
         const attempt = this.#attemptOf(token);
         return attempt.runStep(run, async (returned) => {
+          if (attempt.signal.aborted) warnOfReturn(attempt.job, `step ${JSON.stringify(name.slice(0, 100))}`);
           const result = await save(returned);
           this.#warnIfChanged(attempt.job, name, returned);
           return result;
@@ -144,9 +152,26 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
         const attempt = this.#running.get(token);
         return attempt?.phase !== "running" || attempt.stopReason !== undefined;
       },
-      taskResult: (leaseToken, flowRun, task) => client.jobs.taskResult(flowRun, task, { leaseToken }),
-      iterate: (leaseToken, filter) => client.jobs.iterate({ ...filter, leaseToken }),
+      taskResult: async (leaseToken, flowRun, task) => {
+        const result = await this.#read(() => client.jobs.taskResult(flowRun, task, { leaseToken }), this.#running.get(leaseToken)?.signal);
+        return unseal(this.#transport.codec, result); // A client without a codec returns an envelope as it is, whereas this throws.
+      },
+      iterate: (leaseToken, filter) => this.#iterate(leaseToken, filter),
     };
+  }
+
+  #read<T>(request: () => Promise<T>, signal: AbortSignal | undefined): Promise<T> {
+    return sendPatiently(request, { leaseS: this.#settings.leaseS, signal, isRead: true });
+  }
+
+  async *#iterate(leaseToken: string, filter: JobFilter): AsyncGenerator<Job> {
+    const signal = this.#running.get(leaseToken)?.signal;
+    let cursor: string | null = null;
+    do {
+      const page: JobPage = await this.#read(() => this.#client.jobs.list({ ...filter, leaseToken, limit: 1000, cursor }), signal);
+      yield* page.jobs.map(guardValues);
+      cursor = page.nextCursor;
+    } while (cursor !== null);
   }
 
   /** Works until the worker is closed. Rejects if the server keeps rejecting its claims, for example because the token is invalid. */
@@ -199,7 +224,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     }
     const isIdle = () => this.#running.size === 0;
     const [, hasDrained] = await Promise.all([this.#claimer.stop(), this.#waitUntil(isIdle, graceS)]);
-    if (!hasDrained) for (const attempt of this.#running.values()) attempt.stop("shutdown");
+    if (!hasDrained) for (const attempt of this.#running.values()) attempt.shutDown();
     await this.#waitUntil(isIdle);
     await this.#waitUntil(() => this.#reporter.pending + this.#releasing === 0, Math.max(leaseS, 5));
     this.#reporter.close();
@@ -249,19 +274,28 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
       return true;
     } catch (error) {
       this.#warn(`${claimed.jobId} was snoozed, because it cannot be decoded`, error as Error);
-      void this.#release(claimed.leaseToken, { delayS: UNDECODED_DELAY_S });
+      void this.#release(claimed.leaseToken, { delayS: UNDECODED_DELAY_S, logOf: this.#undecodedLog(claimed.leaseToken) });
       return false;
     }
   }
 
-  /** Downloads payloads for attempts, and puts off a job whose blob cannot be decoded. */
-  readonly #blobs = {
-    get: (payloadRef: string, options?: { signal?: AbortSignal | undefined }) =>
-      this.#client.blobs.get(payloadRef, options).catch((error) => {
-        if (!(error instanceof CodecError)) throw error;
-        this.#warn(`the job with ${payloadRef} was snoozed, because it cannot be decoded`, error);
-        throw new Snooze(UNDECODED_DELAY_S, { count: false });
-      }),
+  /** Returns the log that explains the snooze of a job that cannot be decoded. */
+  #undecodedLog(token: string): LogOwner {
+    const log = this.#settings.jobLogs === "never" ? undefined : new JobLog();
+    log?.add("error", "snoozed, because the worker lacks the codec or the key of this job");
+    return { token, log };
+  }
+
+  /** Downloads an attempt's payload, and puts off a job whose blob cannot be decoded. */
+  readonly #download = async (payloadRef: string, { token, signal }: Attempt): Promise<Buffer> => {
+    try {
+      return await this.#read(() => this.#client.blobs.get(payloadRef, { signal }), signal);
+    } catch (error) {
+      if (!(error instanceof CodecError)) throw error;
+      this.#warn(`the job with ${payloadRef} was snoozed, because it cannot be decoded`, error);
+      await this.#sendLogs([this.#undecodedLog(token)]);
+      throw new Snooze(UNDECODED_DELAY_S, { count: false });
+    }
   };
 
   #onClaimed(jobs: ClaimedJobInfo[], askedAtMs: number): void {
@@ -285,7 +319,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
       if (!this.#decode(claimed)) continue;
       const attempt: Attempt = new Attempt(claimed, activeJobOf(claimed, this.#services), (ending) => this.#onEnded(attempt, ending));
       this.#running.set(attempt.token, attempt);
-      void attempt.run(handler, this.#blobs, needsConfirmation);
+      void attempt.run(handler, this.#download, needsConfirmation);
     }
   }
 
@@ -306,7 +340,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   }
 
   /** Sends logs. A worker that is closing waits for that, as it does for a release. */
-  async #sendLogs(attempts: readonly Attempt[]): Promise<void> {
+  async #sendLogs(attempts: readonly LogOwner[]): Promise<void> {
     this.#releasing++;
     await sendLogs(this.#transport, attempts).catch((error) => this.#warn("a log could not be sent", error));
     this.#releasing--;
@@ -330,6 +364,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     const decision = chooseOutcome(attempt, ending, this.#transport.codec);
     const finalLog = (hasFailed: boolean) => (this.#sendsLog(attempt, hasFailed) ? attempt : undefined);
     if (decision.type === "report") {
+      if (ending.type === "returned" && stopReason && decision.outcome.kind === "succeeded") warnOfReturn(job, "the handler");
       this.#report(attempt, decision.outcome, false, decision.result);
     } else if (decision.type === "fail") {
       this.#report(attempt, decision.outcome, true);
@@ -375,13 +410,13 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   }
 
   /** Returns a job to its queue without using up an attempt. `fallback` ends the attempt in another way if that fails. */
-  async #release(token: string, options: { delayS?: number; fallback?: () => void; logOf?: Attempt | undefined } = {}): Promise<void> {
+  async #release(token: string, options: { delayS?: number; fallback?: () => void; logOf?: LogOwner | undefined } = {}): Promise<void> {
     const { delayS, fallback = () => this.#forget(token), logOf } = options;
     this.#releasing++;
     try {
       if (logOf) await this.#sendLogs([logOf]);
       const body = delayS ? encode({ delayS }) : undefined;
-      await this.#transport.call("POST", `/v1/attempts/${segment(token)}:release`, { body });
+      await sendPatiently(() => this.#transport.call("POST", `/v1/attempts/${segment(token)}:release`, { body }), this.#settings);
       this.#forget(token);
     } catch (error) {
       if (error instanceof StaleLeaseError) return this.#forget(token);
@@ -419,6 +454,10 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     }
     return true;
   }
+}
+
+function warnOfReturn(job: ActiveJob, who: string): void {
+  log(`${who} of ${titleOf(job)} returned after it was told to stop, and counts as done; if it caught that error, it must throw it again`);
 }
 
 function titleOf(job: ActiveJob): string {
