@@ -260,15 +260,15 @@ async def test_a_step_with_a_masked_secret_succeeds_with_a_warning(kind):
     assert (end.result, [line["event"] for line in logs]) == ([{"password": "**********"}], ["step_secret_not_saved"])
 
 
-async def test_reading_a_masked_secret_raises_in_every_attempt():
+async def test_using_a_masked_secret_raises_in_every_attempt():
     def handle(job):
         login = job.step_blocking("outer", lambda: job.step_blocking("inner", lambda: Login(password="made-up"), Login), Login)
         job.log(repr(login))
-        return login.password.get_secret_value()
+        return f"Bearer {login.password.get_secret_value()}"
 
     first = await perform(handle)
     for end in (first, await perform(handle, checkpoint=first.job.checkpoint)):
-        assert "only the mask of this SecretStr" in end.error["message"]
+        assert "only the mask of this secret" in end.error["message"]
         assert end.log[-1].message == "Login(password=SecretStr('**********'))"
 
 

@@ -4,7 +4,11 @@ A better default or a new name is no reason for an entry. A Python test is writt
 """
 
 CORRECTIONS = {
-    "0e3c9c55": {},
+    "0e3c9c55": {
+        "A step whose result had a masked secret made its job DEAD after the work was done, although it had succeeded in 0.4.0.": [
+            "test_steps.py::test_a_masked_secret_is_an_error_that_is_not_retried"
+        ]
+    },
     "7d1717f1": {},
     # Release 0.4.0 promises the opposite of each of these, so no code can pass the tests of both.
     "7bbb9fb4": {

@@ -68,7 +68,9 @@ async def serve_executor(node: Node, service: CallbackExecutorSession, path: str
 def _tls_required(headers: Mapping[str, str]) -> InvalidRequest | Unavailable:
     """Return the error for plain HTTP on a TLS port. If that is a proxy's mistake, the client should retry until it has been repaired."""
     if came_through_proxy(headers):
-        error: WheelschedError = Unavailable("this port requires TLS; make the proxy use HTTPS to reach the nodes", retry_after_s=1)
+        error: InvalidRequest | Unavailable = Unavailable(
+            "this port requires TLS; make the proxy use HTTPS to reach the nodes", retry_after_s=1
+        )
     else:
         error = InvalidRequest("this port requires TLS; use an https:// URL")
     error.requires_tls = True

@@ -28,7 +28,7 @@ from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WAIT_S_MAX
 from wheelsched.core.masking import masked_url
-from wheelsched.worker import handover
+from wheelsched.worker import default_codec, handover
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.links import JOB_LOGS, JobLogs
@@ -163,6 +163,14 @@ class App(LoadableApp):
             self._producer.eager = Eager(self._tasks, self._hooks)
         self._loaded_as: str | None = None
         self._created_in: str = sys._getframe(1).f_globals.get("__name__", "")
+        default_codec.offer_to(self)
+
+    def _use_codec(self, codec: Codec) -> None:
+        """Act as if the app had been created with `codec`."""
+        self._settings = replace(self._settings, codec=codec)
+        self._hooks.has_codec = True
+        self._producer.codec = codec
+        self._producer.turn_to(self._producer._base_urls, self._producer._access)
 
     def task(
         self,

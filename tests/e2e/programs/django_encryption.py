@@ -1,5 +1,6 @@
 """Runs Django's tasks in a project that encrypts with a `codec` or with `hooks`. Its settings need a process of their own."""
 
+import asyncio
 import sys
 from importlib import import_module
 
@@ -21,6 +22,7 @@ settings.configure(
     TASKS={"default": {"BACKEND": "wheelsched.django.Backend"}},
     WHEELSCHED={"CODEC": CODEC} if has_codec else {},
 )
+early = App()
 django.setup()
 call_command("migrate", verbosity=0)
 app = conf.get_app() if has_codec else encrypting(conf.get_app())
@@ -31,6 +33,15 @@ def echo(card):
     return card
 
 
+@import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks").task
+async def await_a_cancelled_helper():
+    (helper := asyncio.create_task(asyncio.sleep(60))).cancel()
+    await helper
+
+
+for own, is_covered in ((early, has_codec), (App(), has_codec), (App("http://127.0.0.1:1"), False)):
+    assert (CARD.encode() not in own.task("own")(print).new(CARD).payload_raw) == is_covered
+
 with SyncTestNode(settings={"cluster": {"group_count": 1}}) as node:
     result = echo.enqueue(CARD)
     app.task("other")(lambda job: job.payload).create_on_commit(CARD)
@@ -39,6 +50,8 @@ with SyncTestNode(settings={"cluster": {"group_count": 1}}) as node:
     assert (result.args, result.return_value) == ([CARD], CARD)
     for job in node.jobs():
         assert CARD.encode() not in bytes(job.payload_raw) + (bytes(job.result_raw) if has_codec else b"")
+    await_a_cancelled_helper.enqueue()
+    assert [end.status for end in node.work_off()] == ["DEAD"]
 
 try:
     worker._register_backends(App(codec=CODEC))

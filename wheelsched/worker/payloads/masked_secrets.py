@@ -23,7 +23,7 @@ def find_masked_secret(value: Any, raw: bytes) -> str | None:
 
 
 def disable_masked_secrets(decoded: Any) -> None:
-    """Make each secret that was decoded from its own mask raise when it is read, so that the mask is never used as a password."""
+    """Make each secret that was decoded from its own mask raise when it is used, so that the mask is never used as a password."""
     for secret in _secrets_in(decoded):
         content = secret.get_secret_value()
         if content and (content.decode(errors="replace") if isinstance(content, bytes) else content) in (_MASK, str(secret)):
@@ -38,7 +38,7 @@ def _secrets_in(value: Any) -> Iterator[Any]:
             continue
         seen.add(id(item))
         if (read := getattr(type(item), "get_secret_value", None)) is not None:
-            if read is not _raise_unavailable:
+            if read is not _UnsavedValue:
                 yield item
         elif is_record(kind := item.__class__):
             pending += (getattr(item, name, None) for name in fields_of(kind))
@@ -46,8 +46,16 @@ def _secrets_in(value: Any) -> Iterator[Any]:
             pending += item.values() if isinstance(item, Mapping) else item
 
 
-def _raise_unavailable(secret: object) -> NoReturn:
-    raise ResultUnavailable(f"a step has saved only the mask of this {type(secret).__name__}; use it inside the step, or fetch it again")
+class _UnsavedValue:
+    """Raises on any use but a truth test. `get_secret_value` itself must not raise, because pydantic calls it to write the mask."""
+
+    def _raise(self, *_: object) -> NoReturn:
+        raise ResultUnavailable("a step has saved only the mask of this secret; use it inside the step, or fetch it again")
+
+    def __bool__(self) -> bool:
+        return True
+
+    __str__ = __repr__ = __bytes__ = __format__ = __getattr__ = __getitem__ = __len__ = __add__ = __radd__ = __eq__ = __hash__ = _raise
 
 
 @cache
@@ -55,7 +63,7 @@ def _unreadable(kind: type) -> type:
     """Return a subclass that can still be printed, compared and serialised."""
     members = {
         "__slots__": (),
-        "get_secret_value": _raise_unavailable,
+        "get_secret_value": _UnsavedValue,
         "__str__": lambda _: _MASK,
         "__repr__": lambda _: f"{kind.__name__}({_MASK!r})",
         "__eq__": lambda secret, other: type(other) is type(secret),

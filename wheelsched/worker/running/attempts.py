@@ -222,7 +222,7 @@ class Attempts:
     def _start_handler(self, attempt: _Attempt) -> Running:
         try:
             if type(attempt.job._claimed) is UndecodedJob:
-                raise put_off(attempt.claimed)
+                raise put_off(attempt.job)
             return self._starters[attempt.task.kind].start(attempt.task, attempt.job)
         except Exception as error:  # no thread to be had: this attempt fails, and not the worker with all its others
             failed = self._loop.create_future()
@@ -393,7 +393,7 @@ class Attempts:
         """Snooze the job without using an attempt. Return False if the snooze must be reported as an ordinary one instead."""
         claimed, signs = attempt.claimed, attempt.signs
         delay_s = max(seconds(end.retry_after_s or 0), _SNOOZE_S_MIN) if signs.is_acknowledged else end.retry_after_s
-        if signs.log is not None and self._link.job_logs == "always":
+        if signs.log is not None and (self._link.job_logs == "always" or type(attempt.job._claimed) is UndecodedJob):
             await self._link.send_logs([(claimed.lease_token, signs.log)])
         try:
             await self._send_release(claimed.lease_token, delay_s)

@@ -7,10 +7,11 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from wheelsched.client import ClaimedJob, Codec, CodecError, Completion
+from wheelsched.client import Codec, CodecError, Completion
 from wheelsched.client.codec import seal
 from wheelsched.client.encoding import encode_json
 from wheelsched.leasing.report import without_result
+from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.outcomes import Snooze
 
 log = structlog.get_logger("wheelsched.worker")
@@ -18,9 +19,10 @@ log = structlog.get_logger("wheelsched.worker")
 UNDECODED_DELAY_S: Final = 30.0
 
 
-def put_off(claimed: ClaimedJob) -> Snooze:
+def put_off(job: Job) -> Snooze:
     """Log that a job cannot be decoded, and return what to raise in place of running it. Another worker may have its key."""
-    log.error("job_not_decoded", job_id=claimed.job_id, queue=claimed.queue, remedy="give this worker the codec and the key of the job")
+    log.error("job_not_decoded", job_id=job.job_id, queue=job.queue, remedy="give this worker the codec and the key of the job")
+    job.log("snoozed, because the worker lacks the codec or the key of this job", level="error")
     return Snooze(UNDECODED_DELAY_S, count=False)
 
 
