@@ -34,9 +34,9 @@ class Proxy(FaultyProxy):
 
 
 @contextmanager
-def running_proxy(node_url):
+def running_proxy(node_url, kind=Proxy):
     async def start():
-        proxy = Proxy(node_url)
+        proxy = kind(node_url)
         await proxy.start()
         return proxy
 

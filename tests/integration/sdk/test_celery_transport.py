@@ -24,8 +24,10 @@ from tests.harness.links import free_ports
 from tests.harness.process import NodeProcess
 from wheelsched.celery import UnsupportedFeature, compatibility
 from wheelsched.celery.broker import Broker
+from wheelsched.celery.messages import from_payload
 from wheelsched.celery.publishing import BrokerUnavailable, OutgoingJob
 from wheelsched.celery.revocation import StoredRevocations
+from wheelsched.celery.routing import channel_of
 from wheelsched.client import Client, transport
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded
@@ -575,3 +577,35 @@ def test_kombu_works_by_itself(node, client):
             queue.get(timeout=0.05)
     # The consumer's last long poll may hold the released job for a moment, until the node sees that the poll was interrupted.
     wait_for(lambda: sorted(job.status for job in client.jobs.list(queue="plain")) == ["DEAD", "QUEUED", "SUCCEEDED"])
+
+
+def test_a_large_revocation_is_split_and_cancels_every_job(app, client, monkeypatch):
+    monkeypatch.setattr("wheelsched.celery.revocation._IDS_PER_BROADCAST", 8)
+    task_ids = [app.send_task("t", countdown=60).id for _ in range(20)]
+    cursor = client.broadcasts.poll(channel := channel_of("celery.pidbox"), from_="now").next_cursor
+    app.control.revoke(task_ids)
+    broadcasts = client.broadcasts.poll(channel, cursor=cursor).messages
+    sent = [from_payload(each.payload_raw, None).decode()["arguments"]["task_id"] for each in broadcasts]
+    assert sent == [task_ids[:8], task_ids[8:16], task_ids[16:]]
+    assert [job.status for job in client.jobs.list(queue=app.conf.task_default_queue)] == ["CANCELLED"] * 20
+
+
+GREEN_SOCKETS = """
+from gevent import monkey
+monkey.patch_all(thread=False, select=False)  # as grequests does
+import sys, threading
+from wheelsched.client import Client
+
+client, results = Client(sys.argv[1], retries=0), []
+def wait():
+    results.append(client.claim("empty", wait_s=0.1))
+wait()
+(thread := threading.Thread(target=wait)).start()
+thread.join()
+wait()
+assert len(results) == 3
+"""
+
+
+def test_threads_do_not_share_gevents_sockets(node):
+    subprocess.run([sys.executable, "-c", GREEN_SOCKETS, node.url], check=True)

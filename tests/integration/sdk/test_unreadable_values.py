@@ -1,0 +1,78 @@
+"""The SDK does not stay silent about a payload or a result that it cannot read."""
+
+import pytest
+
+from tests.harness.callers import ADMIN
+from tests.integration.sdk.test_codec import ROTATED, WRONG, recording_proxy
+from tests.integration.sdk.test_tasks import served, working
+from tests.support.sealed import CODEC
+from wheelsched.client import AsyncClient, NewJob
+from wheelsched.core.errors import IdempotencyKeyReused, NotFound
+from wheelsched.testing import open_test_node
+from wheelsched.worker import ResultUnavailable
+
+pytestmark = [pytest.mark.blocking_allowed, pytest.mark.slow]
+
+
+async def test_a_producer_cannot_reuse_a_key_for_another_queue_or_task(tmp_path, caplog):
+    (tmp_path / "token").write_text(ADMIN)
+    settings = {"auth": {"mode": "token", "admin_token_file": str(tmp_path / "token")}}
+    async with open_test_node(serve=True, settings=settings) as node, AsyncClient(node.url, token=ADMIN) as admin:
+
+        async def create(queue, task, **restriction):
+            made = await admin.tokens.create("shop", scopes=["produce"], tenant="default", **restriction)
+            async with AsyncClient(node.url, token=made.token, codec=CODEC) as client:
+                return await client.jobs.create(queue, 7, labels={"task": task}, idempotency_key="order-7")
+
+        assert (await create("card-charges", "charge")).job_id == (await create("card-charges", "charge")).job_id
+        assert "could not be compared" in caplog.text
+        for queue, task, restriction, expected in [
+            ("refunds", "charge", {}, (False, True)),
+            ("card-charges", "refund", {}, (True, False)),
+            ("refunds", "charge", {"queues": ["refunds"]}, (False, None)),
+        ]:
+            with pytest.raises(IdempotencyKeyReused) as raised:
+                await create(queue, task, **restriction)
+            assert (raised.value.same_queue, raised.value.same_task) == expected
+            assert "charge" not in str(vars(raised.value))
+
+
+async def test_repeated_children_are_compared_in_three_requests():
+    async with served() as (node, bare, _), recording_proxy(node.url) as (url, streams), AsyncClient(url, codec=CODEC) as client:
+        parent = await bare.jobs.create("parents", wait_for_children=True)
+        children = [NewJob("q", number, parent=parent.job_id, idempotency_key=f"k{number}") for number in range(100)]
+        first = await bare._with_codec(CODEC).jobs.create_many(children)
+        changed, *again = await client.jobs.create_many([children[0].replace(payload="other"), *children[1:]], return_errors=True)
+        assert isinstance(changed, IdempotencyKeyReused) and [job.job_id for job in again] == [job.job_id for job in first[1:]]
+        assert b"".join(streams).count(b" HTTP/1.1\r\n") == 3
+
+
+async def test_setting_its_payload_moves_a_scheduled_job_to_the_new_key():
+    async with served() as (_, bare, _):
+        job = await bare._with_codec(CODEC).jobs.create("q", 7, delay_s=60)
+        await bare._with_codec(ROTATED).jobs.set(job.job_id, payload=7)
+        assert (await bare._with_codec(WRONG).jobs.get(job.job_id)).payload == 7
+
+
+async def test_the_log_of_a_job_that_cannot_be_decoded_says_why_it_was_snoozed():
+    async with served() as (_, bare, app):
+        app.task("q")(lambda job: None)
+        job = await bare._with_codec(CODEC).jobs.create("q", 7)
+        async with working(app):
+            while (await bare.jobs.get(job.job_id)).status != "RETRYING":
+                pass
+        assert "lacks the codec or the key" in str(await bare.jobs.logs(job.job_id))
+
+
+async def test_a_result_that_was_not_stored_does_not_read_as_none():
+    async with served() as (node, client, app):
+        app.task("large")(lambda job: list(range(20_000)))
+        app.task("parents")(lambda job: [child.result for child in job.iterate_children_blocking()])
+        flow = await client.jobs.create("flows", tasks={"large": {}})
+        async with client.jobs.fan_out("parents", retry={"max_attempts": 1}) as parent:
+            await parent.add(NewJob("large"))
+        ended = await node.work_off(app)
+        await node.advance(s=1)
+        assert [type(end.exception) for end in ended + await node.work_off(app) if end.job.queue == "parents"] == [ResultUnavailable]
+        with pytest.raises(NotFound, match="not stored"):
+            await client.jobs.task_result(flow.job_id, "large")
