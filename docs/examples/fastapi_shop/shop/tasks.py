@@ -6,8 +6,9 @@ app = App()
 
 @app.around
 def transaction(job: Job):
-    with Session.begin() as job.state.db:  # commits unless the handler raises
+    with Session() as job.state.db:  # a step must call commit itself
         yield
+        job.state.db.commit()  # unless the handler has raised
 
 
 @app.function("shipping", timeout_s=30)
