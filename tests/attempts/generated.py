@@ -230,14 +230,18 @@ async def simulate(seed):
 
 def run_seed(seed):
     """Return the problems that one seed's cases show, and how many of their jobs ended in each status."""
+    return run_in_virtual_time(simulate(seed))
+
+
+def run_in_virtual_time(coroutine, loop_factory=VirtualLoop):
     with ExitStack() as stack:
         stack.callback(logging.disable, logging.root.manager.disable)
         logging.disable()
         stack.enter_context(capture_logs())
-        runner = stack.enter_context(asyncio.Runner(loop_factory=VirtualLoop))
+        runner = stack.enter_context(asyncio.Runner(loop_factory=loop_factory))
         loop = runner.get_loop()
         stack.enter_context(patch("time.clock_gettime_ns", lambda _: loop.time_us() * 1000))
-        return runner.run(simulate(seed))
+        return runner.run(coroutine)
 
 
 def main(first, end):
