@@ -164,7 +164,7 @@ async def run_attempt(
     end = predict_outcome(job, ending, timeout_s) or Completion(claimed.lease_token, "retryable_failure", ending.completion.error)
     assert isinstance(end, Completion), "only a shutdown releases a job"
     if end.outcome == "succeeded":
-        hazards.check_success(job)
+        hazards.check_success(job, signs.steps)
     end = task._retry.apply(end, claimed)
     return Ended(
         job=job,

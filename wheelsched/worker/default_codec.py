@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 from weakref import WeakSet
 
 from wheelsched.client import Codec
+from wheelsched.worker.running.settings import WorkerSettings
 
-if TYPE_CHECKING:
-    from wheelsched.worker.app import App
 
-_apps: Final[WeakSet[App]] = WeakSet()
+class _App(Protocol):
+    _settings: WorkerSettings
+
+    def _use_codec(self, codec: Codec) -> None: ...
+
+
+_apps: Final[WeakSet[_App]] = WeakSet()
 _codec_by_url: Final[dict[str, Codec]] = {}
 
 
@@ -22,7 +27,7 @@ def set_for(urls: Iterable[str], codec: Codec) -> None:
         offer_to(app)
 
 
-def offer_to(app: App) -> None:
+def offer_to(app: _App) -> None:
     """Give `app` the default codec for its nodes, now or once there is one."""
     _apps.add(app)
     for url in app._settings.base_urls:

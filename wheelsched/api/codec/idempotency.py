@@ -5,17 +5,21 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from operator import methodcaller
 from typing import Any, Final
 
+import msgspec
+
 from wheelsched.api.codec import fast_path
 from wheelsched.api.context.request import Request
-from wheelsched.core import limits
-from wheelsched.core.errors import NotFound
+from wheelsched.core import ids, limits
+from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound
 from wheelsched.core.ids import format_job_id
+from wheelsched.core.json_lone_surrogates import decode_with_halves
 from wheelsched.core.placed_keys import KEY_PATTERN, PLACE_HEADER, is_placed
 from wheelsched.core.schemas.problem import invalid
+from wheelsched.model.commands import Create
 from wheelsched.model.idempotency import SHORT_LIVED_MARK
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node import Node
@@ -146,3 +150,31 @@ def _canonical_value(value: Any) -> bytes:
 
 
 canonical: Final = fast_path.choose_canonical(plain_canonical)
+
+
+class _ExistingJob(msgspec.Struct):
+    queue: str
+    labels: dict[str, str] = {}
+
+
+_decode_existing = msgspec.json.Decoder(_ExistingJob).decode
+
+
+async def reused_key_error(request: Request, create: Create, labels: Mapping[str, str], detail: str) -> IdempotencyKeyReused:
+    """Return the error for a create whose key has made another job. A client with a codec relies on its fields.
+
+    It names neither that job's queue nor its task, because the caller may not be allowed to read them.
+    """
+    error, job_id = IdempotencyKeyReused(detail), ids.format_job_id(create.job_id)
+    try:
+        response = await request.shared.subrequest(request, "GET", f"/v1/jobs/{job_id}")
+    except (Forbidden, NotFound):
+        # The caller may use the request's queue, so a job that is hidden from it is in another. A key that kept a job has created none.
+        if job_id in detail:
+            error.job_id, error.same_queue = job_id, False
+        return error
+    job = decode_with_halves(_decode_existing, response.body)
+    error.job_id = job_id
+    error.same_queue = job.queue == create.queue
+    error.same_task = job.labels.get("task") == labels.get("task")
+    return error

@@ -16,11 +16,10 @@ from msgspec.structs import replace
 from wheelsched.api.codec import content, fast_path, legacy_fingerprints, responses
 from wheelsched.api.codec.batch_items import error_result, results_json
 from wheelsched.api.codec.create_requests import ITEMS_AT_ONCE, parse_batch, parse_job
-from wheelsched.api.codec.idempotency import job_exists
+from wheelsched.api.codec.idempotency import job_exists, reused_key_error
 from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate, with_default_retry
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.retry_safety import after_change
-from wheelsched.api.handlers.reused_keys import reused_key_error
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.cluster.routing.router import FORWARD_BYTES_MAX
 from wheelsched.core import ids, limits

@@ -3,39 +3,47 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import structlog
 
-if TYPE_CHECKING:
-    from wheelsched.worker.attempt.job import Job
+from wheelsched.worker.attempt.steps import Steps
 
 log = structlog.get_logger("wheelsched.worker")
 
 
-def check_success(job: Job[Any]) -> None:
+class _Job(Protocol):
+    @property
+    def job_id(self) -> str: ...
+    @property
+    def queue(self) -> str: ...
+    @property
+    def should_stop(self) -> bool: ...
+    @property
+    def lease_lost(self) -> bool: ...
+
+
+def check_success(job: _Job, steps: Steps | None) -> None:
     """Warn if a handler has returned although it was interrupted. It may have taken the interruption for one item's error."""
     check_return(job)
-    if (steps := job._signs.steps) is not None and (undone := tuple(steps.soft_timed_out)):
+    if steps is not None and (undone := tuple(steps.soft_timed_out)):
         log.warning("succeeded_without_step", job_id=job.job_id, queue=job.queue, step=min(undone)[:100], step_count=len(undone))
 
 
-def check_return(job: Job[Any], step: str | None = None) -> None:
+def check_return(job: _Job, step: str | None = None) -> None:
     """Warn if a handler or one of its steps has returned after it was told to stop."""
     if job.should_stop and not job.lease_lost:
         log.warning("returned_after_stop", job_id=job.job_id, queue=job.queue, step=step and step[:100])
 
 
-def check_transactions(job: Job[Any]) -> None:
-    """Warn, once for each attempt, if a checkpoint would outlive the rollback of a transaction on `job.state`."""
-    if job._state is None or job._signs.has_warned_of_transaction:
-        return
-    for name, value in vars(job._state).copy().items():
+def check_transactions(job: _Job, state: object) -> bool:
+    """Warn and return True if a checkpoint would outlive the rollback of a transaction on the job's `state`."""
+    for name, value in vars(state).copy().items():
         if _is_in_transaction(value):
-            job._signs.has_warned_of_transaction = True
             remedy = "a rollback, as in a shutdown, would undo the work but keep the checkpoint; commit inside the step"
             log.warning("checkpoint_in_transaction", job_id=job.job_id, queue=job.queue, database=f"job.state.{name}", remedy=remedy)
-            return
+            return True
+    return False
 
 
 def _is_in_transaction(value: Any) -> bool:
@@ -50,6 +58,6 @@ def _is_in_transaction(value: Any) -> bool:
     return False
 
 
-def warn_of_repeat(job: Job[Any], step: str) -> None:
+def warn_of_repeat(job: _Job, step: str) -> None:
     """Warn that a step runs again although only its save has failed."""
     log.warning("unsaved_step_repeated", job_id=job.job_id, queue=job.queue, step=step[:100])

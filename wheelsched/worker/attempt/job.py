@@ -79,7 +79,7 @@ class Link(Protocol):
         ...
 
     def is_handler(self) -> bool:
-        """Return whether the caller is the task or thread of a handler whose late steps are refused, and not one that it has started."""
+        """Return whether the caller is a coroutine handler's own task or a pool handler's own thread, and not one that it has started."""
         ...
 
     def refuses_late_steps(self) -> bool:
@@ -630,7 +630,7 @@ class Job(Generic[P_co]):
         """Yield pauses until a step may start, or raise if it must not."""
         signs, link = self._signs, self._signs.link
         # The soft timeout is raised only once. In a task or thread that the handler has started, it might never reach the handler.
-        leaves_soft_timeout = may_wait and signs.is_interruptible
+        leaves_soft_timeout = may_wait and signs.is_interruptible and link is not None and not link.is_handler()
         if leaves_soft_timeout and signs.is_past_soft_deadline() and not signs.had_soft_timeout:
             step.is_waiting = True
             while signs.soft_deadline_ms is not None and not (signs.is_stopping() or signs.has_handler_ended()):
@@ -702,12 +702,16 @@ class Job(Generic[P_co]):
         if checkpoint is None and self._signs.has_skipped_steps() and not self._signs.is_acknowledged:
             raise Stopped  # The job has to run again, which an acknowledgement would prevent.
         if checkpoint is not None:
-            hazards.check_transactions(self)
+            self._check_transactions()
         if checkpoint is not None and (on_save := self._signs.on_save) is not None:
             on_save(self)
         if checkpoint is not None and self._codec is not None:
             checkpoint = self._codec.encode(checkpoint)
         return self._signs.link.send(self, checkpoint)
+
+    def _check_transactions(self) -> None:
+        if self._state is not None and not self._signs.has_warned_of_transaction:
+            self._signs.has_warned_of_transaction = hazards.check_transactions(self, self._state)
 
     def _require_loop(self, method: str) -> None:
         """Fail a plain function that calls the async form. It would otherwise go on without having waited for anything."""

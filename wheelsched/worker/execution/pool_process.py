@@ -330,7 +330,7 @@ def _run(call: Call, hooks: Hooks) -> Ending:
             handler = pickle.loads(call.handler)
             with soft_timeout.in_main_thread(job._signs):
                 result = hooks.call_blocking(handler, job, _event_loop)
-            hazards.check_success(job)
+            hazards.check_success(job, job._signs.steps)
             return Ending(succeeded(job.lease_token, result))
     except BaseException as error:
         return replace(ending_with(job, raised := contain(error)), error=PortableError(raised))

@@ -334,7 +334,7 @@ class Attempts:
         ending = ending_of(attempt.job, future) if future.done() else ending_with(attempt.job, Stopped())
         end = choose_outcome(attempt.job, ending, attempt.timeout_s)
         if isinstance(end, Completion) and end.outcome == "succeeded":
-            hazards.check_success(attempt.job)
+            hazards.check_success(attempt.job, attempt.signs.steps)
         if is_left := not future.done() or scope.is_active():
             self._abandon(attempt)
             self.leftovers.add_abandoned(scope)
