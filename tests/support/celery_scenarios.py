@@ -10,19 +10,21 @@ from celery.worker.request import Request
 from kombu.exceptions import OperationalError
 
 from tests.support.celery_app import app
-from wheelsched.client.blocking_transport import BlockingTransport
+from wheelsched.client.transport import Transport
 from wheelsched.core.errors import Forbidden
 
 locks = set()
+# Release 0.5.0 sends no batches once any library has imported OpenTelemetry, which would hide its other faults.
+without_tracing = patch("wheelsched.tracing.is_on", lambda: False)
 
 
 def before_each_create(action):
-    async def exchange(self, address, request, original=BlockingTransport.exchange):
-        if b'"rows"' in (request.body or b""):
+    async def call(self, *args, original=Transport.call, **options):
+        if b'"rows"' in (options.get("body") or b""):
             action()
-        return await original(self, address, request)
+        return await original(self, *args, **options)
 
-    return patch.object(BlockingTransport, "exchange", exchange)
+    return patch.object(Transport, "call", call)
 
 
 class Singleton(Task):
@@ -48,6 +50,7 @@ def rows(numbers):
 
 
 @app.task(name="publish_singletons_twice")
+@without_tracing
 def publish_singletons_twice():
     def reject_after_three():
         if len(locks) > 3:
@@ -60,6 +63,7 @@ def publish_singletons_twice():
 
 
 @app.task(name="publish_until_time_limit")
+@without_tracing
 def publish_until_time_limit():
     def numbers():
         yield from range(22)  # Celery reads two ahead.
