@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, Final, Protocol, TypeVar, cast
 
@@ -14,6 +14,7 @@ from wheelsched.client.encoding import decode, header_value
 from wheelsched.client.places import rejects_placed_key
 from wheelsched.client.transport import Answer, Repeat, Transport, after_unknown, is_repeatable
 from wheelsched.core.errors import OutcomeUnknown, WheelschedError
+from wheelsched.core.held_back import error_of_later_items
 from wheelsched.core.limits import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, IDEMPOTENCY_KEY_LENGTH_MAX
 from wheelsched.core.placed_keys import new_key
 from wheelsched.core.schemas.problem import from_problem
@@ -116,9 +117,20 @@ class Calls:
         return tuple(results)
 
     async def send_batch(
-        self, path: str, member: str, items: Sequence[bytes], kind: type[Valued[R]], *, tail: bytes = b"", repeat: Repeat = Repeat.ALWAYS
+        self,
+        path: str,
+        member: str,
+        items: Sequence[bytes],
+        kind: type[Valued[R]],
+        *,
+        tail: bytes = b"",
+        repeat: Repeat = Repeat.ALWAYS,
+        order_keys: Sequence[Hashable] = (),
     ) -> list[R | WheelschedError]:
-        """Send one batch, and return the result or error of each item. Items that fail with a temporary error are retried."""
+        """Send one batch, and return the result or error of each item. Items that fail with a temporary error are retried.
+
+        Items that have the same value other than None in `order_keys` stay in order: none is retried without an earlier one that failed.
+        """
 
         async def send(some: Sequence[bytes]) -> list[R | WheelschedError]:
             body = b'{"%b":[%b]%b}' % (member.encode(), b",".join(some), tail)
@@ -132,6 +144,8 @@ class Calls:
         results = await send(items)
         for tries in range(1, self.transport.retries + 1):
             again = [index for index, result in enumerate(results) if isinstance(result, WheelschedError) and is_repeatable(result, repeat)]
+            if again and order_keys:
+                again = _without_overtakers(again, results, order_keys)
             if not again:
                 break
             await self.transport.pause(self.transport.wait_s(tries))
@@ -146,6 +160,16 @@ class Calls:
                     result = after_unknown(before.detail, result) or result
                 results[index] = result
         return results
+
+
+def _without_overtakers(again: list[int], results: Sequence[object], order_keys: Sequence[Hashable]) -> list[int]:
+    """Return the indexes in `again`, except those that follow an item of their key which only the caller may send again."""
+    retried = set(again)
+    first_left: dict[Hashable, int] = {}
+    for index, key in enumerate(order_keys):
+        if key is not None and index not in retried and error_of_later_items(results[index]) is not None:
+            first_left.setdefault(key, index)
+    return [index for index in again if index < first_left.get(order_keys[index], len(results))]
 
 
 def at_version(version: int | None) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -13,6 +13,7 @@ from wheelsched.client.places import rejects_placed_key
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Job
 from wheelsched.core.errors import InvalidRequest, WheelschedError
+from wheelsched.core.held_back import error_of_later_items
 from wheelsched.core.limits import BATCH_ITEMS_MAX, IDEMPOTENCY_KEY_LENGTH_MAX
 from wheelsched.core.placed_keys import is_placed, new_key, new_keys
 
@@ -60,17 +61,24 @@ async def create_alone(calls: Calls, body: bytes, key: str | None, failed: Wheel
     return await create_alone(calls, body, new_key(""))
 
 
-async def create_in_batches(calls: Calls, bodies: Sequence[bytes], given: Sequence[str | None], tail: bytes) -> list[Job | WheelschedError]:
+async def create_in_batches(
+    calls: Calls, bodies: Sequence[bytes], given: Sequence[str | None], tail: bytes, order_keys: Sequence[Hashable] = ()
+) -> list[Job | WheelschedError]:
     """Create jobs with as few requests as possible, and return a job or an error for each. `given` are the callers' own keys.
 
-    If a request fails as a whole, its jobs and all later ones get that error.
+    If a request fails as a whole, its jobs and all later ones get that error. `order_keys` has each job's queue and job key, or None
+    for a job without one. It may be empty if no job has one.
     """
+    held_back: dict[Hashable, WheelschedError] = {}
     results: list[Job | WheelschedError] = []
     for chunk in chunks(bodies, overhead=len(tail) + _ENVELOPE_BYTES_MAX):
         # The keys are made request by request, so that a long list follows the node's changing places and spreads over its groups.
         keys = calls.job_keys(given[len(results) : len(results) + len(chunk)])
         try:
-            created = await _send(calls, chunk, keys, tail)
+            if order_keys:
+                created = await _send_in_order(calls, chunk, keys, tail, order_keys[len(results) : len(results) + len(chunk)], held_back)
+            else:
+                created = await _send(calls, chunk, keys, tail)
         except WheelschedError as error:
             return results + [error] * (len(bodies) - len(results))
         if not {Job}.issuperset(map(type, created)):
@@ -87,9 +95,32 @@ async def create_as_item(calls: Calls, key: str | None, tail: bytes, body: bytes
     return result
 
 
-async def _send(calls: Calls, bodies: Sequence[bytes], keys: Sequence[str | None], tail: bytes) -> list[Job | WheelschedError]:
+async def _send_in_order(
+    calls: Calls,
+    bodies: Sequence[bytes],
+    keys: Sequence[str | None],
+    tail: bytes,
+    order_keys: Sequence[Hashable],
+    held_back: dict[Hashable, WheelschedError],
+) -> list[Job | WheelschedError]:
+    """Send one part of a list, without the jobs whose keys are `held_back` with an error. Add the keys that fail now to those."""
+    results: dict[int, Job | WheelschedError] = {index: held_back[key] for index, key in enumerate(order_keys) if key in held_back}
+    if free := [index for index in range(len(bodies)) if index not in results]:
+        sent = await _send(calls, [bodies[at] for at in free], [keys[at] for at in free], tail, [order_keys[at] for at in free])
+        for index, result in zip(free, sent, strict=True):
+            results[index] = result
+            if order_keys[index] is not None and (error := error_of_later_items(result)) is not None:
+                held_back.setdefault(order_keys[index], error)
+    return [results[index] for index in range(len(bodies))]
+
+
+async def _send(
+    calls: Calls, bodies: Sequence[bytes], keys: Sequence[str | None], tail: bytes, order_keys: Sequence[Hashable] = ()
+) -> list[Job | WheelschedError]:
     repeat = Repeat.REFUSED if None in keys else Repeat.ALWAYS
-    return await calls.send_batch("/v1/jobs:batch", "jobs", batch_items(bodies, keys), CreateResult, tail=tail, repeat=repeat)
+    return await calls.send_batch(
+        "/v1/jobs:batch", "jobs", batch_items(bodies, keys), CreateResult, tail=tail, repeat=repeat, order_keys=order_keys
+    )
 
 
 async def _resend_with_ordinary_keys(

@@ -305,6 +305,10 @@ _ROOM_PAUSE_S: Final = 0.5
 _DEFAULTS: Final = {"window_s": 0, "priority": "default", "labels": {}}
 
 
+def _order_key_of(job: NewJob) -> str | None:
+    return f"{job.queue}\0{job.job_key}" if job.job_key else None
+
+
 def time_of(run_at: datetime | str | None, delay_s: Seconds | None) -> dict[str, Any]:
     if run_at is None:
         return {} if delay_s is None else {"delay_s": seconds(delay_s)}
@@ -550,6 +554,9 @@ class Jobs:
         Each job succeeds or fails independently, and transient failures are retried. If a whole request fails, its jobs and all later ones
         get that error. Raises `BatchFailed`, which holds all results, if any job was not created.
 
+        Jobs with the same queue and `job_key` are created in the order given. If a transient failure of one outlasts the retries, the later
+        ones fail too.
+
         Args:
             jobs: `NewJob` objects, or mappings with the same fields.
             spread_s: Spreads the jobs' start times over this many seconds.
@@ -564,8 +571,9 @@ class Jobs:
         if has_blobs := max(map(len, items), default=0) > PAYLOAD_BYTES_DEFAULT:
             items = [await by_reference(self._calls, item) for item in items]
         tail = b"" if spread_s is None else b',"spread_s":' + encode_json(seconds(spread_s))
+        order_keys = [*map(_order_key_of, wanted)] if any(map(_job_key_of, wanted)) else []
         with tracing.creating((job.queue for job in wanted), count=len(wanted)):
-            results = await create_in_batches(self._calls, items, keys, tail)
+            results = await create_in_batches(self._calls, items, keys, tail, order_keys)
         for index, result in enumerate(results) if any(keys) else ():
             if isinstance(result, IdempotencyKeyReused) and MARK in whole[index]:
                 resend = partial(create_as_item, self._calls, keys[index], tail)
@@ -573,7 +581,7 @@ class Jobs:
                     results[index] = await original_job(self._calls, wanted[index]._codec or codec, whole[index], result, resend)
                 except WheelschedError as error:
                     results[index] = error
-        if any(map(_job_key_of, wanted)):
+        if order_keys:
             pairs = zip(wanted, results, strict=True)
             await self._key_conflicts.check((task_in(new.labels), job) for new, job in pairs if new.job_key and isinstance(job, Job))
         if has_blobs:

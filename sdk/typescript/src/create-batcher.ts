@@ -1,11 +1,13 @@
 /** Sends the creates that a program makes at the same time as one request. Each still succeeds or fails by itself. */
 
 import { AsyncResource } from "node:async_hooks";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { backoffMs, pause } from "./backoff.js";
 import { WheelschedError } from "./error.js";
 import { InvalidRequestError } from "./generated/errors.js";
 import { BATCH_BYTES_MAX, BATCH_ITEMS_MAX } from "./generated/limits.js";
 import type { Job, JobResults } from "./generated/models.js";
+import type { KeyPlace } from "./key-order.js";
 import { Semaphore } from "./semaphore.js";
 import { activeSpan, NO_CALLER } from "./tracing.js";
 import { afterUnknown, bodyOf, isRetryable, type Transport } from "./transport.js";
@@ -30,6 +32,8 @@ interface Create {
   span: object | undefined;
   /** The same for creates that are known to have one caller. */
   caller: object | undefined;
+  /** Set for a job of a list that has a job key. */
+  place: KeyPlace | undefined;
   lastError?: WheelschedError;
   resolve(job: Job): void;
   reject(error: unknown): void;
@@ -50,10 +54,11 @@ export class CreateBatcher {
     this.#headers = admit === "each" ? { "wheelsched-admit": "each" } : {};
   }
 
-  create(json: string, key: string | undefined, caller?: object): Promise<Job> {
+  create(json: string, key: string | undefined, caller?: object, place?: KeyPlace): Promise<Job> {
+    place?.pass();
     const [context, span] = [new AsyncResource("wheelsched"), activeSpan()];
     return new Promise((resolve, reject) => {
-      if (this.#waiting.push({ json, key, context, span, caller: span ?? caller, resolve, reject }) > 1) return;
+      if (this.#waiting.push({ json, key, context, span, caller: span ?? caller, place, resolve, reject }) > 1) return;
       setImmediate(() => {
         if (this.#sending.size < BUSY_REQUESTS) this.#flush();
         else this.#lingerTimer ??= setTimeout(() => this.#flush(), LINGER_MS);
@@ -62,7 +67,13 @@ export class CreateBatcher {
   }
 
   /** Creates a job with a request of its own. */
-  createAlone(json: string, key: string | undefined): Promise<Job> {
+  async createAlone(json: string, key: string | undefined, place?: KeyPlace): Promise<Job> {
+    if (place) {
+      await nextTurn(); // The jobs that follow it in the list may still join the waiting batch.
+      this.#flush();
+      await place.line.sending;
+      if (place.heldBackBy) throw place.heldBackBy;
+    }
     return this.#alone.run(() => this.#sendAlone(json, key));
   }
 
@@ -87,7 +98,7 @@ export class CreateBatcher {
       if (!bySpan.get(create.span)?.push(create)) bySpan.set(create.span, [create]);
     }
     this.#waiting = [];
-    for (const creates of bySpan.values()) this.#sendAll(split(creates));
+    for (const creates of bySpan.values()) this.#sendAll(splitByOrder(creates));
   }
 
   #sendAll(batches: Create[][]): void {
@@ -96,19 +107,24 @@ export class CreateBatcher {
       const hasOneCaller = caller !== undefined && batch.every((create) => create.caller === caller);
       const send = () => (hasOneCaller ? context : NO_CALLER).runInAsyncScope(() => this.#send(batch));
       const isFull = batches.length > 1 || batch.length === BATCH_ITEMS_MAX;
-      const sending = (isFull ? this.#fullBatches.run(send) : span ? this.#alone.run(send) : send()).then(() => {
+      const start = () => (isFull ? this.#fullBatches.run(send) : span ? this.#alone.run(send) : send());
+      const lines = new Set(batch.filter(hasPlace).map(({ place }) => place.line));
+      const earlier = [...lines].flatMap((line) => line.sending ?? []);
+      const sending = (earlier.length > 0 ? Promise.all(earlier).then(start) : start()).then(() => {
         this.#sending.delete(sending);
         if (this.#lingerTimer) this.#flush();
       });
       this.#sending.add(sending);
+      for (const line of lines) line.sending = sending;
     }
   }
 
   /** Settles every create in the batch, retrying those that were rejected for the moment. */
-  async #send(batch: Create[]): Promise<void> {
+  async #send(creates: Create[]): Promise<void> {
+    const batch = creates.filter((create) => !rejectIfHeldBack(create));
     // A key is made once, before the first try, so that no retry can create a second job.
     for (const create of batch) create.key ??= this.#transport.newKey();
-    if (batch.length === 1) return this.#sendEach(batch);
+    if (batch.length <= 1) return this.#sendEach(batch);
     let unsettled = batch;
     try {
       for (let tries = 1; ; tries++) {
@@ -121,13 +137,15 @@ export class CreateBatcher {
       const isApiError = error instanceof WheelschedError;
       // One job can make the whole request unacceptable, for example by nesting too deeply. It must not fail the others.
       if (isApiError && (error.status === 400 || error.status === 413)) return this.#sendEach(unsettled);
-      for (const create of unsettled) create.reject(isApiError ? afterUnknown(create.lastError, error) : error);
+      for (const create of unsettled) fail(create, isApiError ? afterUnknown(create.lastError, error) : error);
     }
   }
 
   async #sendEach(creates: Create[]): Promise<void> {
-    for (const { json, key, context, resolve, reject } of creates) {
-      await context.runInAsyncScope(() => this.#sendAlone(json, key)).then(resolve, reject);
+    for (const create of creates) {
+      if (rejectIfHeldBack(create)) continue;
+      const { json, key, context, resolve } = create;
+      await context.runInAsyncScope(() => this.#sendAlone(json, key)).then(resolve, (error) => fail(create, error));
     }
   }
 
@@ -147,13 +165,36 @@ export class CreateBatcher {
       if (result instanceof WheelschedError) {
         create.lastError = afterUnknown(response.earlierUnknown ?? create.lastError, result);
         if (mayRetry && isRetryable(result, "always")) again.push(create);
-        else create.reject(create.lastError);
+        else fail(create, create.lastError);
       } else {
         create.resolve(result.job as Job);
       }
     }
     return again;
   }
+}
+
+function hasPlace(create: Create): create is Create & { place: KeyPlace } {
+  return create.place !== undefined;
+}
+
+function fail(create: Create, error: unknown): void {
+  create.place?.fail(error);
+  create.reject(error);
+}
+
+/** Rejects a create that would pass a failed job of its key, and returns whether it did. */
+function rejectIfHeldBack(create: Create): boolean {
+  const error = create.place?.heldBackBy;
+  if (error) create.reject(afterUnknown(create.lastError, error));
+  return error !== undefined;
+}
+
+/** Splits creates as `split` does. If some may have to wait for an earlier request, the jobs without a key get batches of their own. */
+function splitByOrder(creates: Create[]): Create[][] {
+  const [batches, keyed] = [split(creates), creates.filter(hasPlace)];
+  const mayWait = keyed.some(({ place }) => batches.length > 1 || place.line.sending);
+  return mayWait ? [...split(keyed), ...split(creates.filter((create) => !create.place))] : batches;
 }
 
 /** Splits creates into batches that are within the server's limits. */

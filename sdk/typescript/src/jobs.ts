@@ -13,6 +13,7 @@ import { InvalidRequestError, OutcomeUnknownError, UnavailableError } from "./ge
 import type * as api from "./generated/models.js";
 import { parse } from "./json.js";
 import { KeyConflicts } from "./key-conflicts.js";
+import { KeyOrder, type KeyPlace } from "./key-order.js";
 import { atVersion, type CallOptions, checkKey, checkRange, segment, type Transport } from "./transport.js";
 
 /** The label that holds a job's name. Python workers route by the same label. */
@@ -129,6 +130,7 @@ export class Jobs<Payloads = AnyPayloads> {
     payload: unknown,
     { name, idempotencyKey, ...fields }: JobOptions,
     caller?: object,
+    place?: KeyPlace,
   ): Promise<Job> {
     if (typeof queue !== "string") throw new TypeError(`queue must be a string, not ${typeof queue}`);
     if (idempotencyKey !== undefined) checkKey(idempotencyKey);
@@ -138,9 +140,11 @@ export class Jobs<Payloads = AnyPayloads> {
     const isAlone = fields.tasks !== undefined || idempotencyKey?.startsWith('"');
     const send = async (body: object) => {
       const json = await encodeWithBlobs(this.#transport, body);
+      const turn = place?.waitForTurn();
+      if (turn) await turn;
       return unsealResponse(
         codec,
-        await (isAlone ? batcher.createAlone(json, idempotencyKey) : batcher.create(json, idempotencyKey, caller)),
+        await (isAlone ? batcher.createAlone(json, idempotencyKey, place) : batcher.create(json, idempotencyKey, caller, place)),
       );
     };
     const body = { ...fields, queue, payload };
@@ -151,14 +155,24 @@ export class Jobs<Payloads = AnyPayloads> {
     return job;
   }
 
-  /** Enqueues any number of jobs and returns them in order. Throws `BatchFailedError`, which has every result, if any was not created. */
+  /**
+   * Enqueues any number of jobs and returns them in order. Throws `BatchFailedError`, which has every result, if any was not created.
+   *
+   * Jobs with the same queue and `jobKey` are created in the order given. If a transient failure of one outlasts the retries, the later
+   * ones fail too.
+   */
   async createMany(jobs: Iterable<NewJob<Payloads>>): Promise<Job[]> {
     const caller = {};
+    const order = new KeyOrder();
+    const createInOrder = (queue: string, payload: unknown, options: JobOptions, jobKey: string) =>
+      order.run(queue, jobKey, (place) => this.#create(this.#lists, queue, payload, options, caller, place));
     const results = await Promise.all(
       Array.from(jobs, ({ queue, payload, ...options }) =>
-        this.#track(this.#create(this.#lists, queue, payload, options, caller)).catch((cause) =>
-          cause instanceof WheelschedError ? cause : new InvalidRequestError(String(cause), { cause }),
-        ),
+        this.#track(
+          options.jobKey
+            ? createInOrder(queue, payload, options, options.jobKey)
+            : this.#create(this.#lists, queue, payload, options, caller),
+        ).catch((cause) => (cause instanceof WheelschedError ? cause : new InvalidRequestError(String(cause), { cause }))),
       ),
     );
     if (results.some((result) => result instanceof WheelschedError)) throw new BatchFailedError(results);
