@@ -385,11 +385,14 @@ class TimerLoader:
         found: list[tuple[Mark, int]] = []
         complete_below: Mark | None = None
         of_group_max = rows_max // max(len(self._led), 1) + 8
-        for group in self._led:
-            records, reached = self._refill_group(group, queue, lane, ready_index, mark, of_group_max, skips)
+        parts = {group: self._refill_group(group, queue, lane, ready_index, mark, of_group_max, skips) for group in self._led}
+        stride = rows_max // max(sum(reached is not None and not records for records, reached in parts.values()), 1) or 1
+        for group, part in parts.items():
+            records, reached = part
             if reached is not None and not records and (queue.settings.limits_keys or queue.settings.fair_keys):
                 # Probably the backlog of one large key, all of it in this group: pass over it in longer strides.
-                records, reached = self._refill_group(group, queue, lane, ready_index, reached, rows_max, skips)
+                # Such groups share one budget, because in a fair queue every group can look like this.
+                records, reached = self._refill_group(group, queue, lane, ready_index, reached, stride, skips)
             found += records
             if reached is not None:
                 complete_below = reached if complete_below is None else min(complete_below, reached)

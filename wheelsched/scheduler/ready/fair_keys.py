@@ -279,11 +279,14 @@ class FairReadyQueue:
 
     def drain(self) -> tuple[bytes, Mark | None]:
         """Remove and return all records, with the first position from which some job is only on disk."""
-        parts: list[KeyLine | ReadyQueue] = [self._returned, self.unsorted, self._keyless, *self._lines.values()]
-        drained = b"".join([part.take(len(part)) for part in parts]), min(filter(None, [part.spilled_from for part in parts]), default=None)
+        # There may be `KEYS_MAX` lines, so they are dropped together, without a call for each.
+        lines, heaps = [self._returned, *self._lines.values()], (self.unsorted, self._keyless)
+        records = b"".join([line.records for line in lines]) + b"".join([heap.take(len(heap)) for heap in heaps])
+        marks = [line.spilled_from for line in lines] + [heap.spilled_from for heap in heaps]
+        self._lines, self._turns, self._unread, self._returned = {}, OrderedDict(), {}, KeyLine()
+        self._line_bytes = self._keyless_stale_max = 0
         self._keyless.clear()
-        self.forget_partitions(0, PARTITION_COUNT - 1)
-        return drained
+        return records, min(filter(None, marks), default=None)
 
     # Inspection, which changes no turn.
 
