@@ -131,6 +131,14 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues?tenant={{ $labels.tenant }}'
           runbook_url: docs/runbooks.md#wheelschedqueuegrows
 
+      - alert: WheelschedKeyBlocked
+        expr: max by (tenant, queue) (wheelsched_queue_problem_seconds{problem="key-blocked"}) > 600
+        labels: {severity: ticket}
+        annotations:
+          summary: 'A job key in {{ $labels.tenant }}/{{ $labels.queue }} has been blocked by one job for {{ $value | humanizeDuration }}'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/?tenant={{ $labels.tenant }}'
+          runbook_url: docs/runbooks.md#wheelschedkeyblocked
+
       - alert: WheelschedJobsDie
         expr: max by (tenant, queue) (wheelsched_queue_problem_jobs{problem="dying"}) > 10
         labels: {severity: ticket}

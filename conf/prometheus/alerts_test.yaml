@@ -159,6 +159,14 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedQueueGrows"}', value: 1}]}
 
+  - name: WheelschedKeyBlocked
+    interval: 1m
+    input_series:
+      - *scraped
+      - {series: 'wheelsched_queue_problem_seconds{tenant="acme", queue="ledger", problem="key-blocked"}', values: '60+60x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedKeyBlocked"}', value: 1}]}
+
   - name: WheelschedJobsDie
     interval: 1m
     input_series:

@@ -131,6 +131,8 @@ class Writer:
             self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(count_every_response=True, connect_when_due=True))))
             self.enter(META, c.PutQueue("a", "ledger", encode_row(QueueSettings(fair_keys=True, ordered_keys=True))))
             self._claim_keyed_jobs_on_create()
+        if self._format > 5:
+            self._keep_keys_in_order()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -315,6 +317,30 @@ class Writer:
         job_id, spec = self._rng.randbytes(16), encode_spec(JobSpec(start_deadline_ms=60_000))
         self.enter(DATA, c.CreateWithKey(job_id, "a", "keys", 1, -1, delay_ms, 0, 0, spec, b"1", job_key=job_key, **options))
         return job_id
+
+    def _create_in_order(self, **fields: Any) -> bytes:
+        spec = encode_spec(JobSpec(start_deadline_ms=MINUTE_MS, window_ms=fields.get("window_ms", 0)))
+        command = c.CreateInOrder(self._rng.randbytes(16), "a", "ledger", 1, -1, 0, 0, 0, spec, b"1", job_key="ordered")
+        self.enter(DATA, msgspec.structs.replace(command, **fields))
+        return command.job_id
+
+    def _keep_keys_in_order(self) -> None:
+        """Give one key jobs with every kind of time while the clock goes back, and redrive and replace them."""
+        self._run(dead := self._create_in_order(), Outcome.FATAL_FAILURE)
+        for back_ms in (0, 200, 2 * MINUTE_MS):
+            self._now_ms -= back_ms
+            for fields in ({}, {"delay_ms": 100}, {"spread_ms": 30_000}, {"window_ms": 10_000}):
+                self._create_in_order(**fields)
+            for ago_ms in (-100, 1_000, MINUTE_MS - 1, 2 * MINUTE_MS):
+                self._create_in_order(run_at_ms=self._now_ms - ago_ms, is_backdated=True, fingerprint=bytes(16))
+            self._create_in_order(run_at_ms=self._now_ms + 50, given_run_at_ms=self._now_ms + 50)
+            self.enter(DATA, c.CloseParent(self._create_in_order(close_within_ms=MINUTE_MS), "a"))
+            self._now_ms += back_ms
+        self.enter(DATA, c.RedriveInOrder(dead, "a", spread_ms=MINUTE_MS))
+        for delay_s in range(20):
+            self._create_in_order(delay_ms=1_000 * delay_s)
+        for on_conflict in (3, 2):
+            self._create_in_order(on_conflict=on_conflict)
 
     def _debounce(self) -> None:
         """Replace a job until its longest delay has passed, and then one that waits for a retry."""

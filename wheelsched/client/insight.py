@@ -14,7 +14,7 @@ from wheelsched.client.types import Job, Lateness
 class Trouble(Struct, frozen=True, kw_only=True):
     """A problem that the cluster has detected. `queue` is None if it affects the whole cluster or a whole tenant.
 
-    `tenant` is set only with `all_tenants`.
+    `tenant` is set only with `all_tenants`. `job_id` is set only for `key-blocked`, and names the job that holds the key.
     """
 
     code: str
@@ -24,6 +24,7 @@ class Trouble(Struct, frozen=True, kw_only=True):
     since: datetime
     detail: str
     tenant: str | None = None
+    job_id: str | None = None
 
 
 class History(Struct, frozen=True, kw_only=True):

@@ -33,7 +33,7 @@ class QueueOptions(TypedDict, total=False):
         lease_s: The length of a lease if the claim does not specify one. The default is 45.
         retention_s: How long finished jobs are kept. The default is 30 days.
         weights: The share of claims for each of the priorities `critical`, `default` and `bulk`. The default is 70, 25 and 5.
-        late_after_s: How long a job may be overdue before the queue reports `late` or `no-worker`. The default is 60.
+        late_after_s: How long a job may be overdue before the queue reports `late`, `no-worker` or `key-blocked`. The default is 60.
         private: Show payloads, results, progress and errors only to tokens with the `operate` scope.
         retry: The retry policy of new jobs, flow tasks and schedule templates that have none of their own. The default is none.
         retry_on: Additional 4xx statuses after which the queue's callbacks are retried, including those that are already waiting. The

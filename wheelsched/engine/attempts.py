@@ -106,7 +106,7 @@ def _claim_one(context: ApplyContext, job_id: bytes, version: int, command: Clai
     if before is None or (version and version != before.version) or context.visible_status(before) is not Status.QUEUED:
         return None
     if start_deadline_passed(context, before):
-        _skip(context, before)
+        skip(context, before)
         return None
     if before.run is not None and wait_again(context, before):
         return None  # one of its children was redriven during its previous attempt
@@ -275,7 +275,7 @@ def _expire_start(context: ApplyContext, job_id: bytes) -> Reply:
         return Reply(state=before, replayed=True)
     if before.held and before.run is not None:
         return Reply(state=before, replayed=True)  # its schedule has yet to fire it, and the deadline counts from then
-    return Reply(state=_skip(context, before))
+    return Reply(state=skip(context, before))
 
 
 @rule(ReleaseLease)
@@ -504,12 +504,17 @@ def start_deadline_passed(context: ApplyContext, state: JobState) -> bool:
     return deadline_ms >= 0 and state.attempt == 0 and context.stamp_ms > state.fire_at_ms + deadline_ms
 
 
-def _skip(context: ApplyContext, before: JobState) -> JobState:
-    # A job that took over a past `fire_at` from the job that it replaced has had its deadline extended.
+def skip(context: ApplyContext, before: JobState) -> JobState:
+    """Make a job SKIPPED because it has missed its start deadline, or is certain to."""
+    # A job that took over a past `fire_at` from the job that it replaced has had its deadline extended. `key_order.py` may shorten one.
     asked_ms = decode_spec(split_job(context.job_row(before))[0]).start_deadline_ms if before.job_key else before.start_deadline_ms
     extension_ms = before.start_deadline_ms - asked_ms
     bound, late = _seconds(asked_ms), _seconds(context.stamp_ms - before.fire_at_ms - extension_ms)
-    message = f"not started within start_deadline_s {bound} of {'created_at' if extension_ms else 'fire_at'}; {late} s had passed"
+    origin = "fire_at"
+    if extension_ms:
+        origin = "created_at" if extension_ms > 0 else "requested_at"
+    why = f"{late} s had passed" if start_deadline_passed(context, before) else "it could not be due by then in its key's order"
+    message = f"not started within start_deadline_s {bound} of {origin}; {why}"
     error = msgspec.json.encode({"code": "start_deadline", "message": message})
     after = replace(
         before, status=SKIPPED, version=before.version + 1, held=False, finished_at_ms=context.time_ms, updated_at_ms=context.time_ms

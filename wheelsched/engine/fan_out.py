@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id
-from wheelsched.engine import schedules
+from wheelsched.engine import key_order, schedules
 from wheelsched.engine.attempt_data import drop_checkpoint
 from wheelsched.engine.context import CANCEL_REQUESTED, DEAD, SUCCEEDED, ApplyContext, finished, not_found, placed
 from wheelsched.engine.fan_out_index import counts_of, note_nested_parent, parent_row
@@ -89,6 +89,8 @@ def child_ended(context: ApplyContext, child: JobState) -> None:
 def _released(context: ApplyContext, stored: JobState, closed: JobState) -> JobState:
     """Return a closed parent's state as an ordinary job, whose start window begins now or at its own time if that is later."""
     window_ms = decode_spec(split_job(context.job_row(stored))[0]).window_ms
+    if key_order.is_ordered(context, closed):
+        return key_order.place_released(context, at_stage(closed, RELEASED), window_ms)
     _, due_ms = placed(closed.job_id, max(closed.fire_at_ms, context.stamp_ms), window_ms)
     fire_at_ms, held = context.settle_due(due_ms)
     context.wants_fire |= fire_at_ms <= context.stamp_ms

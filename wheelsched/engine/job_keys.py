@@ -11,14 +11,14 @@ from msgspec.structs import replace
 
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, key_digest
-from wheelsched.engine import jobs
-from wheelsched.engine.attempts import start_deadline_passed
+from wheelsched.engine import jobs, key_order
+from wheelsched.engine.attempts import skip, start_deadline_passed
 from wheelsched.engine.blobs import refuse_old_blobs
 from wheelsched.engine.context import DISCARDED, RETRYING, SCHEDULED, ApplyContext, created_again
 from wheelsched.engine.fan_out_index import counts_of
 from wheelsched.engine.idempotency import keep_answer
 from wheelsched.engine.rules import rule
-from wheelsched.model.commands import CreateWithKey, PutIdempotentBulkResponse, Reply
+from wheelsched.model.commands import CreateInOrder, CreateWithKey, PutIdempotentBulkResponse, Reply
 from wheelsched.model.fan_out import OPEN, is_open_parent, is_waiting_parent, link_of
 from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import is_same_request, kept_at_least_until, kept_until_ms
@@ -52,23 +52,35 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
         waiting = [job for job in context.key_index().newest_first(digest) if _is_replaceable(context, job)][::-1]
     if refusal := refuse_old_blobs(context.stamp_ms, command.spec):
         return refusal
-    state = replace(jobs.first_state(context, command), run=run_of_key(command.job_key))
+    unordered = replace(jobs.first_state(context, command), run=run_of_key(command.job_key))
+    in_order = key_order.place_new(context, command, unordered, replaces=bool(waiting)) if isinstance(command, CreateInOrder) else unordered
+    state = at_own_time = in_order or unordered
     if waiting and command.on_conflict == OnConflict.REPLACE_PAYLOAD:
         state = _at_time_of(context, state, waiting)
     first_request_ms = _first_request_ms(context, row, waiting) if command.max_delay_ms >= 0 else 0
     if first_request_ms and (latest_ms := first_request_ms + command.max_delay_ms) < state.fire_at_ms:
         state = _due_at(context, state, latest_ms, min(state.run_at_ms, latest_ms))
-    if refusal := jobs.count_in_minute(context, command, state):
+    has_inherited_time = state is not at_own_time
+    # A spread relieves the quota in an ordered queue too, although a key's jobs become due together there. They start one at a time.
+    if refusal := jobs.count_in_minute(context, command, state if has_inherited_time else unordered):
         return refusal
     detail = f"replaced by {format_job_id(state.job_id)}"
     error = msgspec.json.encode({"type": "replaced", "message": detail})
     for job in waiting:
         context.cancel(job, actor=command.actor, detail=detail, error=error)
+    is_too_late = in_order is None and not has_inherited_time
+    if isinstance(command, CreateInOrder) and not is_too_late:
+        key_order.note_new(context, command, state, has_inherited_time=has_inherited_time)
     state = jobs.insert(context, command, state, existing)
+    if is_too_late:
+        skip(context, state)
     if first_request_ms:
         context.key_index().note_debounce(state, first_request_ms)
     reply = jobs.begin_new_flow(context, state) if is_flow(state) else Reply(state=state)
     return replace(reply, others=tuple(job.job_id for job in waiting))
+
+
+rule(CreateInOrder)(create_with_key)
 
 
 def _is_replaceable(context: ApplyContext, job: JobState) -> bool:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, spread_hash
-from wheelsched.engine import fan_out, flow_rerun, flows, schedules
+from wheelsched.engine import fan_out, flow_rerun, flows, key_order, schedules
 from wheelsched.engine.blobs import free_blobs, refuse_old_blobs
 from wheelsched.engine.context import (
     CANCEL_REQUESTED,
@@ -36,9 +36,11 @@ from wheelsched.model.commands import (
     CreateBackdated,
     CreateFlow,
     CreateInFanOut,
+    CreateInOrder,
     DiscardJob,
     Fire,
     Redrive,
+    RedriveInOrder,
     Reply,
     RunNow,
     UpdateJob,
@@ -92,11 +94,15 @@ def first_state(context: ApplyContext, command: Create) -> JobState:
     if command.spread_ms > 0:
         base_ms += spread_hash(command.job_id) % command.spread_ms
     state = context.new_job(command, base_ms)
-    if type(command) is CreateBackdated:
+    if _is_backdated(command):
         return replace(state, fire_at_ms=placed(command.job_id, base_ms, command.window_ms)[1])
     if is_repeatable(command) and (requested_ms := placed(command.job_id, base_ms, command.window_ms)[1]) < state.fire_at_ms:
         return with_key_at(context, state, requested_ms)
     return state
+
+
+def _is_backdated(command: Create) -> bool:
+    return type(command) is CreateBackdated or (type(command) is CreateInOrder and command.is_backdated)
 
 
 def count_in_minute(context: ApplyContext, command: Create, state: JobState) -> Reply | None:
@@ -104,7 +110,7 @@ def count_in_minute(context: ApplyContext, command: Create, state: JobState) -> 
     if not command.minute_max:
         return None
     is_child = isinstance(command, CreateInFanOut) and bool(command.parent)
-    due_ms = max(state.fire_at_ms, context.stamp_ms) if type(command) is CreateBackdated else state.fire_at_ms
+    due_ms = max(state.fire_at_ms, context.stamp_ms) if _is_backdated(command) else state.fire_at_ms
     return count_due(context, command.tenant, due_ms, command.minute_max, is_child=is_child)
 
 
@@ -355,6 +361,7 @@ def run_now(context: ApplyContext, command: RunNow) -> Reply:
     return Reply(state=flows.begin_if_due(context, after))
 
 
+@rule(RedriveInOrder)
 @rule(Redrive)
 def redrive(context: ApplyContext, command: Redrive) -> Reply:
     """Schedule a DEAD job to run again. For a flow, run the tasks that did not succeed again."""
@@ -368,6 +375,8 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
     if is_flow(before):
         return flow_rerun.clear(context, ClearTasks(before.job_id, before.tenant, author=command.author, dedup_id=command.dedup_id))
     after = replace(context.waiting_again(before, context.stamp_ms + command.delay_ms), change=command.dedup_id)
+    if isinstance(command, RedriveInOrder) and before.job_key:
+        after = key_order.place_redriven(context, command, after)
     if (link := link_of(before)).parent or link.stage:
         after = fan_out.redriven(context, after)
     elif before.run is not None and not before.job_key:

@@ -104,7 +104,7 @@ def _unread(commands: Sequence[Any], cached_ids: Container[bytes]) -> list[bytes
     ids: list[bytes] = []
     for command in commands:
         kind = type(command)
-        if kind is c.Create or kind is c.CreateWithKey or kind is c.CreateInFanOut or kind is c.CreateBackdated:
+        if kind is c.Create or kind is c.CreateWithKey or kind is c.CreateInFanOut or kind is c.CreateBackdated or kind is c.CreateInOrder:
             if command.fingerprint and command.job_id not in cached_ids:
                 ids.append(command.job_id)
         elif kind in ONE_JOB:

@@ -144,6 +144,14 @@ class CreateBackdated(CreateInFanOut, frozen=True, tag="backdated"):
     """
 
 
+@traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True, since=6)
+class CreateInOrder(CreateInFanOut, frozen=True, tag="ordered"):
+    """Create a job with a job key in a queue with `ordered_keys`, behind the key's earlier jobs. It may be a parent, but not a flow."""
+
+    is_backdated: bool = False  # the start deadline counts from `run_at_ms`, as for `CreateBackdated`
+    given_run_at_ms: int = -1  # `run_at_ms` as the caller gave it, before any backdating
+
+
 @traits(RepeatSafety.SAFE, one_job=True, constant_work=True, since=3)
 class CloseParent(Command, frozen=True, tag="close"):
     """Say that a parent's producer has added all its children, so that the parent is due once none of them is unfinished."""
@@ -352,6 +360,13 @@ class Redrive(Command, frozen=True, tag="v"):
     author: AuditAuthor = NOBODY
     queue: str = ""
     dedup_id: int = 0  # see `UpdateJob.dedup_id`
+
+
+@traits(RepeatSafety.SAFE, MakesJobDue.UNLESS_DELAYED, one_job=True, since=6)
+class RedriveInOrder(Redrive, frozen=True, tag="redrive-ordered"):
+    """Redrive a job of a queue with `ordered_keys`. If it has a job key, it stays behind the key's jobs that were redriven before it."""
+
+    spread_ms: int = 0  # if set, a job with a key is delayed by its key's share of this period instead of by `delay_ms`
 
 
 @traits(RepeatSafety.SAFE, one_job=True, constant_work=True)

@@ -14,7 +14,7 @@ links, and `JobKeySummary` records where each section starts and how long it is.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -42,6 +42,21 @@ SECTION_COUNT: Final = 7
 _SCHEDULED, _RETRYING, _UNFINISHED_MAX = int(Status.SCHEDULED), int(Status.RETRYING), int(Status.CANCEL_REQUESTED)
 
 
+class KeyTail(NamedTuple):
+    """When the last of a key's jobs with one priority, timing class and given time is due. See `engine/key_order.py`."""
+
+    priority: int
+    lane: int
+    run_at_ms: int  # 0 for none
+    delay_ms: int
+    fire_at_ms: int
+    held: bool
+
+    @property
+    def kind(self) -> tuple[int, int, int, int]:
+        return self.priority, self.lane, self.run_at_ms, self.delay_ms
+
+
 class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     """A summary of the unfinished jobs that share one job key.
 
@@ -52,6 +67,7 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     `debounce`: the newest job that was created with `max_delay_s`, and the time of the first request that it stands for (format 3).
     `last_start`: the job that last started under a rate per key, and when. It is cleared when that job is deleted (format 3).
     `holder`: a job that has been claimed and now waits for another attempt. Under `ordered_keys`, no other may start (format 5).
+    `tails`: what a new job may have to wait for, or None if no job of the key was stored under `ordered_keys` (format 6).
     """
 
     newest: bytes = b""  # job id
@@ -61,6 +77,7 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     debounce: tuple[bytes, int] | None = None
     last_start: tuple[bytes, int] | None = None
     holder: bytes = b""  # job id
+    tails: tuple[KeyTail, ...] | None = None
 
     @property
     def waiting_holder(self) -> bytes:
@@ -73,6 +90,11 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     @property
     def job_count(self) -> int:
         return self.counts[UNFINISHED]
+
+    @property
+    def held_count(self) -> int:
+        """How many of the jobs are marked `held`, and so are neither leased nor in a section of waiting jobs."""
+        return self.counts[UNFINISHED] - self.leased - sum(self.counts[FRESH:])
 
 
 class JobKeyLinkedListNode(msgspec.Struct, array_like=True, gc=False):

@@ -185,7 +185,13 @@ class Dispatcher:
         replicas.watch_grace(self._on_grace)
         self.key_rates = JobKeyRateTimers(clock, self._unpark)
         self.key_reader = JobKeyIndexReader(
-            store, replicas.watermark_ms, lambda group, state: self.loader.must_wait(group, state), self.key_rates, group_count=group_count
+            store,
+            replicas.watermark_ms,
+            lambda group, state: self.loader.must_wait(group, state),
+            self.key_rates,
+            clock.wall_ms,
+            led=self.led,
+            group_count=group_count,
         )
         self.caps = ConcurrencyLimitRegistry(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
         self._large_keys = JobKeyBacklogParker(

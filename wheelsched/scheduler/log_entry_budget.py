@@ -57,7 +57,7 @@ _ENDS: Final = (c.Complete, c.ExpireAttempt, c.ReleaseLease)
 _OF_ONE_JOB: Final = ONE_JOB - CONSTANT_WORK
 _OF_A_SCHEDULE: Final = (c.StartManualRun, c.BackfillSchedule, c.ProcessOccurrence)
 WEIGHED: Final = frozenset(
-    {*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSchedule, c.CreateWithKey, c.CreateInFanOut, c.CreateBackdated}
+    {*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSchedule, c.CreateWithKey, c.CreateInFanOut, c.CreateBackdated, c.CreateInOrder}
 )
 # Ends of attempts come by the thousand, and they start nothing in a group where no flow runs.
 _WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}

@@ -9,6 +9,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.model.rows import QueueSettings
@@ -42,6 +43,7 @@ class DetectedProblem(msgspec.Struct, array_like=True, frozen=True, gc=False):
     count: int
     since_ms: int
     detail: str
+    job_id: bytes = b""  # the job that causes the problem, if there is one
 
     @property
     def severity(self) -> Literal["error", "warning"]:
@@ -70,6 +72,14 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
     deaths: int = 0
     first_death_at_ms: int = NEVER
     last_death: tuple[int, str] = (0, "")  # (time, error pattern)
+    blocked_keys: int = 0  # see `scheduler/reporting/blocked_keys.py`
+    blocked_jobs: int = 0
+    longest_block: tuple[int, bytes] = (NEVER, b"")  # (since when, the id of the key's holder)
+
+    def note_blocked(self, keys: int, jobs: int, longest: tuple[int, bytes]) -> None:
+        self.blocked_keys += keys
+        self.blocked_jobs += jobs
+        self.longest_block = min(self.longest_block, longest)
 
     def note_due(self, at_ms: int, *, is_task: bool, is_precise: bool) -> None:
         self.due_at_ms = min(self.due_at_ms, at_ms)
@@ -94,6 +104,7 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
         self.deaths += part.deaths
         self.first_death_at_ms = min(self.first_death_at_ms, part.first_death_at_ms)
         self.last_death = max(self.last_death, part.last_death)
+        self.note_blocked(part.blocked_keys, part.blocked_jobs, part.longest_block)
 
     def is_at_cap(self, settings: QueueSettings, now_ms: int) -> bool:
         return settings.max_concurrency >= 0 and (
@@ -116,20 +127,31 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
 
 
 def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -> list[DetectedProblem]:
-    """Return a queue's current problems, of which there are at most two.
+    """Return a queue's current problems, of which there are at most three.
 
-    One is reported if queued jobs are not starting for a reason that needs attention. The other is reported if jobs have recently died.
+    One is reported if queued jobs are not starting for a reason that needs attention, one if job keys are blocked, and one if jobs have
+    recently died.
     """
     found = []
     if load.ready and (cause := _cause(load, settings, now_ms)) is not None:
         code, since_ms, why = cause
         waiting = "1 job queued" if load.ready == 1 else f"{load.ready:,} jobs queued"
         found.append(DetectedProblem(code, load.name, load.ready, since_ms, f"{waiting}; {why}"))
+    if load.blocked_keys and not any(problem.code in ("paused", "no-worker") for problem in found):
+        found.append(_blocked_keys(load))
     if load.deaths:
         error = "" if settings.private else load.last_death[1]
         detail = ("1 job died" if load.deaths == 1 else f"{load.deaths:,} jobs died") + (error and f"; {error}")
         found.append(DetectedProblem("dying", load.name, load.deaths, load.first_death_at_ms, detail))
     return found
+
+
+def _blocked_keys(load: QueueBacklogReport) -> DetectedProblem:
+    since_ms, holder_id = load.longest_block
+    waiting = "1 job waits" if load.blocked_jobs == 1 else f"{load.blocked_jobs:,} jobs wait"
+    held = "a job key that is held by" if load.blocked_keys == 1 else f"{load.blocked_keys:,} job keys, of which the oldest is held by"
+    detail = f"{waiting} for {held} {format_job_id(holder_id)} (ordered_keys)"
+    return DetectedProblem("key-blocked", load.name, load.blocked_jobs, since_ms, detail, holder_id)
 
 
 def _cause(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -> tuple[TroubleCode, int, str] | None:

@@ -23,6 +23,7 @@ from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queue_stats import Quantiles
 from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.scheduler.reporting.blocked_keys import find_blocked_keys
 from wheelsched.services.error_summary import error_pattern
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queue_problems import LIMIT_GRACE_MS, DetectedProblem, QueueBacklogReport, trouble_of
@@ -186,6 +187,10 @@ class QueueService:
             load.is_at_tenant_cap = queue.tenant_cap is not None and queue in queue.tenant_cap.held_back
             for due_at_ms, lane, is_callback in await self._dispatcher.backlog.heads(queue):
                 load.note_due(due_at_ms, is_task=not is_callback, is_precise=not lane)
+        if load.ready and queue.settings.ordered_keys:
+            dispatcher = self._dispatcher
+            async for key in find_blocked_keys(queue, dispatcher.caps, dispatcher.key_reader, dispatcher.leases, now_ms):
+                load.note_blocked(1, key.waiting_count, (key.since_ms, key.holder_id))
         deaths, first_at_ms = activity.deaths.read(now_ms)
         if deaths:
             load.deaths, load.first_death_at_ms = deaths, first_at_ms

@@ -11,7 +11,7 @@ from tests.harness.cluster import GROUP_COUNT, open_test_cluster
 from tests.harness.http import call, open_api
 from wheelsched.api.handlers import create_jobs
 from wheelsched.cluster.routing import router
-from wheelsched.core.ids import group_of, key_digest
+from wheelsched.core.ids import group_of, key_digest, parse_job_id
 from wheelsched.model.states import Outcome
 from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
 
@@ -59,6 +59,21 @@ async def test_a_batch_that_needs_several_messages_to_its_leader_takes_effect_in
         assert [job["replaced"] for job in jobs[1:]] == [[job["job_id"]] for job in jobs[:-1]]
         listed = await cluster.call(follower, "GET", "/v1/jobs?queue=q&job_key=k")
         assert [job["job_id"] for job in listed["jobs"]] == [jobs[-1]["job_id"]]
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_a_job_that_is_parked_after_its_group_was_lost_is_not_requeued():
+    async with open_test_cluster() as cluster:
+        await cluster.call(1, "PUT", "/v1/queues/q", {"ordered_keys": True})
+        job = await cluster.call(1, "POST", "/v1/jobs", JOB)
+        await asyncio.sleep(0.5)
+        follower = cluster.nodes[cluster.others(cluster.leader_of(GROUP))[0]]
+        dispatcher, state = follower.face_now.dispatcher, follower.state_of(parse_job_id(job["job_id"]))
+        queue = dispatcher.queues.get("default", "q")
+        cap = dispatcher.caps.ensure(queue, state)
+        cap.park(queue, state, b"")
+        assert (dispatcher.caps.unpark(cap), queue.ready_count, len(dispatcher.caps)) == ([], 0, 0)
 
 
 @pytest.mark.slow

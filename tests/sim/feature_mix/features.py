@@ -365,7 +365,7 @@ class FairAndOrderedKeys(Feature):
     PHASE_STEPS: Final = 30
 
     async def set_up(self) -> None:
-        self.ordered_queues: set[str] = set()
+        self.ordered_queues = self.story.ordered_queues
         self.holders: dict[tuple[str, str], Job] = {}  # by queue and key
 
     async def on_step(self) -> None:

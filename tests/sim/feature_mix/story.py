@@ -124,6 +124,7 @@ class Story:
         self.worked_queues: list[str] = []  # the queues that the shared worker claims from
         self.step = 0
         self.is_draining = False
+        self.ordered_queues: set[str] = set()
         self.start_ms = 0
         self._node_rng = random.Random(seed)  # separate, because the number of nodes must not affect the script
         self._names: Counter[str] = Counter()
@@ -174,6 +175,8 @@ class Story:
         body = {"queue": queue, "payload": self._unique("job")} | fields
         for feature in self.features:
             feature.vary(body)
+        if queue in self.ordered_queues and "job_key" in body:
+            body.pop("requested_at", None)  # `fire_at` would not show when the deadline began; `tests/sim/call_order` sends such jobs
         return body
 
     async def create(self, body: dict[str, Any], **headers: str) -> Job | None:

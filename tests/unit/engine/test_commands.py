@@ -8,11 +8,11 @@ import pytest
 
 from wheelsched.engine import rules
 from wheelsched.model import commands
-from wheelsched.model.commands import TRAITS, AnyCommand, Command, Create, CreateFlow, CreateInFanOut, CreateWithKey, Reply, RunNow
+from wheelsched.model.commands import TRAITS, AnyCommand, Command, Create, CreateFlow, CreateInFanOut, CreateWithKey, Redrive, Reply, RunNow
 
 
 def test_each_command_is_read_from_the_log_and_has_a_rule():
-    kinds = {kind for base in (Command, Create, CreateFlow, CreateWithKey, CreateInFanOut) for kind in base.__subclasses__()}
+    kinds = {kind for base in (Command, Create, CreateFlow, CreateWithKey, CreateInFanOut, Redrive) for kind in base.__subclasses__()}
     assert set(get_args(AnyCommand)) == set(rules.RULES) == kinds
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable, Mapping
 from typing import Any, Final
 
 from msgspec import UnsetType
@@ -16,6 +16,7 @@ from msgspec.structs import astuple, replace
 from wheelsched.api.codec import backdating, blob_ref_checks, credential_detection, fan_out, fast_path, job_keys
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding
 from wheelsched.api.codec.idempotency import checked_key, digest, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
+from wheelsched.api.codec.job_keys import create_in_order
 from wheelsched.api.codec.job_spec import (
     DELAY_MS_MAX,
     PLAIN,
@@ -27,8 +28,10 @@ from wheelsched.api.codec.job_spec import (
     time_of,
 )
 from wheelsched.api.context.request import Request
+from wheelsched.cluster.routing.list_order import order_key
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import PayloadTooLarge, WheelschedError
+from wheelsched.core.held_back import error_of_later_items
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_item_count, ms_of
 from wheelsched.core.schemas.callbacks import has_body
@@ -62,7 +65,7 @@ async def parse_job(node: Node, request: Request) -> ValidatedJobCreate:
         if item is not None and len(item) == 7:
             draft = _from_fields(node, request, item[:6], body, key, 0, order)
             node.upgrade.require(2, "job_key")
-            draft.command = job_keys.keyed(request, draft.command, item[6], key)
+            draft.command = create_in_order(node, job_keys.keyed(request, draft.command, item[6], key))
             return draft
     model = strict_json.decode(JobCreate, body)
     draft = _from_model(node, request, model, body, key, spread_ms=0, order=order)
@@ -131,7 +134,7 @@ def _scan_keyed_item(node: Node, request: Request, body: bytes, spread_ms: int, 
     if item is None or len(item) != 7:
         return bytes(item[1]) if item is not None and len(item) == 2 else b""
     draft = _from_fields(node, request, item[:6], body, key, spread_ms, order)
-    draft.command = job_keys.keyed(request, draft.command, item[6], key)
+    draft.command = create_in_order(node, job_keys.keyed(request, draft.command, item[6], key))
     return draft
 
 
@@ -177,8 +180,18 @@ async def _check_blobs(node: Node, request: Request, items: list[ValidatedJobCre
     specs = {index: item.spec.row for index in indexes if isinstance(item := items[index], ValidatedJobCreate) and named_by(item.spec.row)}
     if specs:
         errors = await blob_ref_checks.errors_by_spec(node, request.tenant, list(specs.values()))
-        for index, spec in specs.items():
-            items[index] = errors.get(spec, items[index])
+        reject_items(items, {index: errors[spec] for index, spec in specs.items() if spec in errors})
+
+
+def reject_items(items: list[ValidatedJobCreate | WheelschedError], errors: Mapping[int, WheelschedError]) -> None:
+    """Replace a batch's items with their `errors`, by index. A temporary error also holds back the later items of its job key."""
+    held_back: dict[Hashable, WheelschedError] = {}
+    for index, item in enumerate(items) if errors else ():
+        if isinstance(item, ValidatedJobCreate):
+            key = order_key(item.command)
+            items[index] = errors.get(index) or held_back.get(key) or item
+            if key is not None and (later := error_of_later_items(errors.get(index))) is not None:
+                held_back.setdefault(key, later)
 
 
 def _parse_item(node: Node, request: Request, body: bytes, spread_ms: int, order: int) -> ValidatedJobCreate | WheelschedError:
@@ -214,7 +227,7 @@ def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key
     body = backdating.body_to_fingerprint(model, body)
     draft = _from_fields(node, request, (model.queue, priority, run_at_ms, delay_ms, payload, spec), body, key, spread_ms, order)
     draft.command = fan_out.with_fan_out(node, model, job_keys.with_key(node, request, model, draft.command, key), key)
-    draft.command = backdating.backdated(node, model, draft.command)
+    draft.command = create_in_order(node, backdating.backdated(node, model, draft.command), None if delay_ms else run_at_ms)
     return draft
 
 

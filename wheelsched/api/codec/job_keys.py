@@ -1,4 +1,4 @@
-"""Job keys in requests: validating them, and turning a create into one that has a key."""
+"""Job keys in requests: validating them, and choosing the commands that give a job its key and keep the key's order."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from wheelsched.core import ids, limits
 from wheelsched.core.schemas.base import given, ms_of
 from wheelsched.core.schemas.jobs import JobCreate, check_max_delay
 from wheelsched.core.schemas.problem import invalid
-from wheelsched.model.commands import Create, CreateWithKey
+from wheelsched.model.commands import TRAITS, Create, CreateBackdated, CreateInOrder, CreateWithKey, Redrive, RedriveInOrder
 from wheelsched.model.job_keys import OnConflict
+from wheelsched.model.rows import decode_spec
 from wheelsched.node import Node
 
 # Control characters, and halves of surrogate pairs, which have no UTF-8 form.
@@ -62,3 +63,29 @@ def keyed(request: Request, command: Create, job_key: str, idempotency_key: str)
     """Return `command` with a valid job key, and with a new id that puts all jobs with that key in the same partition."""
     job_id = ids.job_id_for_key(ids.key_digest(command.tenant, command.queue, job_key), idempotency_key, command.job_id)
     return replace(CreateWithKey(*astuple(command)), job_id=job_id, job_key=job_key, actor=request.actor)
+
+
+def _is_ordered(node: Node, tenant: str, queue: str) -> bool:
+    """Return whether a queue needs the commands of `engine/key_order.py`. The state machine cannot read the queue's settings itself."""
+    return node.queues.settings(tenant, queue).ordered_keys and node.upgrade.format >= TRAITS[CreateInOrder].since
+
+
+def create_in_order(node: Node, command: Create, given_run_at_ms: int | None = None) -> Create:
+    """Return `command` as a `CreateInOrder` if it creates a job with a key in an ordered queue, and otherwise unchanged.
+
+    Pass the request's `given_run_at_ms`, or -1 for none, if backdating may have changed the command's own.
+    """
+    if not isinstance(command, CreateWithKey) or not command.job_key or not _is_ordered(node, command.tenant, command.queue):
+        return command
+    if decode_spec(command.spec).graph:
+        return command  # a flow is never leased, so it has no place in its key's order
+    return replace(
+        CreateInOrder(*astuple(command)),
+        is_backdated=type(command) is CreateBackdated,
+        given_run_at_ms=command.run_at_ms if given_run_at_ms is None else given_run_at_ms,
+    )
+
+
+def redrive_in_order(node: Node, command: Redrive, queue: str, spread_ms: int = 0) -> Redrive:
+    """Return `command` as a `RedriveInOrder` if the job's `queue` is ordered, and otherwise unchanged."""
+    return replace(RedriveInOrder(*astuple(command)), spread_ms=spread_ms) if _is_ordered(node, command.tenant, queue) else command

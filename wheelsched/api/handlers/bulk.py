@@ -11,7 +11,9 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors, fan_out, job_keys
+from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.cluster.routing.list_order import ListProposer
 from wheelsched.core import ids, instants
 from wheelsched.core.errors import Forbidden, InvalidRequest, JobFinished, NotFound, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX
@@ -110,12 +112,25 @@ async def _run_action(
             await node.audit.note(request.author, request.tenant, f"{len(job_ids)} jobs")
         # Space the jobs evenly, so that `limit` divided by `spread_s` is their rate.
         commands = [_command(request, action, job_id, spread_ms * index // len(job_ids)) for index, job_id in enumerate(job_ids)]
+        if action is _REDRIVE:
+            commands = await _in_key_order(node, request.tenant, commands)
         replies = await _apply(node, request, commands)
         if action is _REDRIVE:
             replies = [Reply() if _runs_with_its_flow(reply) else reply for reply in replies]
         result.changed = sum(not reply.refusal and not reply.replayed for reply in replies)
         result.refused = dict(Counter(result.refused) + Counter(reply.refusal for reply in replies if reply.refusal))
     return ok(result)
+
+
+async def _in_key_order(node: Node, tenant: str, commands: list[_Command]) -> list[_Command]:
+    """Return the commands, with each redrive in a queue with `ordered_keys` changed to keep its key's order."""
+    if not any(queue.settings.ordered_keys for queue in node.dispatcher.queues.of_tenant(tenant)):
+        return commands
+    known = await node.selections.look_up(tenant, [command.job_id for command in commands])
+    return [
+        redrive_in_order(node, command, known[command.job_id][0]) if isinstance(command, Redrive) and command.job_id in known else command
+        for command in commands
+    ]
 
 
 def _runs_with_its_flow(reply: Reply) -> bool:
@@ -147,11 +162,12 @@ async def _apply(node: Node, request: Request, commands: list[_Command]) -> list
     The commands are sorted by Raft group first, so that each slice needs few log entries. An entry costs as much as several commands.
     """
     replies: list[Reply] = []
+    proposer = ListProposer(node.propose_many)
     remaining = iter(sorted(commands, key=lambda command: ids.partition_of(command.job_id)))
     while some := list(islice(remaining, _COMMANDS_AT_ONCE)):
         try:
             async with paced_writes(request.tenant):
-                slice_replies = await node.propose_many(some)
+                slice_replies = await proposer.propose(some)
         except Unavailable as error:
             if not replies:
                 raise

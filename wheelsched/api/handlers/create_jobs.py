@@ -15,12 +15,13 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import content, fast_path, legacy_fingerprints, responses
 from wheelsched.api.codec.batch_items import error_result, results_json
-from wheelsched.api.codec.create_requests import ITEMS_AT_ONCE, parse_batch, parse_job
+from wheelsched.api.codec.create_requests import ITEMS_AT_ONCE, parse_batch, parse_job, reject_items
 from wheelsched.api.codec.idempotency import job_exists
 from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate, with_default_retry
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.retry_safety import after_change
 from wheelsched.cluster.replication.proposals import command_bytes
+from wheelsched.cluster.routing.list_order import ListProposer
 from wheelsched.cluster.routing.router import FORWARD_BYTES_MAX
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import (
@@ -76,7 +77,8 @@ async def create_batch(node: Node, request: Request) -> Response:
     drafts = await parse_batch(node, request)
     if admits_each:
         # Concurrent checks share their calls to the node that counts the tenant's rate.
-        drafts = await asyncio.gather(*[_admitted(node, request, draft) for draft in drafts])
+        checked = await asyncio.gather(*[_admitted(node, request, draft) for draft in drafts])
+        reject_items(drafts, {index: result for index, result in enumerate(checked) if isinstance(result, QuotaExceeded)})
     good = [draft.command for draft in drafts if type(draft) is ValidatedJobCreate]
     if _apply_default_retries(node, request.tenant, drafts, good):
         good = [draft.command for draft in drafts if type(draft) is ValidatedJobCreate]
@@ -313,9 +315,10 @@ async def _propose_in_chunks(node: Node, commands: Sequence[Create]) -> list[Rep
     """
     node.queues.note_all(commands)
     replies: list[Reply] = []
+    proposer = ListProposer(node.propose_many)
     for chunk in _chunks(commands):
         try:
-            replies += await node.propose_many(chunk)
+            replies += await proposer.propose(chunk)
         except WheelschedError as error:
             if not replies:
                 raise

@@ -12,11 +12,14 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors
 from wheelsched.api.codec.idempotency import fingerprint, header_key
+from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.retry_safety import after_change
 from wheelsched.api.handlers.jobs import page_of
 from wheelsched.api.handlers.queues import queue_in_path, queue_not_found
+from wheelsched.cluster.routing.list_order import ListProposer
 from wheelsched.core import ids
+from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import given, ms_of
 from wheelsched.core.schemas.problem import invalid, refusal
@@ -55,7 +58,7 @@ async def redrive(node: Node, request: Request) -> Response:
 
     def command(job_id: bytes, dedup_id: int) -> Redrive:
         delay_ms = ids.spread_hash(job_id) % spread_ms if spread_ms else 0
-        return Redrive(job_id, request.tenant, delay_ms, author, queue, dedup_id=dedup_id)
+        return redrive_in_order(node, Redrive(job_id, request.tenant, delay_ms, author, queue, dedup_id=dedup_id), queue, spread_ms)
 
     return await _change_selected(node, request, queue, model, command, lambda count: Redriven(redriven=count))
 
@@ -105,17 +108,20 @@ async def _change_selected(
             until_ms = reply.state.created_at_ms
     count = 0
     is_noted = False
+    proposer = ListProposer(node.propose_many)
     with ExitStack() as stack:
         async for selected in _selected_ids(node, request, queue, model, until_ms):
             if not is_noted:
                 is_noted = True
                 await node.audit.note(request.author, request.tenant, queue)
             async with paced_writes(request.tenant):
-                replies = await node.propose_many([command(job_id, dedup_id) for job_id in selected])
+                replies = await proposer.propose([command(job_id, dedup_id) for job_id in selected])
             changed = sum(not reply.refusal for reply in replies)
             if changed and not count:
                 stack.enter_context(after_change("some dead letters were changed"))
             count += changed
+        if proposer.is_holding_back:
+            raise OutcomeUnknown("some dead letters could not be redriven, so later ones of their keys were held back; repeat the request")
         body = encode(make_result(count))
         if key:
             await node.propose(replace(record_command, answer=body))

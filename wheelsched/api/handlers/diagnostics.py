@@ -195,6 +195,7 @@ def _trouble(found: DetectedProblem) -> diagnostics.TroubleInfo:
         count=found.count,
         since=format_instant(found.since_ms),
         detail=found.detail,
+        job_id=format_job_id(found.job_id) if found.job_id else UNSET,
     )
 
 

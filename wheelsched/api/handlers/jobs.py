@@ -22,6 +22,7 @@ from wheelsched.api.codec import (
     redaction,
     responses,
 )
+from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of
 from wheelsched.api.codec.query_params import bound_of, choice_in, name_in
 from wheelsched.api.context.long_polls import TIMER_SLACK_S, wait_at_leader
@@ -291,6 +292,8 @@ async def close(node: Node, request: Request) -> Response:
 async def redrive(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
     command = Redrive(job_id, request.tenant, 0, request.author, dedup_id=request.dedup_id)
+    if (job := node.jobs.state_here(request.tenant, job_id)) is not None:
+        command = redrive_in_order(node, command, job.queue)
     return await _changed(node, request, job_id, await node.propose(command))
 
 

@@ -9,21 +9,23 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import islice
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final, TypeVar
 
 import msgspec
 
 from wheelsched.cluster.replication import MultiRaft, ProposalReplyCollector, propose_each
 from wheelsched.cluster.replication.proposals import command_bytes
+from wheelsched.cluster.routing.list_order import order_key
 from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, LeaderGossip, LeaderReachabilityTracker
 from wheelsched.cluster.routing.rpc import Rpc, RpcServer
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.core.held_back import HELD_BACK
 from wheelsched.core.tracebacks import without_frames
 from wheelsched.model.command_traits import FORMAT_GATED, NEW_WORK, format_error, is_safe_to_repeat
 from wheelsched.model.commands import AnyCommand, BackfillSchedule, DiscardJob, PutSchedule, Reply, StartManualRun
@@ -378,7 +380,7 @@ class LeaderRouter(RpcServer):
 
         `outcomes` has each command's reply or error from the first try, which was on this node.
         """
-        answers = _as_results(outcomes)
+        answers = _hold_back(map(_command_of, pairs), _as_results(outcomes))
         lost = [index for index, answer in enumerate(answers) if answer.code == NOT_LEADER]
         for index, answer in zip(lost, await self._propose_all([pairs[index] for index in lost]), strict=True):
             answers[index] = answer
@@ -399,13 +401,13 @@ class LeaderRouter(RpcServer):
                 ]
             if node != self.own_id:
                 maybe.update(index for index, answer in zip(indexes, answers, strict=True) if answer is _MAYBE)
-            return answers
+            return _hold_back((pairs[index][1] for index in indexes), answers)
 
         answers = await self.ask_each([group for group, _ in pairs], ask, lambda answer: answer.code == NOT_LEADER)
         if not maybe:
             return answers
         # A command that an earlier leader may have accepted has an unknown outcome, even if the group has no leader now.
-        return [_UNKNOWN if index in maybe and answer.code == NOT_LEADER else answer for index, answer in enumerate(answers)]
+        return [_UNKNOWN if index in maybe and answer.code in AGAIN else answer for index, answer in enumerate(answers)]
 
     async def _propose_to(
         self, node: int | None, pairs: Sequence[tuple[int, AnyCommand]], indexes: Sequence[int]
@@ -496,6 +498,8 @@ _UNKNOWN: Final = CommandReplyOrError(None, OutcomeUnknown.code, "no node respon
 _MAYBE: Final = CommandReplyOrError(None, NOT_LEADER, "not answered")
 NO_LEADER: Final = "the job's group has no leader right now; retry in a second"
 _NO_LEADER: Final = CommandReplyOrError(None, NOT_LEADER, NO_LEADER)
+_HELD_BACK: Final = CommandReplyOrError(None, Unavailable.code, HELD_BACK)
+_code_of: Final = attrgetter("code")
 _ONLY_REPLIES: Final = frozenset({Reply})
 _command_of: Final = itemgetter(1)
 
@@ -512,6 +516,19 @@ def _now_s() -> float:
 
 def _as_results(outcomes: Sequence[Reply | Exception]) -> list[CommandReplyOrError]:
     return [CommandReplyOrError(outcome) if isinstance(outcome, Reply) else _failed(outcome) for outcome in outcomes]
+
+
+def _hold_back(commands: Iterable[AnyCommand], answers: list[CommandReplyOrError]) -> list[CommandReplyOrError]:
+    """Reject, in `answers`, each command that would be retried although an earlier one of its job key has failed (`list_order.py`)."""
+    if any(map(_code_of, answers)):
+        failed_keys: set[Hashable] = set()
+        for index, command in enumerate(commands):
+            if answers[index].code and (key := order_key(command)) is not None:
+                if answers[index].code != NOT_LEADER:
+                    failed_keys.add(key)
+                elif key in failed_keys:
+                    answers[index] = _HELD_BACK
+    return answers
 
 
 def _failed(error: Exception) -> CommandReplyOrError:

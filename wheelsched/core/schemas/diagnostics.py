@@ -24,6 +24,7 @@ class TroubleInfo(ResponseModel, kw_only=True):
     count: Annotated[int, Meta(description="The number of jobs affected or, for a cluster problem, of nodes or groups.")]
     since: Instant
     detail: str
+    job_id: Annotated[str, Meta(description="Only for `key-blocked`: the job that has blocked its key for longest.")] | UnsetType = UNSET
 
 
 class WorkerInfo(ResponseModel, kw_only=True):

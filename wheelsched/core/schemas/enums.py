@@ -37,6 +37,7 @@ TroubleCode = Literal[
     "paused",
     "at-cap",
     "no-worker",
+    "key-blocked",
     "late",
     "dying",
     "at-quota",

@@ -67,7 +67,7 @@ class QueuePut(RequestModel, kw_only=True):
         title="Weights", default_text="70, 25 and 5",
     )] | UnsetType = UNSET
     late_after_s: Annotated[float, setting(
-        "How long a job may be overdue before the queue reports `late` or `no-worker`.",
+        "How long a job may be overdue before the queue reports `late`, `no-worker` or `key-blocked`.",
         title="Late after", hint="when waiting counts as a problem", ge=1, le=86_400, default=limits.LATE_AFTER_MS_DEFAULT / 1_000,
     )] | UnsetType = UNSET
     private: Annotated[bool, setting(

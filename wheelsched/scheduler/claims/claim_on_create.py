@@ -18,7 +18,7 @@ from wheelsched.cluster.replication.proposals import BatchedProposal, Proposal
 from wheelsched.core.errors import Unavailable
 from wheelsched.engine.claim_on_create import KEYED_SINCE
 from wheelsched.model.command_traits import may_be_due
-from wheelsched.model.commands import Acknowledge, ClaimJobsOnCreate, Complete, Create, CreateWithKey, Reply
+from wheelsched.model.commands import Acknowledge, ClaimJobsOnCreate, Complete, Create, CreateInOrder, CreateWithKey, Reply
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import TIMER, ClaimedJob, decode_spec
 from wheelsched.scheduler.claims.broker import ClaimBroker
@@ -30,6 +30,7 @@ from wheelsched.scheduler.ready.queues import ClaimWaiter, QueueState
 # With more commands than this waiting for the log, jobs take the usual path, whose compiled code costs less per job. The limit also leaves
 # room for the claims in the entry of the creates.
 PENDING_COMMANDS_MAX: Final = 48
+_KEYED: Final = frozenset({CreateWithKey, CreateInOrder})
 
 Inboxes = Iterable[tuple[int, Sequence[Proposal | BatchedProposal]]]  # the commands that wait for the log, by group
 
@@ -69,7 +70,7 @@ class ClaimOnCreate:
             if queue is not None and queue.waiters and len(by_group) == 1:
                 ((group, creates),) = by_group.items()
                 format_version = replicas.group_state(group).format
-                if CreateWithKey in map(type, creates) and (format_version < KEYED_SINCE or queue.settings.limits_keys):
+                if not _KEYED.isdisjoint(map(type, creates)) and (format_version < KEYED_SINCE or queue.settings.limits_keys):
                     continue
                 if format_version >= 2 and self._is_free(queue) and all(map(_is_plain, creates)):
                     self._claim(group, queue, creates)
@@ -144,6 +145,8 @@ def _due_creates(inboxes: Inboxes, stamp_ms: int) -> dict[tuple[str, str], dict[
 
 def _creates_one_job(command: object) -> TypeGuard[Create]:
     """Return whether a command creates a job that is not a flow, and affects no other job."""
+    if type(command) is CreateInOrder:
+        return not (command.on_conflict or command.close_within_ms or command.is_backdated)
     return type(command) is Create or (type(command) is CreateWithKey and not command.on_conflict and not decode_spec(command.spec).graph)
 
 

@@ -8,13 +8,15 @@ makes new records from the index. A job may then have two records, and the secon
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Final, NamedTuple
 
 from wheelsched.core.ids import PARTITION_COUNT, group_of, group_of_serial, key_digest
 from wheelsched.engine import JobCache
 from wheelsched.model import job_keys, keys
-from wheelsched.model.job_keys import FRESH, RETRIES, JobKeySummary
+from wheelsched.model.fan_out import is_waiting_parent
+from wheelsched.model.flows import is_flow
+from wheelsched.model.job_keys import FRESH, RETRIES, UNFINISHED, JobKeySummary
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, ready_index_of, status_of
 from wheelsched.model.states import Priority, Status
 from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
@@ -32,6 +34,8 @@ LARGE_ORDERED_KEY_JOBS: Final = 8
 UNPARKED_MAX: Final = 128
 # Retries are indexed by the time of their next attempt. The order of `fire_at` holds among this many due ones of a key and priority.
 RETRIES_COMPARED: Final = 256
+# How many of a key's first jobs are searched for one that is due but has yet to be fired.
+_UNFIRED_SEARCHED: Final = 16
 # How many records of a batch are sampled for large keys, and how many are sorted in one loop iteration.
 _SAMPLES_MAX, _SORTED_AT_ONCE = 4, 128
 
@@ -41,6 +45,7 @@ class JobKeyIndexReader:
 
     Args:
         must_wait: Given a group and a job, returns whether the job must not be claimed until `TimerLoader` has loaded it.
+        led: The groups that this node leads.
     """
 
     def __init__(
@@ -49,10 +54,14 @@ class JobKeyIndexReader:
         watermark_ms: Callable[[int], int],
         must_wait: Callable[[int, JobState], bool],
         rates: JobKeyRateTimers,
+        wall_ms: Callable[[], int],
         *,
+        led: Container[int],
         group_count: int,
     ) -> None:
+        self.led = led
         self.rates = rates
+        self._wall_ms = wall_ms
         self._store = store
         self._watermark_ms = watermark_ms
         self._must_wait = must_wait
@@ -76,6 +85,21 @@ class JobKeyIndexReader:
     def state(self, job_id: bytes) -> JobState | None:
         row = self._store.get(keys.STATE, keys.state_key(group_of(job_id, self._group_count), job_id))
         return None if row is None else decode_state(row)
+
+    def unfired(self, group: int, digest: bytes, row: JobKeySummary) -> bytes:
+        """Return the id of a job of the key that is due but still marked `held`, or empty bytes.
+
+        After the clock has gone back, such jobs are fired one by one and in no particular order, so a later job may be QUEUED first.
+        """
+        first, end = row.firsts[UNFINISHED], keys.time_prefix(self._wall_ms() + 1)
+        if not row.held_count or first >= end:
+            return b""
+        prefix = job_keys.section_prefix(group, digest, UNFINISHED)
+        for key, _ in self._store.scan(keys.SCHEDULES, prefix + first, prefix + end, _UNFIRED_SEARCHED):
+            job = self.state(keys.parse_place(key[len(prefix) :])[2])
+            if job is not None and job.held and job.status == Status.SCHEDULED and not is_flow(job) and not is_waiting_parent(job):
+                return job.job_id
+        return b""
 
     def is_queued(self, group: int, state: JobState) -> bool:
         return status_of(state, self._watermark_ms(group)) is Status.QUEUED
@@ -102,7 +126,7 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
     While any of them is set, it also makes the key's jobs of equal priority start in order.
     """
 
-    __slots__ = ("_digest", "_has_parked", "_queue", "_reader", "_reserved_ids", "unparked")
+    __slots__ = ("_digest", "_has_parked", "_queue", "_reader", "_reserved_ids", "unparked", "was_held")
 
     def __init__(self, reader: JobKeyIndexReader, queue: QueueState, state: JobState, group: int) -> None:
         super().__init__((state.tenant, state.queue, state.job_key), group)
@@ -110,6 +134,7 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
         self._queue = queue
         self._digest = key_digest(state.tenant, state.queue, state.job_key)
         self._reserved_ids: dict[bytes, int] = {}  # with the version that is being claimed
+        self.was_held = True  # whether the key may have had a holder when its row was last read
         self._has_parked = False  # whether some QUEUED job may have no record
         self.unparked: set[bytes] = set()  # the ids of jobs whose records `unpark` has made, and that have not changed since
 
@@ -122,7 +147,7 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
         return self._has_parked
 
     def count_leased(self) -> int:
-        return self._row().leased
+        return self.read_row().leased
 
     def capacity(self) -> int:
         """Return how many more jobs may be admitted. If the key must wait for its rate, also arrange to unpark its jobs afterwards."""
@@ -131,7 +156,7 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
             return super().capacity()
         if self.reserved:
             return 0  # a start is recorded only when its claim is applied
-        if (next_start_ms := rates.next_start_ms(self._row(), interval_ms)) is not None:
+        if (next_start_ms := rates.next_start_ms(self.read_row(), interval_ms)) is not None:
             rates.wake_at(self, next_start_ms)
             return 0
         return min(super().capacity(), 1)
@@ -172,14 +197,25 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
         self._has_parked = False
         self.unparked.clear()
 
-    def _row(self) -> JobKeySummary:
-        return self._reader.row(self.group, self._digest)
+    def read_row(self) -> JobKeySummary:
+        row = self._reader.row(self.group, self._digest)
+        self.was_held = bool(row.leased or row.holder) or any(row.counts[RETRIES:])
+        return row
+
+    def first_due_behind_holder_ms(self, row: JobKeySummary) -> int | None:
+        """Return the earliest `fire_at` of the key's QUEUED jobs other than its holder, or None if it has none."""
+        places = [keys.parse_place(sort_key) for priority in Priority for sort_key in self._next(row, priority, 2)]
+        return min((at_ms for at_ms, _, job_id in places if job_id != row.waiting_holder), default=None)
+
+    def _awaited(self, row: JobKeySummary) -> bytes:
+        """Return the id of the waiting job that no other may pass under `ordered_keys`, or empty bytes."""
+        return row.waiting_holder or self._reader.unfired(self.group, self._digest, row)
 
     def _is_next(self, state: JobState) -> bool:
-        row = self._row()
+        row = self.read_row()
         if row.job_count == 1:
             return True
-        if self._queue.settings.ordered_keys and (holder := row.waiting_holder):
+        if self._queue.settings.ordered_keys and (holder := self._awaited(row)):
             return holder == state.job_id
         return self._next(row, state.priority, 1) == [place_of(state)]
 
@@ -192,11 +228,15 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
 
         For each priority, add at most `count_max` jobs, and no more than the key's concurrency limit has room for.
         """
+        if self.group not in self._reader.led:
+            # A claim that was under way has parked a job after the group was lost. Requeueing it would repeat that for ever.
+            self.forget_parked()
+            return False
         count = min(self.capacity(), count_max)
         if count <= 0:
             return False
-        row = self._row()
-        if self._queue.settings.ordered_keys and (holder_id := row.waiting_holder):
+        row = self.read_row()
+        if self._queue.settings.ordered_keys and (holder_id := self._awaited(row)):
             holder = self._reader.state(holder_id)
             return holder is not None and self._reader.is_queued(self.group, holder) and self._requeue([place_of(holder)])
         by_priority = [self._next(row, priority, count + 1) for priority in Priority]

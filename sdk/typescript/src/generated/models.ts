@@ -1300,7 +1300,7 @@ export interface Queue {
   startsPerS: number;
   /** The time to drain the QUEUED jobs at the current start rate. */
   emptyInS: number | null;
-  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk">;
+  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk">;
   settings: QueueSettingsInfo;
   /** The settings that have no effect, and why. Omitted if there are none. */
   warnings?: Array<string>;
@@ -1344,7 +1344,7 @@ export interface QueuePut {
   retentionS?: number | undefined;
   /** The share of claims for each of the priorities `critical`, `default` and `bulk`. */
   weights?: Weights | undefined;
-  /** How long a job may be overdue before the queue reports `late` or `no-worker`. */
+  /** How long a job may be overdue before the queue reports `late`, `no-worker` or `key-blocked`. */
   lateAfterS?: number | undefined;
   /** Show payloads, results, progress and errors only to tokens with the `operate` scope. */
   private?: boolean | undefined;
@@ -1828,7 +1828,7 @@ export interface TenantActivity {
   /** Its share of all tenants' creates and starts, from 0 to 1. */
   loadShare: number;
   /** The codes of its problems, worst first. */
-  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk">;
+  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk">;
 }
 
 /** A tenant. `usage` is omitted while a group has no leader. `deleting` is true while its data is being deleted. */
@@ -1976,7 +1976,7 @@ export interface TroubleEventData {
 export interface TroubleInfo {
   /** Only with `allTenants`, and omitted for a problem of the cluster. */
   tenant?: string;
-  code: "at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk";
+  code: "at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "zone-risk";
   severity: "error" | "warning";
   queue: string | null;
   /** The number of jobs affected or, for a cluster problem, of nodes or groups. */
@@ -1984,6 +1984,8 @@ export interface TroubleInfo {
   /** An RFC 3339 timestamp with an offset or Z. */
   since: string;
   detail: string;
+  /** Only for `key-blocked`: the job that has blocked its key for longest. */
+  jobId?: string;
 }
 
 export interface WaitReason {

@@ -109,9 +109,9 @@ function Troubles({ all, total }) {
   `;
 }
 
-function Trouble({ code, severity, tenant, queue, since, detail }) {
+function Trouble({ code, severity, tenant, queue, since, detail, job_id }) {
   const tone = severity === "error" ? "bad" : "warn";
-  const [target, action] = remedy(code, tenant, queue);
+  const [target, action] = remedy(code, tenant, queue, job_id);
   return html`
     <li class=${tone}>
       <strong>${queueName({ tenant, queue }) || "Cluster"}</strong>
@@ -123,8 +123,9 @@ function Trouble({ code, severity, tenant, queue, since, detail }) {
   `;
 }
 
-function remedy(code, tenant, queue) {
+function remedy(code, tenant, queue, jobId) {
   const scope = tenant && { tenant };
+  if (jobId) return [href(`jobs/${jobId}`, scope), "Open blocking job"];
   if (code === "at-quota") return [href("tenants", { search: tenant }), "View usage"];
   if (code === "callback-failing") return [href("callbacks", scope), "Open callbacks"];
   if (!queue) return [href("cluster"), "Open cluster"];

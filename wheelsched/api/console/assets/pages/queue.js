@@ -13,6 +13,7 @@ const ADVICE = {
   "no-worker": "Jobs are queued, but no worker is polling. Start one, or find out why they stopped.",
   late: "Workers are polling, but cannot keep up. Add more.",
   "at-cap": "Jobs are waiting on a concurrency or rate limit. Raise it below if the services they call can take the load.",
+  "key-blocked": "Jobs are waiting behind a job that holds their key. The overview links to it.",
   dying: "Jobs have died in the last 15 minutes. See the dead letters for the errors.",
 };
 

@@ -1,0 +1,153 @@
+"""Under `ordered_keys`, only the caller's times reorder a key's jobs. `tests/sim/call_order` checks the same under random faults."""
+
+from datetime import timedelta
+
+import pytest
+
+from tests.harness.callers import Callers
+from tests.harness.node import make_settings, open_test_node
+from wheelsched.client import NewJob
+from wheelsched.core.instants import format_instant
+
+
+@pytest.fixture
+async def node():
+    async with open_test_node(settings={"cluster": {"group_count": 1}}) as node:
+        await node.client.queues.set("q", ordered_keys=True)
+        yield node
+
+
+async def create(node, numbers, spread_s=None, **options):
+    return await node.client.jobs.create_many([NewJob("q", number, job_key="k", **options) for number in numbers], spread_s=spread_s)
+
+
+async def post(node, path, body):
+    return await Callers(node).ok("POST", path, body, token=None)
+
+
+async def create_late(node, number, ago_s, **fields):
+    job = {
+        "queue": "q",
+        "payload": number,
+        "job_key": "k",
+        "start_deadline_s": 60,
+        "requested_at": format_instant(node.now_ms - ago_s * 1_000),
+    }
+    return await post(node, "/v1/jobs", job | fields)
+
+
+async def run_due(node, outcome="succeeded", shown=lambda job: job["payload"]):
+    """Run jobs until none can be claimed, and return their payloads."""
+    ran = []
+    while jobs := (await post(node, "/v1/queues/q:claim", {}))["jobs"]:
+        ran.append(shown(jobs[0]))
+        await post(node, f"/v1/attempts/{jobs[0]['lease_token']}:complete", {"outcome": outcome})
+    return ran
+
+
+@pytest.mark.parametrize(("wait_s", "ran"), [(19, [0, 1]), (21, [0])])
+async def test_a_job_that_is_sent_late_keeps_its_turn_and_its_deadline(node, wait_s, ran):
+    await create(node, [0])
+    await create_late(node, 1, ago_s=40)
+    await node.advance(s=wait_s)
+    assert await run_due(node) == ran
+
+
+@pytest.mark.parametrize(("ago_s", "spread_s"), [(61, None), (59, 3_600)])
+async def test_a_job_whose_deadline_ends_before_its_turn_is_skipped(node, ago_s, spread_s):
+    await create(node, [0], spread_s)
+    late = await node.client.jobs.get((await create_late(node, 1, ago_s))["job_id"])
+    assert (late.status, late.last_error["code"]) == ("SKIPPED", "start_deadline")
+
+
+@pytest.mark.parametrize("back_s", [0.2, 10, 86_400])
+async def test_a_clock_that_goes_back_neither_reorders_nor_delays_due_jobs(node, back_s):
+    await create(node, [0])
+    await node.step_wall_clock(s=-back_s)
+    await create(node, [1])
+    await create(node, [2], delay_s=0.1)
+    assert await run_due(node) == [0, 1]
+    await node.advance(s=11)
+    assert await run_due(node) == [2]
+
+
+async def test_jobs_with_the_same_delay_stay_in_order_when_the_clock_goes_back(node):
+    await create(node, [0], delay_s=30)
+    await node.step_wall_clock(s=-10)
+    await create(node, [1], delay_s=30)
+    await create(node, [2])
+    async with node.client.jobs.fan_out("q", 3, job_key="k", delay_s=30):
+        pass
+    await node.advance(s=39)
+    assert await run_due(node) == [2]
+    await node.advance(s=1)
+    assert await run_due(node) == [0, 1, 3]
+
+
+async def test_later_jobs_of_the_same_priority_wait_for_a_spread_batch(node):
+    await create(node, range(5), spread_s=600)
+    await create(node, [5])
+    async with node.client.jobs.fan_out("q", 6, job_key="k"):
+        pass
+    await create(node, ["urgent"], priority="critical")
+    assert await run_due(node) == ["urgent"]
+    await node.advance(s=600)
+    assert await run_due(node) == list(range(7))
+
+
+async def test_a_job_does_not_wait_for_the_jobs_that_it_replaces(node):
+    await create(node, [0], spread_s=600)
+    await create(node, [1], on_conflict="replace")
+    await create(node, [2])
+    assert await run_due(node) == [1, 2]
+
+
+async def test_keys_are_spread_over_the_period(node):
+    jobs = await node.client.jobs.create_many([NewJob("q", job_key=str(key)) for key in range(40)], spread_s=400)
+    assert {(job.fire_at - job.created_at) // timedelta(seconds=100) for job in jobs} == {0, 1, 2, 3}
+
+
+async def test_a_spread_still_gets_one_key_past_the_quota_for_a_minute(node, monkeypatch):
+    monkeypatch.setattr(node.node.quotas, "minute_max", lambda _tenant: 5)
+    assert len(await create(node, range(12), spread_s=86_400)) == 12
+
+
+async def test_a_spread_redrive_keeps_the_order(node):
+    await create(node, range(8))
+    await run_due(node, "fatal_failure")
+    await node.client.dead_letters.redrive("q", "all", spread_s=60)
+    await create(node, [8])
+    assert await run_due(node) == []
+    await node.advance(s=60)
+    assert await run_due(node) == list(range(9))
+
+
+async def history(formats, *, is_ordered):
+    """Create jobs with every kind of time in the first format, repeat that in the second, and return what handlers saw."""
+    settings = [make_settings({"cluster": {"group_count": 1, "format_max": number}}) for number in formats]
+    async with open_test_node(settings=settings[0]) as node:
+        await node.client.queues.set("q", ordered_keys=is_ordered, max_concurrency_per_key=1)
+        for _ in range(2):
+            for number in range(3):
+                await create(node, [number], spread_s=20, idempotency_key=f"spread-{number}")
+                await create(node, [10 + number], window_s=20, idempotency_key=f"window-{number}")
+            late = {"queue": "q", "payload": 20, "job_key": "k", "idempotency_key": "late", "start_deadline_s": 600}
+            await post(node, "/v1/jobs:batch", {"jobs": [late | {"requested_at": format_instant(node.now_ms - 5_000)}]})
+            node.settings = settings[1]
+            await node.graceful_restart()
+        await node.advance(s=30)
+        assert node.node.upgrade.format == formats[1]
+        await create(node, [30], idempotency_key="last")
+        seen = await run_due(node, shown=lambda job: (job["payload"], job["fire_at"], job["idempotency_key"]))
+        assert len(seen) == 8
+        return seen
+
+
+@pytest.mark.slow
+async def test_jobs_of_format_5_keep_their_order_times_and_idempotency_keys_through_the_upgrade():
+    assert await history((5, 6), is_ordered=True) == await history((5, 5), is_ordered=True) != await history((6, 6), is_ordered=True)
+
+
+@pytest.mark.slow
+async def test_other_queues_keep_their_times():
+    assert await history((6, 6), is_ordered=False) == await history((5, 5), is_ordered=False)
