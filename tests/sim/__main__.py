@@ -59,6 +59,7 @@ SIMULATORS: Final = {
     "replication": Simulator("cluster_sim", "Raft, the log and the state machine, without the scheduler.", _as_range),
     "snapshots": Simulator("copy_sim", "Whole nodes that copy their groups as sorted files.", _as_count),
     "key-conflicts": Simulator("key_sim", "Clients that compete to keep or replace the job of one key.", _as_range),
+    "call-order": Simulator("call_order", "The order of a job key, from both SDKs and the outbox to the handler.", _as_range),
     "raft": Simulator("raft_sim", "The Raft core alone, in a random walk.", _as_count),
     "raft-hazards": Simulator("raft_plans", "The Raft core, in short scenarios around one hazard each.", _as_count),
     "crash": Simulator("crash", "A real node that is killed again and again under load.", _in_separate_runs),

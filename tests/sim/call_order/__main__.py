@@ -1,0 +1,63 @@
+"""Check the order of each job key from the call to the handler, under clock skew, failovers and quotas."""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import os
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+from tests.harness.isolation import isolate_network
+from tests.harness.releases import release_tree
+from tests.sim.call_order.callers import HERE, ROOT, open_callers
+from tests.sim.call_order.story import FEATURES, run_seed
+from tests.sim.simulate_node import quiet_logs
+
+
+def run_on_release(commit: str, sdk_tree: Path, arguments: list[str]) -> int:
+    """Run this simulation on a release's server and test harness."""
+    code = f"import runpy, tests.sim; tests.sim.__path__.append({str(HERE.parent)!r}); runpy.run_module({__package__!r}, None, '__main__')"
+    command = [sys.executable, "-P", "-c", code, "--sdk", str(sdk_tree), *arguments]
+    return subprocess.run(command, env=os.environ | {"PYTHONPATH": str(release_tree(commit))}, check=False).returncode
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--range", type=int, nargs=2, default=(0, 20), metavar=("FROM", "TO"), help="run seeds FROM to TO - 1")
+    parser.add_argument("--only", nargs="+", choices=FEATURES, default=FEATURES, metavar="FEATURE", help=f"some of {', '.join(FEATURES)}")
+    parser.add_argument("--without", nargs="+", choices=FEATURES, default=(), metavar="FEATURE")
+    parser.add_argument("--server", metavar="COMMIT", help="use the server of this release")
+    parser.add_argument("--sdk", metavar="COMMIT", default=str(ROOT), help="use the SDKs and command line of this release or folder")
+    given = parser.parse_args()
+    features = [feature for feature in given.only if feature not in given.without]
+    sdk_tree = Path(given.sdk) if Path(given.sdk).is_dir() else release_tree(given.sdk)
+    if given.server:
+        return run_on_release(given.server, sdk_tree, ["--range", *map(str, given.range), "--only", *features])
+    isolate_network()
+    quiet_logs()
+    gc.freeze()
+    gc.set_threshold(50_000)
+    seeds, failed, total = range(*given.range), 0, Counter[str]()
+    with open_callers(sdk_tree) as callers:
+        for seed in seeds:
+            replay = f"replay with --range {seed} {seed + 1}"
+            try:
+                broken, counts = run_seed(seed, callers, features)
+            except Exception as error:
+                error.add_note(replay)
+                raise
+            total += counts
+            if broken:
+                failed += 1
+                print(f"{broken[0]}; {replay}", flush=True)
+            if seed % 50 == 49:
+                print(f"reached seed {seed}", file=sys.stderr)
+    print(f"{len(seeds)} seeds, {failed} failed; {dict(total)}")
+    return int(failed > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
