@@ -104,7 +104,7 @@ def _behind_earlier(
         follows_watermark = not must_wait and _has_queued_after_now(context, digest, job.priority)
     else:
         has_earlier = row.job_count > row.leased and not replaces
-        follows_watermark = has_earlier or not must_wait
+        follows_watermark = True  # even if the earlier jobs have finished, because a redrive takes them in the order of `fire_at`
         for tail in _open_tails(context, row) if has_earlier else ():
             is_no_later = GivenTime(tail.run_at_ms, tail.delay_ms).at_ms(now_ms) <= given.at_ms(now_ms)
             if (tail.priority, tail.lane) == (job.priority, job.lane) and is_no_later and tail.fire_at_ms > now_ms:

@@ -122,6 +122,15 @@ async def test_a_spread_redrive_keeps_the_order(node):
     assert await run_due(node) == list(range(9))
 
 
+async def test_dead_letters_stay_in_order_if_the_clock_went_back_between_them(node):
+    for number in range(2):
+        await create(node, [number], delay_s=1)
+        await node.advance(s=1 + 10 * number)
+        assert await run_due(node, "fatal_failure") == [number]
+        await node.step_wall_clock(s=-10)
+    assert [job.payload for job in await node.client.jobs.list(queue="q", status="DEAD")] == [0, 1]
+
+
 async def history(formats, *, is_ordered):
     """Create jobs with every kind of time in the first format, repeat that in the second, and return what handlers saw."""
     settings = [make_settings({"cluster": {"group_count": 1, "format_max": number}}) for number in formats]
