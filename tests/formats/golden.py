@@ -339,6 +339,8 @@ class Writer:
         self.enter(DATA, c.RedriveInOrder(dead, "a", spread_ms=MINUTE_MS))
         for delay_s in range(20):
             self._create_in_order(delay_ms=1_000 * delay_s)
+        self.enter(DATA, c.Cancel(self._create_in_order(spread_ms=60 * MINUTE_MS), "a"))
+        self._create_in_order()
         for on_conflict in (3, 2):
             self._create_in_order(on_conflict=on_conflict)
 

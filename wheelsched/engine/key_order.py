@@ -21,13 +21,15 @@ from wheelsched.engine.context import ApplyContext, placed
 from wheelsched.engine.stable_keys import is_repeatable, with_key_of
 from wheelsched.model import keys
 from wheelsched.model.commands import CreateInOrder, RedriveInOrder
-from wheelsched.model.job_keys import FRESH, JobKeySummary, KeyTail, section_prefix
+from wheelsched.model.job_keys import FRESH, UNFINISHED, JobKeySummary, KeyTail, section_prefix
 from wheelsched.model.rows import JobState
 
 # If the clock has gone back further than this, no job waits for it to catch up, because a wrong clock could block a key for years.
 CLOCK_WAIT_MS_MAX: Final = 60_000
 # A key remembers this many different delays and times, besides its jobs that were given none.
 TIMED_TAILS_MAX: Final = 16
+# If this many jobs still wait up to the time of a tail, a new job waits for that time without looking for the last of them.
+JOBS_SEARCHED_MAX: Final = 16
 
 
 class GivenTime(NamedTuple):
@@ -41,7 +43,7 @@ class GivenTime(NamedTuple):
 
 
 def place_new(context: ApplyContext, command: CreateInOrder, job: JobState, *, replaces: bool) -> JobState | None:
-    """Return a new job's state in its key's order, or None if its start deadline ends before it could be due.
+    """Return a new job's state in its key's order, or None if its start deadline has already passed.
 
     `job` is the state that it would have in another queue. If it `replaces` the key's waiting jobs, it does not wait for them.
     """
@@ -57,9 +59,11 @@ def place_new(context: ApplyContext, command: CreateInOrder, job: JobState, *, r
         ordered = replace(ordered, run_at_ms=run_at_ms + ordered.fire_at_ms - own_ms)
     if command.is_backdated:
         deadline_at_ms = own_ms + job.start_deadline_ms
-        is_queued = not ordered.held and ordered.fire_at_ms <= context.group_state.watermark_ms
-        if deadline_at_ms < (context.stamp_ms if is_queued else ordered.fire_at_ms):
+        if deadline_at_ms < context.stamp_ms:
             return None
+        if ordered.held or ordered.fire_at_ms > context.group_state.watermark_ms:
+            # As for any other job, the wait for the key's earlier jobs to come due does not count.
+            deadline_at_ms += ordered.fire_at_ms - max(own_ms - skew_ms, context.stamp_ms)
         ordered = replace(ordered, start_deadline_ms=min(max(deadline_at_ms - ordered.fire_at_ms, 0), job.start_deadline_ms))
     return with_key_of(context, ordered, job) if is_repeatable(command) else ordered
 
@@ -107,8 +111,9 @@ def _behind_earlier(
         follows_watermark = True  # even if the earlier jobs have finished, because a redrive takes them in the order of `fire_at`
         for tail in _open_tails(context, row) if has_earlier else ():
             is_no_later = GivenTime(tail.run_at_ms, tail.delay_ms).at_ms(now_ms) <= given.at_ms(now_ms)
-            if (tail.priority, tail.lane) == (job.priority, job.lane) and is_no_later and tail.fire_at_ms > now_ms:
-                fire_at_ms, must_wait = max(fire_at_ms, tail.fire_at_ms), True
+            if (tail.priority, tail.lane) == (job.priority, job.lane) and is_no_later and tail.fire_at_ms > fire_at_ms:
+                fire_at_ms = _last_due_ms(context, digest, fire_at_ms, tail.fire_at_ms)
+        must_wait = fire_at_ms > now_ms
     if follows_watermark:
         fire_at_ms = max(fire_at_ms, watermark_ms)
     context.wants_fire |= not must_wait
@@ -131,6 +136,16 @@ def _note(context: ApplyContext, job: JobState, given: GivenTime) -> JobState:
 def _open_tails(context: ApplyContext, row: JobKeySummary) -> list[KeyTail]:
     """Return the tails whose time has not come."""
     return [tail for tail in row.tails or () if tail.fire_at_ms > (context.stamp_ms if tail.held else context.group_state.watermark_ms)]
+
+
+def _last_due_ms(context: ApplyContext, digest: bytes, after_ms: int, tail_ms: int) -> int:
+    """Return when the key's last job up to `tail_ms` is due, or `after_ms` if that is later. A tail's own job may be cancelled or moved."""
+    prefix = section_prefix(context.group, digest, UNFINISHED)
+    start, end = (prefix + keys.time_prefix(at_ms + 1) for at_ms in (after_ms, tail_ms))
+    rows = context.txn.scan(keys.SCHEDULES, start, end, JOBS_SEARCHED_MAX)
+    if len(rows) == JOBS_SEARCHED_MAX:
+        return tail_ms
+    return keys.parse_place(rows[-1][0][len(prefix) :])[0] if rows else after_ms
 
 
 def _has_queued_after_now(context: ApplyContext, digest: bytes, priority: int) -> bool:

@@ -53,10 +53,37 @@ async def test_a_job_that_is_sent_late_keeps_its_turn_and_its_deadline(node, wai
     assert await run_due(node) == ran
 
 
-@pytest.mark.parametrize(("ago_s", "spread_s"), [(61, None), (59, 3_600)])
-async def test_a_job_whose_deadline_ends_before_its_turn_is_skipped(node, ago_s, spread_s):
+@pytest.mark.parametrize(("wait_s", "ran"), [(19, [0, 1]), (21, [0])])
+async def test_waiting_for_an_earlier_jobs_spread_does_not_use_up_a_deadline(node, wait_s, ran):
+    (spread,) = await create(node, [0], 3_600)
+    assert spread.fire_at - spread.created_at > timedelta(seconds=60)
+    await create_late(node, 1, ago_s=40)
+    await node.advance(s=(spread.fire_at - spread.created_at).total_seconds() + wait_s)
+    assert await run_due(node) == ran
+
+
+@pytest.mark.parametrize(("change", "ran"), [("cancel", [0, 2]), ("run", [0, 1, 2])])
+async def test_a_new_job_does_not_wait_for_one_that_was_cancelled_or_run_early(node, change, ran):
+    await create(node, [0])
+    (spread,) = await create(node, [1], 3_600)
+    await getattr(node.client.jobs, change)(spread.job_id)
+    await create(node, [2])
+    assert await run_due(node) == ran
+
+
+async def test_a_new_job_still_waits_for_the_job_before_a_cancelled_one(node):
+    (first,) = await create(node, [0], 3_600)
+    await node.advance(s=5)
+    (second,) = await create(node, [1], 3_600)
+    await node.client.jobs.cancel(second.job_id)
+    (third,) = await create(node, [2])
+    assert first.fire_at == third.fire_at < second.fire_at
+
+
+@pytest.mark.parametrize("spread_s", [None, 3_600])
+async def test_a_job_that_arrives_after_its_deadline_is_skipped(node, spread_s):
     await create(node, [0], spread_s)
-    late = await node.client.jobs.get((await create_late(node, 1, ago_s))["job_id"])
+    late = await node.client.jobs.get((await create_late(node, 1, ago_s=61))["job_id"])
     assert (late.status, late.last_error["code"]) == ("SKIPPED", "start_deadline")
 
 
