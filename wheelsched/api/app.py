@@ -28,6 +28,7 @@ from wheelsched.api.handlers import admin, attempts, blobs
 from wheelsched.api.handlers.audit import author_of
 from wheelsched.api.origin_policy import OriginPolicy
 from wheelsched.api.routes import ROUTES, Route, find
+from wheelsched.cluster.routing.meta_gate import MetaGate
 from wheelsched.core.errors import (
     InvalidRequest,
     MethodNotAllowed,
@@ -123,6 +124,9 @@ class Api:
                 raise Unavailable(_STANDBY, retry_after_s=1)
             if route.tag == "clock":
                 admin.require_virtual_clock(self.node)
+            gate = self.node.meta_gate
+            if gate is not None and not gate.is_open():
+                await self._wait_at_gate(gate, route, headers)
             caller, tenant = await self.node.access.admit(route, headers)
             request = self._request(method, path, query, name, headers, request_id, route)
             request.caller, request.tenant = caller, tenant
@@ -138,6 +142,8 @@ class Api:
                 # A JSON parser may ignore a byte order mark (RFC 8259, 8.1), and Windows tools write one.
                 request.body = (await body.read(route.body_bytes_max, tenant)).removeprefix(b"\xef\xbb\xbf")
                 if time.perf_counter() - began_s > _ARRIVED_SOON_S:
+                    if gate is not None and not gate.is_open():
+                        await self._wait_at_gate(gate, route, headers)
                     self.node.access.check_valid(caller, tenant)
                 if request.body:
                     _check_media_type(headers)
@@ -159,6 +165,9 @@ class Api:
             else:
                 # Polls and long requests must not hold a fair-queue slot while they wait. A claim takes its own slot.
                 response = await (self._forwarder.dispatch if route.is_poll or route.is_long else self._dispatch_fairly)(route, request)
+            if gate is not None and route.method == "GET" and not gate.is_open():  # it may have closed during a long poll
+                await self._wait_at_gate(gate, route, headers)
+                self.node.access.check_valid(caller, tenant)
             if response.payload_ref:
                 response = await blobs.with_blob(self.node, tenant, response.payload_ref, response.headers)
         except MethodNotAllowed as error:
@@ -181,6 +190,19 @@ class Api:
         response.headers += self._origins.headers(headers)
         self.counters.of(route_index).add(response.status, time.perf_counter() - began_s)
         return response, request_id
+
+    async def _wait_at_gate(self, gate: MetaGate, route: Route, headers: Mapping[str, str]) -> None:
+        """Wait until this node has recent tokens and settings, or raise `Unavailable`, unless the request depends on neither.
+
+        An operator can thus inspect a stale node with a token from the admin file, which is not stored in the meta group.
+        """
+        if route.scope is None and route.method == "GET":
+            return
+        if route.path.startswith(_SERVED_BY_STANDBY):
+            caller, _ = await self.node.access.admit(route, headers)
+            if not caller.token_id:
+                return
+        await gate.wait_open()
 
     def _reject_if_no_lease_can_be_renewed(self) -> None:
         """Reject a heartbeat at once if this node is behind a proxy and cut off from all leaders.

@@ -148,6 +148,8 @@ class RequestForwarder:
             forwarded.author,
             is_resent=forwarded.is_resent,
         )
+        if (gate := self._node.meta_gate) is not None:
+            await gate.wait_open()  # the handler uses this node's settings, for example to hide a private queue's payloads
         self._node.leaders.require(route.group(self._node, request))
         if route.is_gated:
             rolling_upgrade.require_formats(self._node, route, request)

@@ -11,6 +11,7 @@ from typing import Any
 from wheelsched.cluster.membership.service import MembershipService
 from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.replication import MultiRaft
+from wheelsched.cluster.routing.meta_gate import MetaGate
 from wheelsched.cluster.routing.router import LeaderRouter, Request, nobody
 from wheelsched.cluster.transport.stats import PeerStatistics
 from wheelsched.core.clock import Clock, Rng
@@ -159,8 +160,12 @@ class NodeComponents:
             make_purger=partial(ArchivingPurger, settings, store, replicas, clock, rng, line_of) if settings.archive.url else None,
         )
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
+        self.meta_gate: MetaGate | None = None  # a single node always has the latest settings
+        if network is not None:
+            self.meta_gate = MetaGate(replicas, clock, self._on_gate_changed)
+            dispatcher.claims.withhold()
         leaders = self.leaders = LeaderRouter(
-            replicas, clock, self.group_count, lambda: dispatcher.led, request, peers, lambda: self.roster.is_standby
+            replicas, clock, self.group_count, lambda: dispatcher.led, request, peers, lambda: self.roster.is_standby, self.meta_gate
         )
         on_format = network.on_format if network is not None else lambda _format: None
         self.upgrade = FormatUpgrader(offered_format(settings), store, replicas, leaders, on_format)
@@ -313,6 +318,12 @@ class NodeComponents:
 
     def _is_clock_off(self) -> bool:
         return self.network is not None and self.network.clock_guard is not None and self.network.clock_guard.is_off
+
+    def _on_gate_changed(self, is_open: bool) -> None:
+        if is_open:
+            self.dispatcher.claims.admit(self.dispatcher.queues)
+        else:
+            self.dispatcher.claims.withhold()
 
     # Callbacks from the Raft groups.
 

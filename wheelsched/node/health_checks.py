@@ -7,7 +7,7 @@ peers is for the meta group's leader to judge (`cluster/membership/node_health.p
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 import structlog
@@ -38,8 +38,9 @@ async def watch_leader_health(node: NodeComponents) -> None:
       because the other nodes may be just as slow.
     - It cannot reach another leader that its peers can reach. Workers connected to that leader could not claim from this node's groups.
     - It is stopping, and waits for its HTTP callbacks in flight. It starts no others meanwhile.
+    - It is stale, so it starts no jobs. It keeps a group whose other voters are stale too, because they would only hand it back.
     """
-    assert node.network is not None
+    assert node.network is not None and node.meta_gate is not None
     guard, cooldown_until_ms = node.network.clock_guard, 0
     while True:
         if guard is not None:
@@ -55,21 +56,26 @@ async def watch_leader_health(node: NodeComponents) -> None:
             # Pause, because a group accepts no proposals during a transfer. One over a slow link may fail repeatedly, and nodes that stop
             # together would pass the groups back and forth.
             await asyncio.sleep(HAND_OVER_RETRY_S)
+        elif node.meta_gate.is_stale and await hand_over_leaderships(node, exclude=node.leaders.reach.stale_peers()):
+            await asyncio.sleep(HAND_OVER_RETRY_S)
         await asyncio.sleep(HEALTH_CHECK_INTERVAL_S)
 
 
-async def hand_over_leaderships(node: NodeComponents) -> int:
-    """Transfer this node's leaderships, if possible to nodes that are neither degraded nor draining. Return how many it still has."""
-    return await node.replicas.hand_over(avoid=() if node.membership is None else node.membership.nodes_unfit_to_lead())
+async def hand_over_leaderships(node: NodeComponents, *, exclude: Collection[int] = ()) -> int:
+    """Transfer this node's leaderships, if possible to nodes that are not degraded, draining or stale. Return how many it still has."""
+    unfit = () if node.membership is None else node.membership.nodes_unfit_to_lead()
+    return await node.replicas.hand_over(avoid={*unfit, *node.leaders.reach.stale_peers()}, exclude=exclude)
 
 
 async def release_workers(node: NodeComponents) -> None:
     """End all long polls whenever this node cannot serve them, so that workers move to another node. Run until cancelled.
 
-    That is the case if the node has lost contact with the groups' leaders, or has become a standby node, which serves no callers.
+    That is the case if the node has lost contact with the groups' leaders, may have missed the revocation of a poll's token, or has become
+    a standby node, which serves no callers.
     """
+    assert node.meta_gate is not None
     while True:
-        if node.leaders.reach.is_cut_off or node.roster.is_standby:
+        if node.leaders.reach.is_cut_off or node.roster.is_standby or not node.meta_gate.is_open():
             node.access.end_polls(node.access.polls)
         await asyncio.sleep(UPKEEP_INTERVAL_S)
 

@@ -328,8 +328,8 @@ class Node(NodeComponents):
             reasons.append(HELD)
         if self.network is not None and self.network.clock_guard is not None:
             reasons += self.network.clock_guard.reasons()
-        if self.network is not None and not self.roster.is_standby and (reason := self.leaders.reach.reason()):
-            reasons.append(reason)
+        if self.meta_gate is not None and not self.roster.is_standby:
+            reasons += filter(None, (self.leaders.reach.reason(), self.meta_gate.reason()))
         if self.membership is not None and self.settings.cluster.processes > 1 and self.settings.cluster.replication_factor == 1:
             # No other machine has these groups, and the process that lost them cannot answer the probe itself.
             reasons += [f"{name} has lost its data directory, with the only copy of its groups" for name in self.membership.emptied_nodes()]

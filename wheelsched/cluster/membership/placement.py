@@ -24,16 +24,20 @@ OPTIONAL_CHANGES_MAX: Final = CHANGES_MAX - 1
 def plan_changes(state: MembershipPlanInput, *, slots: int) -> list[GroupPlacementRow]:
     """Choose up to `slots` groups that should add, remove or move a replica now. Return their rows, each with its `change` set.
 
-    The meta group comes first. Next are the data groups that lack voters or must move a voter off a node, those with a voter on a dead
+    The meta group comes first, and changes even if no slot is free, because a node cannot serve without it.
+
+    Next are the data groups that lack voters or must move a voter off a node, those with a voter on a dead
     node, and those whose voters could be spread over more zones or machines. Replicas on standby nodes follow in the same order. Moves that
     only even out the nodes' load come last.
     """
     rows = dict(state.groups)
     planned: list[GroupPlacementRow] = []
-    for row, change in _wanted_changes(state, rows) if slots > 0 else ():
+    for row, change in _wanted_changes(state, rows):
+        if slots <= 0 and row.group != META_GROUP:
+            break
         rows[row.group] = replace(row, change=change)
         planned.append(rows[row.group])
-        if len(planned) == slots:
+        if len(planned) >= slots:
             break
     return planned
 
@@ -294,7 +298,7 @@ def _meta_change(state: MembershipPlanInput, row: GroupPlacementRow) -> PendingR
         if 2 * len(rest - silent) > len(rest) and state.expected_count() < len(row.voters):
             return PendingReplicaChange(0, node, force=True)
     for node, member in sorted(state.members.items()):
-        is_here = member.state in (MemberState.JOINING, MemberState.ACTIVE) and member.incarnation and node in state.reports
+        is_here = member.state != MemberState.REMOVED and not member.is_gone and member.incarnation and node in state.reports
         if is_here and not member.leaves and node not in row.voters and node not in row.learners:
             return PendingReplicaChange(node, as_learner=True)
     if node := _next_demoted(state, row):

@@ -17,6 +17,7 @@ from wheelsched.cluster.membership.failure_domains import FailureDomainSpread
 from wheelsched.cluster.membership.rpcs import DISK_LOW, GroupStatusReport, MembershipStep, MembershipStepKind, NodeStatusReport
 from wheelsched.cluster.membership.standby import is_switching
 from wheelsched.cluster.replication.conf_change_checks import CAUGHT_UP_ENTRIES
+from wheelsched.cluster.routing.meta_gate import STALE
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow, MemberState, PendingReplicaChange
 from wheelsched.model.keys import META_GROUP
 
@@ -83,12 +84,14 @@ class MembershipPlanInput:
         return row is None or row.state in (MemberState.DRAINING, MemberState.REMOVED)
 
     def may_lead(self, node: int) -> bool:
-        """Return whether the node may be made a leader: it is not leaving, degraded or a standby node, and its clock is not wrong."""
+        """Return whether the node may be made a leader: it is not leaving, degraded, stale or a standby node, and its clock is right."""
         return self.can_lead(node) and node not in self.degraded
 
     def can_lead(self, node: int) -> bool:
         """Return whether the node may be made a leader as a last resort, which includes a degraded node."""
         report = self.reports.get(node)
+        if report is not None and report.health is not None and STALE in report.health.reasons:
+            return False
         return not self.must_leave(node) and not self.is_standby(node) and (report is None or not report.is_clock_off)
 
     def has_broken_link(self, node: int) -> bool:
@@ -241,10 +244,11 @@ def give_up(state: MembershipPlanInput, row: GroupPlacementRow, *, unusable_too_
     if change.enter in seen.voters or seen.outgoing:
         return None
     member = state.members.get(change.enter)
-    is_staying = member is not None and not member.is_gone and not member.leaves and member.state != MemberState.DRAINING
-    # Every member holds the meta group, however little space it has.
+    is_staying = member is not None and not member.is_gone and not member.leaves
+    # Every member holds the meta group, even if it is drained, and however little space it has.
+    is_drained = state.must_leave(change.enter) and not (row.group == META_GROUP and change.as_learner)
     needs_space = row.group != META_GROUP and not seen.is_caught_up(change.enter, CAUGHT_UP_ENTRIES)
-    if is_staying and not unusable_too_long and not (needs_space and state.lacks_space(change.enter)):
+    if is_staying and not is_drained and not unusable_too_long and not (needs_space and state.lacks_space(change.enter)):
         return None
     if change.enter in seen.learners:
         return replace(row, change=PendingReplicaChange(0, change.enter))

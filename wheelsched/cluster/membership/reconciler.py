@@ -263,7 +263,7 @@ class MembershipReconciler:
         groups = [row for old in state.groups.values() if (row := self._next_row(state, old)) is not None]
         in_progress = state.count_changes(state.groups.values())
         factor = new_replication_factor(state)
-        if not groups and not members and not factor and in_progress < CHANGES_MAX:
+        if not groups and not members and not factor:
             groups = plan_changes(state, slots=CHANGES_MAX - in_progress)
         if not members and not groups and not factor:
             return False

@@ -264,7 +264,7 @@ class LeadershipTracker:
             raft.step(TimeoutNow(replica.group, raft.node_id, raft.node_id, raft.term))
             self._touch(replica)
 
-    def successor(self, replica: Replica, avoid: Collection[int], given: Counter[int]) -> int:
+    def successor(self, replica: Replica, avoid: Collection[int], exclude: Collection[int], given: Counter[int]) -> int:
         """Return the best other voter to transfer the leadership to, or 0 if none has responded recently.
 
         Among those that are about as up to date as any, choose the one that has been `given` the fewest groups.
@@ -276,7 +276,7 @@ class LeadershipTracker:
         matches = {
             node: peer.match
             for node, peer in leadership.peers.items()
-            if node in voters and node != replica.raft.node_id and peer.recent_active
+            if node in voters and node != replica.raft.node_id and node not in exclude and peer.recent_active
         }
         enough = max(matches.values(), default=0) - SUCCESSOR_LAG_ENTRIES_MAX
         return min(matches, key=lambda node: (node in avoid, -min(matches[node], enough), given[node], -matches[node], node), default=0)

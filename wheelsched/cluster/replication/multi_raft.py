@@ -515,11 +515,12 @@ class MultiRaft:
     def is_answered_late(self) -> bool:
         return self._leaderships.is_answered_late
 
-    async def hand_over(self, *, within_ms: int = STOP_WAIT_MS, avoid: Collection[int] = ()) -> int:
+    async def hand_over(self, *, within_ms: int = STOP_WAIT_MS, avoid: Collection[int] = (), exclude: Collection[int] = ()) -> int:
         """Spread the leaderships of this node over the other voters that are up to date.
 
         Wait at most `within_ms`, and return how many groups this node still leads. Groups in which it is the only voter are ignored. A node
-        calls this when it is about to stop or is unfit to lead. The nodes in `avoid` are a last resort.
+        calls this when it is about to stop or is unfit to lead. The nodes in `avoid` are a last resort, and those in `exclude` get
+        nothing.
         """
         until_ms = self._clock.mono_ms() + within_ms
         given: Counter[int] = Counter()
@@ -528,7 +529,7 @@ class MultiRaft:
             if not led or self._clock.mono_ms() >= until_ms:
                 return len(led)
             for replica in led:
-                to = self._leaderships.successor(replica, avoid, given)
+                to = self._leaderships.successor(replica, avoid, exclude, given)
                 if to and not replica.transferring:
                     with suppress(Unavailable, InvalidRequest):
                         self.transfer(replica.group, to)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -25,6 +25,7 @@ from wheelsched.cluster.replication.snapshots import (
 )
 from wheelsched.core.clock import Clock
 from wheelsched.core.invariants import invariant
+from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import HardState, InstallSnapshot, Ready
 from wheelsched.store import Store
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges
@@ -63,7 +64,7 @@ class SnapshotTransfers:
         # Delivered snapshots, by (group, node): the snapshot's index and the log's last index at delivery.
         self._behind: dict[tuple[int, int], tuple[int, int]] = {}
         self._sources = FileSnapshotSources(store, clock, settings)
-        self._incoming_count = 0
+        self._receiving: set[int] = set()  # groups
         # Groups with files from a broken transfer, and the time until which its sender may resume it.
         self._partial_until_ms = dict.fromkeys(store.files.groups(), clock.mono_ms() + RESUME_MS)
         self._to_ingest: asyncio.Queue[tuple[Replica, FilesMarker]] = asyncio.Queue()
@@ -87,7 +88,8 @@ class SnapshotTransfers:
     def send(self, replica: Replica, message: InstallSnapshot) -> None:
         """Start to send a snapshot of the group's current applied state, which may be newer than the one that the core asked for."""
         key = (replica.group, message.to)
-        if key in self._sending or len(self._sending) >= SNAPSHOTS_MAX or self.is_closed or self._sources.must_wait(key):
+        is_full = _is_full(replica.group, (group for group, _ in self._sending))
+        if key in self._sending or is_full or self.is_closed or self._sources.must_wait(key):
             # Report a failure, or the core would wait for ever. It asks again when the peer next responds.
             replica.raft.report_snapshot(message.to, False)
             self._touch(replica)
@@ -155,9 +157,9 @@ class SnapshotTransfers:
 
     async def take(self, replica: Replica, node: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> bool:
         """Receive a snapshot, offer it to the Raft core, and return whether this replica now holds it durably."""
-        if replica.incoming is not None or self._incoming_count >= SNAPSHOTS_MAX or self.is_closed:
+        if replica.incoming is not None or _is_full(replica.group, self._receiving) or self.is_closed:
             return False
-        self._incoming_count += 1
+        self._receiving.add(replica.group)
         rows = replica.incoming = IncomingSnapshot(
             self._store, replica.raft.node_id, replica.group, small_rows_max=self._settings.small_snapshot_rows
         )
@@ -210,7 +212,7 @@ class SnapshotTransfers:
         incoming, future = replica.incoming, replica.installed
         replica.incoming = replica.installed = None
         if incoming is not None:
-            self._incoming_count -= 1
+            self._receiving.discard(replica.group)
             incoming.discard()
         if isinstance(incoming, IncomingFileSnapshot) and incoming.is_resumable:
             self._partial_until_ms[replica.group] = self._clock.mono_ms() + RESUME_MS
@@ -286,6 +288,14 @@ class SnapshotTransfers:
         replica.left = None
         replica.counts.clear()
         log.info("snapshot_installed", group=replica.group, index=state.applied_index, sender=ready.snapshot.sender)
+
+
+def _is_full(group: int, in_transit: Iterable[int]) -> bool:
+    """Return whether a snapshot of `group` must wait for those of the groups `in_transit`.
+
+    The meta group has slots of its own, because a node cannot serve without it, and copying a data group can take hours.
+    """
+    return sum((other == META_GROUP) == (group == META_GROUP) for other in in_transit) >= SNAPSHOTS_MAX
 
 
 def _check_is_after_removal(replica: Replica, message: InstallSnapshot) -> None:

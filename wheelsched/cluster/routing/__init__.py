@@ -5,4 +5,5 @@ log is retried at the next leader. A request with an unknown outcome is retried 
 
 Read `router.py` first. `rpc.py` defines typed RPCs between nodes, `paging.py` merges pages from several nodes, and `reachability.py`
 decides whether this node is cut off from the cluster. `places.py` steers clients' new jobs to the groups that this node leads.
+`meta_gate.py` decides whether this node's tokens and settings are recent enough to act on.
 """

@@ -46,11 +46,13 @@ class LeaderGossip(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     `groups`: the data groups that it leads, each with its term.
     `missed_count`: how many groups have no leader that it can reach. Release 0.1 sends neither this nor `leads_meta`.
+    `is_stale`: it lacks the latest settings (`meta_gate.py`), so it should be given no leadership.
     """
 
     groups: list[tuple[int, int]]
     leads_meta: bool = False
     missed_count: int | None = None
+    is_stale: bool = False
 
 
 class NodeServingStatus(Enum):
@@ -78,7 +80,9 @@ class LeaderReachabilityTracker:
         led: Callable[[], Sequence[int]],
         peers: Callable[[], Sequence[int]],
         is_standby: Callable[[], bool] = bool,
+        is_stale: Callable[[], bool] = bool,
     ) -> None:
+        self._is_stale = is_stale
         self._is_standby = is_standby
         self._replicas = replicas
         self._groups = frozenset((*range(group_count), META_GROUP))
@@ -131,9 +135,13 @@ class LeaderReachabilityTracker:
         leads_meta = leads.leads_meta if leads.missed_count is not None else self._replicas.leader_of(META_GROUP) == node
         return [group for group, _ in leads.groups] + [META_GROUP] * leads_meta
 
+    def stale_peers(self) -> list[int]:
+        return [node for node, gossip in self._gossip.items() if gossip.is_stale]
+
     def own_gossip(self) -> LeaderGossip:
         replicas = self._replicas
-        return LeaderGossip([(group, replicas.term_of(group)) for group in self._led()], replicas.leads(META_GROUP), self.missed_count)
+        groups = [(group, replicas.term_of(group)) for group in self._led()]
+        return LeaderGossip(groups, replicas.leads(META_GROUP), self.missed_count, self._is_stale())
 
     def update(self, now_s: float) -> None:
         """Recompute from the latest gossip which peers are unreachable, how many groups have no reachable leader, and `connectivity`."""

@@ -20,6 +20,7 @@ import msgspec
 
 from wheelsched.cluster.replication import MultiRaft, ProposalReplyCollector, propose_each
 from wheelsched.cluster.replication.proposals import command_bytes
+from wheelsched.cluster.routing.meta_gate import CATCH_UP_MS, MetaGate, MetaMark
 from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, LeaderGossip, LeaderReachabilityTracker
 from wheelsched.cluster.routing.rpc import Rpc, RpcServer
 from wheelsched.core.clock import Clock
@@ -46,8 +47,9 @@ GOSSIP_S: Final = 1.0
 # to fail.
 REPLACED_AFTER_S: Final = 1.25 * GOSSIP_S
 WATCH_S: Final = 0.25
-# How long `catch_up` waits. A follower normally learns the commit index with the next heartbeat.
-CATCH_UP_MS: Final = 2_000
+# A node asks the meta group's leader for its index if gossip has brought no mark (`meta_gate.py`) for this long.
+MARK_OVERDUE_MS: Final = 1_500
+ASK_AGAIN_S: Final = 0.05
 
 # An internal addition to the codes in core/errors.py: the command must be sent to another node.
 NOT_LEADER: Final = "not-leader"
@@ -66,7 +68,8 @@ class CommandReplyOrError(msgspec.Struct, array_like=True, frozen=True, gc=False
     detail: str = ""
 
 
-LEADS: Final[Rpc[None]] = Rpc("leads", tuple[LeaderGossip], None, is_safe=True)
+# Nodes up to release 0.5.0 respond without a mark, and ignore the response.
+LEADS: Final[Rpc[MetaMark | None]] = Rpc("leads", tuple[LeaderGossip], MetaMark | None, is_safe=True)
 META_INDEX: Final[Rpc[int]] = Rpc("meta_index", tuple[()], int, is_safe=True)
 # Nodes up to release 0.2.0 use this name for `META_INDEX` while they start.
 META_POSITION: Final[Rpc[int]] = Rpc("meta_position", tuple[()], int, is_safe=True)
@@ -84,6 +87,7 @@ class LeaderRouter(RpcServer):
     `led()`: returns the groups that this node leads.
     `request(node, method, body, timeout_ms)`: sends an RPC to another node; see `Transport.request`.
     `peers()`: returns the ids of the other nodes.
+    `gate`: is supplied with marks while `run` runs. A single node has none.
     """
 
     def __init__(
@@ -95,6 +99,7 @@ class LeaderRouter(RpcServer):
         request: Request,
         peers: Callable[[], Sequence[int]],
         is_standby: Callable[[], bool] = bool,
+        gate: MetaGate | None = None,
     ) -> None:
         super().__init__()
         self._replicas = replicas
@@ -104,7 +109,8 @@ class LeaderRouter(RpcServer):
         self.peers = peers
         self.own_id = replicas.node_id
         self.is_removed = False  # set when this node was removed from the cluster, so that no peer will respond
-        self.reach = LeaderReachabilityTracker(replicas, group_count, led, peers, is_standby)
+        self._gate = gate
+        self.reach = LeaderReachabilityTracker(replicas, group_count, led, peers, is_standby, lambda: gate is not None and gate.is_stale)
         self._gossiped: dict[int, tuple[int, int | None]] = {}  # group -> (term, node); None once that node is silent or gives the group up
         self._pending_rpcs: dict[asyncio.Timeout, int] = {}  # RPCs in flight, and the node that each was sent to
         self._deferred: dict[int, deque[AnyCommand]] = {}  # commands from `propose_later`, by group
@@ -139,12 +145,13 @@ class LeaderRouter(RpcServer):
             if term >= self._gossiped.get(group, (0, 0))[0]:
                 self._gossiped[group] = (term, node)
 
-    def _on_gossip(self, node: int, leads: LeaderGossip) -> None:
+    def _on_gossip(self, node: int, leads: LeaderGossip) -> MetaMark | None:
         now_s = _now_s()
         if self.reach.silent_s(node, now_s) >= SILENT_AFTER_S:
             self._gossip_wake.set()  # the peer has just started or returned, and is not ready until it hears from this node
         self.reach.on_gossip(node, leads, now_s)
         self.on_leads(node, leads.groups)
+        return None if self._gate is None else self._gate.mark_for_peers()
 
     def on_changed(self) -> None:
         """Tell the peers at once which groups this node leads, because it has gained or lost a leadership."""
@@ -156,12 +163,16 @@ class LeaderRouter(RpcServer):
             tasks.create_task(self._gossip(), name="gossip")
             tasks.create_task(self._watch_peers(), name="watch peers")
             tasks.create_task(self._propose_deferred(), name="proposals")
+            if self._gate is not None:
+                tasks.create_task(self._ask_for_marks(self._gate), name="marks")
 
     async def _watch_peers(self) -> None:
         """Periodically update which peers are reachable, forget the leaderships of silent ones, and abort RPCs to replaced leaders."""
         while True:
             now_s = _now_s()
             self.reach.update(now_s)
+            if self._gate is not None:
+                self._gate.review()
             for node in self.reach.unreached:
                 if self.reach.silent_s(node, now_s) >= SILENT_AFTER_S:
                     self.on_leads(node, ())
@@ -194,10 +205,25 @@ class LeaderRouter(RpcServer):
         """Tell a peer which groups this node leads, and repeat if that changed while the RPC was in flight."""
         sent: LeaderGossip | None = None
         while sent != (leads := self.reach.own_gossip()):
-            sent = leads
+            sent, sent_at_ms = leads, self._clock.mono_ms()
             with suppress(WheelschedError):  # the next round of gossip retries
-                await self._request(node, LEADS.name, LEADS.encode((leads,)), 1_000)
+                response = await self._request(node, LEADS.name, LEADS.encode((leads,)), 1_000)
                 self.reach.on_response(node, _now_s())
+                if self._gate is not None and (mark := LEADS.decode_result(response)) is not None:
+                    self._gate.on_mark(mark, sent_at_ms)
+
+    async def _ask_for_marks(self, gate: MetaGate) -> None:
+        """Get marks from the meta group's leader whenever gossip brings none: at start-up, on a standby node, or beside older releases.
+
+        These marks are not relayed. A leader up to release 0.5.0 never takes a drained node back into the group, so that node would stay
+        unready, and block the rolling upgrade that repairs it.
+        """
+        while True:
+            mark, leader, asked_at_ms = gate.newest_mark(), self.leader_of(META_GROUP), self._clock.mono_ms()
+            if leader is not None and (mark is None or mark.age_ms >= MARK_OVERDUE_MS):
+                with suppress(WheelschedError):
+                    gate.on_mark(MetaMark(await self.ask_node(leader, META_INDEX, timeout_ms=1_000)), asked_at_ms, relay=False)
+            await asyncio.sleep(GOSSIP_S if gate.is_open() or gate.is_stale else ASK_AGAIN_S)
 
     # Sending RPCs.
 

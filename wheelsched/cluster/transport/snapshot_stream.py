@@ -27,6 +27,7 @@ from wheelsched.cluster.transport.frames import (
     decode_body,
     encode_body,
 )
+from wheelsched.model.keys import META_GROUP
 from wheelsched.runtime.bandwidth import BandwidthLimit
 
 log = structlog.get_logger(__name__)
@@ -221,7 +222,7 @@ class _IncomingTransfer:
 
 
 class SnapshotStreamReceiver:
-    """The receiving side of all snapshot transfers. At most `slots` are written at once, and the rest wait.
+    """The receiving side of all snapshot transfers. At most `slots` are written at once, and as many of the meta group. The rest wait.
 
     `on_chunk(sender, group, snapshot_id, sequence, data, last)`: writes a chunk and returns whether the transfer may continue. For the last
         chunk, which is empty, it returns whether the snapshot was installed. It is never called twice for a chunk.
@@ -239,7 +240,7 @@ class SnapshotStreamReceiver:
     ) -> None:
         self._on_chunk = on_chunk
         self._on_lost = on_lost
-        self._slots = asyncio.Semaphore(slots)
+        self._slots, self._meta_slots = asyncio.Semaphore(slots), asyncio.Semaphore(slots)
         self._mono_ms = mono_ms
         self._start = start
         self._incoming: dict[tuple[int, int], _IncomingTransfer] = {}
@@ -308,7 +309,7 @@ class SnapshotStreamReceiver:
         incoming.expected += 1
 
     async def _install(self, incoming: _IncomingTransfer) -> None:
-        async with self._slots:
+        async with self._meta_slots if incoming.group == META_GROUP else self._slots:
             while incoming.verdict is SnapshotChunkResult.WRITTEN:
                 chunk = await incoming.chunks.get()
                 good = await self._on_chunk(incoming.sender, incoming.group, incoming.snapshot_id, chunk.sequence, chunk.data, chunk.last)

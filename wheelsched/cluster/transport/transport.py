@@ -47,6 +47,7 @@ from wheelsched.cluster.transport.peer import ClusterInvitation, PeerAddress, Pe
 from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot, SnapshotStreamReceiver
 from wheelsched.cluster.transport.stats import PeerStatistics, TransportStatistics, peer_statistics
 from wheelsched.core.clock import Clock, Rng
+from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import AnyMessage, Append, is_sound
 from wheelsched.runtime.bandwidth import BandwidthLimit
 from wheelsched.runtime.clock import machine_wall_ms
@@ -92,6 +93,9 @@ class Transport:
         self._outgoing: set[OutgoingSnapshot] = set()
         self._outgoing_slots = asyncio.Semaphore(options.snapshots_out_max)
         self._throttle = BandwidthLimit(options.snapshot_bytes_per_s)
+        # A node cannot serve without the meta group, so its snapshots never wait behind those of data groups.
+        self._meta_slots = asyncio.Semaphore(options.snapshots_out_max)
+        self._meta_throttle = BandwidthLimit(options.snapshot_bytes_per_s)
         self._incoming = SnapshotStreamReceiver(
             handlers.on_snapshot_chunk,
             handlers.on_snapshot_lost,
@@ -320,8 +324,8 @@ class Transport:
             chunks,
             stream=self._rng.getrandbits(63),
             dial=lambda attempt: self._dial_bulk(snapshot, attempt),
-            throttle=self._throttle,
-            slots=self._outgoing_slots,
+            throttle=self._meta_throttle if group == META_GROUP else self._throttle,
+            slots=self._meta_slots if group == META_GROUP else self._outgoing_slots,
             mono_ms=self._clock.mono_ms,
             result=result,
         )

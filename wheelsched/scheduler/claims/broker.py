@@ -188,7 +188,7 @@ class ClaimBroker:
     def withhold(self) -> None:
         """Block all claims until `admit` is called, even if `open` is called in the meantime.
 
-        A cluster node does this at start-up, while its queue limits may be out of date.
+        A cluster node does this while its queue settings may be out of date.
         """
         self._is_withheld, self._open = True, False
 

@@ -8,9 +8,6 @@ a cap or rate, a node reports its running jobs, ready jobs and current allowance
 - for all such queues at once, if the node gains or loses a group or the coordinator changes.
 
 Queues without limits are ignored here. A tenant's cap is reported under an empty queue name.
-
-A starting node may have missed changes to the limits. It hands out no jobs until it has caught up with the meta group, or for at most five
-seconds.
 """
 
 from __future__ import annotations
@@ -20,8 +17,6 @@ from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
-
-import structlog
 
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.routing.router import LeaderRouter, Request
@@ -53,12 +48,8 @@ RETRY_MS: Final = 50
 # Jobs that finish while the node is over its allowance are batched for this long into one report.
 FREED_MS: Final = 5
 READY_MAX: Final = 1 << 20
-# This is somewhat longer than an election. If the meta group has no majority for longer, the node uses the queue settings that it has.
-CATCH_UP_MS: Final = 5_000
 # The most queues in one report; the rest go in the next. At about 200 bytes for a long name, this fits in a frame several times over.
 ENTRIES_MAX: Final = 5_000
-
-log = structlog.get_logger()
 
 REPORT_USE: Final[Rpc[QueueLimitSharesResponse]] = Rpc("report_use", tuple[LimitUsageReport], QueueLimitSharesResponse, is_safe=True)
 ASK_REPORT: Final[Rpc[None]] = Rpc("ask_report", tuple[list[tuple[str, str]]], None, is_safe=True)
@@ -129,7 +120,6 @@ class LimitShareClient:
         self._tasks: asyncio.TaskGroup | None = None
         self._reports = self._unanswered = 0
         self._dispatcher.queues.share(self)
-        self._dispatcher.claims.withhold()
         leaders.serve(REPORT_USE, self.on_report, with_sender=True)
         leaders.serve(ASK_REPORT, self.on_ask)
 
@@ -257,27 +247,11 @@ class LimitShareClient:
         else:
             self._tasks.create_task(work, name="ask for reports")
 
-    # Catching up with settings that changed while this node was down.
-
-    async def _admit_claims(self) -> None:
-        """Wait up to `CATCH_UP_MS` for this node's queue settings to be current, then start serving claims."""
-        try:
-            async with asyncio.timeout(CATCH_UP_MS / 1000):
-                while True:
-                    with suppress(*RPC_ERRORS):
-                        await self._leaders.catch_up()
-                        break
-                    await asyncio.sleep(RETRY_MS / 1000)
-        except TimeoutError:
-            log.warning("settings_may_be_old", waited_ms=CATCH_UP_MS, reason="the meta group's leader is unreachable")
-        self._dispatcher.claims.admit(self._dispatcher.queues)
-
     # Reporting to the coordinator.
 
     async def run(self) -> None:
         """Report this node's usage of queue limits to the node that divides them, whenever a report is due, until cancelled."""
         async with asyncio.TaskGroup() as self._tasks:
-            self._tasks.create_task(self._admit_claims(), name="catch up with settings")
             try:
                 renew_at_ms = 0
                 while True:
