@@ -6,6 +6,7 @@ Read `build.py` first: it chooses the store, clock and network. `components.py` 
 lifecycle. The other modules:
 
 - `peer_handler.py` receives messages from peers, even before the node exists.
+- `meta_effects.py` updates the cached tokens and settings at start-up and after a snapshot.
 - `health_checks.py` and `clock_skew_check.py` make an unhealthy node give up its leaderships.
 - `status.py`, `gauges.py`, `canaries.py` and `systemd.py` report the node's health.
 - `config_reload.py` handles SIGHUP, `format_upgrade.py` raises the data format, and `virtual_time.py` advances a virtual clock.

@@ -23,6 +23,7 @@ from wheelsched.model.formats import offered_format
 from wheelsched.model.rows import JobState
 from wheelsched.node.clock_skew_check import ClockSkewMonitor
 from wheelsched.node.format_upgrade import FormatUpgrader
+from wheelsched.node.meta_effects import effects_of_rows
 from wheelsched.node.virtual_time import VirtualClockTask, VirtualTimeDriver
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.file_watcher import FileWatcher
@@ -375,15 +376,11 @@ class NodeComponents:
         """Refresh cached state after a snapshot has replaced all rows of a group."""
         self.heads.forget(keys.group_prefix(group))
         if group == keys.META_GROUP and self._started:
-            self._read_settings()
-            self.queues.load()
-            for queue in list(self.dispatcher.queues):
-                self.dispatcher.claims.on_settings(queue)
+            self._load_meta_rows()
             self.upgrade.wake()
 
-    def _read_settings(self) -> None:
-        self.dispatcher.read_settings()
-        self.timed_pauses.read()
-        self.access.read()
-        self.quotas.read()
-        self.sinks.read()
+    def _load_meta_rows(self) -> None:
+        """Update the caches of the meta group's rows when no log entries announce the changes: at start-up, and after a snapshot."""
+        cached = [*self.access.cached_rows(), *self.queues.cached_rows(), *self.sinks.cached_rows()]
+        for effects in effects_of_rows(self.store, cached):
+            self.on_effects(keys.META_GROUP, effects)

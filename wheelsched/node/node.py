@@ -115,13 +115,12 @@ class Node(NodeComponents):
         """Replay the log and load the jobs that are due now or soon. Call this once, before `run`."""
         entries = self.replicas.recover()
         self._started = True
-        self._read_settings()
+        self._load_meta_rows()
         await self.replicas.lead_alone()
         if self.network is None:
             self.upgrade.propose_single_node()
             await self.replicas.apply_alone()
         await self.dispatcher.load()
-        self.queues.load()
         log.info("node_loaded", entries_replayed=entries, timers=len(self.dispatcher.timers))
 
     async def run(self, *, settles: bool = True) -> None:

@@ -378,17 +378,6 @@ class Dispatcher:
             queues.append(queue)
         return queues
 
-    def read_settings(self) -> None:
-        """Read all queues' settings from the meta group, which stores cluster-wide state.
-
-        Also read whether the cluster is *on hold*: restored from a backup, and running no jobs until it is released.
-        """
-        self._refresh_hold()
-        prefix = keys.group_prefix(keys.META_GROUP) + b"q"
-        for key, row in scan_rows(self._store, keys.META, prefix, size=1_000):
-            tenant, name = key[3:].split(b"\0")
-            self._set_settings(self.queues.ensure(tenant.decode(), name.decode()), decode_queue(row))
-
     @property
     def on_hold(self) -> bool:
         return self._hold.is_on
@@ -500,7 +489,7 @@ class Dispatcher:
     def _queue_changed(self, tenant: str, name: str) -> None:
         row = self._store.get(keys.META, keys.queue_row_key(tenant, name))
         if row is None:
-            self._forget_queue(tenant, name)
+            self.drop_queue(tenant, name)
             return
         queue = self.queues.ensure(tenant, name)
         self._set_settings(queue, decode_queue(row))
@@ -515,9 +504,12 @@ class Dispatcher:
                 self._forget_queue(tenant, name)
 
     def forget_tenant(self, tenant: str) -> None:
-        """Forget which hosts a deleted tenant called, and which tasks it ran."""
-        for remaining in self.queues.of_tenant(tenant):  # these may hold the jobs of a new tenant with the same name
+        """Forget a deleted tenant's queues, their history, which hosts it called, and which tasks it ran."""
+        for remaining in list(self.queues.of_tenant(tenant)):
             self.callbacks.targets.unpark_queue(remaining)
+            if not any(remaining.cells):  # any jobs belong to a new tenant with the same name
+                self._forget_queue(tenant, remaining.name)
+        self.queues.forget_activity(tenant)
         self.callbacks.targets.forget_tenant(tenant)
         for queue in {queue for queue, _, _ in self.tasks.of_tenant(tenant)}:
             self.tasks.forget_queue(tenant, queue)

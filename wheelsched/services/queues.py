@@ -63,28 +63,20 @@ class QueueService:
 
     # Registering queues.
 
-    def load(self) -> None:
-        """Reload which queues are registered in the meta group, the Raft group for cluster-wide data. Forget the queues deleted from it.
-
-        Call this at start-up, and after a snapshot has replaced the meta group.
+    def cached_rows(self) -> list[Effect]:
+        """Return an effect that names each queue that this node takes to be registered in the meta group.
 
         A queue can have jobs without being registered, if a crash lost the registration before the log was synced. The next job that is
         created in the queue registers it again.
         """
-        for queue in list(self._dispatcher.queues):
-            if self._store.get(keys.META, keys.queue_row_key(queue.tenant, queue.name)) is not None:
-                self._on_changed(queue.tenant, queue.name)
-            elif queue.name in self._recorded[queue.tenant]:  # it was deleted while this node lagged behind
-                self._dispatcher.drop_queue(queue.tenant, queue.name)
-                self._unregister(queue.tenant, queue.name)
+        return [QueueChanged(tenant, name) for tenant, names in self._recorded.items() for name in sorted(names)]
 
     def _on_changed(self, tenant: str, name: str) -> None:
-        queue = self._dispatcher.queues.get(tenant, name)
-        if queue is None:
+        if self._store.get(keys.META, keys.queue_row_key(tenant, name)) is None:
             self._unregister(tenant, name)
             return
         self._recorded[tenant].add(name)
-        if queue.settings.private:
+        if self.settings(tenant, name).private:
             self.privacy_epochs[tenant] += 1
 
     def _unregister(self, tenant: str, name: str) -> None:

@@ -34,11 +34,6 @@ class TimedPauseResumer:
         self._has_pauses = asyncio.Event()
         self._sleep = InterruptibleSleep(clock)
 
-    def read(self) -> None:
-        """Find all timed pauses. Call this after the queues' settings have been read from the store."""
-        for tenant, name in [*self._until_ms, *((queue.tenant, queue.name) for queue in self._queues if queue.settings.paused_until_ms)]:
-            self._refresh(tenant, name)
-
     def on_effects(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, QueueChanged | QueueDropped):

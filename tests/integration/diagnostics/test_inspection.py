@@ -156,7 +156,7 @@ async def test_a_target_that_fails_and_a_hold_are_named(api: Callers) -> None:
         dispatcher.callbacks.end(job.state.job_id, job.state.fencing, CircuitBreakerCallOutcome.FAILURE)
     assert await why(api, last) == ["breaker-open"]
     api.node.store.write({keys.META: {keys.HOLD_KEY: b"\x01"}})
-    dispatcher.read_settings()
+    api.node.node.on_replaced(keys.META_GROUP)
     assert await why(api, *await create(api)) == ["held"]
     assert [trouble["code"] for trouble in (await api.ok("GET", "/v1/overview"))["trouble"]] == ["held"]
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator
 from wheelsched.core.clock import Clock
 from wheelsched.scheduler.limits.queue_limits import LimitSharingHook, StartLimits, TenantConcurrencyLimit
 from wheelsched.scheduler.limits.restore_hold import RestoreHold
-from wheelsched.scheduler.ready.queue_stats import TenantActivityHistory
+from wheelsched.scheduler.ready.queue_stats import QueueActivityTracker, TenantActivityHistory
 from wheelsched.scheduler.ready.queues import FairQueueFactory, QueueState
 
 
@@ -114,6 +114,13 @@ class QueueRegistry:
             if not self._by_tenant[tenant]:
                 del self._by_tenant[tenant]
                 del self.hours[tenant]
+
+    def forget_activity(self, tenant: str) -> None:
+        """Clear the recent errors and statistics of a tenant and its queues."""
+        for queue in self.of_tenant(tenant):
+            queue.activity = QueueActivityTracker()
+        if tenant in self.hours:
+            self.hours[tenant] = TenantActivityHistory()
 
     def of_tenant(self, tenant: str) -> Collection[QueueState]:
         return self._by_tenant.get(tenant, {}).values()

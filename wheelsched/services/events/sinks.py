@@ -24,14 +24,13 @@ from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.events.reader import EventFeedReader
 from wheelsched.services.events.sender import GATHER_S, EventSinkSenderState, SinkGroupDeliveryState, SinkRetryThrottle, SinkSender
 from wheelsched.store import Store
-from wheelsched.store.scanning import scan_slices
 
 log = structlog.get_logger()
 
 # Delays before progress is saved to the log: after a batch, and after only filtered events, which cannot cause duplicates.
 _SAVE_S, _SAVE_FILTERED_S = 1.0, 60.0
 # Each of these slices takes 1 or 2 ms.
-_SAVED_AT_ONCE, _SCAN = 250, 1_000
+_SAVED_AT_ONCE = 250
 
 
 class SinkHealth(msgspec.Struct, array_like=True):
@@ -118,13 +117,9 @@ class SinkService:
             await pace(tenant)
         return found
 
-    def read(self) -> None:
-        """Reload all sinks from the store. Call this at start-up and after a snapshot."""
-        names = [(tenant, name) for tenant, sinks in self._sinks.items() for name in sinks]
-        for rows in scan_slices(self._store, keys.META, key_of(keys.META_GROUP, SINKS), size=_SCAN):
-            names += [(events.name_in(key, 0), events.name_in(key, 1)) for key, _ in rows]
-        for tenant, name in dict.fromkeys(names):
-            self._read_one(tenant, name)
+    def cached_rows(self) -> list[Effect]:
+        """Return an effect that names each sink in memory."""
+        return [SinkChanged(tenant, name) for tenant, sinks in self._sinks.items() for name in sinks]
 
     def _read_one(self, tenant: str, name: str) -> None:
         data = self._store.get(keys.META, key_of(keys.META_GROUP, SINKS, tenant, name))

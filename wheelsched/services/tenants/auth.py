@@ -32,14 +32,12 @@ from wheelsched.runtime.config import is_loopback
 from wheelsched.runtime.file_watcher import FileWatcher
 from wheelsched.services.tenants.ttl_cache import TtlCache
 from wheelsched.store import Store
-from wheelsched.store.scanning import scan_rows
 
 # How long a long poll may outlive a token that expired or was removed from the file. A revocation ends the poll at once.
 CHECK_INTERVAL_S: Final = 1.0
 REPORT_USES_S: Final = 30.0
 USES_MAX: Final = 1_000  # token uses reported at a time
 HOUR_MS: Final = 3_600_000
-_SCAN: Final = 1_000
 _ALL: Final = sum(Scope)
 
 # These headers are looked up in every request, which takes twice as long with a plain `str`.
@@ -319,19 +317,9 @@ class AccessControl:
 
     # Keeping the in-memory copy current.
 
-    def read(self) -> None:
-        """Reload all tokens and tenants from the store. Call this at start-up and after a snapshot."""
-        stored = {tenants.parse_tenant_key(key): tenants.decode_tenant(row) for key, row in self._rows(tenants.TENANTS_PREFIX)}
-        for tenant in stored | self._tenants:
-            self._cache_tenant(tenant, stored.get(tenant))
-        self._callers = {}
-        self._seen.clear()
-        for key, row in self._rows(tenants.TOKENS_PREFIX):
-            self._cache_token(*tenants.parse_token_key(key), tenants.decode_token(row))
-        self._ended.set()
-
-    def _rows(self, prefix: bytes) -> Iterable[tuple[bytes, bytes]]:
-        return scan_rows(self._store, keys.META, prefix, size=_SCAN)
+    def cached_rows(self) -> list[Effect]:
+        """Return an effect that names each tenant and token in memory."""
+        return [*map(TenantChanged, self._tenants), *(TokenChanged(caller.tenant, digest) for digest, caller in self._callers.items())]
 
     def on_effects(self, effects: Sequence[Effect]) -> None:
         """Apply the meta group's token and tenant changes to the in-memory copy."""

@@ -121,10 +121,6 @@ class QuotaEnforcer:
 
     # Following tenant settings. `AccessControl` must be updated first, because they are read from it.
 
-    def read(self) -> None:
-        for tenant in self._access.tenants():
-            self._on_changed(tenant)
-
     def on_effects(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, TenantChanged):
