@@ -6,16 +6,14 @@ import os
 import platform
 import shutil
 import socket
-import ssl
 import statistics
 import sys
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import click
 
@@ -95,21 +93,13 @@ def examine(settings: Settings) -> list[Finding]:
 
 def _check_peer_certificate(settings: Settings) -> Finding:
     """Check the certificate as the other nodes will: with a TLS handshake, here in memory, and then for the node's id."""
-    from wheelsched.cluster.transport.setup import read_tls  # slow to import, and the other commands do not need it
+    from wheelsched.cluster.transport.setup import read_tls, verified_names  # slow to import, and the other commands do not need it
 
     node, advice = settings.node.id, f"set cluster.tls to a certificate with DNS:{settings.node.id}, signed by the cluster's CA"
-    to_listener, to_caller = ssl.MemoryBIO(), ssl.MemoryBIO()
     try:
-        tls = read_tls(settings.cluster.tls)
-        caller, listener = tls.caller.wrap_bio(to_caller, to_listener), tls.listener.wrap_bio(to_listener, to_caller, server_side=True)
-        for side in (caller, listener, caller, listener):
-            with suppress(ssl.SSLWantReadError):
-                side.do_handshake()
-        certificate: Any = caller.getpeercert()
+        names = verified_names(read_tls(settings.cluster.tls))
     except (ValueError, OSError) as error:
         return Finding("peer TLS", "bad", str(error), advice)
-    names = {value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"}
-    names |= {value for part in certificate.get("subject", ()) for kind, value in part if kind == "commonName"}
     found = f"the certificate is for {', '.join(sorted(names)) or 'no name'}"
     return Finding("peer TLS", "good", found) if node in names else Finding("peer TLS", "bad", f"{found}, not for {node}", advice)
 

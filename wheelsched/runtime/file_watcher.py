@@ -31,6 +31,7 @@ class WatchedFile(Generic[T]):
         self._on_reload = on_reload
         self._make = make
         self._seen = self._contents()
+        self._is_unusable = False
         self.value = make()
 
     def poll(self) -> Callable[[], None] | None:
@@ -40,16 +41,20 @@ class WatchedFile(Generic[T]):
         """
         # Read the contents before `make` reads them again, so that the next poll notices a change in between.
         contents = self._contents()
-        if contents == self._seen:
+        is_unchanged = contents == self._seen
+        if is_unchanged and not self._is_unusable:  # a rejected certificate may only have been not yet valid
             return None
         self._seen = contents
         try:
             value = self._make()
         except (OSError, ValueError) as error:
-            reason = str(error)
+            self._is_unusable, reason = True, str(error)
+            if is_unchanged:
+                return None
             return lambda: log.error(
                 "file_unusable", files=self.paths, error=reason, remedy="fix the file; its previous content is still in use"
             )
+        self._is_unusable = False
         return lambda: self._use(value)
 
     def _use(self, value: T) -> None:

@@ -147,6 +147,7 @@ class TlsAcceptor:
         shutdown_timeout_s: float | None = None,
         make_plain: Callable[[], asyncio.Protocol] | None = None,
         listeners: Sequence[asyncio.Server] = (),
+        on_tls_error: Callable[[str, ssl.SSLError], None] = lambda _caller, _error: None,
     ) -> None:
         """Create the acceptor.
 
@@ -155,6 +156,7 @@ class TlsAcceptor:
         `capacity` returns how many handshakes may be pending.
         `make_plain`, if given, creates the protocol for a client that does not speak TLS.
         `listeners` are the servers that use this factory, which the caller may add later. Their connections are accepted in batches.
+        `on_tls_error` is called with the client's address if the TLS handshake itself fails.
         """
         self._make = make
         self._make_plain = make_plain
@@ -166,6 +168,7 @@ class TlsAcceptor:
         self._turns: dict[asyncio.Event, None] = {}  # of the handshakes that are ready to start, oldest first
         self._is_turn_scheduled = False
         self._listeners = listeners
+        self._on_tls_error = on_tls_error
 
     def __call__(self) -> asyncio.Protocol:
         return _SocketHandoff(self._accept_batch)
@@ -237,6 +240,8 @@ class TlsAcceptor:
             # Anyone can cause this error, so it is logged only at debug level. It helps to diagnose a client whose certificate has expired,
             # or that does not trust ours.
             log.debug("greeting_failed", caller=caller, error=str(error) or type(error).__name__)
+            if isinstance(error, ssl.SSLError):
+                self._on_tls_error(caller, error)
 
     async def _speaks_tls(self, connection: socket.socket) -> bool:
         """Wait for the client's first byte, and return whether to use TLS on this connection.

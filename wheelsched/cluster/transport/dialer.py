@@ -6,7 +6,6 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import TypeVar
 
 import structlog
@@ -57,6 +56,7 @@ class Dialer:
         self._establish = establish
         self._on_not_connected = on_not_connected
         self._resolver = PeerHostResolver()
+        self._addresses: dict[tuple[str, int], list[str]] = {}  # by host and port, in the order in which to try them
 
     def close(self) -> None:
         self._resolver.close()
@@ -113,7 +113,7 @@ class Dialer:
             tls = None
         loop = asyncio.get_running_loop()
         try:
-            addresses = await self._resolver.resolve(host)
+            addresses = self._ordered(host, port, await self._resolver.resolve(host))
             if tls is None:
                 await self._try_each(addresses, lambda address: loop.create_connection(lambda: connection, address, port))
             else:
@@ -128,13 +128,32 @@ class Dialer:
             self._links.pop(connection, None)
             raise
 
-    async def _try_each(self, addresses: Sequence[str], connect: Callable[[str], Awaitable[T]]) -> T:
-        """Connect to the first address that accepts. `connect_ms` covers only this step, and neither the lookup nor a handshake."""
-        async with asyncio.timeout(self._options.connect_ms / 1_000):
-            for address in addresses[:-1]:
-                with suppress(OSError):
+    def _ordered(self, host: str, port: int, resolved: Sequence[str]) -> list[str]:
+        """Return the list of a host's addresses that `_try_each` keeps in order, with any new ones at its end."""
+        addresses = self._addresses.get((host, port), [])
+        if set(addresses) != set(resolved):
+            known = [address for address in addresses if address in resolved]
+            addresses = self._addresses[host, port] = list(dict.fromkeys((*known, *resolved)))
+        return addresses
+
+    async def _try_each(self, addresses: list[str], connect: Callable[[str], Awaitable[T]]) -> T:
+        """Connect to the first address that accepts. `connect_ms` covers only this step, and neither the lookup nor a handshake.
+
+        An address that fails moves to the end of the list. So the one that last worked comes first, and after a silent one has used up the
+        deadline, the next dial starts with another.
+        """
+        untried = list(addresses)
+        deadline_s = asyncio.get_running_loop().time() + self._options.connect_ms / 1_000
+        while True:
+            address = untried.pop(0)
+            try:
+                async with asyncio.timeout_at(deadline_s):
                     return await connect(address)
-            return await connect(addresses[-1])
+            except OSError as error:
+                addresses.remove(address)
+                addresses.append(address)
+                if not untried or isinstance(error, TimeoutError):
+                    raise
 
 
 async def _open_socket(address: str, port: int) -> socket.socket:

@@ -300,13 +300,18 @@ def secret_refusal(theirs: HandshakeHello) -> HandshakeRefusal:
     )
 
 
+def certificate_names(certificate: Mapping[str, Any] | None) -> set[str]:
+    """Return a certificate's DNS names and common name."""
+    names = {value for kind, value in (certificate or {}).get("subjectAltName", ()) if kind == "DNS"}
+    return names | {value for part in (certificate or {}).get("subject", ()) for kind, value in part if kind == "commonName"}
+
+
 def certificate_refusal(theirs: HandshakeHello, certificate: Mapping[str, Any] | None) -> HandshakeRefusal | None:
     """Return a refusal unless the peer's certificate has its node name as a DNS name or as the common name.
 
     TLS has already verified that the cluster's authority signed the certificate.
     """
-    names = {value for kind, value in (certificate or {}).get("subjectAltName", ()) if kind == "DNS"}
-    names |= {value for part in (certificate or {}).get("subject", ()) for kind, value in part if kind == "commonName"}
+    names = certificate_names(certificate)
     # A machine's processes all present the machine's certificate.
     wanted = theirs.name if dict(theirs.settings).get("cluster.processes", "1") == "1" else split_process_name(theirs.name)[0]
     if theirs.name in names or wanted in names:

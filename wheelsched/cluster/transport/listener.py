@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import Awaitable, Callable
 from typing import Final, cast
 
@@ -17,6 +18,7 @@ from wheelsched.runtime.tls import TlsAcceptor
 log = structlog.get_logger(__name__)
 
 _REFUSED_KEPT: Final = 100
+_TLS_ERROR_REPEAT_S: Final = 60
 
 
 class PeerSocketListener:
@@ -45,6 +47,7 @@ class PeerSocketListener:
         self._establish = establish
         self._server: asyncio.Server | None = None
         self._refused: dict[str, str] = {}  # peer name -> the last rejection reason that was logged
+        self._tls_errors: dict[str, float] = {}  # reason -> when it was logged
         self.failed_handshakes = 0
 
     async def bind(self) -> int:
@@ -72,7 +75,16 @@ class PeerSocketListener:
             capacity=lambda: options.handshakes_max,
             handshake_timeout_s=options.handshake_ms / 1_000,
             make_plain=None if cast(PeerTlsContexts, self._tls()).mode == "require" else self._new_connection,
+            on_tls_error=self._log_tls_error,
         )
+
+    def _log_tls_error(self, address: str, error: ssl.SSLError) -> None:
+        """Log why a TLS handshake failed, which the caller often cannot see. Anyone can cause this, so each reason is logged sparingly."""
+        now_s, reason = asyncio.get_running_loop().time(), f"the TLS handshake failed: {error}"
+        self._tls_errors = {logged: at_s for logged, at_s in self._tls_errors.items() if now_s - at_s < _TLS_ERROR_REPEAT_S}
+        if reason not in self._tls_errors and len(self._tls_errors) < _REFUSED_KEPT:
+            self._tls_errors[reason] = now_s
+            log.warning("peer_refused", peer="unknown", address=address, reason=reason)
 
     @property
     def port(self) -> int:

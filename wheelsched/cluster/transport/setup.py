@@ -6,18 +6,23 @@ These functions read certificate, key and secret files, so call them before the 
 from __future__ import annotations
 
 import ssl
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import structlog
+
 from wheelsched import __version__
-from wheelsched.cluster.transport.handshake import HandshakeIdentity
+from wheelsched.cluster.transport.handshake import HandshakeIdentity, certificate_names
 from wheelsched.cluster.transport.options import PeerTlsContexts, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.ids import PARTITION_COUNT
+from wheelsched.core.node_process_layout import split_process_name
 from wheelsched.core.settings import ClusterSettings, PeerTlsSettings, Settings, peer_listener, raft_ids, shared_settings, split_address
 from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, TextFileReadError, read_bytes
 from wheelsched.core.tokens import secret_of
@@ -26,6 +31,8 @@ from wheelsched.runtime.file_watcher import FileWatcher
 from wheelsched.runtime.tls import ExpiringTlsContext, load_authority, load_certificate
 
 SECRET_BYTES_MIN: Final = 16
+
+log = structlog.get_logger(__name__)
 
 
 def make_transport(
@@ -66,6 +73,8 @@ def make_transport(
         identity = _with_secrets(identity, read_secrets(cluster))
     peers = {ids[node.id]: PeerAddress(node.id, *split_address(node.peer)) for node in cluster.nodes if node.id != own.id}
     tls = read_tls(cluster.tls) if cluster.tls.cert_file else None
+    if tls is not None and (problem := certificate_problem(tls, _certified_names(identity))):
+        log.warning("peer_certificate_unusable", error=problem)
     options = TransportOptions(snapshot_bytes_per_s=cluster.snapshot_mib_per_s * 1024 * 1024)
     return Transport(identity, split_address(peer_listener(settings)), peers, handlers, clock=clock, rng=rng, tls=tls, options=options)
 
@@ -87,13 +96,55 @@ def read_tls(settings: PeerTlsSettings) -> PeerTlsContexts:
     return PeerTlsContexts(caller=contexts[0], listener=contexts[1], mode=settings.mode, end_s=contexts[0].end_s)
 
 
+def verified_names(tls: PeerTlsContexts) -> set[str]:
+    """Return the names in this node's certificate after a handshake with itself, in memory. Raise `ssl.SSLError` if that fails."""
+    to_listener, to_caller = ssl.MemoryBIO(), ssl.MemoryBIO()
+    caller, listener = tls.caller.wrap_bio(to_caller, to_listener), tls.listener.wrap_bio(to_listener, to_caller, server_side=True)
+    for side in (caller, listener, caller, listener):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return certificate_names(caller.getpeercert())
+
+
+def certificate_problem(tls: PeerTlsContexts, names: Sequence[str]) -> str:
+    """Return why peers with the same CA would reject this node's certificate, which needs one of `names`, or an empty string."""
+    try:
+        found = verified_names(tls)
+    except (ValueError, OSError) as error:
+        reason = str(error)
+    else:
+        if not found.isdisjoint(names):
+            return ""
+        reason = f"it is for {', '.join(sorted(found)) or 'no name'}"
+    return (
+        f"other nodes will reject the certificate in cluster.tls.cert_file: {reason}; "
+        f"issue one with DNS:{names[0]} from the cluster's CA, for both serverAuth and clientAuth"
+    )
+
+
+def _certified_names(identity: HandshakeIdentity) -> list[str]:
+    if dict(identity.settings).get("cluster.processes", "1") == "1":
+        return [identity.name]
+    return [split_process_name(identity.name)[0], identity.name]
+
+
 def follow_tls(transport: Transport, files: FileWatcher, settings: PeerTlsSettings) -> None:
-    """Watch the certificate, key and authority files, and use their new contents for new connections."""
+    """Watch the certificate, key and authority files, and use their new contents for new connections.
+
+    Files that peers would reject never replace ones that work, because open connections would hide that until the next interruption.
+    """
+    names, is_starting = _certified_names(transport.identity), True
 
     def reload() -> None:
-        transport.tls = read_tls(settings)
+        tls = read_tls(settings)
+        if not is_starting and (problem := certificate_problem(tls, names)):
+            if transport.tls is not None and not certificate_problem(transport.tls, names):
+                raise ValueError(problem)
+            log.warning("peer_certificate_unusable", error=problem)
+        transport.tls = tls
 
     files.follow([settings.cert_file, settings.key_file, settings.ca_file], reload)
+    is_starting = False
 
 
 def follow_secrets(transport: Transport, files: FileWatcher, cluster: ClusterSettings) -> None:
