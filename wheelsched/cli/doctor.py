@@ -25,6 +25,7 @@ from wheelsched.core import distributions
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import data_dir, load_settings
 from wheelsched.runtime.system_calls import allow_open_files
+from wheelsched.runtime.tls import NO_AUTHORITY_REMEDY, trusts_any_authority
 
 _FSYNCS: Final = 30
 # A create waits for one fsync and a claim for another. Above 10 ms, the 5 ms goal for precise jobs is out of reach. Above 100 ms, even the
@@ -86,6 +87,8 @@ def examine(settings: Settings) -> list[Finding]:
     )
     if settings.cluster.nodes and settings.cluster.tls.cert_file:
         checks += (_check_peer_certificate,)
+    if not trusts_any_authority():
+        checks += (lambda _settings: Finding("trusted CAs", "warning", "none found", NO_AUTHORITY_REMEDY),)
     if distributions.are_both_installed():
         checks += (lambda _settings: Finding("packages", "warning", distributions.PROBLEM, distributions.REMEDY),)
     return [check(settings) for check in checks]

@@ -40,6 +40,7 @@ from wheelsched.runtime.config import RawSettingListItem, Value, data_dir, load_
 from wheelsched.runtime.config_warnings import ineffective_settings
 from wheelsched.runtime.logs import setup_logs
 from wheelsched.runtime.system_calls import allow_open_files
+from wheelsched.runtime.tls import NO_AUTHORITY_REMEDY, trusts_any_authority
 
 if TYPE_CHECKING:
     from wheelsched.api import ExecutorProcessPool
@@ -166,6 +167,8 @@ def run_node(
     setup_logs(level=settings.logging.level, format=settings.logging.format)
     if settings.cluster.processes == 1:  # otherwise the parent process has done so
         _log_ineffective(settings)
+    if not trusts_any_authority():
+        log.warning("no_trusted_authorities", remedy=NO_AUTHORITY_REMEDY)
     tracing.start_export("wheelsched")
     return run_loop(lambda: _serve(settings, load, output, without, if_removed))
 

@@ -21,8 +21,9 @@ def inherited_variables() -> dict[str, str]:
         variables.pop("LD_LIBRARY_PATH", None)
         if "LD_LIBRARY_PATH_ORIG" in variables:
             variables["LD_LIBRARY_PATH"] = variables.pop("LD_LIBRARY_PATH_ORIG")
-        if "_WHEELSCHED_SET_SSL_CERT_FILE" in variables:
-            variables.pop("SSL_CERT_FILE", None)
+        for name in ("SSL_CERT_FILE", "SSL_CERT_DIR"):
+            if f"_WHEELSCHED_SET_{name}" in variables:
+                variables.pop(name, None)
     return {name: value for name, value in variables.items() if name in _SHARED or not name.startswith(_PRIVATE_PREFIXES)}
 
 

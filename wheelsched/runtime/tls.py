@@ -14,6 +14,7 @@ import ssl
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from glob import glob
 from typing import Final, cast
 
 import structlog
@@ -22,6 +23,8 @@ from wheelsched.core.settings import HttpTlsSettings
 from wheelsched.core.text_files import TextFileReadError, read_bytes
 
 log = structlog.get_logger(__name__)
+
+NO_AUTHORITY_REMEDY: Final = "for HTTPS callbacks, install the system's CA certificates, or set SSL_CERT_FILE to a bundle"
 
 
 class ExpiringTlsContext(ssl.SSLContext):
@@ -68,6 +71,12 @@ def load_certificate(context: ExpiringTlsContext, section: str, cert_file: str, 
         context.load_cert_chain(cert_file, key_file, password=_no_password)
     except (OSError, ssl.SSLError, ValueError) as error:
         raise ValueError(f"{section}.cert_file {cert_file} with {section}.key_file {key_file} cannot be used: {_reason(error)}") from error
+
+
+def trusts_any_authority() -> bool:
+    """Return whether OpenSSL finds a bundle or a hashed directory of the system's trusted certificates."""
+    paths = ssl.get_default_verify_paths()
+    return bool((paths.cafile and os.path.getsize(paths.cafile)) or (paths.capath and glob("????????.0", root_dir=paths.capath)))
 
 
 def earliest_end_s(ends_s: Iterable[int]) -> int:
