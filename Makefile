@@ -182,6 +182,11 @@ dist: $(VENV)/.extra-test $(VENV)/.extra-release
 binary: $(VENV)/.extra-binary $(VENV)/.extra-otel
 	@$(PYTHON) conf/executable/build.py build/bin/wheelsched
 
+# The same file, for older distributions too. Needs micromamba.
+.PHONY: binary-portable
+binary-portable:
+	@conf/executable/build-portable build/bin/wheelsched
+
 # Needs root, because it runs the executable in a root file system of its own.
 binary-test: binary $(VENV)/.extra-test
 	$(PYTHON) -m pytest -q --durations=2 tests/release/check_executable.py

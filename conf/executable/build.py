@@ -1,4 +1,4 @@
-"""Builds the single executable: `python conf/executable/build.py TARGET`.
+"""Builds the single executable: `python conf/executable/build.py TARGET [GLIBC]`. With `GLIBC`, it fails if the result needs a newer one.
 
 PyInstaller collects the interpreter and the packages in a folder, which is then compressed and appended to `launcher.c`.
 """
@@ -7,6 +7,7 @@ import gzip
 import hashlib
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -91,7 +92,14 @@ def pack(folder: Path, header: Path) -> bytes:
     return packed
 
 
-def build(target: Path) -> None:
+def needed_glibc(files: Iterable[Path]) -> tuple[int, ...]:
+    """Return the newest version of glibc whose symbols any of these programs and libraries uses."""
+    headers = subprocess.check_output(["objdump", "--private-headers", *files], text=True)
+    references = re.findall(r"^ +0x\w+ 0x\w+ \d+ GLIBC_(\d+)\.(\d+)", headers, re.MULTILINE)
+    return max(tuple(map(int, version)) for version in references)
+
+
+def build(target: Path, glibc_max: str = "") -> None:
     if sys.platform != "linux":
         sys.exit("The executable can be built only on Linux.")
     compiler = os.environ.get("CC", "cc")
@@ -99,13 +107,17 @@ def build(target: Path) -> None:
         sys.exit("The executable needs the compiled modules and zlib's header. On Debian, install gcc, python3-dev and zlib1g-dev.")
     with tempfile.TemporaryDirectory() as name:
         scratch = Path(name)
-        packed = pack(collect(scratch), scratch / "files.h")
+        folder = collect(scratch)
+        packed = pack(folder, scratch / "files.h")
         subprocess.run([compiler, "-O2", "-s", "-Wall", "-I.", HERE / "launcher.c", "-lz", "-o", "launcher"], cwd=scratch, check=True)
+        glibc = needed_glibc([scratch / "launcher", folder / "wheelsched", *folder.rglob("*.so"), *folder.rglob("*.so.*")])
+        if glibc_max and glibc > tuple(map(int, glibc_max.split("."))):
+            sys.exit(f"The executable would need glibc {glibc[0]}.{glibc[1]}, which is newer than {glibc_max}.")
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes((scratch / "launcher").read_bytes() + packed)
     target.chmod(0o755)
-    print(f"Built {target} ({target.stat().st_size / 1e6:.0f} MB).")
+    print(f"Built {target} ({target.stat().st_size / 1e6:.0f} MB), which needs glibc {glibc[0]}.{glibc[1]} or later.")
 
 
 if __name__ == "__main__":
-    build(Path(sys.argv[1]))
+    build(Path(sys.argv[1]), *sys.argv[2:3])
