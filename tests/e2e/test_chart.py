@@ -128,6 +128,21 @@ def test_an_image_tag_is_written_as_it_was_given(tag: Any, written: str) -> None
     assert container["image"].endswith(f"/wheelsched:{written}")
 
 
+@pytest.mark.parametrize(("limit", "cpu_request"), [(None, "100m"), (2, "100m"), ("1500m", "100m"), ("50m", "50m")])
+def test_the_upgrade_check_inherits_the_nodes_cpu_limit(limit: Any, cpu_request: str) -> None:
+    values = {"resources": {"limits": {"cpu": limit}}, "upgradeCheck": None}
+    (container,) = the("Job", rendered(values, "--is-upgrade"))["spec"]["template"]["spec"]["containers"]
+    assert (container["resources"]["limits"].get("cpu"), container["resources"]["requests"]["cpu"]) == (limit, cpu_request)
+
+
+def test_values_set_the_resources_labels_and_annotations_of_the_upgrade_check() -> None:
+    labels = {"sidecar.istio.io/inject": False, "app.kubernetes.io/component": "node"}
+    check = {"resources": {"limits": {"cpu": "1"}}, "podLabels": labels, "podAnnotations": {"linkerd.io/inject": "disabled"}}
+    pod = the("Job", rendered({"upgradeCheck": check}, "--is-upgrade"))["spec"]["template"]
+    assert (pod["spec"]["containers"][0]["resources"], pod["metadata"]["annotations"]) == (check["resources"], check["podAnnotations"])
+    assert [pod["metadata"]["labels"][key] for key in labels] == ["false", "upgrade-check"]
+
+
 def test_pods_are_spread_over_zones_and_learn_theirs() -> None:
     def pod(**zones: Any) -> Any:
         return the("StatefulSet", rendered({"zones": zones}))["spec"]["template"]["spec"]

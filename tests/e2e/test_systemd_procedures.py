@@ -124,6 +124,10 @@ def test_an_upgrade_from_the_last_release_keeps_the_jobs_and_switches_the_format
         if not is_link:  # as the manual had it before 0.5.0
             operator.run("rm /opt/wheelsched; cp -a $RELEASE /opt/wheelsched")
         operator.run(f"rm /usr/local/sbin/as-wheelsched; cd '{ROOT}'")
+        worker_unit = "/etc/systemd/system/wheelsched-worker@.service"
+        operator.run(f"sed -i s/TimeoutStopSec=60/TimeoutStopSec=330/ {worker_unit}")
         operator.follow("docs/upgrading.md")
+        operator.run(f"cp {worker_unit} ~/worker-unit", [1])
+        assert "TimeoutStopSec=330" in (tmp_path / "worker-unit").read_text()
         wait_until(lambda: versions() == ({__version__}, NEWEST_FORMAT), timeout_s=120)
         check_that_it_runs(client, job_id)

@@ -13,8 +13,10 @@ from wheelsched.cli.copy_progress import MoveEstimate, describe_copy
 from wheelsched.cli.errors import OK, UNREACHABLE, CommandFailed
 from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.queues import seconds
+from wheelsched.cli.stop_blockers import stop_blockers
 from wheelsched.client.encoding import path_segment
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.core.node_process_layout import split_process_name
 from wheelsched.model.formats import NEWEST_FORMAT
 
 _POLL_S: Final = 1.0
@@ -42,19 +44,38 @@ def cluster() -> None:
 
 @cluster.command()
 @click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
+@click.option("--may-stop", metavar="NODE", help="Only check whether this node may stop now, and exit with 1 if not.")
 @remote_options
-def status(session: CommandContext, watch: bool) -> int:
+def status(session: CommandContext, watch: bool, may_stop: str | None) -> int:
     """Show nodes, group leaders, lag and clock offsets.
 
     \b
     Example:
       wheelsched cluster status --watch
+      wheelsched cluster status --may-stop n2
     """
+    if may_stop is not None:
+        if watch:
+            raise click.UsageError("--may-stop cannot be combined with --watch")
+        return _check_may_stop(session, may_stop)
     while True:
         _show(session, session.remote.get("/v1/cluster"))
         if not watch or not session.output.is_read:
             return OK
         time.sleep(_POLL_S)
+
+
+def _check_may_stop(session: CommandContext, name: str) -> int:
+    """Fail unless the cluster can do without a node, or without all the processes of the machine with that name."""
+    found = session.remote.get("/v1/cluster")
+    members = [node["id"] for node in found["nodes"]]
+    stopping = [member for member in members if name in (member, split_process_name(member)[0])]
+    if not stopping:
+        raise click.UsageError(f"{name} is not a member; choose one of {', '.join(members)}")
+    if blockers := stop_blockers(found, stopping):
+        raise CommandFailed(f"do not stop {name} yet: {'; '.join(blockers)}")
+    session.output.result({"node": name, "may_stop": True}, f"{name} may stop now")
+    return OK
 
 
 def _show(session: CommandContext, found: Cluster) -> None:
@@ -77,6 +98,8 @@ def _show(session: CommandContext, found: Cluster) -> None:
             session.output.say(f"{node['id']} is not ready: {'; '.join(reasons)}")
         if node["lost"]:
             session.output.say(f"{node['id']} is lost: each group that still lists it lacks a copy")
+    if blockers := stop_blockers(found):
+        session.output.say(f"Do not stop another node now: {'; '.join(blockers)}.")
 
 
 def _show_standby(session: CommandContext, found: Cluster) -> None:

@@ -53,6 +53,13 @@ env: []
 volumes: []
 volumeMounts: []
 
+# The pod that checks before `helm upgrade` that a node may stop.
+upgradeCheck:
+  resources: {} # by default 100m of CPU and 128Mi to 256Mi of memory, with the nodes' CPU limit if they have one
+  # A service mesh's sidecar can keep the pod from finishing. For Istio, set the label sidecar.istio.io/inject: "false".
+  podLabels: {}
+  podAnnotations: {}
+
 ingress:
   enabled: false
   host: ""
