@@ -18,11 +18,14 @@ from typing import Any, Final
 from tests.drill.actions import Scene, action, recover
 from tests.drill.deployment import Deployment, Stuck
 from tests.harness.process import NodeProcess
-from wheelsched.core.errors import InvalidRequest, NotFound
+from wheelsched.client import Client
+from wheelsched.core.errors import InvalidRequest, NotFound, Unauthenticated, WheelschedError
 
 SPARE: Final = "n4"
 SMALL_DISK_BYTES: Final = 512 * 2**20
 REPLACE_AFTER_S: Final = 20
+# The manual promises that a change is obeyed after this long.
+PROMISE_S: Final = 10
 
 
 @action("nodes")
@@ -115,6 +118,44 @@ def crash_a_node_in_a_loop(scene: Scene) -> None:
     recover(scene)
 
 
+@action("nodes")
+def revoke_a_token_while_a_drained_node_is_away(scene: Scene) -> None:
+    """Keep a drained node down until it has lost its place in the meta group, revoke a token, and start the node again."""
+    deployment, nodes = scene.deployment, scene.deployment.cluster.nodes
+    judge, absent = scene.rng.sample(deployment.restartable_nodes, 2)
+    token = deployment.insist(lambda: deployment.admin.tokens.create("revoked", scopes=["read"], tenant="acme"))
+    nodes[judge].settings["cluster.replace_after_s"] = REPLACE_AFTER_S
+    deployment.restart_node(judge)
+
+    def has_lost_its_place() -> bool:
+        with suppress(InvalidRequest):  # it has not caught up
+            _request(deployment, "POST", "/groups/meta:transfer", {"to": judge})
+        return all(replica["node"] != absent for group in _status(deployment)["groups"] for replica in group["replicas"])
+
+    def rejects_the_token(name: str) -> bool:
+        try:
+            with Client(nodes[name].url, token=token.token, ca_file=deployment.authority.ca_file, retries=0) as client:
+                client.request("GET", "/v1/jobs?limit=1")
+        except WheelschedError as error:
+            return isinstance(error, Unauthenticated)
+        raise Stuck(f"{name} accepted a revoked token")
+
+    with _spare_node(deployment):
+        _add(deployment, SPARE)
+        _request(deployment, "POST", f"/nodes/{absent}:drain", {})
+        nodes[absent].kill()
+        deployment.wait("a dead node leaves all groups", has_lost_its_place, pause_s=1)
+        with suppress(NotFound):  # an earlier try has succeeded
+            deployment.insist(lambda: deployment.admin.tokens.revoke(token.token_id))
+        deployment.pause(PROMISE_S)
+        nodes[absent].spawn()
+        deployment.wait("every node rejects a revoked token", lambda: all(map(rejects_the_token, nodes)), pause_s=0.2)
+        _request(deployment, "POST", "/nodes", deployment.cluster.member(absent))
+    del nodes[judge].settings["cluster.replace_after_s"]
+    deployment.restart_node(judge)
+    recover(scene)
+
+
 @contextmanager
 def _spare_node(deployment: Deployment) -> Iterator[NodeProcess]:
     """List a fourth node in the configuration file, for the block to add. Afterwards, remove it from the cluster."""
@@ -183,5 +224,12 @@ def _member(deployment: Deployment, name: str) -> dict[str, Any]:
 
 
 INCIDENTS: Final = tuple(
-    each.__name__ for each in (miss_a_change_of_members, silence_a_name_server, replace_a_node_beside_a_full_disk, crash_a_node_in_a_loop)
+    each.__name__
+    for each in (
+        miss_a_change_of_members,
+        silence_a_name_server,
+        replace_a_node_beside_a_full_disk,
+        crash_a_node_in_a_loop,
+        revoke_a_token_while_a_drained_node_is_away,
+    )
 )

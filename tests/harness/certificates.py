@@ -44,16 +44,17 @@ class Authority:
         own = ("-subj", f"/CN={name}", "-days", "2", "-addext", "keyUsage=critical,keyCertSign")
         self._openssl("req", "-x509", *_KEY, "-keyout", f"{name}.key", "-out", self.ca_file, *own)
 
-    def issue(self, file: str, *names: str, days: int = 2) -> Certificate:
+    def issue(self, file: str, *names: str, days: int = 2, usage: str = "") -> Certificate:
         """Issue a certificate for `names`, such as `DNS:n1` or `IP:127.0.0.1`, into `<file>.pem` and `<file>.key`.
 
-        With a negative `days`, the certificate has already expired.
+        With a negative `days`, the certificate has already expired. `usage` restricts it, for example to `serverAuth`.
         """
         made = Certificate(str(self._folder / f"{file}.pem"), str(self._folder / f"{file}.key"), str(self._folder / f"{file}.both.pem"))
         # Python 3.13 and later verify certificates strictly, and require these extensions.
         extensions = self._folder / f"{file}.ext"
         extensions.write_text(
             f"subjectAltName={','.join(names)}\nbasicConstraints=critical,CA:false\nsubjectKeyIdentifier=hash\nauthorityKeyIdentifier=keyid\n"
+            + (f"extendedKeyUsage={usage}\n" if usage else "")
         )
         self._openssl("req", "-new", *_KEY, "-keyout", made.key_file, "-out", f"{file}.csr", "-subj", "/O=test")
         signing = ("-CA", self.ca_file, "-CAkey", f"{self._name}.key", "-extfile", str(extensions), "-days", str(days))

@@ -24,6 +24,7 @@ from tests.formats.story import Caller
 from tests.harness.certificates import Authority
 from tests.harness.command_workers import is_running, lines_of, output_of, wait_finished
 from tests.harness.releases import ROOT
+from tests.harness.units import is_restarted
 from wheelsched.client import Client
 from wheelsched.worker.host import system
 
@@ -310,6 +311,35 @@ def test_a_node_exports_traces(machine, receiver):
     api.call("POST", "/v1/jobs", {"queue": "mail"}, headers={"traceparent": f"00-{'a' * 32}-{'b' * 16}-01"})
     machine.stop(nodes, signal.SIGTERM)
     assert b"/v1/jobs" in b"".join(receiver.bodies), machine.log.read_text()
+
+
+@pytest.mark.parametrize("cluster", [{}, pytest.param({"nodes": THREE_NODES}, marks=pytest.mark.soak)], ids=["one node", "three nodes"])
+def test_nodes_recover_from_a_cleaned_temporary_folder_and_find_fedoras_authorities(machine, receiver, cluster):
+    bundle = machine.root / "etc/pki/tls/certs/ca-bundle.crt"
+    authority = bundle.read_bytes()
+    bundle.unlink()
+    settings = {
+        "cluster": cluster | {"group_count": 2},
+        "node": {"data_dir": "/data/{id}"},
+        "executor": {"allow_networks": ["127.0.0.0/8"]},
+    }
+    machine.write("/node.yaml", yaml.safe_dump(settings).encode())
+    names, api = [node["id"] for node in cluster.get("nodes", THREE_NODES[:1])], Caller("http://127.0.0.1:8080")
+    nodes = machine.serve(*names)
+    assert "no_trusted_authorities" in machine.log.read_text()
+    shutil.rmtree(machine.cache)
+    assert all(is_restarted(node.wait(120)) for node in nodes) and "were deleted" in machine.log.read_text()
+    machine.log.write_text("")  # an import may have failed meanwhile
+
+    if cluster:
+        digest = subprocess.check_output(["openssl", "x509", "-hash", "-noout"], input=authority).decode().strip()
+        machine.write(f"/etc/pki/tls/certs/{digest}.0", authority)
+    else:
+        machine.write("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem", authority)
+    machine.serve(*names)
+    api.create("hooks", "after", payload="after", target={"type": "http", "url": f"https://localhost:{receiver.server_port}/"})
+    wait_until(lambda: receiver.bodies, timeout_s=120)
+    assert "no_trusted_authorities" not in machine.log.read_text()
 
 
 def test_the_watchdogs_signal_writes_the_stacks(machine):

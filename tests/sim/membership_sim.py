@@ -1,4 +1,4 @@
-"""Simulates the life of a cluster: a seeded sequence adds, removes, replaces, stops, restarts and fills nodes.
+"""Simulates the life of a cluster: a seeded sequence adds, removes, replaces, drains, stops, restarts and fills nodes.
 
     python -m tests.sim.membership_sim FIRST_SEED COUNT
 
@@ -8,6 +8,14 @@ The nodes are real except for their disks, clocks and sockets (`virtual_regions.
 - `repair_finishes`: no group keeps a dead or departing voter while a usable node could take its place, and no move is left hanging.
 - `members_stay_up`: no member that has joined exits by itself.
 - `acknowledged_is_kept`: once all members are back, every acknowledged job exists.
+- `members_hold_the_meta_group`: every member that is up and staying gets a place in the meta group.
+
+After each step, a token is revoked and a queue is paused. One more invariant is checked throughout:
+
+- `changes_are_obeyed`: every node obeys such a change or responds with 503, from `PROMISE_S` after it, or from the node's start if that is
+  later than the change. Time during which the meta group has no leader does not count.
+
+Seeds from `FIRST_WIDE_SEED` have three to seven nodes, drain them, and copy data groups slowly. Lower seeds keep their known steps.
 
 To keep a seed cheap, waits of minutes are shortened to seconds, Raft ticks less often, and the nodes dispatch no jobs.
 """
@@ -19,17 +27,19 @@ import os
 import random
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from contextlib import aclosing, suppress
 from functools import cache, partial
-from typing import Any, Final
+from types import SimpleNamespace
+from typing import Any, Final, NamedTuple
 
 import pytest
 import structlog
 from msgspec import structs
 from msgspec.structs import replace
 
-from tests.harness.socket_cluster import all_there
+from tests.harness.http import call
+from tests.harness.virtual_cluster import Down, Gone
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.virtual_regions import VirtualRegions
 from tests.harness.world import SlowStore, ensure
@@ -38,25 +48,38 @@ from wheelsched.cluster.membership import absences, reconciler
 from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.member_table import MemberTable
 from wheelsched.cluster.replication import file_snapshot_sources
-from wheelsched.cluster.transport import setup
-from wheelsched.core.errors import InvalidRequest, NameTaken, NotFound, OutcomeUnknown, Unavailable
-from wheelsched.core.ids import group_of
-from wheelsched.core.settings import Settings
-from wheelsched.model.cluster import MemberRow
-from wheelsched.model.commands import Create
+from wheelsched.cluster.transport import Transport, setup
+from wheelsched.core.errors import InvalidRequest, NameTaken, NotFound, OutcomeUnknown, Unauthenticated, Unavailable
+from wheelsched.core.ids import format_job_id, group_of
+from wheelsched.core.settings import AuthSettings, Settings
+from wheelsched.model.cluster import MemberRow, MemberState
+from wheelsched.model.commands import Create, PauseQueue
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.node import Node, build, clock_skew_check
 from wheelsched.raft import Configuration, RaftConfig
+from wheelsched.runtime import file_watcher
 from wheelsched.runtime.logs import setup_logs
 from wheelsched.runtime.metrics import Metrics
+from wheelsched.services.tenants import auth
 
 log = structlog.get_logger()
 
-NAMES: Final = tuple(f"n{number}" for number in range(1, 7))
+NAMES: Final = tuple(f"n{number}" for number in range(1, 8))
+FIRST_WIDE_SEED: Final = 10_000
+PROMISE_S: Final = 10
+ADMIN_TOKEN: Final = "wst_" + 43 * "a"
 STEP_COUNT: Final = 8
 PATIENCE_S: Final = 60
 _NEEDED_TASKS: Final = ("membership", "leaders", "format upgrade")
+
+
+class Change(NamedTuple):
+    """A token that was revoked and a queue that was paused, and when both had been acknowledged."""
+
+    token: str
+    queue: str
+    at_s: float
 
 
 class ChangingCluster(VirtualRegions):
@@ -69,6 +92,17 @@ class ChangingCluster(VirtualRegions):
         self._replace_after_s = replace_after_s
         self.full: set[str] = set()
         self.jobs: list[bytes] = []
+        self.copy_delay_s = 0.0  # how long each snapshot of a data group holds its slots
+        self.changes: list[Change] = []
+        self._tokens: list[dict[str, str]] = []
+        self._launched_s: dict[str, float] = {}
+        self._watching: asyncio.Task[None] | None = None
+        patch.setattr(auth, "Path", lambda _path: SimpleNamespace(read_bytes=ADMIN_TOKEN.encode))
+        patch.setattr(file_watcher, "_content", lambda _path: None)
+        send = Transport.send_snapshot
+        patch.setattr(
+            Transport, "send_snapshot", lambda own, to, group, number, chunks: send(own, to, group, number, self._delayed(group, chunks))
+        )
         self._table = MemberTable(self._new_disk())
         self._last_applied: dict[int, list[tuple[int, Configuration]]] = {group: [] for group in self.groups}  # by nodes as they stopped
         patch.setattr(file_snapshot_sources, "is_large", lambda _store, group, _bytes: group != META_GROUP)
@@ -85,9 +119,25 @@ class ChangingCluster(VirtualRegions):
 
     def settings(self, name: str) -> Settings:
         settings, listed = super().settings(name), sorted({*(self.members() or self.founders), name})
+        settings = replace(settings, auth=AuthSettings(mode="token", admin_token_file="admin-token"))
         return replace(
             settings, cluster=replace(settings.cluster, nodes=tuple(map(self.address, listed)), replace_after_s=self._replace_after_s)
         )
+
+    def launch(self, name: str) -> None:
+        self._launched_s[name] = self.loop.time()
+        super().launch(name)
+
+    async def call(self, name: str, method: str, path: str, body: Any = None, token: str = ADMIN_TOKEN, **headers: str) -> Any:
+        return await super().call(name, method, path, body, Authorization=f"Bearer {token}", **headers)
+
+    async def _delayed(self, group: int, chunks: Any) -> AsyncIterator[bytes]:
+        until_s = self.loop.time() + self.copy_delay_s
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                yield chunk
+                while group != META_GROUP and self.copy_delay_s and self.loop.time() < until_s:  # noqa: ASYNC110
+                    await asyncio.sleep(0.5)
 
     def _delay_s(self, sender: int, receiver: int) -> float:
         return 0.001  # equal delays let messages share loop iterations
@@ -187,6 +237,30 @@ class ChangingCluster(VirtualRegions):
             if other != name:
                 await self.start_node(other)
 
+    async def drain_node(self, name: str) -> None:
+        await self._ask("POST", f"nodes/{name}:drain")
+
+    async def retire_node(self, name: str) -> None:
+        """Drain a node, and keep it down until it counts as dead."""
+        await self.drain_node(name)
+        await self.stop_node(name)
+        await asyncio.sleep(self._replace_after_s + 1)
+
+    async def issue_tokens(self, count: int) -> None:
+        """Give all nodes the tokens that `change_settings` revokes."""
+        body = {"name": "reader", "scopes": ["read"]}
+        self._tokens += await asyncio.gather(*(self.call("n1", "POST", "/v1/tokens", body) for _ in range(count)))
+        await self.run_on("n1", lambda node: node.tenants.wait_known())
+
+    async def change_settings(self) -> None:
+        if at := self.leader(META_GROUP):
+            token, queue = self._tokens.pop(), f"paused-{len(self._tokens)}"
+            with suppress(Unavailable, OutcomeUnknown, NotFound, Down, Gone):
+                await self.call(at, "DELETE", f"/v1/tokens/{token['token_id']}")
+                # The route would also wait for the queue's depth in every group.
+                await self.run_on(at, lambda node: node.leaders.propose_meta(PauseQueue("default", queue, True)))
+                self.changes.append(Change(token["token"], queue, self.loop.time()))
+
     async def fill_node(self, name: str) -> None:
         self.full.add(name)
         self.disks[name].writable = False
@@ -203,6 +277,51 @@ class ChangingCluster(VirtualRegions):
             self.check_failures()
             ensure(self.loop.time() < until_s, invariant, found=found, up=sorted(self.nodes), full=self.full, ended=self.ended)
             await asyncio.sleep(0.25)
+
+    def watch_changes(self) -> None:
+        """Check `changes_are_obeyed` from now on. `check_failures` raises a violation."""
+        self._watching = asyncio.create_task(self._watch_changes())
+
+    async def _watch_changes(self) -> None:
+        leaderless_s = self.loop.time()
+        obeyed: dict[str, tuple[Change, float]] = {}  # by node, with the time of its launch
+        while True:
+            await asyncio.sleep(0.1)
+            if self.leader(META_GROUP) is None:
+                leaderless_s = self.loop.time()
+            for name in list(self.nodes):
+                launched_s = self._launched_s[name]
+                due_s = max(self.loop.time() - PROMISE_S, launched_s)
+                due = [change for change in self.changes if max(change.at_s, leaderless_s) <= due_s]
+                if due and obeyed.get(name) != (due[-1], launched_s) and name in self.up().values():
+                    try:
+                        # A request that waits at a closed gate may outlast the leader, so it is repeated instead.
+                        with suppress(TimeoutError):
+                            if await self.obeys(name, due[-1], wait_s=0.01):
+                                obeyed[name] = due[-1], launched_s
+                    except AssertionError as error:
+                        self.loop.failures.append(error)
+                        return
+
+    async def obeys(self, name: str, change: Change, *, wait_s: float = PATIENCE_S) -> bool:
+        """Return True if a node obeys a change, and False if it does not serve. Fail if it serves without obeying."""
+
+        async def check(node: Node) -> None:
+            is_serving = node.readiness().ready or node.dispatcher.claims.is_open
+            is_paused = node.queues.settings("default", change.queue).paused
+            ensure(is_paused or not is_serving, "changes_are_obeyed", node=name, ignores="a pause")
+            with suppress(InvalidRequest, NotFound):
+                async with asyncio.timeout(wait_s):
+                    await call(node, "GET", "/v1/jobs/none", Authorization=f"Bearer {change.token}")
+            ensure(False, "changes_are_obeyed", node=name, ignores="a revocation")
+
+        try:
+            await self.run_on(name, check)
+        except Unauthenticated:
+            return True
+        except (Unavailable, OutcomeUnknown, Down, Gone):
+            pass
+        return False
 
     async def check_service(self) -> None:
         until_s = self.loop.time() + PATIENCE_S
@@ -232,6 +351,12 @@ class ChangingCluster(VirtualRegions):
 
     async def check_repair(self) -> None:
         await self._wait_for_none("repair_finishes", self._unrepaired)
+        await self._wait_for_none("members_hold_the_meta_group", self._outside_the_meta_group)
+
+    def _outside_the_meta_group(self) -> Iterator[str]:
+        if self.has_majority(META_GROUP):
+            table = self.table()
+            yield from (name for node, name in self.up().items() if not table.members[node].leaves and META_GROUP not in table.held(node))
 
     def _unrepaired(self) -> Iterator[object]:
         if not self.has_majority(META_GROUP):
@@ -242,7 +367,7 @@ class ChangingCluster(VirtualRegions):
                 self.launch(name)
         table, up = self.table(), self.up()
         staying = {node for node in up if not table.members[node].leaves}
-        usable = {node for node in staying if up[node] not in self.full}
+        usable = {node for node in staying if up[node] not in self.full and table.members[node].state != MemberState.DRAINING}
         yield from (f"{up[node]} has not joined" for node in staying if up[node] not in self.nodes)
         if not self._replace_after_s:
             staying = {row.raft_id for row in table.live() if not row.leaves}
@@ -267,12 +392,22 @@ class ChangingCluster(VirtualRegions):
             await self.check_repair()
             if at := self.leader(META_GROUP):
                 with suppress(Unavailable, OutcomeUnknown):
-                    ensure(await self.run_on(at, lambda node: all_there(node, self.jobs)), "acknowledged_is_kept")
+                    ensure(await self._has_all_jobs(at), "acknowledged_is_kept")
                     return
             ensure(self.loop.time() < until_s, "acknowledged_is_kept", leaders=list(map(self.leader, self.groups)))
             await asyncio.sleep(0.25)
 
+    async def _has_all_jobs(self, name: str) -> bool:
+        try:
+            for job in self.jobs:
+                await self.call(name, "GET", f"/v1/jobs/{format_job_id(job)}")
+        except NotFound:
+            return False
+        return True
+
     async def close(self) -> None:
+        if self._watching is not None:
+            self._watching.cancel()
         self.loop.failures.clear()
         with suppress(Exception):
             await self.kill(*NAMES)
@@ -300,11 +435,12 @@ def _is_majority(up: Collection[int], voters: Collection[int]) -> bool:
     return 2 * sum(node in up for node in voters) > len(voters)
 
 
-def _draw_step(cluster: ChangingCluster, rng: random.Random) -> tuple[str, str]:
+def _draw_step(cluster: ChangingCluster, rng: random.Random, *, is_wide: bool) -> tuple[str, str]:
     members, up = list(cluster.members()), list(cluster.up().values())
     down = [name for name in members if name not in up]
+    possible = NAMES if is_wide else NAMES[:6]
     choices = [
-        ("add", 3 if len(members) < 5 else 1, [name for name in NAMES if name not in members]),
+        ("add", 3 if len(members) < 5 else 1, [name for name in possible if name not in members]),
         ("remove", 3, members if len(members) > 3 else []),
         ("replace", 2, members),
         ("stop", 1 if down else 5, up),
@@ -313,6 +449,8 @@ def _draw_step(cluster: ChangingCluster, rng: random.Random) -> tuple[str, str]:
         ("fill", 1, up),
         ("free", 1, sorted(cluster.full)),
     ]
+    if is_wide:
+        choices += [("drain", 1, up), ("retire", 2, [] if down else up)]
     step, _, names = rng.choices(choices, [weight * bool(names) for _, weight, names in choices])[0]
     return step, rng.choice(names)
 
@@ -320,21 +458,27 @@ def _draw_step(cluster: ChangingCluster, rng: random.Random) -> tuple[str, str]:
 async def run_life(seed: int) -> list[tuple[str, str]]:
     """Run one seed, and return its steps. Raise an `AssertionError` that names the invariant if one fails."""
     rng, steps = random.Random(seed), []
+    is_wide = seed >= FIRST_WIDE_SEED
+    node_count = rng.choice((3, 3, 3, 4, 4, 4, 5, 6, 7) if is_wide else (3, 3, 3, 4, 5))
     with pytest.MonkeyPatch.context() as patch:
         cluster = ChangingCluster(
-            patch, seed, node_count=rng.choice((3, 3, 3, 4, 5)), group_count=rng.choice((1, 2, 2, 6)), replace_after_s=rng.choice((0, 4))
+            patch, seed, node_count=node_count, group_count=rng.choice((1, 2, 2, 6)), replace_after_s=rng.choice((0, 4))
         )
         try:
             await cluster.start(*cluster.founders)
             await cluster.settle("n1")
             await cluster.check_service()
+            await cluster.issue_tokens(STEP_COUNT)
+            cluster.watch_changes()
+            cluster.copy_delay_s = rng.choice((0, 0, 2)) if is_wide else 0
             for _ in range(STEP_COUNT):
-                step, name = _draw_step(cluster, rng)
+                step, name = _draw_step(cluster, rng, is_wide=is_wide)
                 steps.append((step, name))
                 log.info("simulation_step", step=step, node=name, at_s=cluster.loop.time())
                 await getattr(cluster, f"{step}_node")(name)
                 await asyncio.sleep(rng.uniform(0, 1))
                 await cluster.check_service()
+                await cluster.change_settings()
                 if rng.random() < 0.4:  # otherwise the next step interrupts the repair
                     await cluster.check_repair()
             await cluster.check_jobs()

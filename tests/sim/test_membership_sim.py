@@ -19,6 +19,11 @@ async def test_a_cluster_serves_and_repairs_itself(seed):
     assert len(await membership_sim.run_life(seed)) == membership_sim.STEP_COUNT
 
 
+@pytest.mark.parametrize("index", range(3))
+async def test_a_cluster_with_drained_nodes_and_slow_copies_obeys_every_change(index):
+    assert len(await membership_sim.run_life(membership_sim.FIRST_WIDE_SEED + index)) == membership_sim.STEP_COUNT
+
+
 async def test_a_voter_with_a_nearly_full_disk_catches_up_to_restore_a_majority():
     assert (await membership_sim.run_life(1770))[:2] == [("fill", "n3"), ("stop", "n3")]
 

@@ -9,6 +9,7 @@ import pytest
 from tests.harness.http import call
 from tests.harness.socket_cluster import GROUPS, cluster_of, in_memory
 from wheelsched.cluster.membership import reconciler
+from wheelsched.cluster.routing import meta_gate
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.schemas.callbacks import origin_of
 from wheelsched.model.keys import META_GROUP
@@ -31,7 +32,7 @@ each_update = pytest.mark.parametrize("update", UPDATES)
 @asynccontextmanager
 async def three_nodes(monkeypatch, update="log"):
     """Yield a cluster in which n1 leads the meta group and n2 all other groups."""
-    in_memory(monkeypatch)
+    in_memory(monkeypatch).kept["n3"] = None
     monkeypatch.setattr(build, "RaftReplicaSettings", partial(build.RaftReplicaSettings, **UPDATES[update]))
     monkeypatch.setattr(reconciler, "plan_transfer", lambda _: None)
     async with cluster_of("n1", "n2", "n3", spare=["n4"]) as cluster:
@@ -142,3 +143,66 @@ async def test_an_operator_is_asked_to_retry_while_the_member_table_is_stale(mon
         }
         with pytest.raises(Unavailable):
             await call(n2, *requests[operation])
+
+
+def cached_state(node):
+    queues = node.dispatcher.queues
+    return {
+        "tenants": node.access.tenants(),
+        "tokens": node.access._callers,
+        "caps": {tenant: cap.max_concurrency for tenant, cap in queues._tenant_caps.items()},
+        "queues": {(queue.tenant, queue.name): queue.settings for queue in queues},
+        "registered": set(node.queues.cached_rows()),
+        "pauses": node.timed_pauses._until_ms,
+        "sinks": {(tenant, name): sink.row for tenant, sinks in node.sinks._sinks.items() for name, sink in sinks.items()},
+    }
+
+
+async def delete_tenants(cluster, node, *tenants):
+    for tenant in tenants:
+        await call(node, "DELETE", f"/v1/tenants/{tenant}")
+    await cluster.wait(lambda _: node.access.tenants().keys().isdisjoint(tenants))
+
+
+@pytest.mark.slow
+async def test_the_log_a_snapshot_and_a_restart_leave_the_same_caches(monkeypatch):
+    async def set_up(tenant, name):
+        as_tenant = partial(call, n1, Wheelsched_Tenant=tenant)
+        await call(n1, "PUT", f"/v1/tenants/{tenant}", {"max_concurrency": len(name)})
+        await as_tenant("POST", f"/v1/queues/{name}:pause", {"for_s": 3_600})
+        await as_tenant("PUT", f"/v1/sinks/{name}", {"url": "http://127.0.0.1:9/"})
+        return await as_tenant("POST", "/v1/tokens", {"name": name, "scopes": ["read"]})
+
+    async with three_nodes(monkeypatch, "one batch") as (cluster, n1, n2):
+        *_, token = [await set_up(tenant, "old") for tenant in ("deleted", "recreated", "kept")]
+        async with lagging(n2, n1):
+            await delete_tenants(cluster, n1, "deleted", "recreated")
+            for path in ("queues/old", "sinks/old", f"tokens/{token['token_id']}"):
+                await call(n1, "DELETE", f"/v1/{path}", Wheelsched_Tenant="kept")
+            for tenant in ("recreated", "kept"):
+                await set_up(tenant, "newer")
+        await cluster.nodes["n3"].leaders.catch_up()
+        await cluster.stop("n3")
+        restarted = await cluster.start("n3", ["n1", "n2", "n3"])
+        assert all(cached_state(n1).values())
+        assert cached_state(n1) == cached_state(n2) == cached_state(restarted)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("update", ["log", "one batch"])
+async def test_a_recreated_tenant_has_its_own_jobs_and_none_of_its_namesakes_errors(monkeypatch, update):
+    monkeypatch.setattr(meta_gate, "LAG_MS_MAX", 600_000)  # so that the lagging node keeps leading
+    async with three_nodes(monkeypatch, update) as (cluster, n1, n2):
+        as_acme = partial(call, n1, Wheelsched_Tenant="acme")
+        await call(n1, "PUT", "/v1/tenants/acme")
+        await as_acme("POST", "/v1/jobs", {"queue": "mail"})
+        [job] = (await as_acme("POST", "/v1/queues/mail:claim", {"wait_s": 5}))["jobs"]
+        failure = {"outcome": "fatal_failure", "error": {"type": "Bounce", "message": "confidential"}}
+        await as_acme("POST", f"/v1/attempts/{job['lease_token']}:complete", failure)
+        assert "confidential" in str((await as_acme("GET", "/v1/overview"))["trouble"])
+        async with lagging(n2, n1):
+            await delete_tenants(cluster, n1, "acme")
+            await call(n1, "PUT", "/v1/tenants/acme")
+            await as_acme("POST", "/v1/jobs", {"queue": "mail"})
+        assert "confidential" not in str((await as_acme("GET", "/v1/overview"))["trouble"])
+        assert (await as_acme("POST", "/v1/queues/mail:claim", {"wait_s": 2}))["jobs"]

@@ -15,6 +15,8 @@ from wheelsched.cluster.transport.peer import PeerAddress
 
 pytestmark = pytest.mark.virtual_time
 
+SILENT = "127.0.0.9"
+
 
 @asynccontextmanager
 async def dialing(monkeypatch, *, delay_s=0, error=0):
@@ -33,6 +35,8 @@ async def dialing(monkeypatch, *, delay_s=0, error=0):
         dns.dialed.append(host)
         if host == "n2.test":
             await look_up()
+        elif host == SILENT:
+            await asyncio.Event().wait()
         elif host == "::1":
             raise ConnectionRefusedError
         return await create_connection(factory, host, port, **options)
@@ -77,3 +81,13 @@ async def test_a_deleted_name_is_reported_and_its_new_addresses_are_tried_in_tur
         dns.error, dns.addresses = 0, ["::1", "127.0.0.2"]
         await node.transport.wait_connected(2)
         assert dns.dialed[-2:] == dns.addresses
+
+
+async def test_a_silent_address_does_not_hide_the_others_and_the_last_that_worked_comes_first(monkeypatch):
+    async with dialing(monkeypatch) as (dns, node, dial), asyncio.timeout(60):
+        await node.transport.wait_connected(2)
+        dns.addresses, dns.dialed = [SILENT, "127.0.0.2"], []
+        for _ in range(2):
+            dial()
+            await node.transport.wait_connected(2)
+        assert [address for address in dns.dialed if address in dns.addresses] == [SILENT, "127.0.0.2", "127.0.0.2"]

@@ -1,0 +1,126 @@
+"""A node returns to a cluster whose tokens and settings have changed. These are fixed stories in the world of `membership_sim.py`."""
+
+import asyncio
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import asynccontextmanager
+
+import pytest
+
+from tests.harness.releases import ROOT, release_tree
+from tests.sim.membership_sim import PROMISE_S, ChangingCluster
+from wheelsched.cluster.membership import placement
+from wheelsched.model.keys import META_GROUP
+
+pytestmark = pytest.mark.virtual_time
+
+
+@asynccontextmanager
+async def running(monkeypatch, node_count, *, group_count=1, replace_after_s=4):
+    cluster = ChangingCluster(monkeypatch, 0, node_count=node_count, group_count=group_count, replace_after_s=replace_after_s)
+    try:
+        await cluster.start(*cluster.founders)
+        await cluster.settle("n1")
+        await cluster.issue_tokens(1)
+        yield cluster
+        cluster.check_failures()
+    finally:
+        await cluster.close()
+
+
+async def retire_n2(cluster):
+    await cluster.retire_node("n2")
+    await cluster.until(lambda: not cluster.table().held(cluster.members()["n2"].raft_id), "n2_loses_its_places")
+    await cluster.change_settings()
+
+
+async def outrun_the_logs(cluster):
+    """Write more than the logs keep, so that a node that is down will need a snapshot of every group."""
+    for number in range(30):
+        await cluster.check_service()
+        await cluster.call(cluster.leader(META_GROUP), "PUT", f"/v1/queues/other-{number}", {})
+
+
+async def check_that_n2_obeys(cluster):
+    await asyncio.sleep(PROMISE_S)
+    assert await cluster.obeys("n2", cluster.changes[-1]) and cluster.nodes["n2"].readiness().ready
+
+
+@pytest.mark.parametrize("node_count", [4, pytest.param(7, marks=pytest.mark.soak)])
+async def test_a_node_obeys_after_it_was_drained_and_lost_its_place(monkeypatch, node_count):
+    async with running(monkeypatch, node_count) as cluster:
+        await retire_n2(cluster)
+        await cluster.start_node("n2")
+        await check_that_n2_obeys(cluster)
+
+
+@pytest.mark.parametrize("step", ["start", "replace"])
+async def test_a_node_obeys_while_slow_copies_hold_all_slots(monkeypatch, step):
+    async with running(monkeypatch, 4, group_count=8) as cluster:
+        cluster.copy_delay_s = 300
+        await cluster.stop_node("n2")
+        await outrun_the_logs(cluster)
+        await asyncio.sleep(8)
+        assert sum(row.change is not None for row in cluster.table().groups.values()) == 4
+        await cluster.change_settings()
+        await getattr(cluster, f"{step}_node")("n2")
+        await check_that_n2_obeys(cluster)
+
+
+async def test_a_node_obeys_from_its_first_request_after_a_restart(monkeypatch):
+    async with running(monkeypatch, 3) as cluster:
+        await cluster.stop_node("n2")
+        await cluster.check_service()
+        await cluster.change_settings()
+        await cluster.start("n2")
+        assert await cluster.obeys("n2", cluster.changes[-1])
+
+
+async def test_a_node_outside_the_meta_group_lets_an_upgrade_continue_and_is_then_repaired(monkeypatch):
+    async with running(monkeypatch, 4) as cluster:
+        await retire_n2(cluster)
+        leader = cluster.nodes[cluster.leader(META_GROUP)]
+        with pytest.MonkeyPatch.context() as old_release:  # only the meta group's leader has not been upgraded
+            old_release.setattr(placement, "_meta_change", lambda *_: None)
+            old_release.setattr(leader.meta_gate, "mark_for_peers", lambda: None)
+            await asyncio.sleep(1)
+            await cluster.start_node("n2")
+            await asyncio.sleep(PROMISE_S)
+            assert cluster.nodes["n2"].readiness().ready
+        await check_that_n2_obeys(cluster)
+
+
+async def test_no_other_node_may_stop_while_a_ready_voter_waits_for_snapshots(monkeypatch):
+    from wheelsched.cli.stop_blockers import stop_blockers  # release 0.5.0, which also runs this file, lacks it
+
+    async with running(monkeypatch, 3, group_count=6, replace_after_s=0) as cluster:
+        await cluster.settle("n1", lambda status: not stop_blockers(status))
+        cluster.copy_delay_s = 300
+        await cluster.stop_node("n2")
+        await outrun_the_logs(cluster)
+        await cluster.change_settings()
+        assert stop_blockers(await cluster.settle("n1")) == ["these members are down: n2"]
+        await cluster.start_node("n2")
+        await check_that_n2_obeys(cluster)
+        status = await cluster.settle("n1")
+        assert (stop_blockers(status, ["n3"]), stop_blockers(status, ["n2"])) == (["n2 is catching up in 6 of 7 groups"], [])
+        cluster.copy_delay_s = 0
+        await cluster.settle("n1", lambda status: not stop_blockers(status))
+
+
+@pytest.mark.soak
+def test_release_0_5_breaks_the_promise(tmp_path):
+    shutil.copytree(ROOT / "tests", tmp_path / "tests")
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    (tmp_path / "wheelsched").symlink_to(release_tree("0e3c9c55") / "wheelsched")
+
+    def run(*arguments):
+        output = subprocess.run([sys.executable, "-m", *arguments], cwd=tmp_path, capture_output=True, text=True).stdout
+        print(output)
+        return output
+
+    stories = run("pytest", "--tb=short", "--show-capture=no", "-m", "not soak", "-k", "a_node_obeys", "tests/sim/test_returning_nodes.py")
+    assert len(re.findall(r"^E .*changes_are_obeyed", stories, re.MULTILINE)) == 4
+    assert "changes_are_obeyed" in run("tests.sim.membership_sim", "10000", "10")
