@@ -185,7 +185,7 @@ binary: $(VENV)/.extra-binary $(VENV)/.extra-otel
 # The same file, for older distributions too. Needs micromamba.
 .PHONY: binary-portable
 binary-portable:
-	@conf/executable/build-portable build/bin/wheelsched
+	@conf/executable/build-portable build/bin/wheelsched $(WITHOUT_HOSTS)
 
 # Needs root, because it runs the executable in a root file system of its own.
 binary-test: binary $(VENV)/.extra-test

@@ -48,18 +48,24 @@ def _chooses_the_shortest_copy(patch: pytest.MonkeyPatch) -> None:
     def plan(group: int, copies: Mapping[int, StandbyReplicaReport], seal: ForcedPromotionSeal) -> GroupPromotionPlan:
         node = min(copies, key=lambda node: copies[node].index)
         right = plan_group(group, copies, seal)
+        planned.set()
         return right if right.is_promoted else replace(right, node=node, index=copies[node].index)
 
-    async def check_at_once(regions, watcher, *rest):
-        """Look for the divergence first, because replicas that have diverged exchange messages without end."""
-        for _ in range(100):
-            watcher.check_applied(["s1", "s2", "s3"])
-            await asyncio.sleep(0.01)
-        await check_outcome(regions, watcher, *rest)
+    async def promote_briefly(regions, history, watcher):
+        """Look for the divergence, and then give the history up, because replicas that have diverged exchange messages without end."""
+        planned.clear()
+        promoting = asyncio.create_task(promote(regions, history, watcher))
+        try:
+            await regions.until(planned.is_set, "a_promotion_is_planned")
+            for _ in range(200):
+                watcher.check_applied(["s1", "s2", "s3"])
+                await asyncio.sleep(0.01)
+        finally:
+            promoting.cancel()
 
-    check_outcome = promotion_sim._check_outcome
+    planned, promote = asyncio.Event(), promotion_sim._promote_despite_faults
     patch.setattr(coordinator, "plan_group", plan)
-    patch.setattr(promotion_sim, "_check_outcome", check_at_once)
+    patch.setattr(promotion_sim, "_promote_despite_faults", promote_briefly)
 
 
 def _forgets_the_seal_at_a_restart(patch: pytest.MonkeyPatch) -> None:

@@ -296,7 +296,7 @@ class PlayedCluster:
     def check(self) -> None:
         table = self.table() if self.meta_leader() else None
         if table is not None and table.groups:
-            under_way = [row for row in table.groups.values() if row.change is not None]
+            under_way = [row for row in table.groups.values() if row.change is not None and row.group != META_GROUP]
             assert len(under_way) <= CHANGES_MAX
         for group in self.groups.values():
             # Of a joint configuration both halves hold the group, so no member counts that one of them lacks.

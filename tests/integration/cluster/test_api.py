@@ -229,6 +229,18 @@ def a_document(**states: tuple[str, int, int]) -> dict[str, Any]:
     return document
 
 
+@pytest.mark.parametrize(
+    ("state", "lag", "is_behind"), [("replicate", 3, False), ("replicate", 325, True), ("probe", 3, True), ("replicate", None, True)]
+)
+def test_status_says_whether_a_node_may_stop(fake: ScriptedNode, call: Call, state: str, lag: int | None, is_behind: bool) -> None:
+    document = a_document(n1=("active", 1, 1), n2=("active", 0, 1))
+    document["groups"][0]["replicas"].append({"node": "n2", "role": "voter", "state": state, "up": True, "lag": lag})
+    fake.answers["GET", "/v1/cluster"] = (200, document)
+    assert ("n2 is catching up" in call("cluster", "status", "--url", fake.url)[1]) == is_behind
+    codes = [call("cluster", "status", "--may-stop", name, "--url", fake.url)[0] for name in ("n1", "n2", "n9")]
+    assert codes == [int(is_behind), 0, 2]
+
+
 def test_status_is_two_tables_or_the_document(fake: ScriptedNode, call: Call) -> None:
     document = a_document(n1=("active", 1, 1))
     fake.answers["GET", "/v1/cluster"] = (200, document)

@@ -8,7 +8,7 @@ from itertools import combinations
 from zlib import crc32
 
 import pytest
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from tests.support.placement_table import PlacementTable
 from wheelsched.cluster.membership.failure_domains import FailureDomain, FailureDomainSpread
@@ -200,11 +200,20 @@ def random_input(rng: random.Random) -> MembershipPlanInput:
 
 @pytest.mark.slow
 def test_without_zones_the_plans_are_those_of_the_planner_that_knew_no_zones(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The figures were recorded with the planner of commit 489d8e74, which matched that of 697a4b2. It let any move take any slot."""
+    """The figures were recorded with the planner of commit 489d8e74, which matched that of 697a4b2. It let any move take any slot.
+
+    It also left drained nodes out of the meta group, so those get no incarnation here, which keeps them out today too.
+    """
     monkeypatch.setattr(MembershipPlanInput, "count_changes", lambda *_: 0)
     monkeypatch.setattr(MembershipPlanInput, "lacks_majority", lambda *_: False)
     rng = random.Random(1)
-    plans = [[(row.group, astuple(row.change)) for row in plan_changes(random_input(rng), slots=rng.randint(1, 4))] for _ in range(2_000)]
+    plans = []
+    for _ in range(2_000):
+        state = random_input(rng)
+        holders = {*state.groups[META_GROUP].voters, *state.groups[META_GROUP].learners}
+        for node in set(filter(state.must_leave, state.members)) - holders:
+            state.members[node] = replace(state.members[node], incarnation=b"")
+        plans.append([(row.group, astuple(row.change)) for row in plan_changes(state, slots=rng.randint(1, 4))])
     assert (sum(map(len, plans)), crc32(repr(plans).encode())) == (2775, 4026482693)
 
 
