@@ -15,7 +15,7 @@ def test_a_cluster_recovers_from_a_stall_of_all_its_disks(tmp_path):
     try:
         cluster.start()
         with Client([node.url for node in cluster.nodes.values()], retries=20) as client:
-            job = client.jobs.create("mail", idempotency_key="before the stall")
+            job = client.jobs.create("mail", idempotency_key="before-the-stall")
             for name in cluster.names:
                 cluster.disk_file(name).write_text("35000")
             wait_until(lambda: any(node.has_ended for node in cluster.nodes.values()), timeout_s=300, every_s=0.2)

@@ -74,6 +74,7 @@ async def test_a_node_obeys_from_its_first_request_after_a_restart(monkeypatch):
         await cluster.stop_node("n2")
         await cluster.check_service()
         await cluster.change_settings()
+        cluster.disks["n2"].extra_delay_ms = 300  # so that the request comes before the missed entries are applied
         await cluster.start("n2")
         assert await cluster.obeys("n2", cluster.changes[-1])
 
