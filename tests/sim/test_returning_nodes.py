@@ -71,6 +71,7 @@ async def test_a_node_obeys_while_slow_copies_hold_all_slots(monkeypatch, step):
 
 async def test_a_node_obeys_from_its_first_request_after_a_restart(monkeypatch):
     async with running(monkeypatch, 3) as cluster:
+        await cluster.disks["n2"].sync()  # a node that lost the token with its power would catch up to look for it
         await cluster.stop_node("n2")
         await cluster.check_service()
         await cluster.change_settings()
