@@ -48,7 +48,7 @@ from wheelsched.cluster.membership import absences, reconciler
 from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.member_table import MemberTable
 from wheelsched.cluster.replication import file_snapshot_sources
-from wheelsched.cluster.transport import Transport, setup
+from wheelsched.cluster.transport import Transport, setup, snapshot_stream
 from wheelsched.core.errors import InvalidRequest, NameTaken, NotFound, OutcomeUnknown, Unauthenticated, Unavailable
 from wheelsched.core.ids import format_job_id, group_of
 from wheelsched.core.settings import AuthSettings, Settings
@@ -115,6 +115,7 @@ class ChangingCluster(VirtualRegions):
         patch.setattr(clock_skew_check, "POLL_MS", 100)
         patch.setattr(absences, "STEADY_MS", 4_000)
         patch.setattr(reconciler, "SILENT_MS", 4_000)
+        patch.setattr(snapshot_stream, "RECEIVER_TIMEOUT_MS", 4_000)
         patch.setattr(reconciler, "OUT_OF_SPACE_MS", 4_000)
 
     def settings(self, name: str) -> Settings:
