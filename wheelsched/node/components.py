@@ -11,6 +11,7 @@ from typing import Any
 from wheelsched.cluster.membership.service import MembershipService
 from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.replication import MultiRaft
+from wheelsched.cluster.routing.meta_gate import MetaGate
 from wheelsched.cluster.routing.router import LeaderRouter, Request, nobody
 from wheelsched.cluster.transport.stats import PeerStatistics
 from wheelsched.core.clock import Clock, Rng
@@ -22,6 +23,7 @@ from wheelsched.model.formats import offered_format
 from wheelsched.model.rows import JobState
 from wheelsched.node.clock_skew_check import ClockSkewMonitor
 from wheelsched.node.format_upgrade import FormatUpgrader
+from wheelsched.node.meta_effects import effects_of_rows
 from wheelsched.node.virtual_time import VirtualClockTask, VirtualTimeDriver
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.file_watcher import FileWatcher
@@ -159,8 +161,12 @@ class NodeComponents:
             make_purger=partial(ArchivingPurger, settings, store, replicas, clock, rng, line_of) if settings.archive.url else None,
         )
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
+        self.meta_gate: MetaGate | None = None  # a single node always has the latest settings
+        if network is not None:
+            self.meta_gate = MetaGate(replicas, clock, self._on_gate_changed)
+            dispatcher.claims.withhold()
         leaders = self.leaders = LeaderRouter(
-            replicas, clock, self.group_count, lambda: dispatcher.led, request, peers, lambda: self.roster.is_standby
+            replicas, clock, self.group_count, lambda: dispatcher.led, request, peers, lambda: self.roster.is_standby, self.meta_gate
         )
         on_format = network.on_format if network is not None else lambda _format: None
         self.upgrade = FormatUpgrader(offered_format(settings), store, replicas, leaders, on_format)
@@ -314,6 +320,12 @@ class NodeComponents:
     def _is_clock_off(self) -> bool:
         return self.network is not None and self.network.clock_guard is not None and self.network.clock_guard.is_off
 
+    def _on_gate_changed(self, is_open: bool) -> None:
+        if is_open:
+            self.dispatcher.claims.admit(self.dispatcher.queues)
+        else:
+            self.dispatcher.claims.withhold()
+
     # Callbacks from the Raft groups.
 
     def on_effects(self, group: int, effects: Sequence[Effect]) -> None:
@@ -364,15 +376,11 @@ class NodeComponents:
         """Refresh cached state after a snapshot has replaced all rows of a group."""
         self.heads.forget(keys.group_prefix(group))
         if group == keys.META_GROUP and self._started:
-            self._read_settings()
-            self.queues.load()
-            for queue in list(self.dispatcher.queues):
-                self.dispatcher.claims.on_settings(queue)
+            self._load_meta_rows()
             self.upgrade.wake()
 
-    def _read_settings(self) -> None:
-        self.dispatcher.read_settings()
-        self.timed_pauses.read()
-        self.access.read()
-        self.quotas.read()
-        self.sinks.read()
+    def _load_meta_rows(self) -> None:
+        """Update the caches of the meta group's rows when no log entries announce the changes: at start-up, and after a snapshot."""
+        cached = [*self.access.cached_rows(), *self.queues.cached_rows(), *self.sinks.cached_rows()]
+        for effects in effects_of_rows(self.store, cached):
+            self.on_effects(keys.META_GROUP, effects)

@@ -115,13 +115,12 @@ class Node(NodeComponents):
         """Replay the log and load the jobs that are due now or soon. Call this once, before `run`."""
         entries = self.replicas.recover()
         self._started = True
-        self._read_settings()
+        self._load_meta_rows()
         await self.replicas.lead_alone()
         if self.network is None:
             self.upgrade.propose_single_node()
             await self.replicas.apply_alone()
         await self.dispatcher.load()
-        self.queues.load()
         log.info("node_loaded", entries_replayed=entries, timers=len(self.dispatcher.timers))
 
     async def run(self, *, settles: bool = True) -> None:
@@ -328,8 +327,8 @@ class Node(NodeComponents):
             reasons.append(HELD)
         if self.network is not None and self.network.clock_guard is not None:
             reasons += self.network.clock_guard.reasons()
-        if self.network is not None and not self.roster.is_standby and (reason := self.leaders.reach.reason()):
-            reasons.append(reason)
+        if self.meta_gate is not None and not self.roster.is_standby:
+            reasons += filter(None, (self.leaders.reach.reason(), self.meta_gate.reason()))
         if self.membership is not None and self.settings.cluster.processes > 1 and self.settings.cluster.replication_factor == 1:
             # No other machine has these groups, and the process that lost them cannot answer the probe itself.
             reasons += [f"{name} has lost its data directory, with the only copy of its groups" for name in self.membership.emptied_nodes()]

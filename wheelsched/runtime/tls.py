@@ -14,6 +14,7 @@ import ssl
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from glob import glob
 from typing import Final, cast
 
 import structlog
@@ -22,6 +23,8 @@ from wheelsched.core.settings import HttpTlsSettings
 from wheelsched.core.text_files import TextFileReadError, read_bytes
 
 log = structlog.get_logger(__name__)
+
+NO_AUTHORITY_REMEDY: Final = "for HTTPS callbacks, install the system's CA certificates, or set SSL_CERT_FILE to a bundle"
 
 
 class ExpiringTlsContext(ssl.SSLContext):
@@ -68,6 +71,12 @@ def load_certificate(context: ExpiringTlsContext, section: str, cert_file: str, 
         context.load_cert_chain(cert_file, key_file, password=_no_password)
     except (OSError, ssl.SSLError, ValueError) as error:
         raise ValueError(f"{section}.cert_file {cert_file} with {section}.key_file {key_file} cannot be used: {_reason(error)}") from error
+
+
+def trusts_any_authority() -> bool:
+    """Return whether OpenSSL finds a bundle or a hashed directory of the system's trusted certificates."""
+    paths = ssl.get_default_verify_paths()
+    return bool((paths.cafile and os.path.getsize(paths.cafile)) or (paths.capath and glob("????????.0", root_dir=paths.capath)))
 
 
 def earliest_end_s(ends_s: Iterable[int]) -> int:
@@ -147,6 +156,7 @@ class TlsAcceptor:
         shutdown_timeout_s: float | None = None,
         make_plain: Callable[[], asyncio.Protocol] | None = None,
         listeners: Sequence[asyncio.Server] = (),
+        on_tls_error: Callable[[str, ssl.SSLError], None] = lambda _caller, _error: None,
     ) -> None:
         """Create the acceptor.
 
@@ -155,6 +165,7 @@ class TlsAcceptor:
         `capacity` returns how many handshakes may be pending.
         `make_plain`, if given, creates the protocol for a client that does not speak TLS.
         `listeners` are the servers that use this factory, which the caller may add later. Their connections are accepted in batches.
+        `on_tls_error` is called with the client's address if the TLS handshake itself fails.
         """
         self._make = make
         self._make_plain = make_plain
@@ -166,6 +177,7 @@ class TlsAcceptor:
         self._turns: dict[asyncio.Event, None] = {}  # of the handshakes that are ready to start, oldest first
         self._is_turn_scheduled = False
         self._listeners = listeners
+        self._on_tls_error = on_tls_error
 
     def __call__(self) -> asyncio.Protocol:
         return _SocketHandoff(self._accept_batch)
@@ -237,6 +249,8 @@ class TlsAcceptor:
             # Anyone can cause this error, so it is logged only at debug level. It helps to diagnose a client whose certificate has expired,
             # or that does not trust ours.
             log.debug("greeting_failed", caller=caller, error=str(error) or type(error).__name__)
+            if isinstance(error, ssl.SSLError):
+                self._on_tls_error(caller, error)
 
     async def _speaks_tls(self, connection: socket.socket) -> bool:
         """Wait for the client's first byte, and return whether to use TLS on this connection.
