@@ -221,15 +221,3 @@ def _status(deployment: Deployment) -> Any:
 
 def _member(deployment: Deployment, name: str) -> dict[str, Any]:
     return next((node for node in _status(deployment)["nodes"] if node["id"] == name), {})
-
-
-INCIDENTS: Final = tuple(
-    each.__name__
-    for each in (
-        miss_a_change_of_members,
-        silence_a_name_server,
-        replace_a_node_beside_a_full_disk,
-        crash_a_node_in_a_loop,
-        revoke_a_token_while_a_drained_node_is_away,
-    )
-)

@@ -22,6 +22,7 @@ To keep a seed cheap, waits of minutes are shortened to seconds, Raft ticks less
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import os
 import random
@@ -511,4 +512,7 @@ def main(first_seed: int, count: int) -> None:
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:3]))
+    parser = argparse.ArgumentParser(description="Simulate changes of a cluster's members.")
+    parser.add_argument("first_seed", type=int)
+    parser.add_argument("count", type=int)
+    main(**vars(parser.parse_args()))
