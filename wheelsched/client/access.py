@@ -61,7 +61,8 @@ class Access:
             token_file = environment.get("WHEELSCHED_TOKEN_FILE")
             token = None if token_file else environment.get("WHEELSCHED_TOKEN")
         self._token_file = token_file
-        self.token: str = _read_token(token_file) if token_file else MaskedText(token or "")
+        # Unlike `str`, `join` rejects bytes and a `SecretStr`, and it still accepts a lazy string.
+        self.token: str = _read_token(token_file) if token_file else MaskedText("".join(token or ""))
         if self.token and not all("!" <= letter <= "~" for letter in self.token):
             raise ValueError("the token contains invalid characters; check it for spaces or a line break")
         tenant = tenant or environment.get("WHEELSCHED_TENANT")

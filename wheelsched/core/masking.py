@@ -29,7 +29,7 @@ class MaskedBytes(bytes):
 
 def masked_url(url: str) -> str:
     """Return `url`, masked if it may include a password."""
-    return MaskedText(url) if isinstance(url, str) and "@" in url else url
+    return MaskedText(str.__str__(url)) if isinstance(url, str) and "@" in url else url
 
 
 def drop_tracebacks(error: BaseException, earlier: BaseException | None) -> None:
