@@ -121,6 +121,28 @@ async def test_a_hook_closes_its_client_only_after_the_running_steps(in_thread):
     assert (seen, end.error["type"]) == (["charged", "closed"], "ConnectionError")
 
 
+@in_virtual_time
+async def test_the_tasks_that_a_handler_leaves_to_its_hook_run_all_their_steps():
+    app, shipped = App(), []
+
+    @app.around
+    async def wait_for_tasks(job):
+        yield
+        await asyncio.gather(*job.state.tasks, return_exceptions=True)
+
+    @app.task("q")
+    async def handle(job):
+        async def process(number):
+            await job.step(f"pack {number}", lambda: asyncio.sleep(number))
+            await job.step(f"ship {number}", lambda: shipped.append(number))
+
+        job.state.tasks = [asyncio.create_task(process(number)) for number in (1, 2, 3)]
+        await asyncio.sleep(0.1)
+
+    end = await run_attempt(handle, local_claim(NewJob("q")), hooks=app._hooks)
+    assert (shipped, end.outcome) == ([1, 2, 3], "succeeded")
+
+
 async def test_an_outer_step_is_not_saved_if_a_step_in_one_of_its_threads_was_refused():
     def handle(job):
         def pay_all():

@@ -16,3 +16,21 @@ pytestmark = pytest.mark.blocking_allowed
 def test_djangos_tasks_are_stored_encrypted_and_read_decrypted(way: str) -> None:
     printed = subprocess.check_output([sys.executable, "-m", "tests.e2e.programs.django_encryption", way], cwd=ROOT, text=True)
     assert ("would be enqueued without" in printed) == (way == "hooks")
+
+
+TWO_CLUSTERS = """
+import os, django
+from django.conf import settings
+from tests.support.sealed import CODEC
+from wheelsched.worker import App
+
+own, other = "http://127.0.0.1:1", "http://127.0.0.1:2"
+os.environ["WHEELSCHED_URL"] = other
+settings.configure(INSTALLED_APPS=["wheelsched.django"], WHEELSCHED={"URL": own, "CODEC": CODEC})
+django.setup()
+print([b"plain text" in App(url).task("q")(print).new("plain text").payload_raw for url in (own, other)])
+"""
+
+
+def test_the_projects_codec_does_not_reach_another_cluster_that_the_environment_names() -> None:
+    assert subprocess.check_output([sys.executable, "-c", TWO_CLUSTERS], cwd=ROOT, text=True) == "[False, True]\n"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 from django.apps import AppConfig
 from django.db import transaction
 
@@ -21,5 +23,7 @@ class WheelschedConfig(AppConfig):
     def ready(self) -> None:
         read_settings()  # reports a misspelled key when the project starts
         if (codec := read_settings().get("CODEC")) is not None:
-            default_codec.set_for([*urls_of(read_settings().get("URL")), *urls_of(None)], codec)
+            # If `WHEELSCHED_URL` differs from the setting, it may name another cluster, whose workers lack this codec.
+            unconfigured = () if os.environ.get("WHEELSCHED_URL") else urls_of(None)
+            default_codec.set_for([*urls_of(read_settings().get("URL")), *unconfigured], codec)
         task.add_to_transaction, task.call_on_commit = create_on_commit, transaction.on_commit

@@ -133,9 +133,10 @@ class Hooks:
                 job._resume_from(await self.decoding(is_certain=True).decode(*as_payload(job._claimed, encoded)))
             try:
                 result = await resolve(handler(job))
-            finally:
+            except BaseException:
                 if job._signs.live_steps():
                     await scope.drain_steps(job)
+                raise
         return result
 
     def call_blocking(self, handler: Callable[[Job], Any], job: Job, get_loop: GetLoop) -> Any:
@@ -147,9 +148,10 @@ class Hooks:
                 job._resume_from(self.decoding(is_certain=True).decode_blocking(*as_payload(job._claimed, encoded), get_loop, stack))
             try:
                 result = resolve_blocking(handler(job), get_loop)
-            finally:
+            except BaseException:
                 if self.around and job._signs.live_steps():
                     scope.drain_steps_blocking(job)
+                raise
         return result
 
     def _enter_blocking(self, stack: ExitStack, job: Job, get_loop: GetLoop) -> None:

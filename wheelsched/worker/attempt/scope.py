@@ -253,7 +253,10 @@ class Scope:
 
 
 async def drain_steps(job: Job) -> None:
-    """Wait for the steps that a handler has left running, before its hooks close what those are using."""
+    """Wait for the steps that a failed handler has left running, before its hooks close what those are using.
+
+    A handler that returns may have left its tasks to a hook on purpose, so their steps must go on.
+    """
     with _draining(job):
         await _wait_while(Scope(job).waits_for_steps)
 

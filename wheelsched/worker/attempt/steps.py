@@ -148,7 +148,7 @@ class Steps:
     Attributes:
         skipped: The steps that the worker has refused or interrupted, so that the attempt cannot succeed.
         soft_timed_out: The steps that the soft timeout has left undone. The handler decides whether it needs them.
-        is_draining: The handler has ended, and its `around` hooks are waiting for the running steps.
+        is_draining: The handler has raised, and its `around` hooks are waiting for the running steps.
     """
 
     def __init__(self, deadline_ms: int | None = None) -> None:
