@@ -5,9 +5,9 @@ Each key has one due job. The figure is the most CPU time between two iterations
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import gc
-import sys
 import time
 
 from benchmarks.harness.common import temporary_directory
@@ -15,7 +15,7 @@ from benchmarks.scenarios.job_key_instructions import create, open_node
 from tests.harness.http import call
 
 
-async def main(folder: str, key_count: int = 100_000) -> None:
+async def main(folder: str, key_count: int) -> None:
     gc.disable()  # a collection would count against whichever step it interrupts
     async with open_node(folder) as node:
         await call(node, "PUT", "/v1/queues/q", {"fair_keys": True, "ordered_keys": True})
@@ -29,9 +29,12 @@ async def main(folder: str, key_count: int = 100_000) -> None:
                 await asyncio.sleep(0)
                 longest_s = max(longest_s, time.thread_time() - began_s)
             await change
-            print(f"turning {name} off: {longest_s * 1_000:.0f} ms")
+            print(f"turning {name} off  {longest_s * 1_000:.1f} ms")
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("keys", type=int, nargs="?", default=100_000)
+    options = parser.parse_args()
     with temporary_directory() as directory:
-        asyncio.run(main(str(directory), *map(int, sys.argv[1:])))
+        asyncio.run(main(str(directory), options.keys))

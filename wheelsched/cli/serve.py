@@ -190,10 +190,9 @@ def run_loop(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
     with asyncio.Runner(loop_factory=factory) as runner:
         try:
             return runner.run(main())
-        except* CommandFailed as group:
-            raise _first(group) from None
-        except* WheelschedError as group:
-            raise _first(group) from None
+        except* (CommandFailed, WheelschedError) as group:
+            failure = _first(group)
+        raise failure from None  # Inside `except*`, Python 3.11.2 would wrap it in another group.
 
 
 def tune_gc() -> None:

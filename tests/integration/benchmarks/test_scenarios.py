@@ -95,6 +95,7 @@ RUNS = [
         soak=True,
         need=need_program("redis-server"),
     ),
+    Run("key_settings_stall 1000", measured("turning ordered_keys off", "turning fair_keys off")),
     Run("commands --runs 200", measured("rate of exec", "rate of a subprocess.run loop") | {"runs that did not succeed": 0}),
     Run("conversion --jobs 5000", measured("elapsed time", "CPU time")),
     Run(

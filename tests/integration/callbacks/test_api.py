@@ -157,6 +157,7 @@ async def test_a_tenant_that_waits_for_its_first_signing_key_keeps_nobody_else_w
         assert (job["tenant"], job["attempt"], len(job["signing_secrets"])) == ("new", 1, 1)
 
 
+@pytest.mark.slow
 async def test_the_first_signing_keys_of_many_tenants_share_one_log_entry() -> None:
     async with serving() as api, executor(api) as socket:
         job = {"queue": "hooks", "target": {"type": "http", "url": URL}}

@@ -336,6 +336,7 @@ async def test_a_process_that_was_just_being_started_when_the_node_stops_ends_to
         await asyncio.wait_for(watched.run(), 10)
 
 
+@pytest.mark.slow
 async def test_a_frozen_process_is_replaced_and_a_responsive_one_is_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.services.callbacks.supervisor.CHECK_S", 0.001)
     ended, checks = asyncio.Event(), 0

@@ -180,6 +180,7 @@ def test_a_probe_that_is_reported_again_is_no_attempt_either(monkeypatch: pytest
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_an_executor_that_dies_while_the_log_is_full_holds_no_place_and_its_jobs_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: HANGS if now < 0.5 else OK) as calling:
@@ -210,6 +211,7 @@ def test_a_reset_calls_at_once() -> None:
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_a_refusal_is_no_failure_of_the_endpoint() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: GONE) as calling:
@@ -317,6 +319,7 @@ def test_new_hosts_do_not_wait_behind_another_tenant_s_that_hang() -> None:
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_parking_a_dead_endpoints_jobs_leaves_room_for_a_job_that_is_about_to_start() -> None:
     async def story() -> None:
         waiting = {}

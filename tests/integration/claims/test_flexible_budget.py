@@ -164,6 +164,7 @@ async def test_a_burst_in_many_queues_is_handed_out_over_several_loop_iterations
         assert max(claims_by_turn.values()) == SERVED_AT_ONCE
 
 
+@pytest.mark.slow
 async def test_precise_jobs_without_a_worker_hold_up_nothing():
     async with open_node() as (calling, bench):
         node, due_ms = calling.node, calling.node.clock.wall_ms() + 1_000

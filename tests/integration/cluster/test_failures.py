@@ -405,6 +405,7 @@ async def test_who_asks_a_node_without_a_quorum_is_told_to_come_again_and_nothin
             assert await queued(cluster, others[0], "unkeyed") == []
 
 
+@pytest.mark.slow
 async def test_a_create_during_an_election_waits_for_it_or_is_told_to_come_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader has just died. A patient node answers 201 once there is a leader, an impatient one 503."""
     async with open_test_cluster() as cluster:

@@ -55,6 +55,7 @@ async def commands(client):
     return [schedule.payload["command"] for schedule in await client.schedules.list()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "stored"),
     [
@@ -84,6 +85,7 @@ async def test_a_half_written_file_is_not_loaded(client, start):
         assert await commands(client) == ["backup", "report"]
 
 
+@pytest.mark.slow
 async def test_strict_ignores_an_edit_with_a_bad_line(client, start):
     machine = await start(strict=True)
     with capture_logs() as events:
@@ -100,6 +102,7 @@ async def test_a_removed_line_serves_its_last_runs_for_a_limited_time(start, mon
     assert (machine.keeper.entry(BACKUP) is not None) == is_served
 
 
+@pytest.mark.slow
 async def test_a_pause_and_a_manual_change_survive_a_restart_and_other_edits(client, start):
     await start()
     await client.schedules.pause(REPORT)
@@ -109,6 +112,7 @@ async def test_a_pause_and_a_manual_change_survive_a_restart_and_other_edits(cli
     assert (backup.cron, backup.timeout_s, report.cron, report.paused) == ("9 9 * * *", 5, "0 5 * * *", True)
 
 
+@pytest.mark.slow
 async def test_a_shadow_trial_is_taken_over_and_never_changes_live_schedules(client, start):
     await client.schedules.put(BACKUP, "cron", {"command": "backup", "env": {"PASSWORD": "x"}}, cron="0 3 * * *", shadow=True)
     assert (await start(shadow=True)).keeper.entry(BACKUP) is None
@@ -118,6 +122,7 @@ async def test_a_shadow_trial_is_taken_over_and_never_changes_live_schedules(cli
     assert [(each.shadow, list(each.payload)) for each in await client.schedules.list()] == [(False, ["command"])] * 2
 
 
+@pytest.mark.slow
 async def test_a_clash_with_another_crontab_is_an_error_and_changes_nothing(client, start):
     await start()
     with pytest.raises(NameTaken, match="--prefix"):
@@ -127,6 +132,7 @@ async def test_a_clash_with_another_crontab_is_an_error_and_changes_nothing(clie
     assert await commands(client) == ["backup", "report"]
 
 
+@pytest.mark.slow
 async def test_a_clash_in_an_edit_leaves_out_only_that_line(client, start):
     await start()
     await (await start("@daily first\n", queue="second")).edit(TEXT + "@daily second\n")

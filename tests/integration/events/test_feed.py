@@ -128,6 +128,7 @@ async def test_from_and_filters(callers: Callers) -> None:
         assert (await callers.call("GET", f"/v1/events?{query}")).status == 400, query
 
 
+@pytest.mark.slow
 async def test_a_page_whose_filter_passed_over_much_says_that_there_is_more(callers: Callers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api_events, "_SLICES_MAX", 1)
     for _ in range(2):

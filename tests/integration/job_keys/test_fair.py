@@ -25,6 +25,7 @@ def group_of_key(key):
     return group_of(key_digest("default", "q", key), GROUP_COUNT)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("large", "small"), [("large", "small"), ("", "small"), ("large", "")])
 @pytest.mark.parametrize("how", ["created due", "fired", "set later", "restarted"])
 async def test_a_backlog_stays_on_disk_and_in_order_while_another_key_gets_the_next_turn(how, large, small, monkeypatch):

@@ -495,6 +495,7 @@ async def test_a_node_about_to_stop_hands_everything_over() -> None:
         assert cluster.leader is not leader
 
 
+@pytest.mark.slow
 async def test_a_leader_whose_disk_stalls_leads_no_more() -> None:
     """It could go on talking for ever (hashicorp/raft #503, etcd #13527)."""
     async with ReplicaCluster(3) as cluster:

@@ -289,6 +289,7 @@ def test_every_command_gets_a_name_that_is_one(command: str) -> None:
     assert len(plan.schedules) == 1, plan.problems
 
 
+@pytest.mark.slow
 @given(st.text(max_size=200))
 def test_any_text_is_read_or_refused(text: str) -> None:
     first, second = (read_crontab(text, the_settings()) for _ in range(2))

@@ -784,6 +784,7 @@ def test_a_host_leads_nowhere_else(tmp_path: Path, host: str) -> None:
     assert not CallbackHostSecretCache(str(tmp_path)).get("t", host).values
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("name", "told"), [("expired", "expired"), ("foreign", "not valid for '127.0.0.1'"), ("own", "self-signed"), ("server", "")]
 )

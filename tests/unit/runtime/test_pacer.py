@@ -44,6 +44,7 @@ def run(*scans, pauses=True, share=Share.NORMAL):
         return runner.run(main())
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("take_turns", [False, True])
 @pytest.mark.parametrize("slices_us", [[50], [5_000], [50, 700], [2_000, 2_000], [100, 1_500, 300], [400] * 20])
 def test_the_loop_rests_however_many_scans_run(slices_us, take_turns):

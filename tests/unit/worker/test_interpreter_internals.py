@@ -13,6 +13,8 @@ import unittest
 from contextlib import suppress
 from unittest.mock import patch
 
+import pytest
+
 from wheelsched.worker.attempt.steps import RunningStep, Steps
 from wheelsched.worker.host import waits
 from wheelsched.worker.payloads.checkpoint_codec import _mentions_replace_payload
@@ -38,6 +40,7 @@ async def wait_for_waits(add, condition):
 
 
 class TestInterpreterInternals(unittest.TestCase):
+    @pytest.mark.slow
     def test_a_step_sees_which_module_cancels_it(self):
         async def fail():
             raise ConnectionError
@@ -47,7 +50,7 @@ class TestInterpreterInternals(unittest.TestCase):
 
         async def main():
             with suppress(ExceptionGroup):
-                await in_group(step(), fail())
+                await asyncio.create_task(in_group(step(), fail()))
             with suppress(TimeoutError):
                 async with asyncio.timeout(0):
                     await step()

@@ -46,6 +46,7 @@ def test_a_wait_for_a_job_warns_once_during_an_outage(monkeypatch, caplog):
     assert caplog.messages == ["still waiting for j: no leader"]
 
 
+@pytest.mark.slow
 def test_a_frozen_database_makes_flush_warn_and_a_relay_stop_opening_connections(tmp_path, monkeypatch):
     outbox, thaw = Outbox(engine := sa.create_engine(f"sqlite:///{tmp_path}/db", poolclass=sa.NullPool)), threading.Event()
     outbox.create_table()

@@ -252,6 +252,7 @@ class _Bootstrap:
         identity, found_from_ms = self._identity, self._clock.mono_ms() + listen_first_ms
         if not self._missing:
             self._done.set()
+        refusal: BaseException | None = None
         try:
             async with asyncio.TaskGroup() as tasks:
 
@@ -270,7 +271,9 @@ class _Bootstrap:
                 for task in helpers:
                     task.cancel()
         except* BootstrapRefused as group:
-            raise group.exceptions[0] from None
+            refusal = group.exceptions[0]
+        if refusal is not None:
+            raise refusal  # Inside `except*`, Python 3.11.2 would wrap it in another group.
         if self._identity.is_blank:
             await self._identity.found(self._founding)
             log.info("cluster_founded", cluster_id=self._founding.cluster_id.hex(), nodes=[node.name for node in self._founding.nodes])

@@ -33,7 +33,9 @@ def parse_module(text: str, remedy: str) -> ast.Module:
             return ast.parse(text)
     except SyntaxError as error:
         raise InvalidRequest(f"line {error.lineno or 1}: neither JSON nor Python ({error.msg}); {remedy}") from error
-    except (ValueError, RecursionError, MemoryError) as error:
+    except ValueError as error:  # Python 3.11.2 raises this for a null byte.
+        raise InvalidRequest(f"line 1: neither JSON nor Python ({error}); {remedy}") from error
+    except (RecursionError, MemoryError) as error:
         raise InvalidRequest(f"line 1: cannot parse the file as Python ({str(error) or 'it is nested too deeply'}); {remedy}") from error
 
 
