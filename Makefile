@@ -90,7 +90,7 @@ test-slow: $(VENV)/.extra-test $(NODE_STAMP)
 	@echo "== a node without the compiled parts"
 	WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(PURE_TESTS)
 	@echo "== the slow tests"
-	$(PYTHON) -m pytest -q --maxfail=5 --durations=10 $(LANES) --no-loadscope-reorder -m 'slow and not alone' $(TESTS)
+	$(PYTHON) -m pytest -q --maxfail=25 --durations=20 $(LANES) --no-loadscope-reorder -m 'slow and not alone' $(TESTS)
 	@echo "== the tests that need the machine to themselves"
 	$(PYTHON) -m pytest -q -m alone $$(grep -rl --include 'test_*.py' pytest.mark.alone tests)
 
