@@ -71,6 +71,7 @@ _CODE_BY_STATUS: Final = {
     503: OutcomeUnknown.code,
     504: OutcomeUnknown.code,
 }
+_SUCCESS_STATUSES: Final = frozenset(range(200, 300))
 READ_METHODS: Final = frozenset({"GET", "HEAD"})
 
 
@@ -321,7 +322,7 @@ class Transport(ABC):
             drop_tracebacks(failure, earlier)  # Those frames hold the encoded request, with its token.
             self.leave(address.url)
             raise
-        if 200 <= status < 300:
+        if status in _SUCCESS_STATUSES:
             self._places.note(address.url, request.method, request.target, headers.get(placed_keys.PLACE_HEADER))
             return status, content
         error = _error_of(request, status, headers, content)
