@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import IO, Any
+from typing import IO, Any, Final
 
 import structlog
 
@@ -23,6 +23,8 @@ from wheelsched.worker.attempt.phases import ShutdownStage
 from wheelsched.worker.host.system import describe_exit
 
 log = structlog.get_logger("wheelsched.worker")
+
+_FIRST_POLL_S: Final = 0.001
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +143,7 @@ async def _wait_process(process: subprocess.Popen[bytes]) -> None:
     """Wait for a process to exit. asyncio's subprocesses would cost a thread each on Python 3.11."""
     if process.poll() is not None:
         return
-    with suppress(AttributeError, OSError):  # Only Linux has these descriptors, from version 5.3.
+    with suppress(AttributeError, OSError):  # These descriptors need Linux 5.3, and portable builds of Python lack them.
         descriptor, loop, exited = os.pidfd_open(process.pid), asyncio.get_running_loop(), asyncio.Event()
         try:
             loop.add_reader(descriptor, exited.set)
@@ -149,8 +151,10 @@ async def _wait_process(process: subprocess.Popen[bytes]) -> None:
         finally:
             loop.remove_reader(descriptor)
             os.close(descriptor)
-    while process.poll() is None:  # noqa: ASYNC110
-        await asyncio.sleep(POLL_S)
+    wait_s = _FIRST_POLL_S
+    while process.poll() is None:
+        await asyncio.sleep(wait_s)
+        wait_s = min(2 * wait_s, POLL_S)
 
 
 async def _stop(process: subprocess.Popen[bytes]) -> None:
