@@ -12,6 +12,7 @@ from tests.harness.http import call, open_api
 from tests.harness.node import make_settings, open_test_node
 from tests.integration.job_keys.test_concurrency import check
 from wheelsched.core.ids import group_of, key_digest
+from wheelsched.model.rows import TIMER_BYTES
 from wheelsched.scheduler.ready import fair_keys
 
 FAIR = {"fair_keys": True}
@@ -49,6 +50,30 @@ async def test_a_backlog_stays_on_disk_and_in_order_while_another_key_gets_the_n
             await node.advance(s=0)
         assert [number for batch in rest for number in batch] == list(range(1, 200))
         assert len(rest) == 14 or not large, "a key that is alone fills every claim"
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("settings", [{}, FAIR, {"ordered_keys": True}], ids=["both", "ordered", "fair"])
+async def test_turning_a_setting_off_moves_many_keys_in_slices_and_loses_no_job(settings, monkeypatch):
+    monkeypatch.setattr(fair_keys, "DRAINED_AT_ONCE", 4)
+    async with open_test_node() as node:
+        await Callers(node).ok("PUT", "/v1/queues/q", FAIR | {"ordered_keys": True}, token=None)
+        jobs = [job for key in ("", *"abcdefghij") for job in jobs_of(key, 2)]
+        await Callers(node).ok("POST", "/v1/jobs:batch", {"jobs": jobs}, token=None)
+        await node.advance(s=1)
+        ((_, _, before),) = node.node.dispatcher.queues.get("default", "q").ready_queues()
+        drain, moved_at_once = before.drain, []
+        before.drain = lambda: moved_at_once.append(drain()) or moved_at_once[-1]
+        await Callers(node).ok("PUT", "/v1/queues/q", settings, token=None)
+        await node.advance(s=1)
+        assert len(moved_at_once[0][0]) <= 4 * TIMER_BYTES
+        started = []
+        while claimed := await node.client.claim("q", jobs_max=5):
+            for job in claimed:
+                started.append((job.job_key or "", job.payload))
+                await Callers(node).ok("POST", f"/v1/attempts/{job.lease_token}:complete", {"outcome": "succeeded"}, token=None)
+        assert sorted(started, key=lambda start: start[0]) == [(job.get("job_key", ""), job["payload"]) for job in jobs]
+        await check(node)
 
 
 async def test_new_keys_do_not_starve_the_keys_that_found_no_room(monkeypatch):

@@ -8,9 +8,9 @@ Decision 23 in the manual has the reasons.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, MutableMapping
 from itertools import chain, islice, takewhile, zip_longest
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState
@@ -25,6 +25,8 @@ LINES_TOTAL, LINE_MIN = 1_024, 8
 SORTED_ON_ARRIVAL, SLICE_ROWS = 32, 256
 # How many lines are compared to find the job that has waited longest.
 _LINES_COMPARED: Final = 128
+# Merging or freeing this many lines takes a few milliseconds.
+DRAINED_AT_ONCE: Final = 2_048
 _NO_KEY: Final = ""
 
 
@@ -69,6 +71,7 @@ class FairReadyQueue:
         self._turns: OrderedDict[str, KeyLine | ReadyQueue] = OrderedDict()  # the lines that have records, the next one first
         self._unread: dict[str, None] = {}  # keys whose line is empty, but may continue on disk
         self._returned = KeyLine()  # jobs that have had their turn but did not start
+        self._dropped: list[MutableMapping[str, Any]] = []  # what `drain` has left for `work_slice` to free
 
     def __len__(self) -> int:
         return (self._line_bytes + len(self._returned.records)) // TIMER_BYTES + len(self._keyless) + len(self.unsorted)
@@ -256,6 +259,10 @@ class FairReadyQueue:
     def work_slice(self) -> bool:
         """Look up some unsorted jobs, and read on for the lines that need it. Return whether there was anything to do."""
         has_worked = self._sort_slice(SLICE_ROWS)
+        if dropped := next(filter(None, self._dropped), None):
+            for _ in range(min(len(dropped), DRAINED_AT_ONCE)):
+                dropped.popitem()
+            has_worked = True
         if (key := next(iter(self._unread), None)) is not None:
             self._settle(key, self._lines[key], 0, SLICE_ROWS)
             has_worked = True
@@ -278,8 +285,14 @@ class FairReadyQueue:
             self._settle(key, KeyLine(), len(line.records), 0)
 
     def drain(self) -> tuple[bytes, Mark | None]:
-        """Remove and return all records, with the first position from which some job is only on disk."""
-        # There may be `KEYS_MAX` lines, so they are dropped together, without a call for each.
+        """Remove and return all records, with the first position from which some job is only on disk.
+
+        If there are too many lines to merge at once, all jobs are left to be read from disk, and the lines are freed in the background.
+        """
+        if len(self._lines) > DRAINED_AT_ONCE:
+            self._dropped, self._lines = [self._turns, self._lines], {}
+            self._returned.spill((0, 0))
+            self._source.on_background_work(self)
         lines, heaps = [self._returned, *self._lines.values()], (self.unsorted, self._keyless)
         records = b"".join([line.records for line in lines]) + b"".join([heap.take(len(heap)) for heap in heaps])
         marks = [line.spilled_from for line in lines] + [heap.spilled_from for heap in heaps]
