@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
+from wheelsched.engine import key_order
 from wheelsched.engine.attempt_data import mark_released, put_checkpoint, put_log_lines
 from wheelsched.engine.context import (
     CANCEL_REQUESTED,
@@ -506,12 +507,14 @@ def start_deadline_passed(context: ApplyContext, state: JobState) -> bool:
 
 def skip(context: ApplyContext, before: JobState) -> JobState:
     """Make a job SKIPPED because it has missed its start deadline, or is certain to."""
-    # A job that took over a past `fire_at` from the job that it replaced has had its deadline extended. `key_order.py` may shorten one.
+    # A job that took over a past `fire_at` from the job that it replaced has had its deadline extended. `key_order.py` may change one.
     asked_ms = decode_spec(split_job(context.job_row(before))[0]).start_deadline_ms if before.job_key else before.start_deadline_ms
     extension_ms = before.start_deadline_ms - asked_ms
     bound, late = _seconds(asked_ms), _seconds(context.stamp_ms - before.fire_at_ms - extension_ms)
     origin = "fire_at"
-    if extension_ms:
+    if extension_ms > 0 and before.fire_at_ms >= before.created_at_ms and key_order.is_ordered(context, before):
+        origin = "the end of the spread or window of its key's earlier jobs"
+    elif extension_ms:
         origin = "created_at" if extension_ms > 0 else "requested_at"
     why = f"{late} s had passed" if start_deadline_passed(context, before) else "it could not be due by then in its key's order"
     message = f"not started within start_deadline_s {bound} of {origin}; {why}"

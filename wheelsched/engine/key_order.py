@@ -8,6 +8,9 @@ A key's jobs start in the order of `fire_at`, then creation. Besides the time th
 
 A job also waits for the earlier jobs of its priority and timing class that were given no later time. The key's summary row remembers those
 that are not yet due, as `KeyTail`s. A job is never due before the time that it was given.
+
+Jobs that a spread or window would have kept apart wait for each other instead. They get that whole period to run, from when they are due,
+and the start deadline of a job behind them counts from its end.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from wheelsched.engine.context import ApplyContext, placed
 from wheelsched.engine.stable_keys import is_repeatable, with_key_of
 from wheelsched.model import keys
 from wheelsched.model.commands import CreateInOrder, RedriveInOrder
-from wheelsched.model.job_keys import FRESH, UNFINISHED, JobKeySummary, KeyTail, section_prefix
+from wheelsched.model.job_keys import FRESH, UNFINISHED, JobKeySummary, KeySpread, KeyTail, section_prefix
 from wheelsched.model.rows import JobState
 
 # If the clock has gone back further than this, no job waits for it to catch up, because a wrong clock could block a key for years.
@@ -65,25 +68,28 @@ def place_new(context: ApplyContext, command: CreateInOrder, job: JobState, *, r
             # As for any other job, the wait for the key's earlier jobs to come due does not count.
             deadline_at_ms += ordered.fire_at_ms - max(own_ms - skew_ms, context.stamp_ms)
         ordered = replace(ordered, start_deadline_ms=min(max(deadline_at_ms - ordered.fire_at_ms, 0), job.start_deadline_ms))
+    if not replaces:
+        ordered = _with_time_for_earlier(context, ordered)
     return with_key_of(context, ordered, job) if is_repeatable(command) else ordered
 
 
 def note_new(context: ApplyContext, command: CreateInOrder, job: JobState, *, has_inherited_time: bool) -> None:
     """Record a job that is about to be stored, after the jobs that it replaces were cancelled, so that later ones wait for it."""
-    given = _given_time(context, command)
+    given, period_ms = _given_time(context, command), command.spread_ms + command.window_ms
     if command.close_within_ms:
-        job, given = replace(job, fire_at_ms=0), GivenTime()  # nothing waits for a parent until `place_released`
+        job, given, period_ms = replace(job, fire_at_ms=0), GivenTime(), 0  # nothing waits for a parent until `place_released`
     elif has_inherited_time:
         inherited_ms = job.run_at_ms - _spread_ms(_digest_of(job), command.spread_ms)
         given = GivenTime(inherited_ms if inherited_ms > context.time_ms else 0)
-    _note(context, job, given)
+    _note(context, job, given, period_ms)
 
 
 def place_redriven(context: ApplyContext, command: RedriveInOrder, job: JobState) -> JobState:
     """Return a redriven job's state at the end of its key, and record it. Its delay comes from a spread, and is not a given time."""
     digest = _digest_of(job)
     delay_ms = _spread_ms(digest, command.spread_ms) if command.spread_ms else command.delay_ms
-    return _note(context, _behind_earlier(context, digest, job, GivenTime(), context.stamp_ms + delay_ms), GivenTime())
+    job = _behind_earlier(context, digest, job, GivenTime(), context.stamp_ms + delay_ms)
+    return _note(context, job, GivenTime(), command.spread_ms)
 
 
 def is_ordered(context: ApplyContext, job: JobState) -> bool:
@@ -95,7 +101,8 @@ def place_released(context: ApplyContext, parent: JobState, window_ms: int) -> J
     """Return the state of a parent whose children have finished at the end of its key, and record it."""
     digest, base_ms = _digest_of(parent), max(parent.fire_at_ms, context.stamp_ms)
     given = GivenTime(base_ms if base_ms > context.time_ms else 0)
-    return _note(context, _behind_earlier(context, digest, parent, given, placed(digest, base_ms, window_ms)[1]), given)
+    parent = _behind_earlier(context, digest, parent, given, placed(digest, base_ms, window_ms)[1])
+    return _note(context, _with_time_for_earlier(context, parent), given, window_ms)
 
 
 def _behind_earlier(
@@ -120,9 +127,31 @@ def _behind_earlier(
     return replace(job, fire_at_ms=fire_at_ms, held=must_wait and fire_at_ms <= watermark_ms)
 
 
-def _note(context: ApplyContext, job: JobState, given: GivenTime) -> JobState:
-    """Make `job` the tail of its key's jobs with the same priority, timing class and given time, and return it."""
+def _with_time_for_earlier(context: ApplyContext, job: JobState) -> JobState:
+    """Return `job` with its start deadline extended by what remains of the period in which its key's spread jobs run."""
+    if job.start_deadline_ms < 0:
+        return job
+    spread = _open_spread(context, context.key_index().row(_digest_of(job)))
+    if spread is None or not spread.from_ms <= job.fire_at_ms < spread.until_ms:
+        return job
+    return replace(job, start_deadline_ms=job.start_deadline_ms + min(spread.until_ms - job.fire_at_ms, spread.period_ms))
+
+
+def _open_spread(context: ApplyContext, row: JobKeySummary) -> KeySpread | None:
+    return row.spread if row.spread is not None and row.job_count and row.spread.until_ms > context.stamp_ms else None
+
+
+def _note(context: ApplyContext, job: JobState, given: GivenTime, period_ms: int) -> JobState:
+    """Make `job` the tail of its key's jobs with the same priority, timing class and given time, and return it.
+
+    `period_ms` is the length of its spread and its window.
+    """
     row = context.key_index().row(_digest_of(job))  # storing the job writes this row
+    row.spread = _open_spread(context, row)
+    if period_ms > 0:
+        own = KeySpread(job.fire_at_ms, job.fire_at_ms + period_ms, period_ms)
+        known = row.spread or own
+        row.spread = KeySpread(min(known.from_ms, own.from_ms), max(known.until_ms, own.until_ms), max(known.period_ms, period_ms))
     tails = _open_tails(context, row) if row.job_count > row.leased else []
     new = KeyTail(job.priority, job.lane, *given, job.fire_at_ms, job.held)
     if job.fire_at_ms > given.run_at_ms:  # a job that is due at exactly its `run_at` sorts correctly by itself

@@ -57,6 +57,14 @@ class KeyTail(NamedTuple):
         return self.priority, self.lane, self.run_at_ms, self.delay_ms
 
 
+class KeySpread(NamedTuple):
+    """The time in which a key may be busy with jobs that were to be spread over at most `period_ms`, but came due together."""
+
+    from_ms: int
+    until_ms: int
+    period_ms: int
+
+
 class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     """A summary of the unfinished jobs that share one job key.
 
@@ -68,6 +76,7 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     `last_start`: the job that last started under a rate per key, and when. It is cleared when that job is deleted (format 3).
     `holder`: a job that has been claimed and now waits for another attempt. Under `ordered_keys`, no other may start (format 5).
     `tails`: what a new job may have to wait for, or None if no job of the key was stored under `ordered_keys` (format 6).
+    `spread`: the time that does not count towards a new job's start deadline (format 6).
     """
 
     newest: bytes = b""  # job id
@@ -78,6 +87,7 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     last_start: tuple[bytes, int] | None = None
     holder: bytes = b""  # job id
     tails: tuple[KeyTail, ...] | None = None
+    spread: KeySpread | None = None
 
     @property
     def waiting_holder(self) -> bytes:

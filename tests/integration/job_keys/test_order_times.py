@@ -53,13 +53,40 @@ async def test_a_job_that_is_sent_late_keeps_its_turn_and_its_deadline(node, wai
     assert await run_due(node) == ran
 
 
-@pytest.mark.parametrize(("wait_s", "ran"), [(19, [0, 1]), (21, [0])])
+@pytest.mark.parametrize(("wait_s", "ran"), [(19, [0, 1]), (3_621, [0])])
 async def test_waiting_for_an_earlier_jobs_spread_does_not_use_up_a_deadline(node, wait_s, ran):
     (spread,) = await create(node, [0], 3_600)
     assert spread.fire_at - spread.created_at > timedelta(seconds=60)
     await create_late(node, 1, ago_s=40)
     await node.advance(s=(spread.fire_at - spread.created_at).total_seconds() + wait_s)
     assert await run_due(node) == ran
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("period", [{"spread_s": 600}, {"window_s": 600}], ids=["spread", "window"])
+async def test_jobs_that_a_spread_would_keep_apart_do_not_miss_their_deadlines_by_waiting_for_each_other(node, period):
+    first, *_ = await create(node, range(3), start_deadline_s=5, **period)
+    await node.advance(s=(first.fire_at - first.created_at).total_seconds() + 1)
+    await create(node, [3], start_deadline_s=5)
+    ran = []
+    while jobs := (await post(node, "/v1/queues/q:claim", {}))["jobs"]:
+        ran.append(jobs[0]["payload"])
+        await node.advance(s=10)
+        await post(node, f"/v1/attempts/{jobs[0]['lease_token']}:complete", {"outcome": "succeeded"})
+    assert sorted(ran) == [0, 1, 2, 3]
+
+
+@pytest.mark.slow
+async def test_only_the_jobs_behind_a_spread_job_get_more_time_and_are_skipped_when_it_ends(node):
+    first, second = await create(node, range(2), 600, delay_s=3_600, start_deadline_s=5)
+    (before,) = await create(node, [2], start_deadline_s=5)
+    await node.crash_and_restart()
+    for wait_s, skipped in ((6, before), ((first.fire_at - first.created_at).total_seconds(), first), (600, second)):
+        await node.advance(s=wait_s - 2)
+        assert (await node.client.jobs.get(skipped.job_id)).status == "QUEUED"
+        await node.advance(s=2)
+        assert (await node.client.jobs.get(skipped.job_id)).status == "SKIPPED"
+    assert "start_deadline_s 5 of the end of the spread" in (await node.client.jobs.get(second.job_id)).last_error["message"]
 
 
 @pytest.mark.parametrize(("change", "ran"), [("cancel", [0, 2]), ("run", [0, 1, 2])])

@@ -249,8 +249,8 @@ class TimerLoader:
                     self._timers.add(group, state, queue)
                 continue
             if header.start_deadline:
-                spec = decode_spec(split_job(row)[0])
-                self._leases.watch_start(job_id, queue, lane, fire_at_ms, spec.start_deadline_ms)
+                state = self._state(group, job_id) if queue.settings.ordered_keys else None  # its key may have changed the deadline
+                self._leases.watch_start(job_id, queue, lane, fire_at_ms, (state or decode_spec(split_job(row)[0])).start_deadline_ms)
             flags = timer_flags(queue.number, header.priority, KIND_JOB, header.callback)
             packed.append(TIMER.pack(fire_at_ms, serial, header.version, flags))
         self._timers.add_records(group, lane, b"".join(packed))
