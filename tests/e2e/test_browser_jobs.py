@@ -51,6 +51,19 @@ async def expect_previews(page: Page, *payloads: object) -> None:
     await expect(page.locator(".preview")).to_have_text([str(payload) for payload in payloads])
 
 
+async def test_the_overview_leads_to_the_job_that_blocks_a_key(node: TestNode, page: Page) -> None:
+    await node.client.queues.set("ledger", ordered_keys=True)
+    holder, _ = [await node.client.jobs.create("ledger", number, job_key="ada") for number in range(2)]
+    await work(node, "ledger", "retryable_failure", error="the bank is down", retry_after_s=3_600)
+    for _ in range(3):
+        assert await node.client.claim("ledger") == []
+        await node.advance(s=30)
+    user = await visit(page, node, "", "ledger")
+    await user.follow("Open blocking job →")
+    await user.sees("the bank is down")
+    assert holder.job_id in page.url
+
+
 async def test_jobs_open_on_recent_activity_with_a_counted_tab_for_each_status(node: TestNode, page: Page) -> None:
     for number, delay_s in enumerate((0, 86_400, 600, 0)):
         await node.client.jobs.create("mail", payload=number, delay_s=delay_s)
