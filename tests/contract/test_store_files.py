@@ -7,7 +7,6 @@ import os
 import random
 import signal
 import threading
-import time
 from pathlib import Path
 from zlib import crc32
 
@@ -15,6 +14,7 @@ import pytest
 
 from tests.contract.test_store import SMALL, everything, make_store, store  # noqa: F401
 from tests.harness.stores import copy_as_if_crashed
+from tests.support.view_calls import die, divide_by_zero, process_id, read_rows, sleep, write_file
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import DONE, JOBS, META, STATE, group_prefix
@@ -31,22 +31,6 @@ pytestmark = pytest.mark.blocking_allowed
 
 def rows_of(group, count, value=b"value"):
     return {group_prefix(group) + b"%06d" % number: value + b"%d" % number for number in range(count)}
-
-
-def read_rows(reader, family, start, end):
-    return dict(reader.rows(family, start, end))
-
-
-def write_file(reader, family, start, end, row_bytes_max):
-    return reader.write_file(family, start, end, row_bytes_max)
-
-
-def divide_by_zero(_reader):
-    return 1 / 0
-
-
-def die(_reader):
-    os._exit(1)
 
 
 async def send_group(source, target, family, group):
@@ -176,14 +160,6 @@ async def test_large_events_are_sent_although_they_lie_in_blob_files(tmp_path):
     assert everything(target, META) == rows
     source.close()
     target.close()
-
-
-def process_id(_reader):
-    return os.getpid()
-
-
-def sleep(_reader):
-    time.sleep(600)
 
 
 def exists(pid):

@@ -62,7 +62,7 @@ _FAULT: Final = re.compile(r'Traceback|audit_repair|"level": ?"(error|critical)"
 
 def start_fork_server() -> None:
     """Start the process that nodes are forked from, unless it is running. It does the imports once, which are most of a node's start."""
-    _processes.set_forkserver_preload(["tests.harness.process", "wheelsched.cli.serve", "wheelsched.api", "wheelsched.node"])
+    _processes.set_forkserver_preload(["tests.harness.preloaded"])
     with without_main():
         multiprocessing.forkserver.ensure_running()
 

@@ -47,8 +47,8 @@ def test_a_tag_is_the_version_and_has_its_date_in_the_changelog() -> None:
 
 @pytest.mark.parametrize(("package", "said"), [(WHEEL, "native wheel"), (SDIST, "pure Python")], ids=["wheel", "sdist"])
 def test_the_readme_works_after_an_install_without_a_compiler(package: Path, said: str, tmp_path: Path) -> None:
-    run(sys.executable, "-m", "venv", tmp_path)
-    run(tmp_path / "bin/pip", "install", "--no-cache-dir", package, CC="no-compiler")
+    run(sys.executable, "-m", "venv", "--without-pip", tmp_path)
+    run(sys.executable, "-m", "pip", "--python", tmp_path, "install", "--no-cache-dir", "--no-compile", package, CC="no-compiler")
     assert said in run(tmp_path / "bin/wheelsched", "version")
     # pytest empties its folder, and one inherited by PYTEST_ADDOPTS would hold this installation.
     run(sys.executable, "-m", "pytest", "tests/e2e/test_pages.py", "-k", "readme", f"--basetemp={tmp_path}/tour", PAGES_VENV=str(tmp_path))

@@ -24,7 +24,7 @@ def broken_promises(tree, seeds, features):
         return {seed: broken[0] for seed in seeds for broken in [run_seed(seed, callers, features)[0]] if broken}
 
 
-@pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 200), marks=pytest.mark.soak)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 200), marks=pytest.mark.soak)], ids=["few", "many"])
 def test_jobs_run_in_the_order_of_the_calls(seeds):
     assert broken_promises(ROOT, seeds, FEATURES) == {}, "replay with python -m tests.sim.call_order --range SEED SEED+1"
 

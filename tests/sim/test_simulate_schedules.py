@@ -15,7 +15,7 @@ from wheelsched.model import keys
 STEPS = 25
 # 97: the one of a hundred that found runs which a cap had let back, and which nobody read again where they spilled.
 FIXED = [range(1), *(range(max(first, 1), first + 5) for first in range(0, share(30), 5)), range(97, 98)]
-FRESH_COUNT = 3
+FRESH_COUNT = share(3)
 
 
 @pytest.fixture(autouse=True)

@@ -63,11 +63,12 @@ def measured(*names):
 
 
 RUNS = [
-    Run("consoles --tenants 20 --consoles 3 --seconds 2", measured("CPU without consoles", "lateness with consoles, max")),
+    Run("consoles --tenants 20 --consoles 3 --seconds 2", measured("CPU without consoles", "lateness with consoles, max"), soak=True),
     Run("backlog fill --jobs 20000 --groups 2", measured("disk per job", "CPU per job", "CPU per job in the last twentieth")),
     Run(
         "backlog backup --jobs 5000 --groups 2",
         measured("rate of the first backup", "size of the first backup, per job", "rate of the restore"),
+        soak=True,
     ),
     Run(
         "backlog copy --jobs 20000 --groups 4",
@@ -80,7 +81,7 @@ RUNS = [
         soak=True,
     ),
     Run("backlog sweep --jobs 5000 --groups 2", measured("precise p99 just after a restart", "precise p99 later"), soak=True),
-    Run("bad_day empty_polls:2 --nodes 1 --seconds 1", measured("empty_polls:2: p99", "empty_polls:2: the neighbour took")),
+    Run("bad_day empty_polls:2 --nodes 1 --seconds 1", measured("empty_polls:2: p99", "empty_polls:2: the neighbour took"), soak=True),
     Run(
         f"bad_day {' '.join(SMALL_NEIGHBOURS)} --nodes 1 --seconds 1",
         measured(*(f"{case}: the neighbour took" for case in SMALL_NEIGHBOURS)),
@@ -101,6 +102,7 @@ RUNS = [
     Run(
         "cpu_per_job --nodes 1 --rounds 1 --scale 0.02",
         measured(*(f"one node: {row}" for row in ("idle memory", "single-create", "single-life", "batch-create", "batch-life", "trickle"))),
+        soak=True,
     ),
     Run(
         "cpu_per_job --nodes 3 --rounds 1 --scale 0.02 --own-keys",
@@ -152,14 +154,16 @@ RUNS = [
         need=need_peers,
     ),
     Run("restart --kill --jobs 1000", measured("start to /readyz", "start to the last precise job", "RSS when loaded")),
-    Run("restart --mode due --jobs 1000", measured("start to the last precise job") | {"exit code of SIGTERM": 0}),
+    Run("restart --mode due --jobs 1000", measured("start to the last precise job") | {"exit code of SIGTERM": 0}, soak=True),
     Run(
         "scale --nodes 4 --groups 4 --only load",
         measured("idle, 4 nodes: messages per node", "burst, 4 nodes: entries per job", "lost zone: growth of messages per job"),
+        soak=True,
     ),
     Run(
         "scale --nodes 4 --groups 4 --queues 12 --only upgrade --only tenants",
         measured("rolling upgrade, 4 nodes: jobs acknowledged and completed", "tenants' burst, 4 nodes: messages per job"),
+        soak=True,
     ),
     Run(
         "sdk_instructions --jobs 100",

@@ -29,7 +29,7 @@ def test_a_short_story_keeps_every_promise() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_one_node_and_three_keep_every_promise_and_tell_the_same_story(seed: int) -> None:
     one, three = run_seed(seed), run_seed(seed, node_count=3)
     assert one.broken == three.broken == {}, f"python -m tests.sim.feature_mix --range {seed} {seed + 1} --transcript"
