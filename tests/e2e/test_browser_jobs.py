@@ -56,7 +56,7 @@ async def test_the_overview_leads_to_the_job_that_blocks_a_key(node: TestNode, p
     holder, _ = [await node.client.jobs.create("ledger", number, job_key="ada") for number in range(2)]
     await work(node, "ledger", "retryable_failure", error="the bank is down", retry_after_s=3_600)
     for _ in range(3):
-        assert await node.client.claim("ledger") == []
+        assert not await node.client.claim("ledger")
         await node.advance(s=30)
     user = await visit(page, node, "", "ledger")
     await user.follow("Open blocking job →")

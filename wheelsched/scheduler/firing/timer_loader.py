@@ -384,7 +384,7 @@ class TimerLoader:
         skips = skips or self._parks
         found: list[tuple[Mark, int]] = []
         complete_below: Mark | None = None
-        of_group_max = rows_max // max(len(self._led), 1) + 8
+        of_group_max = rows_max // max(len(self._led), 1) + min(rows_max // 32 + 1, 8)
         parts = {group: self._refill_group(group, queue, lane, ready_index, mark, of_group_max, skips) for group in self._led}
         stride = rows_max // max(sum(reached is not None and not records for records, reached in parts.values()), 1) or 1
         for group, part in parts.items():

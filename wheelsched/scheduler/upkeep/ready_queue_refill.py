@@ -12,6 +12,7 @@ from wheelsched.runtime.pacer import pace
 from wheelsched.scheduler.claims.broker import ClaimBroker
 from wheelsched.scheduler.firing.timer_loader import TimerLoader
 from wheelsched.scheduler.parking.job_key_concurrency import JobKeyBacklogParker
+from wheelsched.scheduler.ready.fair_keys import FairReadyQueue
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.running.lease_deadline_stash import LeaseDeadlineStash
@@ -20,6 +21,8 @@ from wheelsched.scheduler.upkeep.fair_key_reader import FairKeyReader
 
 # One refill reads this many index rows and their states, which takes about 4 ms.
 REFILL_ROWS = 512
+# In a fair queue, the first row of each key costs a read of that key's index. With this many keys, a refill reads only this many rows.
+REFILL_KEYS = 48
 REFILL_INTERVAL_S = 0.02
 # The interval while no ready queue has overflowed. It must stay well below `lease_deadline_stash.STALL_MS`.
 IDLE_INTERVAL_S = 0.06
@@ -77,10 +80,11 @@ class ReadyQueueRefiller:
         return busy
 
     def _refill_slice(self, queue: QueueState, lane: int, ready_index: int) -> None:
-        mark = queue.ready_queue(lane, ready_index).spilled_from
-        if mark is None:
+        ready = queue.ready_queue(lane, ready_index)
+        if (mark := ready.spilled_from) is None:
             return  # a concurrent `run_once` has finished the refill
-        records, reached = self._loader.refill(queue, lane, ready_index, mark, REFILL_ROWS)
+        may_have_many_keys = isinstance(ready, FairReadyQueue) and (mark == (0, 0) or ready.key_count >= REFILL_KEYS)
+        records, reached = self._loader.refill(queue, lane, ready_index, mark, REFILL_KEYS if may_have_many_keys else REFILL_ROWS)
         queue.note_refill(lane, ready_index, reached, records)
         unpark_keys(self._large_keys, self._claims)
         self._claims.serve(queue)
