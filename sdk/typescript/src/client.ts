@@ -1,6 +1,7 @@
 import { Blobs } from "./blobs.js";
 import { encode } from "./codec.js";
-import { type AnyPayloads, Jobs } from "./jobs.js";
+import type { AnyPayloads } from "./job-types.js";
+import { Jobs } from "./jobs.js";
 import { Queues } from "./queues.js";
 import { Schedules } from "./schedules.js";
 import { Tasks } from "./tasks.js";

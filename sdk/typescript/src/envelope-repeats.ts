@@ -11,7 +11,7 @@ import { isEnvelope, sealWork, unseal, type Work } from "./envelopes.js";
 import { existingJobId } from "./error-facts.js";
 import { CodecError } from "./errors.js";
 import { ForbiddenError, IdempotencyKeyReusedError, NotFoundError } from "./generated/errors.js";
-import type { Job } from "./jobs.js";
+import type { Job } from "./job-types.js";
 import { parse } from "./json.js";
 import { bodyOf, type Transport } from "./transport.js";
 

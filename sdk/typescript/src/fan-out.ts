@@ -4,7 +4,7 @@ import { pause } from "./backoff.js";
 import { WheelschedError } from "./error.js";
 import { BatchFailedError } from "./errors.js";
 import { QuotaExceededError } from "./generated/errors.js";
-import type { AnyPayloads, Job, JobOptions, Jobs, NewJob } from "./jobs.js";
+import type { AnyPayloads, Job, JobOptions, NewJob } from "./job-types.js";
 
 const CHILDREN_AT_ONCE = 1000;
 // The pause before children that a quota has rejected are sent again. It grows by this much each time, up to five times as long.
@@ -24,17 +24,23 @@ export interface WaitLimit {
   hasWarned?: boolean;
 }
 
+/** The part of `client.jobs` that creates children. */
+interface JobCreator<Payloads> {
+  create<Queue extends keyof Payloads & string>(queue: Queue, payload: Payloads[Queue], options: JobOptions): Promise<Job<Payloads[Queue]>>;
+  createMany(jobs: Iterable<NewJob<Payloads>>): Promise<Job[]>;
+}
+
 /** Adds children to a parent. The parent is closed only once every call has ended, even one that was not awaited. */
 export class FanOut<Payloads = AnyPayloads> {
   /** The parent's id. Any job that is created with it as its `parent` becomes a child. */
   readonly jobId: string;
-  readonly #jobs: Jobs<Payloads>;
+  readonly #jobs: JobCreator<Payloads>;
   readonly #track: <T>(adding: Promise<T>) => Promise<T>;
   readonly #limit: WaitLimit;
 
   /** @param track Is given every call's promise, and returns it. */
   constructor(
-    jobs: Jobs<Payloads>,
+    jobs: JobCreator<Payloads>,
     jobId: string,
     track: <T>(adding: Promise<T>) => Promise<T>,
     limit: WaitLimit = { untilMs: 0, signal: undefined },
@@ -133,7 +139,7 @@ export function isOverQuota(error: unknown): boolean {
 
 /** Calls `addChildren`, and waits for every child that it began to add. Throws if it throws, or if a child was not created. */
 export async function addAllChildren<Payloads>(
-  jobs: Jobs<Payloads>,
+  jobs: JobCreator<Payloads>,
   jobId: string,
   addChildren: (parent: FanOut<Payloads>) => unknown,
   limit: WaitLimit,

@@ -11,20 +11,8 @@ export { BatchFailedError, CodecError, JobFailedError, UnreachableError, WaitTim
 export type { FanOut } from "./fan-out.js";
 export * from "./generated/errors.js";
 export type * as api from "./generated/models.js";
-export type {
-  AnyPayloads,
-  FanOutOptions,
-  Job,
-  JobFilter,
-  JobOptions,
-  JobRef,
-  JobStatus,
-  Jobs,
-  LeaseOptions,
-  NewJob,
-  PageOptions,
-  WaitOptions,
-} from "./jobs.js";
+export type { AnyPayloads, Job, JobOptions, JobStatus, NewJob } from "./job-types.js";
+export type { FanOutOptions, JobFilter, JobRef, Jobs, LeaseOptions, PageOptions, WaitOptions } from "./jobs.js";
 export type { Queues } from "./queues.js";
 export type { Schedules } from "./schedules.js";
 export type { Tasks } from "./tasks.js";

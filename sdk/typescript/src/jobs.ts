@@ -11,6 +11,7 @@ import { BatchFailedError, CodecError, JobFailedError, WaitTimeoutError } from "
 import { addAllChildren, createWhenRoom, type FanOut, isOverQuota, slotLenderFinders } from "./fan-out.js";
 import { InvalidRequestError, OutcomeUnknownError, UnavailableError } from "./generated/errors.js";
 import type * as api from "./generated/models.js";
+import type { AnyPayloads, Job, JobOptions, JobStatus, NewJob } from "./job-types.js";
 import { parse } from "./json.js";
 import { KeyConflicts } from "./key-conflicts.js";
 import { KeyOrder, type KeyPlace } from "./key-order.js";
@@ -27,34 +28,10 @@ const WAIT_GRACE_MS = 2_000;
 const NAME_LOOKUP_MS = 2_000;
 const CLOSE_WITHIN_S_DEFAULT = 3_600;
 
-export type JobStatus = api.Job["status"];
-
-/** The payload type of each queue, for a client that accepts any queue and any payload. */
-// biome-ignore lint/suspicious/noExplicitAny: without declared types, a payload is as untyped as the result of JSON.parse.
-export type AnyPayloads = Record<string, any>;
-
-/** A job as the server stores it. Times are RFC 3339 strings. */
-export interface Job<Payload = unknown, Result = unknown> extends api.Job {
-  payload?: Payload;
-  result?: Result;
-}
-
-export interface JobOptions extends Omit<api.JobCreate, "queue" | "payload"> {
-  /** Selects one of several handlers on the queue. It is stored as the label `task`. */
-  name?: string | undefined;
-  /** Makes the job unique: a repeated create with this key returns the first job. */
-  idempotencyKey?: string | undefined;
-}
-
 export interface FanOutOptions extends JobOptions {
   /** Ends the wait for room under a quota. In a handler, pass the handler's signal, which also frees its slot during that wait. */
   signal?: AbortSignal | undefined;
 }
-
-/** One job for `createMany`: its queue, its payload and its options. */
-export type NewJob<Payloads = AnyPayloads> = {
-  [Queue in keyof Payloads & string]: JobOptions & { queue: Queue; payload: Payloads[Queue] };
-}[keyof Payloads & string];
 
 export interface JobFilter extends Omit<api.BulkFilter, "status" | "errorGroup"> {
   status?: JobStatus | readonly JobStatus[] | undefined;

@@ -2,7 +2,7 @@
 
 import { isEnvelope, unseal } from "./envelopes.js";
 import { WheelschedError } from "./error.js";
-import type { Job } from "./jobs.js";
+import type { Job } from "./job-types.js";
 
 /** Returns a job's result. Throws if the job has succeeded with one that could not be stored. */
 export function storedResult<Result>(job: Job<unknown, Result>): Result | undefined {

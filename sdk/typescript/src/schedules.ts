@@ -5,7 +5,8 @@ import { encode } from "./codec.js";
 import { createOnce, sealNewPayload, sealSchedule } from "./envelope-repeats.js";
 import { sealWork } from "./envelopes.js";
 import type * as api from "./generated/models.js";
-import type { Job, PageOptions } from "./jobs.js";
+import type { Job } from "./job-types.js";
+import type { PageOptions } from "./jobs.js";
 import { atVersion, segment, type Transport } from "./transport.js";
 
 export class Schedules {

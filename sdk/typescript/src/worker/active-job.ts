@@ -2,7 +2,8 @@
 
 import { PROGRESS_BYTES_MAX } from "../generated/limits.js";
 import type { ClaimedJobInfo } from "../generated/models.js";
-import { type AnyPayloads, type Job, type JobFilter, NAME_LABEL } from "../jobs.js";
+import type { AnyPayloads, Job } from "../job-types.js";
+import { type JobFilter, NAME_LABEL } from "../jobs.js";
 import { stringify } from "../json.js";
 import { Checkpoints } from "./checkpoints.js";
 import { checkLevel, type LogLevel } from "./job-log.js";
