@@ -23,6 +23,7 @@ from wheelsched import __version__
 ROOT = Path(__file__).resolve().parents[1]
 BUILD = ROOT / "build"
 SOURCE = BUILD / "pages"
+REDIRECTS = ("docs/reference/node.md",)  # These only keep a released path working, so the navigation omits them.
 SETTINGS = {
     "project": "wheelsched",
     "version": __version__,
@@ -65,6 +66,8 @@ def gather() -> None:
     for name, text in (generated | added).items():
         with (SOURCE / f"{name}.md").open("a", encoding="utf-8") as page:
             page.write(text)
+    for name in REDIRECTS:
+        (SOURCE / name).write_text("---\norphan: true\n---\n" + (ROOT / name).read_text(encoding="utf-8"), encoding="utf-8")
     (SOURCE / "conf.py").write_text("".join(f"{name} = {value!r}\n" for name, value in SETTINGS.items()))
 
 

@@ -100,10 +100,10 @@ def test_source_files_and_folders_named_in_pages_exist(page: Path) -> None:
 
 
 def test_the_readme_lists_every_page() -> None:
-    """Its table is the navigation of the site."""
+    """Its table is the navigation of the site. It omits a page that only keeps a released path working."""
     table = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Documentation\n")[2]
     pages = [page.relative_to(ROOT) for pattern in ("docs/*.md", "docs/*/*.md") for page in ROOT.glob(pattern)]
-    assert not [page for page in pages if f"({page})" not in table]
+    assert [str(page) for page in pages if f"({page})" not in table] == ["docs/reference/node.md"]
 
 
 def test_pages_named_in_code_exist() -> None:
