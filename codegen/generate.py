@@ -22,10 +22,11 @@ def python_sources() -> GeneratedFiles:
 
 def derived_files() -> GeneratedFiles:
     """Yield the pages, configuration files and TypeScript types, which are derived from the package."""
-    from codegen import attempt_outcomes, limits, settings
+    from codegen import api_tables, attempt_outcomes, limits, settings
     from wheelsched.runtime.config import reference_yaml
 
     yield from settings.other_files()
+    yield from api_tables.files()
     yield from attempt_outcomes.files()
     yield from limits.files()
     yield ROOT / "conf/reference.yaml", reference_yaml()

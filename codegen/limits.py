@@ -1,9 +1,11 @@
-"""Writes the manual's table of limits from the constants that the node enforces."""
+"""Writes the manual's tables of limits and retention periods from the constants that the node enforces."""
 
 from __future__ import annotations
 
 from codegen.regions import GeneratedFiles, markdown_file, markdown_table
 from wheelsched.core import limits
+from wheelsched.core.settings import Settings
+from wheelsched.model import audit, blobs
 from wheelsched.services.queues import QUEUES_OF_TENANT_MAX
 
 _DAY_S = 86_400
@@ -38,7 +40,27 @@ def files() -> GeneratedFiles:
         ["A tenant's tokens", f"{limits.TOKENS_MAX:,}"],
         ["A tenant's sinks", f"{limits.SINKS_MAX:,}"],
     ]
-    yield markdown_file("docs/reference/limits.md", {"limits": markdown_table(["item", "limit"], rows)})
+    yield markdown_file("docs/reference/limits.md", {"limits": markdown_table(["item", "limit"], rows), "retention": _retention_table()})
+
+
+def _retention_table() -> str:
+    rows = [
+        ["A finished job", f"{_period(limits.RETENTION_MS_DEFAULT)}, or its queue's `retention_s`"],
+        ["A dead letter", f"At least {_period(limits.DEAD_RETENTION_MS)}, unless it is redriven or discarded"],
+        ["A job with your own idempotency key, and that key", f"At least {_period(limits.KEEP_KEYED_MS)}"],
+        ["A job whose idempotency key the SDK generated", f"At least {_period(limits.KEEP_RETRY_KEYED_MS)} from its creation"],
+        ["An uploaded blob that no job uses", f"It can be attached to a job for {_period(blobs.NAMED_WITHIN_MS)}."],
+        ["An [event](../events.md) in the feed", f"{_period(Settings().feed.keep_s * 1000)}, or `feed.keep_s`"],
+        ["An entry in the audit log", _period(audit.KEPT_MS)],
+    ]
+    return markdown_table(["item", "how long it is kept"], rows)
+
+
+def _period(period_ms: float) -> str:
+    seconds = period_ms / 1000
+    if seconds > _DAY_S:
+        return f"{seconds / _DAY_S:g} days"
+    return f"{seconds / 3600:g} hours" if seconds > 3600 else f"{seconds / 60:g} minutes"
 
 
 def _size(size_bytes: int) -> str:

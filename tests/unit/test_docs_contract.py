@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -43,7 +44,8 @@ def fields_of(schema: Any) -> set[str]:
 
 
 def test_the_page_and_a_node_have_the_same_calls() -> None:
-    assert calls_on(PAGE) == calls_of_a_node()
+    without_scopes = re.sub(r"(?s)BEGIN GENERATED scopes.*?END GENERATED", "", PAGE)
+    assert calls_on(without_scopes) == calls_of_a_node()
 
 
 def test_the_page_names_all_that_a_caller_may_send() -> None:
@@ -62,7 +64,9 @@ def test_the_page_names_every_error() -> None:
 
 
 def test_the_page_says_which_token_each_call_needs() -> None:
-    """Written down twice on purpose: a scope that slipped in the routes would let in whom nobody meant."""
+    """The table is generated from the routes, so both are compared with a list that is written by hand."""
+    listed = tomllib.loads((Path(__file__).parents[1] / "vectors/route_scopes.toml").read_text(encoding="utf-8"))
+    intended = {without_names(call): who for who, calls in listed.items() for call in calls}
     table = PAGE.partition("\n| scope | endpoints |\n")[2].partition("\n\n")[0]
     said = {}
     for line in table.splitlines()[1:]:
@@ -73,4 +77,5 @@ def test_the_page_says_which_token_each_call_needs() -> None:
         who = "none" if route.scope is None else scope_name(route.scope)
         of_cluster = ", cluster token" if route.level in (RouteAccessLevel.CLUSTER, RouteAccessLevel.NODE) else ""
         needed[f"{route.method} {without_names(route.path)}"] = who + of_cluster
-    assert said == needed
+    assert needed == intended
+    assert said == intended

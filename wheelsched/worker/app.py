@@ -314,7 +314,7 @@ class App(LoadableApp):
         """Register `hook`, a plain function that takes each `NewJob` of the app's tasks and returns `job.replace(...)`, or None to keep it.
 
         Hooks run in the order of registration, in the code that enqueues, after the payload has been checked. If one raises, no job is
-        created. They also see the children of a task's fan-out and the payloads of a flow's steps, but not the runs of a schedule or jobs
+        created. They also see the children of a task's fan-out and the payloads of a flow's tasks, but not the runs of a schedule or jobs
         that are created through a client. To encrypt payloads, use the app's `codec`.
         """
         if not callable(hook) or inspect.iscoroutinefunction(hook) or inspect.isgeneratorfunction(hook):

@@ -13,7 +13,7 @@ from wheelsched.core.schemas.jobs import CommonJobRequestFields
 
 
 class FlowTask(CommonJobRequestFields, kw_only=True):
-    """One step of a flow. Its queue defaults to its name, and its payload and priority default to the flow's."""
+    """One task of a flow. Its queue defaults to its name, and its payload and priority default to the flow's."""
 
     queue: Name | UnsetType = UNSET
     after: (

@@ -648,7 +648,7 @@ export interface FlowClear {
   following?: boolean | undefined;
 }
 
-/** One step of a flow. Its queue defaults to its name, and its payload and priority default to the flow's. */
+/** One task of a flow. Its queue defaults to its name, and its payload and priority default to the flow's. */
 export interface FlowTask {
   timing?: Precise | Flexible | undefined;
   priority?: "bulk" | "critical" | "default" | undefined;
@@ -688,7 +688,7 @@ export interface FlowTaskInfo {
   finishedAt?: string;
 }
 
-/** One step of a flow. Its queue defaults to its name, and its payload and priority default to the flow's. */
+/** One task of a flow. Its queue defaults to its name, and its payload and priority default to the flow's. */
 export interface FlowTaskOutput {
   timing?: PreciseOutput | FlexibleOutput;
   priority?: "bulk" | "critical" | "default";

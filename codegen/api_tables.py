@@ -1,0 +1,38 @@
+"""Writes the API reference's tables of error codes and scopes, from the error classes and the route table."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from codegen.regions import GeneratedFiles, markdown_file, markdown_table
+from wheelsched.api.routes import ROUTES, Route
+from wheelsched.core.errors import BY_CODE
+from wheelsched.model.tenants import Scope, scope_name
+from wheelsched.services.tenants.auth import RouteAccessLevel
+
+_CLUSTER_LEVELS = (RouteAccessLevel.CLUSTER, RouteAccessLevel.NODE)
+
+
+def files() -> GeneratedFiles:
+    yield markdown_file("docs/api.md", {"errors": _error_table(), "scopes": _scope_table()})
+
+
+def _error_table() -> str:
+    codes = defaultdict(list)
+    for code, error in BY_CODE.items():
+        codes[error.status].append(f"`{code}`")
+    return markdown_table(["status", "codes"], [[str(status), ", ".join(codes[status])] for status in sorted(codes)])
+
+
+def _scope_table() -> str:
+    endpoints = defaultdict(list)
+    for route in sorted(ROUTES, key=lambda route: (route.level in _CLUSTER_LEVELS, route.scope is not None, route.scope or 0)):
+        endpoints[_required_token(route)].append(f"`{route.method} {route.path}`")
+    return markdown_table(["scope", "endpoints"], [[token, ", ".join(names)] for token, names in endpoints.items()])
+
+
+def _required_token(route: Route) -> str:
+    if route.scope is None:
+        return "none"
+    name = "any" if route.scope == Scope.ANY else f"`{scope_name(route.scope)}`"
+    return f"{name}, cluster token" if route.level in _CLUSTER_LEVELS else name
