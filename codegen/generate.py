@@ -22,18 +22,17 @@ def python_sources() -> GeneratedFiles:
 
 def derived_files() -> GeneratedFiles:
     """Yield the pages, configuration files and TypeScript types, which are derived from the package."""
-    from codegen import api_tables, attempt_outcomes, limits, settings
+    from codegen import api_tables, attempt_outcomes, job_states, limits, settings
     from wheelsched.runtime.config import reference_yaml
 
     yield from settings.other_files()
     yield from api_tables.files()
     yield from attempt_outcomes.files()
+    yield from job_states.files()
     yield from limits.files()
     yield ROOT / "conf/reference.yaml", reference_yaml()
     dashboard = runpy.run_path(str(ROOT / "docs/draw_dashboard.py"))
     yield dashboard["FILE"], dashboard["drawn"]()
-    states = runpy.run_path(str(ROOT / "docs/draw_states.py"))
-    yield states["PAGE"], states["with_diagram"](states["PAGE"].read_text(encoding="utf-8"))
     types = runpy.run_path(str(ROOT / "sdk/typescript/generate_types.py"))
     yield from ((types["FOLDER"] / name, text) for name, text in types["files"]().items())
 

@@ -75,8 +75,7 @@ def main() -> None:
     for folder in (SOURCE, BUILD / "html", BUILD / "man"):
         shutil.rmtree(folder, ignore_errors=True)
     gather()
-    # As text: drawing Mermaid would take a script from the network.
-    lexers.update(crontab=TextLexer(), mermaid=TextLexer())
+    lexers.update(crontab=TextLexer())
     for kind in ("html", "man"):
         if code := build_main(["-qWn", "-b", kind, "-d", str(SOURCE / ".doctrees"), str(SOURCE), str(BUILD / kind)]):
             sys.exit(code)

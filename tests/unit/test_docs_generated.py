@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import importlib.util
 import re
 import runpy
 import tomllib
 from pathlib import Path
-from types import ModuleType
+from xml.etree import ElementTree
 
 import click
 import pytest
@@ -22,24 +21,15 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 
-@pytest.fixture(scope="module")
-def draw_states() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("draw_states", ROOT / "docs/draw_states.py")
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+def test_the_table_of_states_has_every_legal_move_and_no_other() -> None:
+    rows = re.findall(r"\| ([A-Z_]+) \| ([A-Z_]+) \| (.+) \|", (ROOT / "docs/reference/job-states.md").read_text(encoding="utf-8"))
+    assert {(Status[before], Status[after]) for before, after, _ in rows} == LEGAL
+    assert sum(len(causes.split(", ")) for _, _, causes in rows) == len(MOVES)
 
 
-def test_diagram_of_states_is_what_the_table_draws(draw_states: ModuleType) -> None:
-    page = (ROOT / "docs/reference/job-states.md").read_text(encoding="utf-8")
-    assert page == draw_states.with_diagram(page), "run: python docs/draw_states.py"
-
-
-def test_diagram_has_every_legal_move_and_no_other(draw_states: ModuleType) -> None:
-    arrows = re.findall(r"(\w+) --> (\w+): (.+)", draw_states.drawn_states())
-    assert {(Status[before], Status[after]) for before, after, _ in arrows} == LEGAL
-    assert sum(len(causes.split(", ")) for _, _, causes in arrows) == len(MOVES)
+def test_the_diagram_of_a_job_shows_only_legal_moves() -> None:
+    arrows = ElementTree.parse(ROOT / "docs/diagrams/job-life.svg").findall("{*}path[@id]")
+    assert arrows and {tuple(Status[name] for name in arrow.attrib["id"].split("-")) for arrow in arrows} <= LEGAL
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
