@@ -132,6 +132,39 @@ async def test_a_worker_with_only_the_work_scope_reads_children_and_upstream_res
 
 
 @pytest.mark.slow
+async def test_the_work_scope_is_enough_for_steps_acknowledgements_and_logs(url):
+    app = App(job_logs="always")
+
+    @app.task("pay")
+    async def pay(job: Job) -> int:
+        job.log("paying")
+        await job.acknowledge()
+        return await job.step("charge", lambda: 7)
+
+    async with AsyncClient(url) as client:
+        job = await client.jobs.create("pay", retry={"max_attempts": 1})
+        assert (await serve_until(app, url, ["work"], client.jobs.wait(job))).result == 7
+        assert "paying" in str(await client.jobs.logs(job.job_id))
+
+
+@pytest.mark.slow
+async def test_an_on_dead_hook_runs_without_the_operate_scope(url):
+    app, dead, loop = App(), asyncio.Queue(), asyncio.get_running_loop()
+
+    @app.task("pay")
+    async def pay(job: Job) -> None:
+        raise Fatal("broken")
+
+    @app.on_dead
+    def note(job) -> None:
+        loop.call_soon_threadsafe(dead.put_nowait, job.job_id)
+
+    async with AsyncClient(url) as client:
+        job = await client.jobs.create("pay")
+        assert await serve_until(app, url, ["work", "produce", "read"], dead.get()) == job.job_id
+
+
+@pytest.mark.slow
 async def test_the_deployment_guides_worker_token_runs_schedules_fan_outs_and_hooks(url):
     (line,) = re.findall(r"tokens create mailer .*", (ROOT / "docs/deploying.md").read_text())
     app, dead, loop = App(), asyncio.Queue(), asyncio.get_running_loop()

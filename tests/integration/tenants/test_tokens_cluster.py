@@ -132,6 +132,17 @@ async def test_without_the_others_what_is_known_stays_in_force(auth: AuthSetting
             await ask(cluster, "n3", "GET", "/v1/nothing", token="")
 
 
+async def test_a_console_cookie_works_on_another_node_without_a_quorum(auth: AuthSettings) -> None:
+    async with cluster_of(*NAMES, auth=auth) as cluster:
+        made = await ask(cluster, "n1", "POST", "/v1/tokens", {"name": "ada", "scopes": ["read"], "tenant": "default"})
+        await call(cluster.nodes["n1"], "POST", "/v1/session", {"token": made["token"]})
+        await asyncio.sleep(1)
+        await cluster.kill("n1")
+        await cluster.kill("n2")
+        await asyncio.sleep(30)  # A node that lags behind a working cluster would have stopped serving by now.
+        assert (await call(cluster.nodes["n3"], "GET", "/v1/session", Cookie=f"wheelsched={made['token']}"))["name"] == "ada"
+
+
 async def test_a_tenant_goes_from_all_groups_whoever_leads_them(auth: AuthSettings) -> None:
     """It is deleted while calls make jobs of it on every node, and the leader of the meta group is killed on the way."""
     async with cluster_of(*NAMES, auth=auth) as cluster:
