@@ -33,6 +33,7 @@ def derived_files() -> GeneratedFiles:
     yield ROOT / "conf/reference.yaml", reference_yaml()
     dashboard = runpy.run_path(str(ROOT / "docs/draw_dashboard.py"))
     yield dashboard["FILE"], dashboard["drawn"]()
+    yield ROOT / "docs/reference/python.md", runpy.run_path(str(ROOT / "docs/draw_python.py"))["drawn"]()
     types = runpy.run_path(str(ROOT / "sdk/typescript/generate_types.py"))
     yield from ((types["FOLDER"] / name, text) for name, text in types["files"]().items())
 

@@ -1,7 +1,7 @@
 """`make docs`: the site in build/html and the manual page in build/man. A warning, such as a link that leads nowhere, fails it.
 
 The pages are copied in the layout of the repository, so that the same relative links work in both. The README is the front page, and its
-table of pages is the navigation. The references that are generated from the code exist only in the site.
+table of pages is the navigation. The lists of endpoints, commands, settings and metrics exist only in the site.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import sys
 from pathlib import Path
 
 import draw_metrics
-import draw_python
 import draw_reference
 from pygments.lexers.special import TextLexer
 from sphinx.cmd.build import build_main
@@ -56,7 +55,7 @@ def gather() -> None:
     shutil.copytree(ROOT / "examples", SOURCE / "examples", ignore=shutil.ignore_patterns("__pycache__"))
     for page in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"):
         shutil.copy(ROOT / page, SOURCE)
-    generated = {f"docs/reference/{name}": text for name, text in ({"python": draw_python.drawn()} | draw_reference.pages()).items()}
+    generated = {f"docs/reference/{name}": text for name, text in draw_reference.pages().items()}
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     added = {
         "index": readme + navigation(readme, list(generated)),

@@ -1,4 +1,4 @@
-"""Builds the Python reference of the site from the SDK's docstrings. `build_site.py` writes it; it is not committed.
+"""Builds the Python reference from the SDK's docstrings. `make generate` writes it.
 
 The page has the exported names and every SDK class that their signatures lead to. It omits whatever is defined in an `earlier.py`.
 """
@@ -31,6 +31,8 @@ OMITTED |= {"HandlerTypes", "RetryRules"}
 NOT_CONSTRUCTED = {"wheelsched.worker.tasks.task.Task", "wheelsched.worker.attempt.job.Job", "wheelsched.worker.tasks.function.Function"}
 HEAD = """\
 # Python reference
+
+<!-- This page is generated: edit the SDK's docstrings, and run `make generate`. -->
 
 Every public class and function of the SDK. For examples, see [Jobs](../jobs.md), [Workers](../workers.md),
 [Schedules](../schedules.md) and [Testing](../testing.md).
