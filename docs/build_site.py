@@ -1,7 +1,7 @@
 """`make docs`: the site in build/html and the manual page in build/man. A warning, such as a link that leads nowhere, fails it.
 
 The pages are copied in the layout of the repository, so that the same relative links work in both. The README is the front page, and its
-table of pages is the navigation. The references that are generated from the code exist only in the site.
+table of pages is the navigation. The lists of endpoints, commands, settings and metrics exist only in the site.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import sys
 from pathlib import Path
 
 import draw_metrics
-import draw_python
 import draw_reference
 from pygments.lexers.special import TextLexer
 from sphinx.cmd.build import build_main
@@ -23,6 +22,7 @@ from wheelsched import __version__
 ROOT = Path(__file__).resolve().parents[1]
 BUILD = ROOT / "build"
 SOURCE = BUILD / "pages"
+REDIRECTS = ("docs/reference/node.md",)  # These only keep a released path working, so the navigation omits them.
 SETTINGS = {
     "project": "wheelsched",
     "version": __version__,
@@ -55,7 +55,7 @@ def gather() -> None:
     shutil.copytree(ROOT / "examples", SOURCE / "examples", ignore=shutil.ignore_patterns("__pycache__"))
     for page in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"):
         shutil.copy(ROOT / page, SOURCE)
-    generated = {f"docs/reference/{name}": text for name, text in ({"python": draw_python.drawn()} | draw_reference.pages()).items()}
+    generated = {f"docs/reference/{name}": text for name, text in draw_reference.pages().items()}
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     added = {
         "index": readme + navigation(readme, list(generated)),
@@ -65,6 +65,8 @@ def gather() -> None:
     for name, text in (generated | added).items():
         with (SOURCE / f"{name}.md").open("a", encoding="utf-8") as page:
             page.write(text)
+    for name in REDIRECTS:
+        (SOURCE / name).write_text("---\norphan: true\n---\n" + (ROOT / name).read_text(encoding="utf-8"), encoding="utf-8")
     (SOURCE / "conf.py").write_text("".join(f"{name} = {value!r}\n" for name, value in SETTINGS.items()))
 
 
@@ -72,8 +74,7 @@ def main() -> None:
     for folder in (SOURCE, BUILD / "html", BUILD / "man"):
         shutil.rmtree(folder, ignore_errors=True)
     gather()
-    # As text: drawing Mermaid would take a script from the network.
-    lexers.update(crontab=TextLexer(), mermaid=TextLexer())
+    lexers.update(crontab=TextLexer())
     for kind in ("html", "man"):
         if code := build_main(["-qWn", "-b", kind, "-d", str(SOURCE / ".doctrees"), str(SOURCE), str(BUILD / kind)]):
             sys.exit(code)
