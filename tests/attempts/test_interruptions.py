@@ -6,6 +6,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from functools import partial
 
 import pytest
 import sqlalchemy as sa
@@ -122,12 +123,14 @@ async def test_a_hook_closes_its_client_only_after_the_running_steps(in_thread):
 
 
 @in_virtual_time
-async def test_the_tasks_that_a_handler_leaves_to_its_hook_run_all_their_steps():
+@pytest.mark.parametrize("raises", [False, True])
+async def test_the_tasks_that_a_handler_leaves_to_its_hook_run_all_their_steps(raises):
     app, shipped = App(), []
 
     @app.around
     async def wait_for_tasks(job):
-        yield
+        with suppress(ConnectionError):
+            yield
         await asyncio.gather(*job.state.tasks, return_exceptions=True)
 
     @app.task("q")
@@ -136,11 +139,33 @@ async def test_the_tasks_that_a_handler_leaves_to_its_hook_run_all_their_steps()
             await job.step(f"pack {number}", lambda: asyncio.sleep(number))
             await job.step(f"ship {number}", lambda: shipped.append(number))
 
-        job.state.tasks = [asyncio.create_task(process(number)) for number in (1, 2, 3)]
+        job.state.tasks = [asyncio.create_task(process(number)) for number in (1, 2, 40)]
         await asyncio.sleep(0.1)
+        if raises:
+            await fail()
 
     end = await run_attempt(handle, local_claim(NewJob("q")), hooks=app._hooks)
-    assert (shipped, end.outcome) == ([1, 2, 3], "succeeded")
+    assert (sorted(shipped), end.outcome) == ([1, 2, 40], "succeeded")
+
+
+@in_virtual_time
+async def test_a_failure_that_passes_through_a_hook_starts_no_step_and_waits_only_once():
+    app, shipped = App(), []
+
+    @app.around
+    def connect(job):
+        yield
+
+    @app.task("q")
+    async def handle(job):
+        async def process():
+            await job.step("pack", lambda: asyncio.sleep(1))
+            await job.step("ship", lambda: shipped.append(1))
+
+        await asyncio.gather(process(), job.step("hung", hang), fail())
+
+    end = await run_attempt(handle, local_claim(NewJob("q")), hooks=app._hooks)
+    assert (shipped, end.error["type"], round(asyncio.get_running_loop().time())) == ([], "ConnectionError", 30)
 
 
 async def test_an_outer_step_is_not_saved_if_a_step_in_one_of_its_threads_was_refused():
@@ -201,3 +226,37 @@ async def test_retrying_an_unsaved_step_calls_only_a_different_function(logged):
 
     await perform(handle)
     assert (calls, logged()) == (["charge", "fallback"], ["unsaved_step_repeated"])
+
+
+class Export:
+    def __init__(self):
+        self.limit, self.calls = 0, []
+
+    def run(self, limit=None):
+        self.calls.append(self.limit if limit is None else limit)
+        return object()
+
+
+@pytest.mark.parametrize(
+    "make_function",
+    [
+        lambda run, limit, options: lambda: run(limit),
+        lambda run, limit, options: lambda limit=limit: run(limit),
+        lambda run, limit, options: lambda: run(**options),
+        lambda run, limit, options: partial(run, limit=limit),
+        lambda run, limit, options: run.__self__.run,
+    ],
+    ids=["variable", "default", "item", "partial", "attribute"],
+)
+async def test_a_new_function_object_repeats_an_unsaved_step_only_if_its_inputs_have_changed(make_function):
+    export, options = Export(), {}
+    run = export.run
+
+    async def handle(job):
+        for limit in (100, 100, 100, 10):
+            export.limit = options["limit"] = limit
+            with suppress(TypeError):
+                await job.step("export", make_function(run, limit, options))
+
+    await perform(handle)
+    assert export.calls == [100, 10]

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from wheelsched.client.encoding import decode_json, encode_json
+from wheelsched.worker.attempt.unsaved import UnsavedResult
 from wheelsched.worker.outcomes import Stopped
 
 _STEPS: Final = "steps"
@@ -22,8 +23,7 @@ class Checkpoints:
         self._saved = checkpoint
         self._newest = checkpoint  # includes what is still being saved
         self._step_names: set[str] = set()
-        # The function and the result of each step that has run, until that is saved.
-        self.unsaved: dict[str, tuple[object, Any]] = {}
+        self.unsaved: dict[str, UnsavedResult] = {}  # by the name of the step
 
     def value(self) -> Any:
         return decode_json(self._saved)

@@ -29,6 +29,7 @@ from wheelsched.worker.attempt import hazards
 from wheelsched.worker.attempt.checkpoints import Checkpoints
 from wheelsched.worker.attempt.phases import NEXT_PHASES, Phase, ShutdownStage
 from wheelsched.worker.attempt.steps import ENCLOSING, RunningStep, Steps
+from wheelsched.worker.attempt.unsaved import UnsavedResult
 from wheelsched.worker.host.waits import PROGRAMS
 from wheelsched.worker.outcomes import SoftTimeout, Stopped, StopReason
 from wheelsched.worker.payloads.checkpoint_codec import CheckpointCodec, encoded_part
@@ -174,7 +175,11 @@ class Signs:
         return [] if self.steps is None else self.steps.live()
 
     def has_handler_ended(self) -> bool:
-        return self.phase is not Phase.RUNNING or (self.steps is not None and self.steps.is_draining)
+        """Return whether the handler and its `around` hooks have ended."""
+        return self.phase is not Phase.RUNNING
+
+    def is_draining(self) -> bool:
+        return self.steps is not None and self.steps.is_draining
 
     def has_skipped_steps(self) -> bool:
         return self.steps is not None and bool(self.steps.skipped)
@@ -632,12 +637,10 @@ class Job(Generic[P_co]):
         # The soft timeout is raised only once. In a task or thread that the handler has started, it might never reach the handler.
         leaves_soft_timeout = may_wait and signs.is_interruptible and link is not None and not link.is_handler()
         if leaves_soft_timeout and signs.is_past_soft_deadline() and not signs.had_soft_timeout:
-            step.is_waiting = True
-            while signs.soft_deadline_ms is not None and not (signs.is_stopping() or signs.has_handler_ended()):
-                yield _LOOK_AGAIN_S
-            yield _LOOK_AGAIN_S  # The handler's task groups need a moment to pass the cancellation on.
-            step.is_waiting = False
+            yield from self._hold_back(step, lambda: signs.soft_deadline_ms is not None)
         if not step.outer_steps:  # Refusing an inner step would cut the outer one in half.
+            if may_wait and signs.is_draining():  # Only the hooks know whether the attempt goes on.
+                yield from self._hold_back(step, signs.is_draining)
             if link is not None:
                 link.refresh(self)
                 if signs.shutdown >= ShutdownStage.LATE and not signs.is_acknowledged and link.refuses_late_steps():
@@ -646,6 +649,14 @@ class Job(Generic[P_co]):
                 raise Stopped
         if self.should_stop or not leaves_soft_timeout:
             self.raise_if_stopped()
+
+    def _hold_back(self, step: RunningStep, is_held: Callable[[], bool]) -> Iterator[float]:
+        """Yield pauses while an exception is on its way to the handler or its hooks."""
+        step.is_waiting = True
+        while is_held() and not (self._signs.is_stopping() or self._signs.has_handler_ended()):
+            yield _LOOK_AGAIN_S
+        yield _LOOK_AGAIN_S  # They need a moment to end, or to cancel their tasks.
+        step.is_waiting = False
 
     def _refuse(self, step: RunningStep, link: Link, *, may_wait: bool) -> Iterator[float]:
         """Yield pauses while other steps are running, and then raise. The exception may cancel them, or close what they are using."""
@@ -664,9 +675,8 @@ class Job(Generic[P_co]):
     def _call_step(self, name: str, function: Callable[[], Any]) -> Any:
         """Call a step's function, unless it has already returned in this attempt and only its save has failed."""
         if (unsaved := self._own_checkpoints().unsaved.get(name)) is not None:
-            earlier_function, returned = unsaved
-            if earlier_function == function:
-                return returned
+            if unsaved.is_from(function):
+                return unsaved.returned
             hazards.warn_of_repeat(self, name)
         return function()
 
@@ -678,10 +688,13 @@ class Job(Generic[P_co]):
         step.is_saving = True
         hazards.check_return(self, step.name)
         unsaved = self._own_checkpoints().unsaved
-        unsaved[step.name] = function, returned
-        with self._signs.saving(step.name):
-            yield encode_step_result(step.name, returned, schema)
-        del unsaved[step.name]
+        try:
+            with self._signs.saving(step.name):
+                yield encode_step_result(step.name, returned, schema)
+        except BaseException:
+            unsaved[step.name] = UnsavedResult(function, returned)
+            raise
+        unsaved.pop(step.name, None)
 
     def _own_checkpoints(self) -> Checkpoints:
         with _CREATING_CHECKPOINTS:

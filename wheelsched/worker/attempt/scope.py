@@ -157,8 +157,8 @@ class Scope:
         if self.job is None or (steps := self.job._signs.steps) is None or self.job.should_stop:
             return False
         self._gives_up_at_ms = self._gives_up_at_ms or mono_ms() + steps.patience_s() * 1000
-        if mono_ms() >= self._gives_up_at_ms:
-            for step in steps.live():
+        for step in steps.live():
+            if step.is_overdue or mono_ms() >= self._gives_up_at_ms:
                 step.give_up()
         return bool(steps.live())
 
@@ -255,30 +255,42 @@ class Scope:
 async def drain_steps(job: Job) -> None:
     """Wait for the steps that a failed handler has left running, before its hooks close what those are using.
 
-    A handler that returns may have left its tasks to a hook on purpose, so their steps must go on.
+    This neither refuses nor cancels a step, because a hook may catch the exception and let the handler's tasks finish.
     """
-    with _draining(job):
-        await _wait_while(Scope(job).waits_for_steps)
+    with _draining(job) as must_wait:
+        await _wait_while(must_wait)
 
 
 def drain_steps_blocking(job: Job) -> None:
     """Wait for the steps that a handler has left running, like `drain_steps`, in its thread."""
-    with _draining(job):
-        Scope(job).wait_steps_blocking()
+    with _draining(job) as must_wait:
+        while must_wait():
+            time.sleep(_LOOK_AGAIN_S)
 
 
 @contextmanager
-def _draining(job: Job) -> Iterator[None]:
-    """Refuse new steps. The handler has ended, so neither the soft timeout nor a cancellation may change its outcome."""
-    signs = job._signs
-    assert signs.steps is not None
+def _draining(job: Job) -> Iterator[Callable[[], bool]]:
+    """Hold new steps back, and yield a function that says whether to keep waiting for the running ones."""
+    signs, steps = job._signs, job._signs.steps
+    assert steps is not None
+    until_ms = mono_ms() + steps.patience_s() * 1000
+
+    def must_wait() -> bool:
+        started = [step for step in steps.live() if not step.is_waiting]
+        if mono_ms() < until_ms:
+            return bool(started) and not job.should_stop
+        for step in started:
+            step.is_overdue = True
+        return False
+
+    # The handler has ended, so neither the soft timeout nor a cancellation may change its outcome.
     signs.had_soft_timeout, signs.soft_deadline_ms = signs.is_past_soft_deadline(), None
-    signs.steps.is_draining = True
+    steps.is_draining = True
     try:
         with suppress(asyncio.CancelledError):
-            yield
+            yield must_wait
     finally:
-        signs.steps.is_draining = False  # A hook may have steps of its own.
+        steps.is_draining = False
 
 
 async def _wait_while(condition: Callable[[], bool]) -> None:

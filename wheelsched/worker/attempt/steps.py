@@ -34,7 +34,8 @@ class RunningStep:
 
     task: asyncio.Task[Any] | None = None  # None for a blocking step
     is_saving = False
-    is_waiting = False  # It has not started, because of the soft timeout or a shutdown.
+    is_waiting = False  # It has not started, because of the soft timeout, a shutdown or the handler's failure.
+    is_overdue = False  # The hooks have already waited for it as long as the attempt would.
     is_refused = False
     has_context = True  # False in a thread that has not inherited the job's context variables
     outer_steps: Sequence[RunningStep] = ()
