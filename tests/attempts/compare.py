@@ -1,6 +1,8 @@
 """Compares today's SDK with earlier releases on generated handlers. A case that was right in a release must be right now.
 
-Only the cases that are wrong in the candidate are run on the releases. The first command checks 5,000 cases, from the seeds 0 to 99. The
+A case that is wrong in every release must be due to a documented limit.
+
+Only the cases that are wrong in the candidate are run on the releases. The first command checks 6,000 cases, from the seeds 0 to 99. The
 second treats a release as the candidate, and so lists the regressions that it had:
 
     python -m tests.harness.isolation python -m tests.attempts.compare 0 100
@@ -20,15 +22,23 @@ from tests.harness.releases import ROOT, release_tree
 
 TODAY = "today"
 RELEASES = ("7d1717f1", "0e3c9c55", TODAY)
-# Where 0.4.0 and 0.5.0 disagree and only one can be served, by the handler's note. Each excuses only a case that 0.5.0 gets wrong too.
+# Where 0.4.0 and 0.5.0 disagree and only one can be served. Each excuses only a case that 0.5.0 gets wrong too.
 DISAGREEMENTS = {
-    "rolled back": "A handler leaves between two steps, which rolls back a transaction around them. The worker warns of one on job.state.",
-    "swallowed the soft timeout": "The soft timeout comes before a step, not during a save, so a loop that swallows it skips that step.",
+    "skipped: rollback": "A handler leaves between two steps, which rolls back a transaction around them.",
+    "skipped: swallowed soft timeout": "The soft timeout comes before a step, not during a save, so a loop that swallows it skips one.",
+}
+# What no release prevents. docs/contributing/correctness.md explains each, and the manual shows the safe way.
+LIMITS = {
+    *DISAGREEMENTS,
+    "repeated: closed client",
+    "repeated: anyio group",
+    "repeated: nested group",
+    "failed: anyio deadline around gather",
 }
 
 
 def verdicts_of(release, keys):
-    """Return the problems and notes of the cases with these (seed, index) pairs."""
+    """Return the problems of the cases with these (seed, index) pairs."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "wheelsched").symlink_to((ROOT if release == TODAY else release_tree(release)) / "wheelsched")
         Path(folder, "tests").symlink_to(ROOT / "tests")
@@ -37,21 +47,20 @@ def verdicts_of(release, keys):
 
 
 def compare(keys, candidate=TODAY):
-    """Return a description of each regression by its key, and how many cases fell into each class."""
-    wrong = {key: verdict for key, verdict in verdicts_of(candidate, keys).items() if verdict["problems"]}
+    """Return a description of each regression or unexplained case by its key, and how many cases fell into each class."""
+    wrong = {key: problems for key, problems in verdicts_of(candidate, keys).items() if problems}
     earlier = {release: verdicts_of(release, list(wrong)) for release in RELEASES[: RELEASES.index(candidate)] if wrong}
-    regressions, counts = {}, Counter(right=len(keys) - len(wrong))
-    for key, verdict in wrong.items():
-        right_in = [release for release, verdicts in earlier.items() if not verdicts[key]["problems"]]
-        notes = [note for note in verdict["notes"] if note in DISAGREEMENTS]
-        if not right_in:
-            counts["wrong in every release"] += 1
-        elif notes and right_in == ["7d1717f1"] and verdict["problems"] == ["skipped"]:
-            counts[DISAGREEMENTS[notes[0]]] += 1
+    faults, counts = {}, Counter(right=len(keys) - len(wrong))
+    for key, problems in wrong.items():
+        right_in = [release for release, verdicts in earlier.items() if not verdicts[key]]
+        if not right_in and LIMITS.issuperset(problems):
+            counts[f"wrong in every release, {problems[0]}"] += 1
+        elif right_in == ["7d1717f1"] and DISAGREEMENTS.keys() >= set(problems):
+            counts[DISAGREEMENTS[problems[0]]] += 1
         else:
             case = cases_of(key[0])[key[1]]
-            regressions[key] = f"{case.event}: {verdict}, but right in {right_in}: {case.program}"
-    return regressions, counts
+            faults[key] = f"{case.event}: {problems}, and right in {right_in}: {case.program}"
+    return faults, counts
 
 
 def keys_of(first_seed, end_seed):
@@ -59,12 +68,12 @@ def keys_of(first_seed, end_seed):
 
 
 def main(first_seed, end_seed, candidate=TODAY):
-    regressions, counts = compare(keys_of(first_seed, end_seed), candidate)
-    for key, description in regressions.items():
+    faults, counts = compare(keys_of(first_seed, end_seed), candidate)
+    for key, description in faults.items():
         print(key, description)
-    for name, count in {**counts, "regressions": len(regressions)}.items():
+    for name, count in {**counts, "regressions or unexplained cases": len(faults)}.items():
         print(f"{count:6} {name}")
-    return bool(regressions)
+    return bool(faults)
 
 
 if __name__ == "__main__":

@@ -23,4 +23,4 @@ def test_no_case_has_regressed(seed_count):
 
 def test_the_comparison_finds_the_regressions_of_an_earlier_release():
     regressions, _ = compare(list(KNOWN_REGRESSIONS), "0e3c9c55")
-    assert all(problem in regressions[key] for key, problem in KNOWN_REGRESSIONS.items())
+    assert all(problem in regressions[key] and "7d1717f1" in regressions[key] for key, problem in KNOWN_REGRESSIONS.items())
