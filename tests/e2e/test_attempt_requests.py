@@ -3,6 +3,7 @@
 One job is stuck at each request while the faults follow one another. Afterwards, every job must succeed in its first attempt.
 """
 
+import asyncio
 import shlex
 import sys
 from collections import Counter
@@ -65,8 +66,12 @@ class ErrorPages(Proxy):
     def __init__(self, node_url):
         super().__init__(node_url)
         self.fault, self.tries = 401, Counter()
+        self.holds_blobs = self.has_held_blob = False
 
     async def _respond(self, node_url, request, body, calls):
+        while self.holds_blobs and calls[0].kind == "blob" and self.fault != "restart":
+            self.has_held_blob = True
+            await asyncio.sleep(0.05)
         fault, kinds = self.fault, {call.kind for call in calls} - {"claim", "other"}
         if "Wheelsched-Lease" in request.headers:
             kinds = {"children" if "parent" in request.query else "upstream"}
@@ -101,16 +106,18 @@ def test_no_request_uses_an_attempt_while_the_lease_holds(make_node, tmp_path):
         shop.send("block", "complete", 0)
 
         def unmet(fault):
-            cells = {
+            return {
                 (runtime, kind)
                 for runtime in TABLE
                 for kind, count in TABLE[runtime].items()
                 if proxies[runtime].tries[fault, kind] < count
             }
-            return cells - {("celery", "blob")} if fault == "restart" else cells  # Celery downloads a blob only right after its claim.
 
         for fault in (401, 404, 502, "restart"):
             if fault == "restart":
+                proxies["celery"].holds_blobs = True  # Celery downloads a blob only right after its claim.
+                shop.send("measure", LARGE)
+                wait_for(lambda: proxies["celery"].has_held_blob, "the download")
                 node.kill()
             for proxy in proxies.values():
                 proxy.fault = fault
@@ -123,4 +130,4 @@ def test_no_request_uses_an_attempt_while_the_lease_holds(make_node, tmp_path):
         node.start()
         shop.let_go("all")
         jobs = [client.jobs.wait(job, timeout_s=120) for job in client.jobs.iterate() if job.queue in TABLE]
-    assert Counter((job.queue, job.attempt) for job in jobs) == {("python", 1): 8, ("typescript", 1): 8, ("celery", 1): 5}
+    assert Counter((job.queue, job.attempt) for job in jobs) == {("python", 1): 8, ("typescript", 1): 8, ("celery", 1): 6}
