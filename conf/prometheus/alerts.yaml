@@ -139,6 +139,15 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/?tenant={{ $labels.tenant }}'
           runbook_url: docs/runbooks.md#wheelschedkeyblocked
 
+      - alert: WheelschedJobsUndecodable
+        expr: max by (tenant, queue) (wheelsched_queue_problem_jobs{problem="undecodable"}) > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'Workers lack the codec or the key for jobs in {{ $labels.tenant }}/{{ $labels.queue }}'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/?tenant={{ $labels.tenant }}'
+          runbook_url: docs/runbooks.md#wheelschedjobsundecodable
+
       - alert: WheelschedJobsDie
         expr: max by (tenant, queue) (wheelsched_queue_problem_jobs{problem="dying"}) > 10
         labels: {severity: ticket}

@@ -33,9 +33,10 @@ from kombu.utils.functional import maybe_list
 from wheelsched.celery.broker import Broker
 from wheelsched.celery.messages import Envelope, is_published_task, job_key_of
 from wheelsched.celery.polling import Poller
-from wheelsched.client import Client, FeedEvent, Job, QueueSettings
+from wheelsched.client import Client, FeedEvent, Job, NewJob, QueueSettings
 from wheelsched.client.encoding import format_instant
-from wheelsched.core.errors import CursorExpired, Forbidden, IdempotencyKeyReused, InvalidRequest, NotFound, QuotaExceeded
+from wheelsched.core.errors import CursorExpired, Forbidden, IdempotencyKeyReused, InvalidRequest, NotFound, QuotaExceeded, WheelschedError
+from wheelsched.core.limits import BATCH_ITEMS_MAX
 from wheelsched.core.names import valid_name
 
 log = logging.getLogger("wheelsched.celery")
@@ -45,7 +46,8 @@ _KEPT: Final = timedelta(days=7)
 _KEYS_PER_JOB: Final = 50
 # This many ids of the usual length fill about half a broadcast.
 _IDS_PER_BROADCAST: Final = 10_000
-# The API cancels one job key in each request, but concurrent requests share an fsync.
+_BATCH_S: Final = 10.0
+# Before format 6, the API cancels one job key in each request, but concurrent requests share an fsync.
 _CANCEL_THREADS_MAX: Final = 16
 # As many as Celery itself remembers.
 _KEYS_MAX: Final = 50_000
@@ -89,8 +91,17 @@ def split(command: Envelope) -> list[Envelope]:
     return parts
 
 
-def cancel_jobs(client: Client, job_keys: list[str]) -> None:
-    """Cancel the jobs that have these keys. Each request keeps the caller's time limit."""
+def cancel_jobs(broker: Broker, job_keys: list[str], timeout_s: float | None) -> None:
+    """Cancel the jobs that have these keys. A batch is not retried, because an older cluster would never accept it."""
+    with suppress(WheelschedError), broker.briefly(timeout_s or broker.request_s or _BATCH_S):
+        while len(job_keys) > 1:
+            broker.client.jobs.change_many("cancel", job_keys=job_keys[:BATCH_ITEMS_MAX])
+            job_keys = job_keys[BATCH_ITEMS_MAX:]
+    _cancel_each(broker.client, job_keys)
+
+
+def _cancel_each(client: Client, job_keys: list[str]) -> None:
+    """Send a request for each key. Each keeps the caller's time limit."""
     context = copy_context()
 
     def cancel(job_key: str) -> None:
@@ -115,10 +126,15 @@ def store(client: Client, command: Envelope) -> list[str]:
     arguments = body["arguments"]
     job_keys = [job_key_of(task_id) for task_id in maybe_list(arguments.get("task_id")) or ()]
     terminate = body["method"] == "terminate" or bool(arguments.get("terminate"))
+    parts = [job_keys[start : start + _KEYS_PER_JOB] for start in range(0, len(job_keys), _KEYS_PER_JOB)]
+    payloads = [msgspec.json.encode(Revocation(part, terminate, arguments.get("signal"))) for part in parts]
+    timing: dict[str, Any] = {"delay_s": _KEPT, "start_deadline_s": 1}
     try:
-        for start in range(0, len(job_keys), _KEYS_PER_JOB):
-            revocation = Revocation(job_keys[start : start + _KEYS_PER_JOB], terminate, arguments.get("signal"))
-            client.jobs.create(QUEUE, msgspec.json.encode(revocation), delay_s=_KEPT, start_deadline_s=1)
+        if len(payloads) > 1:
+            results = client.jobs.create_many([NewJob(QUEUE, payload, **timing) for payload in payloads], return_errors=True)
+            payloads = [payload for payload, result in zip(payloads, results, strict=True) if isinstance(result, WheelschedError)]
+        for payload in payloads:  # Unlike an item of a batch, this outlasts an outage in a task. A duplicate does no harm.
+            client.jobs.create(QUEUE, payload, **timing)
     except (Forbidden, QuotaExceeded) as error:  # A tenant that is over its quota must still be able to cancel jobs.
         log.warning("The revocation was not stored, so it reaches only existing jobs and running workers: %s", error.detail)
     return job_keys

@@ -43,10 +43,10 @@ from wheelsched.client.types import (
 )
 from wheelsched.client.workers import Workers
 from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
-from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
+from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX, WORKER_SLOTS_HEADER
 from wheelsched.core.masking import hides_frames
-from wheelsched.core.schemas.enums import EventTypeName, OutcomeName
+from wheelsched.core.schemas.enums import EventTypeName, OutcomeName, ReleaseReason
 
 if TYPE_CHECKING:
     from wheelsched.client.auto_batch import AutoBatcher
@@ -513,16 +513,24 @@ class AsyncClient(EarlierAsyncClient):
                 results += [error] * len(chunk)
         return tuple(results)
 
-    async def release(self, token: str, *, delay_s: Seconds | None = None, log: Sequence[LogLine] = ()) -> None:
+    async def release(
+        self, token: str, *, delay_s: Seconds | None = None, log: Sequence[LogLine] = (), reason: ReleaseReason | None = None
+    ) -> None:
         """Return a job to its queue without using up an attempt. Raises `StaleLease` if the lease is lost.
 
         Args:
             token: The `lease_token` of the claimed job.
             delay_s: Snoozes the job: it is RETRYING for this many seconds, up to 366 days. By default it is due at once.
             log: Lines to add to the attempt's log.
+            reason: With `delay_s`, `undecodable` reports that this worker lacks the job's codec or key.
         """
-        body = encode_object(given(delay_s=delay_s or None, log=_encode_log(log))) if delay_s or log else None
-        await self._transport.call("POST", _attempt_path(token) + ":release", body=body, echo=StaleLease)
+        body = encode_object(given(delay_s=delay_s or None, log=_encode_log(log), reason=reason)) if delay_s or log else None
+        try:
+            await self._transport.call("POST", _attempt_path(token) + ":release", body=body, echo=StaleLease)
+        except InvalidRequest:
+            if reason != "undecodable":
+                raise
+            await self.release(token, delay_s=delay_s, log=log)  # Nodes before 0.6.0 reject a reason.
 
     # The node
 

@@ -207,9 +207,11 @@ class Chosen(_Filter, total=False):
 
     Attributes:
         error_group: Only dead jobs in this group, as returned by `dead_letters.errors`.
+        job_keys: For a cancellation, only jobs with one of these keys, of which there can be 1,000.
     """
 
     error_group: str | None
+    job_keys: Sequence[str] | None
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):

@@ -308,7 +308,7 @@ def release(context: ApplyContext, command: ReleaseLease) -> Reply:
     if context.group_state.format >= 2:
         _drop_old_history(context, before)
     if command.delay_ms > 0:
-        return Reply(state=_snooze(context, before, command.delay_ms))
+        return Reply(state=_snooze(context, before, command.delay_ms, command.error if context.group_state.format >= 6 else b""))
     attempt, now_ms = before.attempt - 1, context.time_ms
     # The job was due when it was claimed, so `fire_at` is at or below the watermark and the job is QUEUED at once.
     again = attempt == before.attempt_base
@@ -332,7 +332,7 @@ def release(context: ApplyContext, command: ReleaseLease) -> Reply:
     return Reply(state=after)
 
 
-def _snooze(context: ApplyContext, before: JobState, delay_ms: int) -> JobState:
+def _snooze(context: ApplyContext, before: JobState, delay_ms: int, error: bytes) -> JobState:
     """Make a running job RETRYING for `delay_ms` without counting its attempt."""
     due_at_ms, held = context.settle_due(context.stamp_ms + delay_ms)
     after = replace(
@@ -350,7 +350,7 @@ def _snooze(context: ApplyContext, before: JobState, delay_ms: int) -> JobState:
         start_deadline_ms=-1,
     )
     context.mark_held(before, after)
-    context.record_attempt("release", before, after, outcome=_O_RELEASED, seen=Status.RETRYING, detail="snoozed")
+    context.record_attempt("release", before, after, outcome=_O_RELEASED, seen=Status.RETRYING, detail="snoozed", error=error)
     context.change("release", before, after)
     return after
 

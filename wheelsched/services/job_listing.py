@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import product
 from typing import Final
 
 from wheelsched.core.ids import ID_BYTES, group_of, key_digest
@@ -109,10 +110,10 @@ class JobScanner:
         If the filter has labels, most jobs that lack them are skipped, but about one in `one_in` is yielded anyway. This lets a caller
         limit the scan by counting items: otherwise a rare label could cause any number of rows to be read between two items.
         """
-        if wanted.job_key:
+        if wanted.job_key or wanted.job_keys:
             names = [wanted.queue] if wanted.queue else [queue.name for queue in await self._holding(wanted, [_UNFINISHED_CELLS])]
-            async for name in paced(names, wanted.tenant):
-                for rows in self._of_key(replace(wanted, queue=name), groups, span):
+            async for name, job_key in paced(product(names, wanted.job_keys or [wanted.job_key]), wanted.tenant):
+                for rows in self._of_key(replace(wanted, queue=name, job_key=job_key), groups, span):
                     yield [(key[-keys.PLACE_BYTES :], None) for key, _ in rows]
                     await pace(wanted.tenant)
             return

@@ -227,6 +227,12 @@ class JobService:
         row = self._store.get(keys.SCHEDULES, parent_key(group_of(state.job_id, self._group_count), state.job_id))
         return None if row is None else decode_parent_row(row).counts  # a listing may hold the row of a parent that was just purged
 
+    def last_transition_error(self, state: JobState) -> bytes:
+        """Return the error in the newest row of a job's history, such as the reason for a snooze, or empty bytes."""
+        prefix = keys.state_key(group_of(state.job_id, self._group_count), state.job_id)
+        rows = self._store.scan_back(keys.ATTEMPTS, prefix, keys.prefix_end(prefix), 1)
+        return decode_attempt(rows[0][1]).error if rows else b""
+
     def _last_error(self, group: int, state: JobState) -> bytes:
         """Return the error of the job's most recent failed attempt, or empty bytes if there is none."""
         if state.attempt == 0 or (state.attempt == 1 and state.status in LEASED):
@@ -401,7 +407,7 @@ class JobService:
         state = self.state_here(wanted.tenant, job_id)
         if state is None or place_of(state) != place or (wanted.statuses and self.status_here(state) not in wanted.statuses):
             return None
-        if wanted.job_key and state.status in FINAL:
+        if (wanted.job_key or wanted.job_keys) and state.status in FINAL:
             return None
         return self.record_of(state) if _has_wanted_origin(wanted, state) else None
 

@@ -18,6 +18,8 @@ NEVER: Final = 1 << 62
 AT_CAP_MS: Final = 10_000
 # A limit still counts as reached for this long, because a slot is always briefly free between a completion and the next claim.
 LIMIT_GRACE_MS: Final = 2_000
+# The error in the history of a job that was snoozed with the reason `undecodable`. Stored rows are compared with these exact bytes.
+UNDECODABLE_ERROR: Final = b'{"type":"undecodable","message":"the worker lacks the codec or the key of this job"}'
 # These codes are only warnings: the condition is intentional, or jobs still start on time.
 _WARNINGS: Final = frozenset(
     {
@@ -75,6 +77,12 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
     blocked_keys: int = 0  # see `scheduler/reporting/blocked_keys.py`
     blocked_jobs: int = 0
     longest_block: tuple[int, bytes] = (NEVER, b"")  # (since when, the id of the key's holder)
+    undecodable_snoozes: int = 0
+    first_undecodable_at_ms: int = NEVER
+
+    @property
+    def may_have_problems(self) -> bool:
+        return bool(self.ready or self.deaths or self.undecodable_snoozes)
 
     def note_blocked(self, keys: int, jobs: int, longest: tuple[int, bytes]) -> None:
         self.blocked_keys += keys
@@ -105,6 +113,8 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
         self.first_death_at_ms = min(self.first_death_at_ms, part.first_death_at_ms)
         self.last_death = max(self.last_death, part.last_death)
         self.note_blocked(part.blocked_keys, part.blocked_jobs, part.longest_block)
+        self.undecodable_snoozes += part.undecodable_snoozes
+        self.first_undecodable_at_ms = min(self.first_undecodable_at_ms, part.first_undecodable_at_ms)
 
     def is_at_cap(self, settings: QueueSettings, now_ms: int) -> bool:
         return settings.max_concurrency >= 0 and (
@@ -127,10 +137,10 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
 
 
 def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -> list[DetectedProblem]:
-    """Return a queue's current problems, of which there are at most three.
+    """Return a queue's current problems, of which there are at most four.
 
-    One is reported if queued jobs are not starting for a reason that needs attention, one if job keys are blocked, and one if jobs have
-    recently died.
+    One is reported if queued jobs are not starting for a reason that needs attention, one if job keys are blocked, one if workers cannot
+    decode jobs, and one if jobs have recently died.
     """
     found = []
     if load.ready and (cause := _cause(load, settings, now_ms)) is not None:
@@ -139,6 +149,9 @@ def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -
         found.append(DetectedProblem(code, load.name, load.ready, since_ms, f"{waiting}; {why}"))
     if load.blocked_keys and not any(problem.code in ("paused", "no-worker") for problem in found):
         found.append(_blocked_keys(load))
+    if load.undecodable_snoozes:
+        detail = "workers are snoozing jobs, because they lack the codec or the key"
+        found.append(DetectedProblem("undecodable", load.name, load.undecodable_snoozes, load.first_undecodable_at_ms, detail))
     if load.deaths:
         error = "" if settings.private else load.last_death[1]
         detail = ("1 job died" if load.deaths == 1 else f"{load.deaths:,} jobs died") + (error and f"; {error}")

@@ -142,6 +142,11 @@ class QueueService:
 
     # Trouble.
 
+    def note_undecodable(self, tenant: str, name: str) -> None:
+        """Record that a worker has snoozed a job of this queue because it could not decode it."""
+        if (queue := self._dispatcher.queues.get(tenant, name)) is not None:
+            queue.activity.note_undecodable(self._clock.wall_ms())
+
     async def trouble(self, tenant: str) -> list[DetectedProblem]:
         """Return the problems of a tenant's queues, such as having no worker, worst first. Raise `Unavailable` if a group has no leader."""
         return sorted(await self.find_trouble(tenant, await self._ask_all(QUEUE_LOADS, tenant)), key=DetectedProblem.rank)
@@ -157,7 +162,7 @@ class QueueService:
             if (first := by_name.setdefault(load.name, load)) is not load:
                 first.add(load)
         found, now_ms = [], at_ms or self._clock.wall_ms()
-        async for load in paced([load for load in by_name.values() if load.ready or load.deaths], tenant):
+        async for load in paced([load for load in by_name.values() if load.may_have_problems], tenant):
             found += trouble_of(load, self.settings(tenant, load.name), now_ms)
         return found
 
@@ -183,6 +188,8 @@ class QueueService:
             dispatcher = self._dispatcher
             async for key in find_blocked_keys(queue, dispatcher.caps, dispatcher.key_reader, dispatcher.leases, now_ms):
                 load.note_blocked(1, key.waiting_count, (key.since_ms, key.holder_id))
+        if activity.undecodable is not None:
+            load.undecodable_snoozes, load.first_undecodable_at_ms = activity.undecodable.read(now_ms)
         deaths, first_at_ms = activity.deaths.read(now_ms)
         if deaths:
             load.deaths, load.first_death_at_ms = deaths, first_at_ms

@@ -44,6 +44,7 @@ class JobFilter:
     is_basic: bool = False  # records come without result and progress, and with only enough of the payload for a preview
     job_key: str = ""  # only unfinished jobs with this key; needs `queue`
     parent: str = ""  # only the children of the job with this id
+    job_keys: tuple[str, ...] = ()  # like `job_key`, for a bulk cancellation (format 6, because an earlier release would ignore it)
 
 
 @dataclass(frozen=True, slots=True)

@@ -579,7 +579,19 @@ def test_kombu_works_by_itself(node, client):
     wait_for(lambda: sorted(job.status for job in client.jobs.list(queue="plain")) == ["DEAD", "QUEUED", "SUCCEEDED"])
 
 
-def test_a_large_revocation_is_split_and_cancels_every_job(app, client, monkeypatch):
+@pytest.mark.parametrize(("field", "request_count"), [(b"job_keys", 2), (b"unknown_to_an_old_node", 21)])
+def test_a_large_revocation_is_split_and_cancels_every_job(app, client, monkeypatch, field, request_count):
+    cancellations, call = [], BlockingTransport.call
+
+    def record(self, method, path, **options):
+        if path == "/v1/jobs:cancel":
+            options["body"] = options["body"].replace(b"job_keys", field)
+            cancellations.append(options["body"])
+        return call(self, method, path, **options)
+
+    monkeypatch.setattr(BlockingTransport, "call", record)
+    monkeypatch.setattr("wheelsched.celery.revocation.BATCH_ITEMS_MAX", 12)
+    monkeypatch.setattr("wheelsched.celery.revocation._KEYS_PER_JOB", 5)
     monkeypatch.setattr("wheelsched.celery.revocation._IDS_PER_BROADCAST", 8)
     task_ids = [app.send_task("t", countdown=60).id for _ in range(20)]
     cursor = client.broadcasts.poll(channel := channel_of("celery.pidbox"), from_="now").next_cursor
@@ -588,6 +600,8 @@ def test_a_large_revocation_is_split_and_cancels_every_job(app, client, monkeypa
     sent = [from_payload(each.payload_raw, None).decode()["arguments"]["task_id"] for each in broadcasts]
     assert sent == [task_ids[:8], task_ids[8:16], task_ids[16:]]
     assert [job.status for job in client.jobs.list(queue=app.conf.task_default_queue)] == ["CANCELLED"] * 20
+    assert len(cancellations) == request_count
+    assert {key for job in client.jobs.iterate(queue="celery.revocations") for key in job.payload["job_keys"]} >= set(task_ids)
 
 
 GREEN_SOCKETS = """

@@ -34,7 +34,9 @@ class CursorCodec:
         if isinstance(wanted, JobFilter):
             statuses = sorted(int(status) for status in wanted.statuses)
             scope = (listing, wanted.tenant, wanted.queue, statuses, sorted(wanted.labels), wanted.from_ms, wanted.to_ms, wanted.schedule)
-            self._scope = (repr((*scope, wanted.error_group, wanted.descending)) + wanted.job_key + wanted.parent).encode()
+            self._scope = (
+                repr((*scope, wanted.error_group, wanted.descending, *wanted.job_keys)) + wanted.job_key + wanted.parent
+            ).encode()
         else:
             self._scope = repr((listing, wanted)).encode()
 

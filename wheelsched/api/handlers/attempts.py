@@ -51,6 +51,7 @@ from wheelsched.model.states import Outcome, Status
 from wheelsched.node import Node
 from wheelsched.scheduler.running.leases import Beat, HeartbeatReply
 from wheelsched.services.attempts import End, complete_all
+from wheelsched.services.queue_problems import UNDECODABLE_ERROR
 
 Token = tuple[bytes, int, int]
 Envelope = TypeVar("Envelope", bound=CompletionBatch | ClaimRequest)
@@ -391,7 +392,11 @@ async def release(node: Node, request: Request) -> Response:
     if delay_ms:
         node.upgrade.require(2, "a release with delay_s")
     await job_logs.store(node, request.tenant, job_logs.parse(node, (job_id, attempt, fencing), model.log))
-    reply = await node.propose(ReleaseLease(job_id, attempt, fencing, tenant=request.tenant, delay_ms=delay_ms))
+    is_undecodable = model.reason == "undecodable" and delay_ms > 0 and node.upgrade.format >= 6
+    error = UNDECODABLE_ERROR if is_undecodable else b""
+    reply = await node.propose(ReleaseLease(job_id, attempt, fencing, error=error, tenant=request.tenant, delay_ms=delay_ms))
+    if is_undecodable and not reply.refusal and reply.state is not None:
+        node.queues.note_undecodable(request.tenant, reply.state.queue)
     return released(reply, is_snooze=delay_ms > 0)
 
 

@@ -69,19 +69,23 @@ async def cancel_many(node: Node, request: Request) -> Response:
     except InvalidRequest:
         check_scope(request.caller, Scope.OPERATE)
         raise
-    is_by_key = _selects_one_key(model)
+    is_by_key = _selects_by_key(model)
     if not is_by_key:
         check_scope(request.caller, Scope.OPERATE)
     return await _run_action(node, request, _CANCEL, model, is_audited=not is_by_key)
 
 
-def _selects_one_key(model: BulkRequest) -> bool:
-    """Return whether the request selects jobs by `job_key`, in one `queue` or in all, and by nothing else.
+def _selects_by_key(model: BulkRequest) -> bool:
+    """Return whether the request selects jobs by `job_key` or `job_keys`, in one `queue` or in all, and by nothing else.
 
     Cancelling such a selection needs only the `produce` scope, instead of `operate`, and so is not written to the audit log.
     """
     chosen = given(model.filter, BulkFilter())
-    return model.job_ids is UNSET and chosen.job_key is not UNSET and replace(chosen, queue=UNSET, job_key=UNSET) == BulkFilter()
+    return model.job_ids is UNSET and _has_keys(chosen) and replace(chosen, queue=UNSET, job_key=UNSET, job_keys=UNSET) == BulkFilter()
+
+
+def _has_keys(model: BulkFilter) -> bool:
+    return model.job_key is not UNSET or model.job_keys is not UNSET
 
 
 async def run_many(node: Node, request: Request) -> Response:
@@ -250,7 +254,7 @@ def _filter(node: Node, request: Request, action: _BulkAction, model: BulkFilter
     for field, name in (("queue", model.queue), ("schedule", model.schedule)):
         if isinstance(name, str):
             check_name(name, f"/filter/{field}", field)
-    is_key_in_any_queue = action is _CANCEL and model.queue is UNSET and model.job_key is not UNSET
+    is_key_in_any_queue = action is _CANCEL and model.queue is UNSET and _has_keys(model)
     if is_key_in_any_queue:
         node.upgrade.require(3, "cancelling by job key in all queues")  # An earlier release would find no jobs.
     if isinstance(model.queue, str):
@@ -270,10 +274,20 @@ def _filter(node: Node, request: Request, action: _BulkAction, model: BulkFilter
         given(model.error_group, ""),
         is_basic=True,
         job_key=job_keys.checked(node, given(model.job_key, ""), "/filter/job_key")
-        if is_key_in_any_queue
+        if is_key_in_any_queue and model.job_key is not UNSET
         else job_keys.checked_filter(node, model.job_key, given(model.queue, ""), "/filter/job_key"),
         parent=fan_out.checked_filter(node, model.parent, "/filter/parent"),
+        job_keys=_checked_keys(node, action, model),
     )
+
+
+def _checked_keys(node: Node, action: _BulkAction, model: BulkFilter) -> tuple[str, ...]:
+    if isinstance(model.job_keys, UnsetType):
+        return ()
+    if action is not _CANCEL or model.job_key is not UNSET or model.parent is not UNSET:
+        raise invalid("/filter/job_keys", "job_keys applies only to a cancellation, and cannot be combined with job_key or parent")
+    node.upgrade.require(6, "job_keys")
+    return tuple(dict.fromkeys(job_keys.checked(node, key, f"/filter/job_keys/{index}") for index, key in enumerate(model.job_keys)))
 
 
 def _bound(text: str | UnsetType, name: str, default: int) -> int:

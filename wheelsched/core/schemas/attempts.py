@@ -18,7 +18,7 @@ from wheelsched.core.schemas.base import (
     ResponseModel,
     batch_item,
 )
-from wheelsched.core.schemas.enums import LogLevelName, OutcomeName, OutcomeShown, StatusName, TriggerName
+from wheelsched.core.schemas.enums import LogLevelName, OutcomeName, OutcomeShown, ReleaseReason, StatusName, TriggerName
 from wheelsched.core.schemas.jobs import ChildrenInfo, IntervalInfo, NominalReading
 
 _Completions = list[Annotated[Raw, batch_item("BatchCompletion")]]
@@ -102,6 +102,7 @@ class Completion(RequestModel, kw_only=True):
 class ReleaseRequest(RequestModel, kw_only=True):
     delay_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX, description="Snooze the job for this many seconds.")] | UnsetType = UNSET
     log: _Log | UnsetType = UNSET
+    reason: Annotated[ReleaseReason, Meta(description="With `delay_s`: the worker lacks the job's codec or key.")] | UnsetType = UNSET
 
 
 class CheckpointRequest(RequestModel, kw_only=True):

@@ -186,6 +186,10 @@ class BulkFilter(RequestModel, kw_only=True):
         Annotated[str, Meta(min_length=1, max_length=64, description="An `error_group` from `GET /v1/dead-letters`.")] | UnsetType
     ) = UNSET
     job_key: JobKey | UnsetType = UNSET
+    job_keys: (
+        Annotated[list[JobKey], Meta(min_length=1, max_length=BATCH_ITEMS_MAX, description="Instead of `job_key`, for a cancellation.")]
+        | UnsetType
+    ) = UNSET
     parent: Annotated[JobId, Meta(description="Selects the children of the job with this id.")] | UnsetType = UNSET
 
 

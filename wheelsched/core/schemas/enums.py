@@ -24,6 +24,7 @@ MethodName = Literal["POST", "PUT", "PATCH", "DELETE", "GET"]
 TargetStateName = Literal["closed", "probing", "open", "failing"]
 
 OnConflictName = Literal["allow", "keep", "replace", "replace_payload"]
+ReleaseReason = Literal["undecodable"]
 
 MissedPolicy = Literal["run_latest", "run_all", "skip"]
 OverlapPolicy = Literal["allow", "forbid", "replace", "buffer_one"]
@@ -40,6 +41,7 @@ TroubleCode = Literal[
     "key-blocked",
     "late",
     "dying",
+    "undecodable",
     "at-quota",
     "callback-failing",
     "incomplete",

@@ -17,6 +17,7 @@ LATENESS_WINDOW_MS: Final = 300_000
 _LATENESS_SAMPLES_MAX: Final = 1_024
 STARTS_WINDOW_MS: Final = 60_000
 DEATHS_WINDOW_MS: Final = 900_000
+UNDECODABLE_WINDOW_MS: Final = 120_000
 
 STEP_MS: Final = 10_000
 STEP_COUNT: Final = 360
@@ -142,7 +143,7 @@ class QueueActivityTimeSeries:
 class QueueActivityTracker:
     """The recent activity of one queue. A time of 0 means never."""
 
-    __slots__ = ("deaths", "history", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "starts")
+    __slots__ = ("deaths", "history", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "starts", "undecodable")
 
     def __init__(self) -> None:
         self.last_claim_at_ms = 0  # when a worker last claimed or stopped waiting
@@ -152,6 +153,11 @@ class QueueActivityTracker:
         self.deaths = SlidingWindowCounter(DEATHS_WINDOW_MS)
         self.last_dead_id = b""  # the latest dead job, until its error has been read into `last_error`
         self.last_error = ""
+        self.undecodable: SlidingWindowCounter | None = None  # the snoozes with that reason which this node has received
+
+    def note_undecodable(self, at_ms: int) -> None:
+        self.undecodable = self.undecodable or SlidingWindowCounter(UNDECODABLE_WINDOW_MS)
+        self.undecodable.add(at_ms)
 
 
 class TenantActivityHistory:

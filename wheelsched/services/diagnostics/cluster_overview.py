@@ -145,7 +145,7 @@ class ClusterOverviewService:
 
     async def _diagnose(self, name: str, row: TenantRow, parts: list[TenantReport]) -> TenantDiagnosis:
         report, trouble, oldest_ms = parts[0] if parts else TenantReport(), [], NEVER
-        if waiting := [load.due_at_ms for part in parts for load in part.loads if load.ready or load.deaths]:
+        if waiting := [load.due_at_ms for part in parts for load in part.loads if load.may_have_problems]:
             # The reports may be seconds old. Judged by the present time, a job that was about to start would look late.
             at_ms = min(part.at_ms for part in parts)
             trouble, oldest_ms = await self._queues.find_trouble(name, [list(part.loads) for part in parts], at_ms), min(waiting)

@@ -26,7 +26,7 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.parking.concurrency_caps import cap_name
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.jobs import JobService
-from wheelsched.services.queue_problems import format_concurrency_limit, format_pause, format_rate_limit
+from wheelsched.services.queue_problems import UNDECODABLE_ERROR, format_concurrency_limit, format_pause, format_rate_limit
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_types import JobRecord, QueueView
 
@@ -139,7 +139,9 @@ class WaitExplainer:
         elif due_at_ms(state) <= now_ms and self._dispatcher.on_hold:
             return
         elif status is Status.RETRYING and state.outcome == Outcome.RELEASED:
-            yield "backoff", f"its worker snoozed it until {due}"
+            is_undecodable = self._jobs.last_transition_error(state) == UNDECODABLE_ERROR
+            cause = ", because it lacks the job's codec or key" if is_undecodable else ""
+            yield "backoff", f"its worker snoozed it until {due}{cause}"
         elif status is Status.RETRYING:
             yield "backoff", f"attempt {state.attempt} failed, and the next is due at {due}"
         elif state.lane == TimingLane.FLEXIBLE and state.run_at_ms <= now_ms and not state.attempt:

@@ -14,6 +14,7 @@ const ADVICE = {
   late: "Workers are polling, but cannot keep up. Add more.",
   "at-cap": "Jobs are waiting on a concurrency or rate limit. Raise it below if the services they call can take the load.",
   "key-blocked": "Jobs are waiting behind a job that holds their key. The overview links to it.",
+  undecodable: "Workers are snoozing jobs that they cannot decode. Give them the codec and all its keys.",
   dying: "Jobs have died in the last 15 minutes. See the dead letters for the errors.",
 };
 

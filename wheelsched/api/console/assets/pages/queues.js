@@ -40,7 +40,7 @@ export function workers({ name, waiting_workers, last_claim_at, trouble }, prese
 }
 
 export function badges({ trouble, paused }) {
-  const tone = (code) => (["no-worker", "late", "key-blocked"].includes(code) ? "bad" : "warn");
+  const tone = (code) => (["no-worker", "late", "key-blocked", "undecodable"].includes(code) ? "bad" : "warn");
   return [...new Set(paused ? ["paused", ...trouble] : trouble)].map((code) => html` <${Badge} tone=${tone(code)}>${spaced(code)}<//>`);
 }
 
