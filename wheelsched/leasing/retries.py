@@ -12,6 +12,8 @@ from wheelsched.leasing.report import is_temporary
 
 T = TypeVar("T")
 RETRY_INTERVAL_S: Final = 0.25
+# How long a release is retried once the grace period is over. The chart and the systemd unit kill a worker 30 seconds after that period.
+LAST_RELEASE_S: Final = 15.0
 
 
 async def send_patiently(

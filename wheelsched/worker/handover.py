@@ -54,6 +54,7 @@ class Handover:
     urls: Sequence[str]
     access: dict[str, Any] = field(repr=False)
     lease_s: float
+    retry_s: float = 0.0  # how long failed releases may delay the worker's exit
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +129,7 @@ def main(handover: dict[str, Any], *, waits: bool = False, status: int = 0, rest
     elif not select.select([sys.stdin], [], [], jobs.lease_s)[0]:
         return
     if jobs.tokens:
-        until_s = time.monotonic() + jobs.lease_s
+        until_s = time.monotonic() + (jobs.lease_s if waits else jobs.retry_s)
         with Client(jobs.urls, timeout_s=_REQUEST_S, **jobs.access) as client, ThreadPoolExecutor(_REQUESTS_AT_ONCE) as threads:
             list(threads.map(lambda token: _release(client, token, until_s - time.monotonic()), jobs.tokens))
     if restart is not None:

@@ -13,15 +13,21 @@ import { CodecError } from "./errors.js";
 import { ForbiddenError, IdempotencyKeyReusedError, NotFoundError } from "./generated/errors.js";
 import type { Job } from "./job-types.js";
 import { parse } from "./json.js";
+import type { SiblingReads } from "./sibling-reads.js";
 import { bodyOf, type Transport } from "./transport.js";
 
-type Create = Work & { queue?: string; jobKey?: string; onConflict?: string; checkpoint?: unknown };
+type Create = Work & { queue?: string; parent?: string; jobKey?: string; onConflict?: string; checkpoint?: unknown };
 
 const WARNED_QUEUES_MAX = 1_000;
 const warnedQueues = new Set<string | undefined>();
 
 /** Sends an encoded create. If it repeats an earlier one, returns that job. */
-export async function createOnce(transport: Transport, body: object, send: (body: object) => Promise<Job>): Promise<Job> {
+export async function createOnce(
+  transport: Transport,
+  body: object,
+  send: (body: object) => Promise<Job>,
+  siblings?: SiblingReads,
+): Promise<Job> {
   try {
     return await send(body);
   } catch (error) {
@@ -32,7 +38,9 @@ export async function createOnce(transport: Transport, body: object, send: (body
     if (jobId === undefined) return keptJob(transport, wanted, error);
     let stored: Create;
     try {
-      stored = await read(transport, `/v1/jobs/${jobId}`);
+      const { parent, queue, tasks } = wanted;
+      const listed = parent && queue && !tasks ? await siblings?.find(parent, queue, jobId) : undefined; // A listing omits a flow's tasks.
+      stored = (listed as Create | undefined) ?? (await read(transport, `/v1/jobs/${jobId}`));
     } catch (failure) {
       if (!(failure instanceof ForbiddenError)) throw failure instanceof NotFoundError ? error : failure;
       assumeRepeat(error, wanted.queue);

@@ -16,6 +16,7 @@ import { parse } from "./json.js";
 import { KeyConflicts } from "./key-conflicts.js";
 import { KeyOrder, type KeyPlace } from "./key-order.js";
 import { storedResult } from "./results.js";
+import { SiblingReads } from "./sibling-reads.js";
 import { atVersion, type CallOptions, checkKey, checkRange, segment, type Transport } from "./transport.js";
 
 /** The label that holds a job's name. Python workers route by the same label. */
@@ -65,6 +66,7 @@ export class Jobs<Payloads = AnyPayloads> {
   readonly #transport: Transport;
   readonly #singles: CreateBatcher;
   readonly #lists: CreateBatcher;
+  readonly #siblings: SiblingReads;
   readonly #creating: Set<Promise<unknown>>;
   readonly #keyConflicts = new KeyConflicts(async (jobId) => {
     const job = await this.#transport.json<Job>("GET", pathOf(jobId), { signal: AbortSignal.timeout(NAME_LOOKUP_MS) });
@@ -76,6 +78,7 @@ export class Jobs<Payloads = AnyPayloads> {
     this.#transport = transport;
     this.#singles = new CreateBatcher(transport, "each");
     this.#lists = new CreateBatcher(transport, "whole");
+    this.#siblings = new SiblingReads(transport);
     this.#creating = creating;
   }
 
@@ -126,7 +129,7 @@ export class Jobs<Payloads = AnyPayloads> {
       );
     };
     const body = { ...fields, queue, payload };
-    const job = await (codec ? createOnce(this.#transport, sealWork(codec, body), send) : send(body));
+    const job = await (codec ? createOnce(this.#transport, sealWork(codec, body), send, this.#siblings) : send(body));
     if (job.payloadRef !== undefined && payload !== undefined && !job.conflict) job.payload = payload;
     const wanted = fields.labels?.[NAME_LABEL];
     if (fields.jobKey !== undefined && wanted !== undefined) await this.#keyConflicts.check(job, wanted, job.labels[NAME_LABEL]);

@@ -2,7 +2,8 @@
 
 import assert from "node:assert/strict";
 import { createCipheriv, createDecipheriv, randomBytes } from "node:crypto";
-import { type ActiveJob, Client, type Codec, CodecError, IdempotencyKeyReusedError, RetryError, Worker } from "wheelsched";
+import { subscribe } from "node:diagnostics_channel";
+import { type ActiveJob, Client, type Codec, CodecError, IdempotencyKeyReusedError, type Job, RetryError, Worker } from "wheelsched";
 
 const CARD = "4111 1111 1111 1234";
 const LARGE = CARD + " ".repeat(60_000);
@@ -77,12 +78,31 @@ async function checkFailures(): Promise<void> {
   }
 }
 
+async function resumeFanOut(): Promise<void> {
+  const { jobId: parent } = await jobs.create("parents", null, { waitForChildren: true });
+  const children = Array.from({ length: 100 }, (_, row) => ({
+    queue: "rows",
+    payload: { row_id: row },
+    parent,
+    idempotencyKey: `r${row}`,
+  }));
+  const first = await jobs.createMany(children);
+  let requestCount = 0;
+  subscribe("http.client.request.start", () => requestCount++);
+  const failure = await jobs.createMany(children.map((child, row) => (row ? child : { ...child, payload: 7 }))).catch((error) => error);
+  const [changed, ...again]: Job[] = failure.results;
+  assert.ok(changed instanceof IdempotencyKeyReusedError);
+  assert.deepEqual([again.map((job) => job.jobId), requestCount], [first.slice(1).map((job) => job.jobId), 3]);
+  await jobs.cancel(parent);
+}
+
 async function main(): Promise<void> {
   const worker = new Worker(client, { echo, bad: () => "bad" }).on("failed", () => {});
   void worker.on("error", (error) => console.log(error.message)).run();
   await sendInEveryWay();
   await checkFailures();
   await worker.close();
+  await resumeFanOut();
 }
 
 void main();

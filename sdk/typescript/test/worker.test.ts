@@ -332,12 +332,57 @@ test("an aborted handler can save one more checkpoint, and gets a warning if it 
     void worker.close();
     await until(() => signal.aborted);
     await job.saveCheckpoint(1);
-    await assert.rejects(job.saveCheckpoint(2), StoppedError);
+    await job.saveCheckpoint(1);
     return job.checkpoint;
   };
   const { worker, outcomes } = await work(t, [{}], handler, { graceS: 0 });
   assert.equal((await outcomes())[0]?.result, 1);
   assert.match(String(logged.mock.calls[0]?.arguments[1]), /returned after it was told to stop/);
+});
+
+/** Makes the next timer of this length fire at once. */
+function skipTimer(t: TestContext, lengthMs: number): void {
+  const set = setTimeout;
+  const { mock } = t.mock.method(globalThis, "setTimeout", (run: (...values: unknown[]) => void, ms: number, ...values: unknown[]) => {
+    if (ms !== lengthMs) return set(run, ms, ...values);
+    mock.restore();
+    return set(run, 0, ...values);
+  });
+}
+
+for (const kind of ["checkpoints", "steps"]) {
+  for (const slowItem of [1, 2, 3]) {
+    test(`a loop with ${kind} that catches the abort of item ${slowItem} of 3 resumes at that item`, async (t) => {
+      const handler: Handler = async (job, signal) => {
+        for (let item = 1; item <= 3; item++) {
+          const send = () => sleep(item === slowItem ? 60_000 : 1, null, { signal }).catch(String);
+          if (item === slowItem) {
+            if (kind === "steps" || item > 1) skipTimer(t, 5_000);
+            void worker.close();
+          }
+          if (kind === "steps") await job.step(`${item}`, send);
+          else await send().then(() => job.saveCheckpoint(item));
+        }
+      };
+      const { worker, running, requests } = await work(t, [{}], handler, { graceS: 0 });
+      await running;
+      const state = requests.filter(({ path }) => path.endsWith(":checkpoint")).at(-1)?.body.state;
+      assert.equal(state?.steps ? Object.keys(state.steps).length : (state ?? 0), slowItem - 1);
+      assert.ok(requests.some(({ path }) => path.endsWith(":release")));
+    });
+  }
+}
+
+test("a release that keeps failing does not delay the exit for a whole lease", async (t) => {
+  const intercept = ({ path }: Received) => (path.endsWith(":release") ? "drop" : undefined);
+  const handler: Handler = (_, signal) => {
+    skipTimer(t, 15_000);
+    void worker.close();
+    return sleep(60_000, null, { signal });
+  };
+  const { worker, running, problems } = await work(t, [{}], handler, { graceS: 0, intercept });
+  await running;
+  assert.match(String(problems), /has to exit/);
 });
 
 test("retrying an unsaved step repeats only its save", async (t) => {
@@ -364,8 +409,11 @@ for (const [expected, stored] of Object.entries({
   });
 }
 
-test("the log of a job that cannot be decoded says why it was snoozed", async (t) => {
-  const { requests } = await work(t, [{ payload: ["wheelsched.codec", "AAAA"] }], () => {});
-  await until(() => requests.some(({ path }) => path.endsWith(":release")));
+test("a job that cannot be decoded says why it was snoozed, as far as its node allows", async (t) => {
+  const intercept = ({ body }: Received) => (body?.reason ? problem(400, "invalid-request") : undefined);
+  const { requests } = await work(t, [{ payload: ["wheelsched.codec", "AAAA"] }], () => {}, { intercept });
+  const releases = () => requests.filter(({ path }) => path.endsWith(":release")).map(({ body }) => body);
+  await until(() => releases().length === 2);
+  assert.deepEqual(releases(), [{ delay_s: 30, reason: "undecodable" }, { delay_s: 30 }]);
   assert.ok(requests.some(({ text }) => text.includes("lacks the codec or the key")));
 });

@@ -1,14 +1,18 @@
 """The SDK does not stay silent about a payload or a result that it cannot read."""
 
+import msgspec
 import pytest
 
 from tests.harness.callers import ADMIN
+from tests.harness.cluster import open_test_cluster
+from tests.integration.diagnostics.test_all_tenants import scrape
 from tests.integration.sdk.test_codec import ROTATED, WRONG, recording_proxy
 from tests.integration.sdk.test_tasks import served, working
 from tests.support.sealed import CODEC
 from wheelsched.client import AsyncClient, NewJob
 from wheelsched.core.errors import IdempotencyKeyReused, NotFound
 from wheelsched.testing import open_test_node
+from wheelsched.testing.direct import DirectTransport
 from wheelsched.worker import ResultUnavailable
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.slow]
@@ -54,7 +58,7 @@ async def test_setting_its_payload_moves_a_scheduled_job_to_the_new_key():
         assert (await bare._with_codec(WRONG).jobs.get(job.job_id)).payload == 7
 
 
-async def test_the_log_of_a_job_that_cannot_be_decoded_says_why_it_was_snoozed():
+async def test_a_job_that_cannot_be_decoded_says_why_it_was_snoozed():
     async with served() as (_, bare, app):
         app.task("q")(lambda job: None)
         job = await bare._with_codec(CODEC).jobs.create("q", 7)
@@ -62,6 +66,38 @@ async def test_the_log_of_a_job_that_cannot_be_decoded_says_why_it_was_snoozed()
             while (await bare.jobs.get(job.job_id)).status != "RETRYING":
                 pass
         assert "lacks the codec or the key" in str(await bare.jobs.logs(job.job_id))
+        assert "codec or key" in str(await bare.jobs.waiting(job.job_id))
+        assert (await bare.jobs.attempts(job.job_id))[-1].error["type"] == "undecodable"
+
+
+@pytest.mark.virtual_time
+async def test_every_node_reports_undecodable_jobs_until_their_snoozes_end(monkeypatch):
+    monkeypatch.setattr("wheelsched.scheduler.ready.queue_stats.UNDECODABLE_WINDOW_MS", 6_000)
+    async with open_test_cluster() as cluster:
+        await cluster.call(1, "POST", "/v1/jobs", {"queue": "q"})
+        for reason, problems in [({"reason": "undecodable"}, ["undecodable"]), ({}, [])]:
+            (job,) = (await cluster.call(1, "POST", "/v1/queues/q:claim", {"wait_s": 10}))["jobs"]
+            await cluster.call(2, "POST", f"/v1/attempts/{job['lease_token']}:release", {"delay_s": 7, **reason})
+            for node in cluster.nodes:
+                assert (await cluster.call(node, "GET", "/v1/queues/q"))["trouble"] == problems
+                assert ("codec" in str(await cluster.call(node, "GET", f"/v1/jobs/{job['job_id']}/waiting"))) == bool(reason)
+            if reason:
+                scrapes = [await scrape(cluster.face(node)) for node in cluster.nodes]
+                assert sum(each.get("queue_problem_jobs default q undecodable", 0) for each in scrapes) == 1
+
+
+@pytest.mark.parametrize("field", [b"reason", b"unknown_to_an_old_node"])
+async def test_an_older_cluster_snoozes_the_job_without_its_reason(field):
+    class Renaming(DirectTransport):
+        async def call(self, method, path, *, body, **options):
+            return await super().call(method, path, body=body.replace(b"reason", field), **options)
+
+    async with open_test_node(settings={"cluster": {"format_max": 5}}) as node:
+        await node.client.jobs.create("q")
+        await node.advance(s=1)
+        (job,) = await node.client.claim("q", wait_s=0)
+        await AsyncClient(transport=Renaming(node)).release(job.lease_token, delay_s=30, reason="undecodable")
+        assert [(each.outcome, each.error) for each in await node.client.jobs.attempts(job.job_id)] == [("released", None)]
 
 
 async def test_a_result_that_was_not_stored_does_not_read_as_none():
@@ -76,3 +112,15 @@ async def test_a_result_that_was_not_stored_does_not_read_as_none():
         assert [type(end.exception) for end in ended + await node.work_off(app) if end.job.queue == "parents"] == [ResultUnavailable]
         with pytest.raises(NotFound, match="not stored"):
             await client.jobs.task_result(flow.job_id, "large")
+
+
+async def test_a_parent_can_encode_a_child_whose_result_was_not_stored():
+    async with served() as (node, client, app):
+        app.task("large")(lambda job: list(range(20_000)))
+        app.task("parents")(lambda job: msgspec.json.encode(list(job.iterate_children_blocking())))
+        async with client.jobs.fan_out("parents") as parent:
+            await parent.add(NewJob("large"))
+        await node.work_off(app)
+        await node.advance(s=1)
+        await node.work_off(app)
+        assert [child["queue"] for child in (await client.jobs.get(parent.job_id)).result] == ["large"]

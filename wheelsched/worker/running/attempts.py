@@ -22,11 +22,12 @@ from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
 from wheelsched.client.access import Access
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.types import UndecodedJob
-from wheelsched.core.errors import StaleLease, WheelschedError
+from wheelsched.core.errors import StaleLease, Unavailable, WheelschedError
+from wheelsched.core.schemas.enums import ReleaseReason
 from wheelsched.leasing.heartbeats import Heartbeats
 from wheelsched.leasing.lease import is_lost, needs_confirmation
 from wheelsched.leasing.reporter import Answer, Reporter
-from wheelsched.leasing.retries import send_patiently
+from wheelsched.leasing.retries import LAST_RELEASE_S, send_patiently
 from wheelsched.worker.attempt import hazards, logs
 from wheelsched.worker.attempt.ending import choose_outcome, ending_of, ending_with
 from wheelsched.worker.attempt.failures import FailureLog
@@ -122,6 +123,7 @@ class Attempts:
 
     Attributes:
         idle: Set while no attempt occupies a slot.
+        handlers_ended_at_ms: Once all handlers have ended, when the last one did. Its release may have taken longer.
         unreleased: The leases of jobs whose code was still running at the end. They may be released only when this process is gone.
     """
 
@@ -161,6 +163,9 @@ class Attempts:
         self._has_changed = asyncio.Event()
         self._winding_up = asyncio.TaskGroup()
         self._releases: set[asyncio.Task[None]] = set()
+        self._release_limits: set[asyncio.Timeout] = set()
+        self._grace_ends_at_s: float | None = None
+        self.handlers_ended_at_ms = 0
         self._log = log
 
     # Starting
@@ -261,6 +266,7 @@ class Attempts:
 
     def _look_at_changed(self) -> None:
         changed, self._changed, now_ms = self._changed, [], mono_ms()
+        self.handlers_ended_at_ms = now_ms
         for attempt in changed:
             if attempt.signs.phase is not Phase.RUNNING:
                 continue
@@ -331,6 +337,7 @@ class Attempts:
             finally:
                 attempt.wind_up_wait.cancel()
         self._mark_ended(attempt)
+        self.handlers_ended_at_ms = mono_ms()
         ending = ending_of(attempt.job, future) if future.done() else ending_with(attempt.job, Stopped())
         end = choose_outcome(attempt.job, ending, attempt.timeout_s)
         if isinstance(end, Completion) and end.outcome == "succeeded":
@@ -393,10 +400,11 @@ class Attempts:
         """Snooze the job without using an attempt. Return False if the snooze must be reported as an ordinary one instead."""
         claimed, signs = attempt.claimed, attempt.signs
         delay_s = max(seconds(end.retry_after_s or 0), _SNOOZE_S_MIN) if signs.is_acknowledged else end.retry_after_s
-        if signs.log is not None and (self._link.job_logs == "always" or type(attempt.job._claimed) is UndecodedJob):
+        is_undecoded = type(attempt.job._claimed) is UndecodedJob
+        if signs.log is not None and (self._link.job_logs == "always" or is_undecoded):
             await self._link.send_logs([(claimed.lease_token, signs.log)])
         try:
-            await self._send_release(claimed.lease_token, delay_s)
+            await self._send_release(claimed.lease_token, delay_s, "undecodable" if is_undecoded else None)
         except StaleLease:
             return True
         except WheelschedError as error:
@@ -405,11 +413,29 @@ class Attempts:
         self._counts["released"] += 1
         return True
 
-    async def _send_release(self, token: str, delay_s: Seconds | None = None) -> None:
+    async def _send_release(self, token: str, delay_s: Seconds | None = None, reason: ReleaseReason | None = None) -> None:
         def is_lease_lost() -> bool:
             return token in self._by_token and self._by_token[token].signs.lease_lost
 
-        await send_patiently(self._client, lambda sdk: sdk.release(token, delay_s=delay_s), self._link.lease_s, is_lease_lost)
+        self._release_limits.add(limit := asyncio.timeout_at(self._release_deadline_s()))
+        try:
+            async with limit:
+                await send_patiently(
+                    self._client, lambda sdk: sdk.release(token, delay_s=delay_s, reason=reason), self._link.lease_s, is_lease_lost
+                )
+        except TimeoutError:
+            raise Unavailable("no node has accepted the release, and the worker has to exit") from None
+        finally:
+            self._release_limits.remove(limit)
+
+    def _release_deadline_s(self) -> float | None:
+        return None if self._grace_ends_at_s is None else max(self._grace_ends_at_s, self._loop.time()) + LAST_RELEASE_S
+
+    def limit_releases(self, grace_s: float) -> None:
+        """Make every release end soon after the grace period, which begins now."""
+        self._grace_ends_at_s = self._loop.time() + grace_s
+        for limit in self._release_limits:
+            limit.reschedule(self._release_deadline_s())
 
     async def release(self, claimed: ClaimedJob) -> None:
         """Return a job that has not started. If that takes long, it continues in the background, so that claims and a shutdown go on."""
@@ -419,7 +445,7 @@ class Attempts:
         await asyncio.wait((task,), timeout=RESPONSE_WAIT_S)
 
     async def wait_released(self) -> None:
-        """Wait for the releases in the background, each of which ends with its lease."""
+        """Wait for the releases in the background, each of which has a time limit."""
         await asyncio.gather(*self._releases)
 
     async def _release(self, claimed: ClaimedJob) -> None:

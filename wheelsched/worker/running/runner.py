@@ -16,6 +16,7 @@ import structlog
 from wheelsched.client import AsyncClient, Heartbeat
 from wheelsched.core import distributions
 from wheelsched.core.errors import WheelschedError
+from wheelsched.leasing.retries import LAST_RELEASE_S
 from wheelsched.worker.attempt.hooks import Hooks, pickle_if_possible
 from wheelsched.worker.attempt.job import mono_ms
 from wheelsched.worker.attempt.phases import ShutdownStage
@@ -116,6 +117,7 @@ class Runner:
         self._stop_asked_at_ms: int | None = None
         self._attempts = attempts.Attempts(settings, self._client, tasks, self._starters, lanes, self._counts)
         self._claims = ClaimLoops(settings, self._client, self._attempts, self._stop, self._counts)
+        self._stop.shutdown.add_done_callback(lambda _: self._attempts.limit_releases(settings.grace_s))
         self.leftovers = self._attempts.leftovers
         self.unreleased = self._attempts.unreleased
 
@@ -141,7 +143,8 @@ class Runner:
 
     def handover(self) -> Handover:
         settings = self._settings
-        return Handover(self.unreleased, settings.base_urls, dict(settings.access), max(settings.lease_s, HANDOVER_LEASE_S))
+        retry_s = LAST_RELEASE_S - (mono_ms() - self._attempts.handlers_ended_at_ms) / 1000
+        return Handover(self.unreleased, settings.base_urls, dict(settings.access), max(settings.lease_s, HANDOVER_LEASE_S), retry_s)
 
     def statistics(self) -> WorkerStatistics:
         return WorkerStatistics(
@@ -194,8 +197,9 @@ class Runner:
                         claiming.create_task(self._stop.unless_stopped(store_defaults(self._client, self._tasks.values())), name="defaults")
                     for claimer in self._claimers:
                         claiming.create_task(self._claims.run(claimer, claiming), name=f"claims {claimer.lane.name}")
+                stopped_at_ms = mono_ms()
                 await self._drain()
-                await self._wait_reported()
+                await self._wait_reported(since_ms=max(stopped_at_ms, self._attempts.handlers_ended_at_ms))
                 await self._attempts.wait_released()
                 await self._extend_unreleased()
                 reporting.cancel()
@@ -265,10 +269,12 @@ class Runner:
                 async with asyncio.timeout(RESPONSE_WAIT_S):
                     await self._client.heartbeat_many(Heartbeat(token, lease_s=lease_s) for token in self.unreleased)
 
-    async def _wait_reported(self) -> None:
+    async def _wait_reported(self, *, since_ms: int) -> None:
+        """Wait for the outcomes until a lease after `since_ms`, so that the time spent on releases counts too."""
+        left_s = max(self._settings.lease_s, STOP_S) - (mono_ms() - since_ms) / 1000
         try:
             # A server that takes heartbeats and no reports would keep the leases, and so this, alive for ever.
-            async with asyncio.timeout(max(self._settings.lease_s, STOP_S)):
+            async with asyncio.timeout(max(left_s, RESPONSE_WAIT_S)):
                 await self._attempts.reporter.wait_settled()
         except TimeoutError:
             self._counts["unreported"] += self._attempts.reporter.pending

@@ -7,6 +7,7 @@ import { type JobFilter, NAME_LABEL } from "../jobs.js";
 import { stringify } from "../json.js";
 import { Checkpoints } from "./checkpoints.js";
 import { checkLevel, type LogLevel } from "./job-log.js";
+import { StoppedError } from "./outcomes.js";
 import { withHarmlessStop } from "./rejections.js";
 
 /** One attempt of a job. */
@@ -69,7 +70,7 @@ export interface JobServices {
   /** Gives the attempt its checkpoints, because a failed save affects its outcome. Returns them. */
   keep(token: string, checkpoints: Checkpoints): Checkpoints;
   runStep(token: string, name: string, run: () => unknown, save: (returned: unknown) => Promise<unknown>): Promise<unknown>;
-  runSave(token: string, save: () => Promise<void>): Promise<void>;
+  runSave(token: string, checkpoints: Checkpoints, state: unknown): Promise<void>;
   warn(token: string, problem: string): void;
   /** Returns whether the handler has ended or been asked to stop. */
   isOver(token: string): boolean;
@@ -84,9 +85,14 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
   /** Runs `action`, and then shows the checkpoint that it has saved. */
   async function withCheckpoints<Result>(action: (own: Checkpoints) => Promise<Result>): Promise<Result> {
     checkpoints ??= services.keep(leaseToken, new Checkpoints(claimed.checkpoint, (json) => services.store(leaseToken, json)));
-    const result = await action(checkpoints);
-    fields.checkpoint = checkpoints.value;
-    return result;
+    try {
+      const result = await action(checkpoints);
+      fields.checkpoint = checkpoints.value;
+      return result;
+    } catch (error) {
+      if (error instanceof StoppedError) fields.checkpoint = checkpoints.value; // A stop can follow a successful save.
+      throw error;
+    }
   }
   const harmless = <Result>(work: Promise<Result>) => withHarmlessStop(work, () => services.isOver(leaseToken));
   return Object.assign(fields, {
@@ -103,7 +109,7 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
       services.log(leaseToken, level, String(message));
     },
     acknowledge: () => harmless(services.store(leaseToken)),
-    saveCheckpoint: (state: unknown) => harmless(services.runSave(leaseToken, () => withCheckpoints((own) => own.save(state)))),
+    saveCheckpoint: (state: unknown) => harmless(withCheckpoints((own) => services.runSave(leaseToken, own, state))),
     step<Result>(name: string, run: () => Result) {
       const unsaved = checkpoints?.unsavedSteps.get(name);
       if (unsaved && unsaved.work !== run)

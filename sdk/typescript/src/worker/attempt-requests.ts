@@ -1,10 +1,11 @@
-/** Sends what a running handler stores on the node: its acknowledgement, its checkpoints and its log. */
+/** Sends an attempt's own requests: its acknowledgement, its checkpoints, its log and its release. */
 
 import { setTimeout as sleep } from "node:timers/promises";
+import { encode } from "../codec.js";
 import { sealBytes } from "../envelopes.js";
 import { WheelschedError } from "../error.js";
 import { needsNewerFormat } from "../error-facts.js";
-import { StaleLeaseError } from "../generated/errors.js";
+import { InvalidRequestError, StaleLeaseError } from "../generated/errors.js";
 import type { AttemptInfo, HeartbeatResults } from "../generated/models.js";
 import { bodyOf, segment, type Transport } from "../transport.js";
 import type { Attempt } from "./attempt.js";
@@ -12,6 +13,7 @@ import { StoppedError } from "./outcomes.js";
 import { isTemporary, RETRY_INTERVAL_MS } from "./retries.js";
 
 export type LogOwner = Pick<Attempt, "token" | "log">;
+export type Release = { delayS?: number | undefined; reason?: "undecodable" | undefined };
 
 // A save is retried for as long as the attempt lasts, but only for this long if the cluster's data format is too old for it.
 const FORMAT_WAIT_MS = 60_000;
@@ -50,6 +52,17 @@ export async function store(transport: Transport, attempt: Attempt, leaseS: numb
     }
   }
   throw new StoppedError("lease-lost");
+}
+
+/** Returns a job to its queue without using up an attempt. */
+export async function release(transport: Transport, token: string, { delayS, reason }: Release, signal: AbortSignal): Promise<void> {
+  try {
+    const body = delayS ? encode({ delayS, reason }) : undefined;
+    await transport.call("POST", `/v1/attempts/${segment(token)}:release`, { body, signal });
+  } catch (error) {
+    if (!(reason && error instanceof InvalidRequestError)) throw error;
+    await release(transport, token, { delayS }, signal); // Nodes before 0.6.0 reject a reason.
+  }
 }
 
 /**

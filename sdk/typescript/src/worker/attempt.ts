@@ -2,7 +2,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { ClaimedJobInfo } from "../generated/models.js";
-import { parse } from "../json.js";
+import { parse, stringify } from "../json.js";
 import type { ActiveJob, Handler } from "./active-job.js";
 import type { Checkpoints } from "./checkpoints.js";
 import type { JobLog } from "./job-log.js";
@@ -14,8 +14,9 @@ const ABANDON_MS: Partial<Record<StopReason, number>> = { timeout: 10_000, "leas
 
 // How long to wait for the steps of a handler that has ended. They also get only half the time that is left until the timeout.
 const PATIENCE_MS_MAX = 30_000;
-// After the grace period, a handler that saves its progress gets this long to reach its next step or checkpoint.
-const ABORT_DELAY_MS = 3_000;
+// After the grace period, a handler that saves its progress gets this long to reach its next step or checkpoint. Work that ends later
+// may be repeated, so this is as long as a handler without saved progress gets before it is abandoned.
+const ABORT_DELAY_MS = 5_000;
 
 export type Ending = { type: "returned"; result: unknown } | { type: "threw"; error: unknown } | { type: "abandoned" };
 
@@ -37,6 +38,7 @@ export class Attempt {
   phase: "running" | "winding-up" | "ended" = "running";
   isWorkerClosing = false;
   isAcknowledged = false;
+  isUndecodable = false;
   /** Whether the worker has refused or interrupted a step. */
   hasSkippedStep = false;
   /** Present once the handler has logged something. */
@@ -48,7 +50,9 @@ export class Attempt {
   #resume: (() => void) | undefined;
   readonly #onEnded: (ending: Ending) => void;
   #ending: Ending | undefined;
-  #hasSavedAfterAbort = false;
+  #wasAbortDelayed = false;
+  /** The one checkpoint that was saved after a shutdown's abort, and how to restore the one before it. */
+  #lateSave: { json: string; undo: () => Promise<void>; undoing?: Promise<void> } | undefined;
   #steps: Set<RunningStep> | undefined;
   #onStepEnded: (() => void) | undefined;
 
@@ -82,6 +86,7 @@ export class Attempt {
       }
       if (job.payloadRef !== undefined) attachBlob(job, await download(job.payloadRef, this));
       ending = { type: "returned", result: await handler(job, signal) };
+      if (this.#lateSave && this.#wasAbortDelayed) await this.#undoLateSave();
     } catch (error) {
       ending = { type: "threw", error };
     }
@@ -113,7 +118,8 @@ export class Attempt {
       if (this.stopReason) throw new StoppedError(this.stopReason);
       if (!step.outer && this.phase !== "running") throw new StoppedError("lease-lost");
       const returned = await currentStep.run(step, run);
-      if (step.hasSkippedStep) throw new StoppedError(this.stopReason ?? "shutdown");
+      // A step that returns after the abort may have caught it, and left its work undone.
+      if (step.hasSkippedStep || (this.#isLeaving && this.signal.aborted)) throw new StoppedError(this.stopReason ?? "shutdown");
       step.isSaving = true;
       return await save(returned);
     } catch (error) {
@@ -141,6 +147,7 @@ export class Attempt {
     const canResume = !this.isAcknowledged && (this.checkpoints !== undefined || this.job.checkpoint != null);
     if (canResume && this.stopReason === undefined) {
       this.stopReason = "shutdown";
+      this.#wasAbortDelayed = true;
       this.#timers.push(setTimeout(() => this.stop("shutdown"), ABORT_DELAY_MS));
     } else {
       this.stop("shutdown");
@@ -148,16 +155,30 @@ export class Attempt {
   }
 
   /** Saves a checkpoint. After the grace period, this then stops the handler, so that another worker continues from there. */
-  async runSave(save: () => Promise<void>): Promise<void> {
-    const isLeaving = () => this.stopReason === "shutdown" && !this.isAcknowledged;
-    if (isLeaving() && this.signal.aborted) {
-      // One save may be the handler's clean-up. Further ones would record items that have only failed because of the abort.
-      if (this.#hasSavedAfterAbort) throw new StoppedError("shutdown");
-      this.#hasSavedAfterAbort = true;
-      return save();
+  async runSave(checkpoints: Checkpoints, state: unknown): Promise<void> {
+    if (this.#isLeaving && this.signal.aborted) {
+      const [json, before] = [stringify(state ?? null), checkpoints.value];
+      this.#lateSave ??= { json, undo: () => checkpoints.save(before) };
+      // This may be the handler's clean-up, which must be able to go on.
+      if (this.#lateSave.json === json && !this.#lateSave.undoing) return checkpoints.save(state);
+      await this.#undoLateSave();
+      throw new StoppedError("shutdown");
     }
-    await save();
-    if (isLeaving()) throw new StoppedError("shutdown");
+    await checkpoints.save(state);
+    if (this.#isLeaving) throw new StoppedError("shutdown");
+  }
+
+  /** Restores the earlier checkpoint of a handler that has carried on after the abort. It may have counted an aborted item as done. */
+  async #undoLateSave(): Promise<void> {
+    if (!this.#lateSave || !this.#isLeaving) return;
+    this.hasSkippedStep = true;
+    this.#lateSave.undoing ??= this.#lateSave.undo();
+    await this.#lateSave.undoing;
+  }
+
+  /** Whether the grace period is over, and another worker may continue the job. */
+  get #isLeaving(): boolean {
+    return this.stopReason === "shutdown" && !this.isAcknowledged;
   }
 
   stop(reason: StopReason): void {

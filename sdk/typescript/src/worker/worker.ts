@@ -1,7 +1,6 @@
-import { EventEmitter } from "node:events";
+import { EventEmitter, setMaxListeners } from "node:events";
 import { hostname } from "node:os";
 import { type Client, transportOf } from "../client.js";
-import { encode } from "../codec.js";
 import { isEnvelope, unseal } from "../envelopes.js";
 import { WheelschedError } from "../error.js";
 import { CodecError } from "../errors.js";
@@ -12,10 +11,10 @@ import type { ClaimedJobInfo, JobPage } from "../generated/models.js";
 import type { AnyPayloads, Job } from "../job-types.js";
 import type { JobFilter } from "../jobs.js";
 import { guardValues } from "../results.js";
-import { checkRange, segment, type Transport } from "../transport.js";
+import { checkRange, type Transport } from "../transport.js";
 import { type ActiveJob, activeJobOf, type Handler, type Handlers, type JobServices } from "./active-job.js";
 import { Attempt, type Ending } from "./attempt.js";
-import { type LogOwner, sendLogs, store } from "./attempt-requests.js";
+import { type LogOwner, type Release, release, sendLogs, store } from "./attempt-requests.js";
 import { changedByJson } from "./checkpoints.js";
 import { Claimer, type ClaimSettings } from "./claimer.js";
 import { chooseOutcome } from "./ending.js";
@@ -37,6 +36,8 @@ const LOG_INTERVAL_MS = 1_000;
 // The delay of a snooze that asks for none. Without one, releasing an acknowledged attempt would make its job DEAD.
 const SNOOZE_S_MIN = 0.001;
 const UNDECODED_DELAY_S = 30;
+// How long releases are retried once the grace period is over and the handlers have ended. Deployments allow 30 seconds for both.
+const LAST_RELEASE_MS = 15_000;
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;
 // A signal to a process group arrives twice if a launcher such as `npm run` also forwards it. A repeat this soon is the same request.
 const SAME_SIGNAL_MS = 500;
@@ -80,6 +81,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   readonly #running = new Map<string, Attempt>();
   readonly #changesSeen = new Set<string>();
   readonly #loans = new SlotLoans();
+  readonly #giveUpReleases = new AbortController();
   #releasing = 0;
   #logTimer: NodeJS.Timeout | undefined;
   #endedLeases: string[] = [];
@@ -112,6 +114,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     if (!JOB_LOGS.includes(this.#settings.jobLogs)) {
       throw new RangeError(`unknown jobLogs ${JSON.stringify(options.jobLogs)}; expected one of ${JOB_LOGS.join(", ")}`);
     }
+    setMaxListeners(0, this.#giveUpReleases.signal);
     this.#reporter = new Reporter(this.#transport);
     this.#claimer = new Claimer(this.#transport, this.#reporter, this.#settings, {
       freeSlots: () => this.#freeSlots(),
@@ -130,7 +133,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
         if (this.#settings.jobLogs === "always") this.#sendLogsSoon();
       },
       store: async (token, checkpoint) => store(this.#transport, this.#attemptOf(token), this.#settings.leaseS, checkpoint),
-      runSave: async (token, save) => this.#attemptOf(token).runSave(save),
+      runSave: async (token, checkpoints, state) => this.#attemptOf(token).runSave(checkpoints, state),
       warn: (token, problem) => {
         const attempt = this.#running.get(token);
         if (attempt) log(`${titleOf(attempt.job)} ${problem}`);
@@ -223,11 +226,15 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
         else process.off(name, onSignal);
       }
     }
+    const graceEndsAtMs = performance.now() + graceS * 1000;
     const isIdle = () => this.#running.size === 0;
     const [, hasDrained] = await Promise.all([this.#claimer.stop(), this.#waitUntil(isIdle, graceS)]);
     if (!hasDrained) for (const attempt of this.#running.values()) attempt.shutDown();
     await this.#waitUntil(isIdle);
+    const giveUp = () => this.#giveUpReleases.abort(new Error("no node has accepted the release, and the worker has to exit"));
+    const releaseTimer = setTimeout(giveUp, Math.max(0, graceEndsAtMs - performance.now()) + LAST_RELEASE_MS);
     await this.#waitUntil(() => this.#reporter.pending + this.#releasing === 0, Math.max(leaseS, 5));
+    clearTimeout(releaseTimer);
     this.#reporter.close();
     this.#heartbeats.close();
     if (this.#fatalError) throw this.#fatalError;
@@ -275,7 +282,11 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
       return true;
     } catch (error) {
       this.#warn(`${claimed.jobId} was snoozed, because it cannot be decoded`, error as Error);
-      void this.#release(claimed.leaseToken, { delayS: UNDECODED_DELAY_S, logOf: this.#undecodedLog(claimed.leaseToken) });
+      void this.#release(claimed.leaseToken, {
+        delayS: UNDECODED_DELAY_S,
+        reason: "undecodable",
+        logOf: this.#undecodedLog(claimed.leaseToken),
+      });
       return false;
     }
   }
@@ -288,13 +299,15 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   }
 
   /** Downloads an attempt's payload, and puts off a job whose blob cannot be decoded. */
-  readonly #download = async (payloadRef: string, { token, signal }: Attempt): Promise<Buffer> => {
+  readonly #download = async (payloadRef: string, attempt: Attempt): Promise<Buffer> => {
+    const { token, signal } = attempt;
     try {
       return await this.#read(() => this.#client.blobs.get(payloadRef, { signal }), signal);
     } catch (error) {
       if (!(error instanceof CodecError)) throw error;
       this.#warn(`the job with ${payloadRef} was snoozed, because it cannot be decoded`, error);
       await this.#sendLogs([this.#undecodedLog(token)]);
+      attempt.isUndecodable = true;
       throw new Snooze(UNDECODED_DELAY_S, { count: false });
     }
   };
@@ -372,7 +385,8 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
       if (!this.#emit("failed", job, decision.error)) log(`${titleOf(job)} failed: ${stackOf(decision.error)}`);
     } else if (decision.type === "postpone") {
       const delayS = Math.max(decision.afterS, isAcknowledged ? SNOOZE_S_MIN : 0);
-      void this.#release(token, { delayS, fallback: () => this.#report(attempt, decision.outcome, false), logOf: finalLog(false) });
+      const reason = attempt.isUndecodable ? "undecodable" : undefined;
+      void this.#release(token, { delayS, reason, fallback: () => this.#report(attempt, decision.outcome, false), logOf: finalLog(false) });
     } else if (decision.type === "release") {
       void this.#release(token, { logOf: finalLog(isAcknowledged) });
     } else {
@@ -411,13 +425,13 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   }
 
   /** Returns a job to its queue without using up an attempt. `fallback` ends the attempt in another way if that fails. */
-  async #release(token: string, options: { delayS?: number; fallback?: () => void; logOf?: LogOwner | undefined } = {}): Promise<void> {
-    const { delayS, fallback = () => this.#forget(token), logOf } = options;
+  async #release(token: string, options: Release & { fallback?: () => void; logOf?: LogOwner | undefined } = {}): Promise<void> {
+    const { delayS, reason, fallback = () => this.#forget(token), logOf } = options;
     this.#releasing++;
     try {
       if (logOf) await this.#sendLogs([logOf]);
-      const body = delayS ? encode({ delayS }) : undefined;
-      await sendPatiently(() => this.#transport.call("POST", `/v1/attempts/${segment(token)}:release`, { body }), this.#settings);
+      const { signal } = this.#giveUpReleases;
+      await sendPatiently(() => release(this.#transport, token, { delayS, reason }, signal), { leaseS: this.#settings.leaseS, signal });
       this.#forget(token);
     } catch (error) {
       if (error instanceof StaleLeaseError) return this.#forget(token);
