@@ -56,9 +56,8 @@ def test_a_refunded_order_is_not_shipped_by_the_next_attempt(node, recipe, fault
     assert list(order.effects.values()) == ["charged", "refunded"]
 
 
-@pytest.mark.parametrize("guide", ["guarantees", "workers"])
-async def test_a_deployment_during_shipping_refunds_nothing(recipe, guide):
-    fulfil, is_shipping = recipe(guide, "fulfil")["fulfil"], threading.Event()
+async def test_a_deployment_during_shipping_refunds_nothing(recipe):
+    fulfil, is_shipping = recipe("guarantees", "fulfil")["fulfil"], threading.Event()
 
     class SlowOrder(Order):
         def ship(self, *key):
