@@ -132,6 +132,7 @@ class Writer:
             self.enter(META, c.PutQueue("a", "ledger", encode_row(QueueSettings(fair_keys=True, ordered_keys=True))))
             self._claim_keyed_jobs_on_create()
         if self._format > 5:
+            self._snooze_with_a_reason()
             self._keep_keys_in_order()
         for command in self._of_upkeep():
             self.enter(DATA, command)
@@ -497,6 +498,11 @@ class Writer:
             self._now_ms += 1_000
             self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w", is_paced=True))
             self.enter(DATA, c.ReleaseLease(job_id, 1, self.replica.states[DATA].fencing, delay_ms=1_000))
+
+    def _snooze_with_a_reason(self) -> None:
+        job_id = keyed_job_id("a", "undecodable")
+        self.enter(DATA, c.Create(job_id, "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1"))
+        self.enter(DATA, c.ReleaseLease(*self._start(job_id), delay_ms=1_000, error=b'{"type":"undecodable"}'))
 
     def _limit_flows(self) -> None:
         """Run, fail, clear and cancel flows with an alarm task under a schedule's `max_concurrency`, until their minute is full."""

@@ -56,6 +56,10 @@ def finished(call: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("a blocking call waits for an event loop")
 
 
+# The server may reject a request before it has all been sent. Its response says why.
+_IGNORING_EARLY_REJECTION: Final = suppress(BrokenPipeError, ConnectionResetError)
+
+
 class BlockingTransport(Transport):
     """Uses one connection for each request in progress, and keeps it for later requests. Any number of threads may share it."""
 
@@ -97,7 +101,9 @@ class BlockingTransport(Transport):
         headers = dict(request.headers)
         if address.authorization is not None:
             headers["Authorization"] = address.authorization
-        connection = self._connected(address, request)
+        self.forget_inherited()
+        idle = self._idle_for(address.url)
+        connection = self._connected(address, request, idle)
         self._busy.add(connection)
         is_reusable = False
         try:
@@ -114,7 +120,7 @@ class BlockingTransport(Transport):
         finally:
             self._busy.discard(connection)
             if is_reusable and not self._closed:
-                self._idle_for(address.url).append(connection)
+                idle.append(connection)
             else:
                 connection.socket.close()
         return response
@@ -139,9 +145,8 @@ class BlockingTransport(Transport):
     def _idle_lists(self) -> list[list[_Connection]]:
         return [*self._idle.values(), *vars(self._idle_of_thread).values()]
 
-    def _connected(self, address: NodeEndpoint, request: Request) -> _Connection:
-        self.forget_inherited()
-        while (connection := _take(self._idle_for(address.url))) is not None:
+    def _connected(self, address: NodeEndpoint, request: Request, idle: list[_Connection]) -> _Connection:
+        while (connection := _take(idle)) is not None:
             if connection.is_quiet():
                 return connection
             connection.socket.close()
@@ -192,7 +197,7 @@ class _Connection:
         else:
             self.http.sock = watched
             self.http.request(request.method, target, request.body, headers)
-        with suppress(BrokenPipeError, ConnectionResetError):  # The server may reject a request early. Its response says why.
+        with _IGNORING_EARLY_REJECTION:
             watched.send_request()
         if head is None:
             response = self.http.getresponse()
