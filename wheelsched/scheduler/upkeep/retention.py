@@ -2,6 +2,9 @@
 
 Finished jobs are stored in one key range per group, queue and status, and there may be millions of jobs or of ranges. To avoid useless
 scans, each scan works out the earliest time at which the next could find an expired job. Until then the queue costs nothing.
+
+A purge costs a log entry for each group, however few jobs it removes. Expired jobs therefore wait for their queue's *turn*, which comes at
+least once an hour and 100 times in a retention period.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from wheelsched.model.flows import needs_task_job
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState, decode_done, decode_state
 from wheelsched.model.states import FINAL, Status
+from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.pacer import pace, paced, paced_writes
 from wheelsched.runtime.wakeup import InterruptibleSleep
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
@@ -40,6 +44,12 @@ STRETCH_MS_MIN: Final = 3_600_000
 RUNNING_FLOW_RECHECK_MS: Final = 60_000
 # How long to wait for a purge to be applied. Purging is not urgent, so a slower group is skipped until it responds.
 PATIENCE_S: Final = 1.0
+TURNS_PER_RETENTION: Final = 100
+TURN_PERIOD_MS_MAX: Final = 3_600_000
+# A large queue has more turns, of about this many jobs each, so that it does not hold up the other queues' purges.
+TURN_JOBS: Final = 10_000
+# Multiples of the golden ratio spread any number of queues evenly over a period.
+_GOLDEN_RATIO: Final = 1.618033988749895
 _NEVER_MS: Final = 1 << 62
 _LAST: Final = b"\xff" * 24  # a position after every job in a range
 _PURGED = sorted((*FINAL, Status.DISCARDED))
@@ -58,10 +68,14 @@ class _ScannedRange(NamedTuple):
 
 @dataclass(slots=True)
 class _NextPurgeScan:
-    """When a queue should next be scanned. This is valid only while the queue's retention is still `retention_ms`."""
+    """When a queue should next be scanned. This is valid only while the queue's retention is still `retention_ms`.
+
+    `at_ms` is the earliest time at which a job can expire, and `turn_at_ms` is the time until which the scan may be postponed.
+    """
 
     retention_ms: int
-    at_ms: int = 0
+    at_ms: int
+    turn_at_ms: int
 
 
 class JobPurger:
@@ -70,7 +84,7 @@ class JobPurger:
     A subclass in `services/blobs/job_archive.py` archives them first.
     """
 
-    is_thorough = False  # if True, a sweep ignores `SLICES_MAX`
+    is_thorough = False  # if True, a sweep ignores `SLICES_MAX` and the queues' turns
 
     def __init__(
         self, queues: QueueRegistry, store: Store, replicas: MultiRaft, clock: Clock, *, led: Sequence[int], interval_s: float
@@ -82,6 +96,8 @@ class JobPurger:
         self._led = led
         self._interval_ms = int(interval_s * 1000)
         self._hold = queues.hold
+        # A test that advances a virtual clock past a job's retention expects the job to be gone.
+        self._takes_turns = not self.is_thorough and not isinstance(clock, VirtualClock)
         self._next_ms = 0
         self._swept_ms: int | None = None  # when the previous sweep began
         self._next_scans: dict[QueueState, _NextPurgeScan] = {}
@@ -148,15 +164,29 @@ class JobPurger:
         if next_scan is None:
             # A queue that has appeared since the previous sweep has only newer jobs, except in the groups in `begun`.
             at_ms = 0 if self._swept_ms is None else self._swept_ms + min(retention_ms, KEEP_KEYED_MS)
-            next_scan = self._next_scans[queue] = _NextPurgeScan(retention_ms, at_ms)
+            next_scan = self._next_scans[queue] = _NextPurgeScan(retention_ms, at_ms, at_ms)
         elif next_scan.retention_ms != retention_ms:
             self._forget((group, queue.number, status) for group in self._led for status in _PURGED)
-            next_scan.retention_ms, next_scan.at_ms = retention_ms, 0
-        if next_scan.at_ms > now_ms:
+            next_scan = self._next_scans[queue] = _NextPurgeScan(retention_ms, 0, 0)
+        if next_scan.at_ms > now_ms or self._waits_for_turn(next_scan, now_ms):
             return [group for group in self._led if group in begun]
         # Neither a job that finishes from now on, nor the tombstone of one that is discarded, can expire before this time.
-        next_scan.at_ms = now_ms + min(retention_ms, KEEP_KEYED_MS)
+        next_scan.at_ms = next_scan.turn_at_ms = now_ms + min(retention_ms, KEEP_KEYED_MS)
         return list(self._led)
+
+    def _waits_for_turn(self, next_scan: _NextPurgeScan, now_ms: int) -> bool:
+        """Return whether a queue's expired jobs may stay for now. They may not if the disk is nearly full."""
+        return self._takes_turns and next_scan.turn_at_ms > now_ms and self._store.writable
+
+    def _next_turn_ms(self, queue: QueueState, status: Status, from_ms: int) -> int:
+        """Return the time of the first turn, at or after `from_ms`, for a queue's jobs of one status."""
+        job_count = sum(queue.cells[status * 3 : status * 3 + 3])
+        turn_count = max(TURNS_PER_RETENTION, job_count // TURN_JOBS)
+        period_ms = min(self._retention_ms(queue, status) // turn_count, TURN_PERIOD_MS_MAX)
+        if not period_ms:
+            return from_ms
+        phase_ms = int(queue.number * _GOLDEN_RATIO * period_ms)
+        return from_ms + (phase_ms - from_ms) % period_ms
 
     async def _scan_queue(self, queue: QueueState, groups: Sequence[int], now_ms: int) -> int:
         """Remove a queue's expired jobs and schedule its next scan. Return how many jobs were removed."""
@@ -169,6 +199,9 @@ class JobPurger:
                     count, at_ms = await self._purge(group, queue, status, now_ms)
                     removed += count
                     next_scan.at_ms = min(next_scan.at_ms, at_ms)
+                    if now_ms < at_ms < next_scan.turn_at_ms:  # an unfinished purge continues without waiting for a turn
+                        at_ms = self._next_turn_ms(queue, status, at_ms)
+                    next_scan.turn_at_ms = min(next_scan.turn_at_ms, at_ms)
         return removed
 
     async def _purge(self, group: int, queue: QueueState, status: Status, now_ms: int) -> tuple[int, int]:
@@ -221,7 +254,9 @@ class JobPurger:
             ]
             left_ms = [at_ms for _, at_ms in ends if at_ms > now_ms]
             if over := [state for state, at_ms in ends if at_ms <= now_ms]:
-                count = await self._remove(group, command, over)
+                # Every replica decodes `limit` rows, so the command stops at the last expired job.
+                limit = max(number for number, (_, at_ms) in enumerate(ends, 1) if at_ms <= now_ms)
+                count = await self._remove(group, replace(command, limit=limit), over)
                 removed += count
                 if count < len(over):
                     break  # the group did not respond, or other jobs were inserted in the range

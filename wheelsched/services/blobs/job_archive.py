@@ -31,7 +31,7 @@ from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
-from wheelsched.scheduler.upkeep.retention import JobPurger
+from wheelsched.scheduler.upkeep.retention import SLICE_JOBS, JobPurger
 from wheelsched.store import Store
 from wheelsched.store.object_store import ObjectStore
 
@@ -116,6 +116,8 @@ class ArchivingPurger(JobPurger):
     async def _remove(self, group: int, command: PurgeFinishedJobs, over: Sequence[JobState]) -> int:
         if command.status == Status.DISCARDED or command.tenant == SYSTEM:
             return await self._propose(group, command)
+        # Other jobs may finish among these during the upload. If that pushed one beyond the limit, it would be archived twice.
+        command = replace(command, limit=SLICE_JOBS)
         async for state in paced(over):
             # A range may be scanned again from its start, and collected rows are still there until they are purged.
             if state.job_id not in self._collected:
