@@ -65,6 +65,14 @@ async def test_a_batch_is_cut_into_entries_and_answered_in_its_order() -> None:
         assert waiting(replicas) == (0, 0, [0, 0])
 
 
+async def test_the_full_entries_of_a_batch_do_not_wait_for_each_other_s_fsyncs() -> None:
+    async with ReplicaCluster(1) as cluster:
+        store, syncs = cluster.replicas._store, []
+        store.extra_delay_ms, store.on_sync_s = 5, syncs.append
+        await cluster.create_many(range(6 * ENTRY_COMMANDS_MAX))
+        assert 1 <= len(syncs) <= 2
+
+
 async def test_what_keeps_coming_shares_an_entry_but_not_for_ever() -> None:
     async with ReplicaCluster(1) as cluster:
         replicas, before = cluster.replicas, cluster.replicas.entry_count

@@ -800,6 +800,8 @@ class MultiRaft:
             if is_time and is_caught_up and self._inboxes.cut(replica, stamp_ms, self._may_fire, self._commands_max(group, replica.inbox)):
                 self.entry_count += 1
                 self._dirty[replica] = None
+                if replica.waiting_count >= ENTRY_COMMANDS_MAX:
+                    self._wake.set()  # or each entry of a large batch would wait for the fsync of the one before it
             if replica.inbox:
                 self._inboxes.busy[group] = None
 
