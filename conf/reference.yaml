@@ -105,7 +105,7 @@ scheduler:
   canary_interval_s: 60.0
   # A busy node starts due jobs together at this interval, which saves CPU time. 0 disables it. (0 to 100)
   beat_ms: 40
-  # Event loop lag above which new jobs get 503. (at least 10)
+  # Repeated event loop lag above which new jobs get 503. (at least 10)
   loop_lag_max_ms: 500
 
 executor:

@@ -211,3 +211,13 @@ def test_the_command_of_a_user_starts_and_stops(tmp_path: Path) -> None:
         run = subprocess.run([*command, str(tmp_path / "two")], capture_output=True, text=True, check=False, timeout=60)
     assert run.returncode == 1
     assert f"127.0.0.1:{port} is in use; choose another port with --port" in run.stderr
+
+
+def test_an_idle_node_accepts_creates_straight_after_a_pause(make_node: MakeNode) -> None:
+    node = make_node(settings={"scheduler.loop_lag_max_ms": 2_500})  # so that a busy machine does not add a second stall
+    with Http(node.start()) as http:
+        http.create()
+        node.signal(signal.SIGSTOP)
+        time.sleep(3)
+        node.signal(signal.SIGCONT)
+        assert [http.call("POST", "/v1/jobs", {"queue": "mail"}).status for _ in range(10)] == [201] * 10

@@ -212,7 +212,7 @@ class SchedulerSettings(_Section, frozen=True):
     beat_ms: Annotated[
         int, Meta(ge=0, le=100, description="A busy node starts due jobs together at this interval, which saves CPU time. 0 disables it.")
     ] = 40
-    loop_lag_max_ms: Annotated[int, Meta(ge=10, description="Event loop lag above which new jobs get 503.")] = 500
+    loop_lag_max_ms: Annotated[int, Meta(ge=10, description="Repeated event loop lag above which new jobs get 503.")] = 500
 
 
 class CallbackSettings(_Section, frozen=True):

@@ -249,7 +249,7 @@ class Node(NodeComponents):
         return [group for group in range(self.group_count) if self.replicas.applied_index(group)]
 
     def check_admission(self, *, new_jobs: bool = True) -> None:
-        """Raise `Unavailable` if the node is draining, its event loop is lagging, or its disk is low or congested.
+        """Raise `Unavailable` if the node is draining, its event loop keeps lagging, or its disk is low or congested.
 
         Lag and the disk reject only requests that create jobs (`new_jobs`). Claiming and finishing jobs is what ends an overload and
         frees space, and a rejected long poll would only come back and cost as much again.
@@ -263,7 +263,7 @@ class Node(NodeComponents):
             )
         if new_jobs and self.store.is_congested:
             raise Unavailable("the disk cannot keep up with the writes, so new jobs are rejected for now; retry shortly", retry_after_s=1)
-        if new_jobs and self.lag.lag_ms > self.settings.scheduler.loop_lag_max_ms:
+        if new_jobs and self.lag.persists_above(self.settings.scheduler.loop_lag_max_ms):
             raise Unavailable("the node is overloaded; retry shortly", retry_after_s=1)
 
     async def propose(self, command: AnyCommand) -> Reply:

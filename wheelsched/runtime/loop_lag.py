@@ -15,7 +15,7 @@ class LoopLagMonitor:
 
     def __init__(self) -> None:
         self._recent: deque[float] = deque([0.0] * _SAMPLES, maxlen=_SAMPLES)
-        self._largest_s = 0.0
+        self._largest_s = self._second_largest_s = 0.0
         self.total_s = 0.0  # the sum of all samples
         self.sample_count = 0
         self._due_s: float | None = None
@@ -29,7 +29,7 @@ class LoopLagMonitor:
                 self._due_s = loop.time() + INTERVAL_S
                 await asyncio.sleep(INTERVAL_S)
                 self._recent.append(max(0.0, loop.time() - self._due_s))
-                self._largest_s = max(self._recent)
+                self._second_largest_s, self._largest_s = sorted(self._recent)[-2:]
                 self.total_s += self._recent[-1]
                 self.sample_count += 1
         finally:
@@ -42,7 +42,17 @@ class LoopLagMonitor:
         If the measuring task is overdue right now, its delay so far counts too. A caller that runs just after a long stall therefore sees
         the stall, even though the measuring task has not woken yet.
         """
-        overdue_s = 0.0
-        if self._due_s is not None and self._loop is not None:
-            overdue_s = self._loop.time() - self._due_s
-        return max(overdue_s, self._largest_s) * 1_000
+        return max(self._overdue_s(), self._largest_s) * 1_000
+
+    def persists_above(self, limit_ms: float) -> bool:
+        """Return whether the lag has exceeded `limit_ms` in two recent samples, of which one may still be overdue.
+
+        A single pause, such as a virtual machine's migration, is one sample however long it lasts, and says nothing about the load.
+        """
+        limit_s = limit_ms / 1_000
+        return self._largest_s > limit_s and max(self._overdue_s(), self._second_largest_s) > limit_s
+
+    def _overdue_s(self) -> float:
+        if self._due_s is None or self._loop is None:
+            return 0.0
+        return self._loop.time() - self._due_s

@@ -289,7 +289,7 @@ async def test_a_claim_that_does_not_wait_still_gets_flexible_jobs_that_are_wait
 async def test_an_overloaded_node_rejects_creates_but_serves_claims(monkeypatch):
     async with open_test_cluster() as cluster:
         await cluster.call(1, "POST", "/v1/jobs", {"queue": "q"})
-        monkeypatch.setattr(LoopLagMonitor, "lag_ms", 1e12)
+        monkeypatch.setattr(LoopLagMonitor, "persists_above", lambda *_: True)
         with pytest.raises(Unavailable, match="overloaded"):
             cluster.face(1).check_admission()
         assert len((await cluster.call(1, "POST", "/v1/queues/q:claim", {"wait_s": 5}))["jobs"]) == 1
