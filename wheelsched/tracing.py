@@ -233,8 +233,37 @@ def _exporter(name: str) -> Any:
         protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
         name = "otlp_proto_grpc" if protocol == "grpc" else "otlp_proto_http"
     for found in entry_points(group="opentelemetry_traces_exporter", name=name):
-        return found.load()()
+        options = _http_exporter_options() if name == "otlp_proto_http" else {}
+        return found.load()(**options)
     raise LookupError(f"no exporter {name} is installed")
+
+
+def _http_exporter_options() -> dict[str, Any]:
+    """Return the options that make the exporter accept a collector's certificate on every Python, if 3.11 accepts it.
+
+    From Python 3.13 on, urllib3 verifies strictly, and so rejects an authority that was made by a plain `openssl req -x509`.
+    """
+    if any(os.environ.get(f"OTEL_PYTHON_EXPORTER_OTLP_HTTP_{scope}CREDENTIAL_PROVIDER") for scope in ("", "TRACES_")):
+        return {}  # the provider supplies the session
+    try:
+        import ssl
+
+        from requests import Session
+        from requests.adapters import HTTPAdapter
+        from urllib3.util.ssl_ import create_urllib3_context
+    except ImportError:  # this version of the exporter uses another HTTP client
+        return {}
+
+    class CollectorAdapter(HTTPAdapter):
+        def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:
+            super().cert_verify(conn, url, verify, cert)
+            if conn.conn_kw.get("ssl_context") is None:
+                context = conn.conn_kw["ssl_context"] = create_urllib3_context()
+                context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+
+    session = Session()
+    session.mount("https://", CollectorAdapter())
+    return {"session": session}
 
 
 def is_exporting() -> bool:

@@ -9,13 +9,17 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import urllib3
 from http_calls import Http, wait_until
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
+from tests.harness.certificates import Authority
 from tests.harness.process import MakeNode
+from wheelsched import tracing
 
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 
@@ -153,3 +157,29 @@ def test_a_server_span_has_its_url_but_no_lease_token(make_node: MakeNode, colle
     (claim,), (heartbeat,) = collector.named("POST /v1/queues/{queue}:claim"), collector.named("POST /v1/attempts/{lease_token}:heartbeat")
     assert told(claim, "url.scheme", "url.path") == ("http", "/v1/queues/mail:claim")
     assert told(heartbeat, "url.path") == ("/v1/attempts/REDACTED:heartbeat",)
+
+
+@pytest.mark.parametrize(
+    ("trusted", "name", "result"), [("ca", "IP:127.0.0.1", "SUCCESS"), ("other", "IP:127.0.0.1", "FAILURE"), ("ca", "DNS:other", "FAILURE")]
+)
+def test_a_collector_s_certificate_is_verified_as_on_python_3_11(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trusted: str, name: str, result: str
+) -> None:
+    authorities = {each: Authority(tmp_path, each, is_plain=True) for each in ("ca", "other")}
+    monkeypatch.setattr(urllib3.util.ssl_, "sys", SimpleNamespace(**vars(sys) | {"version_info": (3, 14)}))
+    with Collector() as server:
+        server.socket = authorities["ca"].issue("collector", name).server_context().wrap_socket(server.socket, server_side=True)
+        variables = {
+            "OTEL_EXPORTER_OTLP_ENDPOINT": server.url.replace("http", "https"),
+            "OTEL_EXPORTER_OTLP_CERTIFICATE": authorities[trusted].ca_file,
+            "OTEL_EXPORTER_OTLP_TIMEOUT": "60" if result == "SUCCESS" else "0.5",  # a failure is retried for this long
+        }
+        monkeypatch.setattr(os, "environ", variables)
+        Thread(target=server.serve_forever, args=(0.01,), name="collector", daemon=True).start()
+        exporter = tracing._exporter("otlp")
+        try:
+            assert exporter.export([]).name == result
+        finally:
+            monkeypatch.undo()
+            exporter.shutdown()
+            server.shutdown()

@@ -37,11 +37,14 @@ class Certificate:
 class Authority:
     """A certificate authority. `ca_file` is the path of its root certificate."""
 
-    def __init__(self, folder: Path, name: str = "ca") -> None:
+    def __init__(self, folder: Path, name: str = "ca", *, is_plain: bool = False) -> None:
+        """With `is_plain`, omit the key usage, as `openssl req -x509` does by default. Strict verification rejects such an authority."""
         need_openssl()
         self._folder, self._name = folder, name
         self.ca_file = str(folder / f"{name}.pem")
-        own = ("-subj", f"/CN={name}", "-days", "2", "-addext", "keyUsage=critical,keyCertSign")
+        own = ("-subj", f"/CN={name}", "-days", "2")
+        if not is_plain:
+            own += ("-addext", "keyUsage=critical,keyCertSign")
         self._openssl("req", "-x509", *_KEY, "-keyout", f"{name}.key", "-out", self.ca_file, *own)
 
     def issue(self, file: str, *names: str, days: int = 2, usage: str = "") -> Certificate:

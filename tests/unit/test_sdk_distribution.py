@@ -17,6 +17,7 @@ SOURCES = runpy.run_path(str(ROOT / "sdk/python/sources.py"))
 FILES = [file for file in SOURCES["sdk_files"](ROOT) if file.suffix == ".py"]
 REQUIREMENTS = tomllib.loads((ROOT / "sdk/python/pyproject.toml").read_text())["project"]["dependencies"]
 WITH_AIOHTTP = {"multidict", "yarl"}
+WITH_OTLP_EXPORTER = {"requests", "urllib3"}
 FOR_TYPE_CHECKERS = {"typing_extensions"}
 # Each of these is imported only for an application that uses it itself.
 OPTIONAL = {
@@ -36,7 +37,7 @@ OPTIONAL = {
 
 def test_the_sdk_imports_nothing_outside_itself_and_its_dependencies() -> None:
     required = {line.partition(">=")[0] for line in REQUIREMENTS}
-    allowed = {"wheelsched", *sys.stdlib_module_names, *required, *WITH_AIOHTTP, *FOR_TYPE_CHECKERS, *OPTIONAL}
+    allowed = {"wheelsched", *sys.stdlib_module_names, *required, *WITH_AIOHTTP, *WITH_OTLP_EXPORTER, *FOR_TYPE_CHECKERS, *OPTIONAL}
     outside = [
         f"{file.relative_to(ROOT)} imports {name}"
         for file in FILES
