@@ -123,7 +123,7 @@ def serve(file_path: Path) -> None:
     responses = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # a function that prints must not disturb the responses
     reader: CheckpointReader | None = None
-    with suppress(EOFError, BrokenPipeError):
+    with suppress(EOFError, BrokenPipeError), responses:  # closing fails too, and a finalizer would print that
         while True:
             if (request := pickle.load(sys.stdin.buffer)) is None:
                 if reader is not None:
