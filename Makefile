@@ -182,7 +182,7 @@ dist: $(VENV)/.extra-test $(VENV)/.extra-release
 binary: $(VENV)/.extra-binary $(VENV)/.extra-otel
 	@$(PYTHON) conf/executable/build.py build/bin/wheelsched
 
-# The same file, for older distributions too. Needs micromamba.
+# The file to ship: it has an optimised Python 3.14, and runs on older distributions too. Needs micromamba.
 .PHONY: binary-portable
 binary-portable:
 	@conf/executable/build-portable build/bin/wheelsched $(WITHOUT_HOSTS)
@@ -191,7 +191,7 @@ binary-portable:
 binary-test: binary $(VENV)/.extra-test
 	$(PYTHON) -m pytest -q --durations=2 tests/release/check_executable.py
 
-# make image IMAGE=registry.example.org/wheelsched:1 BASE=python:3.14-slim
+# make image IMAGE=registry.example.org/wheelsched:1 BASE=python:3.13-slim
 image:
 	$(or $(ENGINE),$(error make image needs docker or podman or buildah)) build $(if $(BASE),--build-arg BASE=$(BASE)) \
 	  -f conf/container/Containerfile -t $(IMAGE) .

@@ -3,10 +3,10 @@
 PyInstaller collects the interpreter and the packages in a folder, which is then compressed and appended to `launcher.c`.
 """
 
-import gzip
 import hashlib
 import json
 import os
+import platform
 import re
 import subprocess
 import sys
@@ -19,8 +19,10 @@ from typing import Final
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from zlib_ng import gzip_ng
 
 from wheelsched._native import missing_modules
+from wheelsched.cli.doctor import is_python_unoptimised
 
 HERE: Final = Path(__file__).resolve().parent
 ROOT: Final = HERE.parents[1]
@@ -69,6 +71,13 @@ def collect(scratch: Path) -> Path:
     return scratch / "dist/wheelsched"
 
 
+def strip_debug_information(folder: Path) -> None:
+    """Shrink the interpreter and our compiled modules. Wheels stay as they are, because `strip` can break what auditwheel has patched."""
+    patterns = ("libpython*.so*", "lib-dynload/*.so", "wheelsched/_native/*.so")
+    files = [path for pattern in patterns for path in folder.rglob(pattern) if not path.is_symlink()]
+    subprocess.run(["strip", "--strip-debug", *files], check=True)
+
+
 def pack(folder: Path, header: Path) -> bytes:
     """Return the compressed contents of a folder, and write the C header that lists them."""
     entries, contents = [], bytearray()
@@ -82,7 +91,7 @@ def pack(folder: Path, header: Path) -> bytes:
             content = path.read_bytes()
             contents += content
             entries.append(f"{{{name}, S_IFREG, {len(content)}, NULL, {zlib.crc32(content)}UL}},")
-    packed = gzip.compress(contents, compresslevel=6, mtime=0)
+    packed = gzip_ng.compress(contents, compresslevel=6, mtime=0)
     definitions = [
         f'#define BUILD_ID "{hashlib.sha256(packed).hexdigest()[:16]}"',
         f"#define PACKED_BYTES {len(packed)}L",
@@ -108,6 +117,7 @@ def build(target: Path, glibc_max: str = "") -> None:
     with tempfile.TemporaryDirectory() as name:
         scratch = Path(name)
         folder = collect(scratch)
+        strip_debug_information(folder)
         packed = pack(folder, scratch / "files.h")
         subprocess.run([compiler, "-O2", "-s", "-Wall", "-I.", HERE / "launcher.c", "-lz", "-o", "launcher"], cwd=scratch, check=True)
         glibc = needed_glibc([scratch / "launcher", folder / "wheelsched", *folder.rglob("*.so"), *folder.rglob("*.so.*")])
@@ -117,6 +127,9 @@ def build(target: Path, glibc_max: str = "") -> None:
         target.write_bytes((scratch / "launcher").read_bytes() + packed)
     target.chmod(0o755)
     print(f"Built {target} ({target.stat().st_size / 1e6:.0f} MB), which needs glibc {glibc[0]}.{glibc[1]} or later.")
+    print(f"It contains Python {platform.python_version()}.")
+    if sys.version_info < (3, 14) or is_python_unoptimised():
+        print("A node is faster on an optimised Python 3.14, which `make binary-portable` fetches.")
 
 
 if __name__ == "__main__":

@@ -106,9 +106,21 @@ class Machine:
         wait_until(lambda: not self.pids(), timeout_s=120, every_s=0.2)
 
 
+@pytest.fixture(scope="module")
+def unpacked(tmp_path_factory):
+    """The program's files, which three processes have unpacked at the same time. Unpacking takes longer than most tests."""
+    machine = Machine(tmp_path_factory.mktemp("unpacked") / "root")
+    for process in [machine.start("version") for _ in range(3)]:
+        process.communicate(timeout=300)
+        assert process.returncode == 0, machine.log.read_text()
+    yield machine.cache
+    shutil.rmtree(machine.root)
+
+
 @pytest.fixture
-def machine(tmp_path):
+def machine(tmp_path, unpacked):
     machine = Machine(tmp_path / "root")
+    subprocess.run(["cp", "--archive", "--link", unpacked, machine.cache], check=True)
     yield machine
     for pid in machine.pids():
         with suppress(ProcessLookupError):
@@ -129,8 +141,8 @@ class Receiver(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def receiver(machine, tmp_path):
-    """An HTTPS server whose authority the machine trusts in the way of Red Hat's distributions."""
-    authority = Authority(tmp_path)
+    """An HTTPS server whose authority the machine trusts in the way of Red Hat's distributions. Strict verification rejects it."""
+    authority = Authority(tmp_path, is_plain=True)
     machine.write("/etc/pki/tls/certs/ca-bundle.crt", Path(authority.ca_file).read_bytes())
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(authority.issue("receiver", "DNS:localhost").both_file)
@@ -296,6 +308,8 @@ def test_as_process_1_exec_reaps_orphans_and_passes_on_none_of_the_executable_s_
 
 def test_the_commands_work_or_say_that_they_need_the_python_package(machine):
     assert json.loads(machine.run("version --json"))["missing_modules"] == []
+    findings = json.loads(machine.start("doctor --json").communicate(timeout=300)[0])["findings"]
+    assert findings[0]["found"].startswith("CPython 3.")
     assert "group_count" in machine.run("config reference")
     assert "_WHEELSCHED_COMPLETE" in machine.run("completion bash")
     for command in ("worker shop.tasks:app", "import celery-beat --app shop", "demo --celery"):
@@ -349,6 +363,7 @@ def test_the_watchdogs_signal_writes_the_stacks(machine):
 
 
 def test_a_partial_copy_is_completed_and_only_unused_builds_are_deleted(machine):
+    shutil.rmtree(machine.cache)
     interrupted = machine.start("version")
     wait_until(lambda: list(machine.cache.glob("*/_internal")), timeout_s=120)
     interrupted.kill()
@@ -366,6 +381,7 @@ def test_a_partial_copy_is_completed_and_only_unused_builds_are_deleted(machine)
 
 def test_an_unusable_directory_and_a_damaged_download_are_named(machine):
     assert "set TMPDIR to a writable directory" in machine.run("version", 1, TMPDIR="/etc")
+    shutil.rmtree(machine.cache)
     machine.cache.mkdir()
     assert "cannot trust the owner" in machine.run("version", 1)
     machine.write("/wheelsched", EXECUTABLE.read_bytes()[:-100])

@@ -8,6 +8,7 @@ import shutil
 import socket
 import statistics
 import sys
+import sysconfig
 import tempfile
 import time
 from collections.abc import Callable
@@ -111,7 +112,17 @@ def _check_python(_settings: Settings) -> Finding:
     found = f"{platform.python_implementation()} {platform.python_version()}"
     if sys.implementation.name != "cpython":
         return Finding("python", "warning", found, "tested with CPython only; install CPython 3.11 or later")
+    if is_python_unoptimised():
+        advice = "a node needs less CPU time on an optimised build, such as your distribution's, conda-forge's or the container image's"
+        return Finding("python", "warning", f"{found}, built without --enable-optimizations", advice)
     return Finding("python", "good", found)
+
+
+def is_python_unoptimised() -> bool:
+    """Return whether this interpreter is known to lack profile-guided optimisation, as pyenv's does by default."""
+    options = sysconfig.get_config_var("CONFIG_ARGS")
+    # Distributions optimise the interpreter that they install in /usr, but Debian and Ubuntu do not record that.
+    return bool(options) and "--enable-optimizations" not in options and "'--prefix=/usr'" not in options
 
 
 def _check_native(_settings: Settings) -> Finding:
