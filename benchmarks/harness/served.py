@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks.harness.common import ROOT, BenchmarkFailed, temporary_directory
+from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
 from wheelsched.core.ids import GROUP_COUNT_DEFAULT
 from wheelsched.core.settings import SchedulerSettings
@@ -27,16 +28,19 @@ def served_cluster(
     group_count: int = GROUP_COUNT_DEFAULT,
     settings: Mapping[str, object] | None = None,
     prepare: Callable[[ClusterProcesses], None] = lambda _: None,
+    authority: Authority | None = None,
+    python: str = sys.executable,
 ) -> Iterator[ClusterProcesses]:
     """Run `size` nodes from the source tree `tree`, and yield them once they are ready.
 
     If `balanced`, also wait until each leads its share of the groups. That can take over a minute, as balancing leaves out new nodes.
-    `prepare` is called before the nodes start.
+    `prepare` is called before the nodes start. With `authority`, they use TLS. `python` is their interpreter.
     """
     with temporary_directory() as folder:
-        cluster = ClusterProcesses(folder, size, group_count=group_count, settings={**_SETTINGS, **(settings or {})})
+        cluster = ClusterProcesses(folder, size, group_count=group_count, settings={**_SETTINGS, **(settings or {})}, authority=authority)
         for node in cluster.nodes.values():
             node.release = tree
+            node.environment["RELEASE_PYTHON"] = python
         prepare(cluster)
         try:
             cluster.start()

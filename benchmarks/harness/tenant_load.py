@@ -10,10 +10,11 @@ import itertools
 import json
 import random
 import re
+import ssl
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from benchmarks.harness.client import Claimed, Connection, decode_claims, instant, instant_ms, now_ms
 from benchmarks.harness.common import BenchmarkFailed
@@ -32,10 +33,19 @@ _WORDS: Final = ["invoice", "reminder", "payment", "seat", "hold", "release", "m
 _CALLBACK: Final = re.compile(rb'Wheelsched-Attempt: (\d+).*Wheelsched-Fire-At: (\S+).*"number": ?(\d+), ?"kind": ?"(\w+)"', re.DOTALL)
 
 
+class Credentials(NamedTuple):
+    """What a client needs to reach nodes that use TLS and tokens."""
+
+    tls: ssl.SSLContext
+    admin_token: str
+
+
 class TenantLoad:
     """See `open_load`. `late_ms` has the lateness of each start by the job's kind, and `rejected` counts the requests that failed."""
 
-    def __init__(self, ports: Iterable[int]) -> None:
+    def __init__(self, ports: Iterable[int], credentials: Credentials | None = None) -> None:
+        self._tls = credentials.tls if credentials else None
+        self._tokens: dict[int | None, str] = {None: credentials.admin_token} if credentials else {}  # by tenant
         self.late_ms: dict[str, list[float]] = {PRECISE: [], FLEXIBLE: []}
         self.rejected: Counter[str] = Counter()
         self._ports = list(ports)
@@ -72,6 +82,13 @@ class TenantLoad:
             if now_ms() > give_up_ms:
                 raise BenchmarkFailed(f"only {started:,} of {count:,} jobs started; rejected: {dict(self.rejected)}")
             await asyncio.sleep(0.05)
+
+    async def add_tenant(self, tenant: int) -> None:
+        """Create a tenant, and its own token if the nodes need one."""
+        await self.must("PUT", f"/v1/tenants/t{tenant}", None, {})
+        if self._tokens:
+            body = {"name": "load", "tenant": f"t{tenant}", "scopes": ["produce", "work", "read"]}
+            self._tokens[tenant] = (await self.must("POST", "/v1/tokens", None, body))["token"]
 
     # Producers
 
@@ -115,14 +132,20 @@ class TenantLoad:
             self._idle.pop()[1].close()
         connection = self._idle.pop()[1] if self._idle else await self._connect()
         try:
-            response = await connection.call(_request(method, path, tenant, body, headers))
+            response = await connection.call(self._encode(method, path, tenant, body, headers))
         except BenchmarkFailed:
             return 0, b""
         self._idle.append((now_ms(), connection))
         return response
 
     async def _connect(self) -> Connection:
-        return (await asyncio.get_running_loop().create_connection(Connection, "127.0.0.1", self._rng.choice(self._ports)))[1]
+        port = self._rng.choice(self._ports)
+        return (await asyncio.get_running_loop().create_connection(Connection, "127.0.0.1", port, ssl=self._tls))[1]
+
+    def _encode(self, method: str, path: str, tenant: int | None, body: Any, headers: str = "") -> bytes:
+        if self._tokens:
+            headers += f"Authorization: Bearer {self._tokens[tenant]}\r\n"
+        return _request(method, path, tenant, body, headers)
 
     # Receivers and workers
 
@@ -162,7 +185,7 @@ class TenantLoad:
                     while True:
                         completions = [{"token": job.lease_token, "outcome": "succeeded"} for job in jobs]
                         body = {"max": 100, "wait_s": wait_s, "completions": completions}
-                        status, response = await connection.call(_request("POST", f"/v1/queues/{queue}:claim", tenant, body))
+                        status, response = await connection.call(self._encode("POST", f"/v1/queues/{queue}:claim", tenant, body))
                         if status != 200:
                             self.rejected[f"claim {status}"] += 1
                             await asyncio.sleep(1)
@@ -217,12 +240,14 @@ class _Receiver(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def open_load(cluster: ClusterProcesses, tenant_count: int, *, nodes: Sequence[str] = ()) -> AsyncIterator[TenantLoad]:
+async def open_load(
+    cluster: ClusterProcesses, tenant_count: int, *, nodes: Sequence[str] = (), credentials: Credentials | None = None
+) -> AsyncIterator[TenantLoad]:
     """Create the tenants, which are numbered from 0, and yield a load without workers or receivers. It connects to `nodes`, or to all."""
     allow_open_files()
-    load = TenantLoad(cluster.http_ports[name] for name in nodes or cluster.http_ports)
+    load = TenantLoad((cluster.http_ports[name] for name in nodes or cluster.http_ports), credentials)
     try:
-        await for_each(range(tenant_count), lambda tenant: load.must("PUT", f"/v1/tenants/t{tenant}", None, {}))
+        await for_each(range(tenant_count), load.add_tenant)
         yield load
     finally:
         await load.close()

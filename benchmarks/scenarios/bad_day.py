@@ -25,8 +25,9 @@ from benchmarks.harness.client import meanwhile, now_ms, run_loop, sleep_until
 from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, percentile, report
 from benchmarks.harness.machine_faults import SICK_NODE, MachineFaults, prepare_faults
 from benchmarks.harness.neighbours import Neighbour, running_neighbour
-from benchmarks.harness.served import built_tree, served_cluster
+from benchmarks.harness.served import served_cluster
 from benchmarks.harness.tenant_load import PRECISE, SETTINGS, TenantLoad, open_load
+from benchmarks.scenarios.many_tenants import tree_of
 from tests.harness.cluster_process import ClusterProcesses
 
 SMALL: Final = 0  # the tenant's number
@@ -197,11 +198,11 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=10.0, help="measure each case for at least this long (10)")
     parser.add_argument("--settle-s", type=float, default=10.0, help="begin to count this long after a machine's fault (10)")
     parser.add_argument("--slack", type=float, default=1.0, help="multiply the time that a neighbour has to create its jobs (1)")
-    parser.add_argument("--commit", help="run the nodes of this commit instead of the working tree")
+    parser.add_argument("--commit", help="run the nodes of this commit or built checkout instead of the working tree")
     parser.add_argument("--logs", action="store_true", help="print each node's last warnings")
     parser.add_argument("--check", action="store_true", help="exit with 1 if a goal is missed")
     arguments = parser.parse_args()
-    tree = built_tree(arguments.commit) if arguments.commit else ROOT
+    tree = tree_of(arguments.commit) if arguments.commit else ROOT
     return max(run_case(case, tree, arguments) for case in itertools.chain(*arguments.cases))
 
 

@@ -18,10 +18,10 @@ MIB: Final = 2**20
 GROWTH_MAX: Final = 1.2
 
 
-def tree_with_retention(folder: Path, retention_s: int) -> Path:
-    """Copy this checkout, and shorten the periods that settings cannot bring below an hour."""
-    shutil.copytree(ROOT / "wheelsched", folder / "wheelsched")
-    (folder / "sdk").symlink_to(ROOT / "sdk")
+def tree_with_retention(folder: Path, retention_s: int, source: Path = ROOT) -> Path:
+    """Copy a checkout, and shorten the periods that settings cannot bring below an hour."""
+    shutil.copytree(source / "wheelsched", folder / "wheelsched")
+    (folder / "sdk").symlink_to(source / "sdk")
     edits = [
         ("limits", r"^(KEEP_KEYED_MS = ).*", retention_s * 1_000),
         ("limits", r"^(RETRY_KEY_PREFIX, KEEP_RETRY_KEYED_MS = .*, ).*", retention_s * 1_000),

@@ -240,7 +240,8 @@ def _be_node(
         path = os.pathsep.join(filter(None, (str(release), environment.get("PYTHONPATH"))))
         # Without the safe path, the release would load its callback executor from the working directory, which is this checkout.
         variables = os.environ | {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"}
-        os.execve(sys.executable, [sys.executable, "-m", "wheelsched.cli", *arguments], variables)
+        python = environment.get("RELEASE_PYTHON", sys.executable)
+        os.execve(python, [python, "-m", "wheelsched.cli", *arguments], variables)
     from wheelsched.node import build
 
     if watched is not None:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
+from benchmarks.harness.aged import aged_tree
 from benchmarks.harness.common import ROOT, end_group
 from benchmarks.scenarios import bad_day, peers, scripts
 from tests.harness.hosts import open_hosts
@@ -172,8 +173,9 @@ RUNS = [
         need=need_program("valgrind"),
     ),
     Run("stream counts --rates 60 --tenants 10 --groups 4", measured("60 a second: log entries per job", "60 a second: fsyncs per job")),
-    Run("stream cores --nodes 1 --rates 50 --tenants 10 --seconds 1", measured("CPU at 50 a second"), soak=True),
-    Run("stream highest --rates 20 --steps 2 --tenants 10 --seconds 1", measured("lateness p99 at 20 a second"), soak=True),
+    Run("stream cores --retention-s 1 --nodes 1 --rates 50 --tenants 10 --seconds 1", measured("CPU at 50 a second"), soak=True),
+    Run("stream highest --new --rates 20 --steps 2 --tenants 10 --seconds 1", measured("lateness p99 at 20 a second"), soak=True),
+    Run("stream saturated --retention-s 12 --callers 2 --tenants 10 --groups 2", measured("saturated rate", "jobs purged"), soak=True),
     Run("top_of_hour --flexible 1000 --precise 100", measured("precise started late by, p99", "rate of work") | {"jobs": 1_100}, soak=True),
     Run(
         "top_of_hour --schedules 200 --schedules-per-s 50 --interval --lead-s 5",
@@ -258,3 +260,10 @@ def test_a_scenario_explains_its_options(script, monkeypatch, capsys):
     with pytest.raises(SystemExit, match=r"^0$"):
         runpy.run_module(f"benchmarks.scenarios.{script.stem}", run_name="__main__")
     assert "options:" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_the_aged_copy_still_finds_the_constants_that_it_changes(tmp_path):
+    package = aged_tree(ROOT, tmp_path, 7) / "wheelsched"
+    assert "RETENTION_MS_DEFAULT = 7000\n" in (package / "core/limits.py").read_text()
+    assert "TURNS_PER_RETENTION: Final = 1\n" in (package / "scheduler/upkeep/retention.py").read_text()
