@@ -61,6 +61,9 @@ _COUNTER_BY_OUTCOME: Final = {
     "fatal_failure": "fatal_failures",
     "cancelled": "cancelled",
 }
+# Every attempt needs these, and Python 3.11 is slow to look up the member of an enum.
+_RUNNING: Final = Phase.RUNNING
+_ENDED: Final = Phase.ENDED
 
 
 def timeout_of(claimed: ClaimedJob, of_task_s: float | None) -> float | None:
@@ -268,7 +271,7 @@ class Attempts:
         changed, self._changed, now_ms = self._changed, [], mono_ms()
         self.handlers_ended_at_ms = now_ms
         for attempt in changed:
-            if attempt.signs.phase is not Phase.RUNNING:
+            if attempt.signs.phase is not _RUNNING:
                 continue
             if attempt.future.done():
                 attempt.context.run(self._end, attempt, now_ms)
@@ -312,7 +315,7 @@ class Attempts:
         task.add_done_callback(lambda _: self._free(attempt), context=attempt.context)
 
     def _mark_ended(self, attempt: _Attempt) -> None:
-        attempt.signs.enter(Phase.ENDED)
+        attempt.signs.enter(_ENDED)
         if attempt.timeout_timer is not None:
             attempt.timeout_timer.cancel()
         if attempt.abandon_timer is not None:
