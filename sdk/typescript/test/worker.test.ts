@@ -326,6 +326,26 @@ for (const kind of ["checkpoints", "steps"]) {
   });
 }
 
+for (const kind of ["checkpoint", "step"]) {
+  test(`a shutdown lets a parallel step finish, and aborts the signal before a ${kind} throws`, async (t) => {
+    const seen: unknown[] = [];
+    const handler: Handler = async (job, signal) => {
+      const parallel = job.step("parallel", () => sleep(200, null, { signal }).then(() => seen.push("finished")));
+      void worker.close();
+      try {
+        for (let item = 0; ; item++) await (kind === "step" ? job.step(`${item}`, () => item) : job.saveCheckpoint(null));
+      } catch {
+        seen.push(signal.aborted);
+      }
+      await parallel;
+    };
+    const { worker, running, requests } = await work(t, [{}], handler, { graceS: 0 });
+    await running;
+    assert.deepEqual(seen, ["finished", true]);
+    assert.ok(requests.some(({ path }) => path.endsWith(":release")));
+  });
+}
+
 test("an aborted handler can save one more checkpoint, and gets a warning if it returns", async (t) => {
   const logged = t.mock.method(console, "error", () => {});
   const handler: Handler = async (job, signal) => {

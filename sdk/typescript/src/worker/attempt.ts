@@ -1,6 +1,7 @@
 /** Runs a handler for one claimed job, and stops it on request. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import { setTimeout as sleep } from "node:timers/promises";
 import type { ClaimedJobInfo } from "../generated/models.js";
 import { parse, stringify } from "../json.js";
 import type { ActiveJob, Handler } from "./active-job.js";
@@ -17,12 +18,15 @@ const PATIENCE_MS_MAX = 30_000;
 // After the grace period, a handler that saves its progress gets this long to reach its next step or checkpoint. Work that ends later
 // may be repeated, so this is as long as a handler without saved progress gets before it is abandoned.
 const ABORT_DELAY_MS = 5_000;
+const LOOK_AGAIN_MS = 20;
 
 export type Ending = { type: "returned"; result: unknown } | { type: "threw"; error: unknown } | { type: "abandoned" };
 
 /** A step, from just before its function is called until its result is saved or it has failed. */
 interface RunningStep {
   readonly outer: RunningStep | undefined;
+  /** Whether it, or a call within it, only waits to be stopped. */
+  isWaiting?: boolean;
   hasSkippedStep: boolean;
   isSaving: boolean;
 }
@@ -115,6 +119,7 @@ export class Attempt {
     const step = { outer: enclosing && this.#steps.has(enclosing) ? enclosing : undefined, hasSkippedStep: false, isSaving: false };
     this.#steps.add(step);
     try {
+      if (this.stopReason && !this.signal.aborted) await this.#abortAfterOtherSteps(step);
       if (this.stopReason) throw new StoppedError(this.stopReason);
       if (!step.outer && this.phase !== "running") throw new StoppedError("lease-lost");
       const returned = await currentStep.run(step, run);
@@ -165,7 +170,17 @@ export class Attempt {
       throw new StoppedError("shutdown");
     }
     await checkpoints.save(state);
-    if (this.#isLeaving) throw new StoppedError("shutdown");
+    if (!this.#isLeaving) return;
+    await this.#abortAfterOtherSteps(currentStep.getStore());
+    this.hasSkippedStep ||= this.phase === "running";
+    throw new StoppedError("shutdown");
+  }
+
+  /** Brings a delayed abort forward. It must precede any `StoppedError`, because handlers use the signal to tell a stop from a failure. */
+  async #abortAfterOtherSteps(own: RunningStep | undefined): Promise<void> {
+    for (let step = own; step; step = step.outer) step.isWaiting = true;
+    while (!this.signal.aborted && [...(this.#steps ?? [])].some((step) => !step.isWaiting)) await sleep(LOOK_AGAIN_MS);
+    if (!this.signal.aborted) this.stop("shutdown");
   }
 
   /** Restores the earlier checkpoint of a handler that has carried on after the abort. It may have counted an aborted item as done. */
