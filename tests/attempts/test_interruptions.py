@@ -237,26 +237,29 @@ class Export:
         return object()
 
 
-@pytest.mark.parametrize(
-    "make_function",
-    [
-        lambda run, limit, options: lambda: run(limit),
-        lambda run, limit, options: lambda limit=limit: run(limit),
-        lambda run, limit, options: lambda: run(**options),
-        lambda run, limit, options: partial(run, limit=limit),
-        lambda run, limit, options: run.__self__.run,
-    ],
-    ids=["variable", "default", "item", "partial", "attribute"],
-)
-async def test_a_new_function_object_repeats_an_unsaved_step_only_if_its_inputs_have_changed(make_function):
+@pytest.mark.parametrize("bound", ["variable", "item", "attribute"])
+async def test_the_same_function_repeats_an_unsaved_step_only_if_its_inputs_have_changed(bound):
     export, options = Export(), {}
     run = export.run
 
     async def handle(job):
+        function = {"variable": lambda: run(limit), "item": partial(lambda given: run(**given), options), "attribute": run}[bound]
         for limit in (100, 100, 100, 10):
             export.limit = options["limit"] = limit
             with suppress(TypeError):
-                await job.step("export", make_function(run, limit, options))
+                await job.step("export", function)
 
     await perform(handle)
     assert export.calls == [100, 10]
+
+
+async def test_a_new_lambda_repeats_an_unsaved_step():
+    results, saved = iter([object(), 4]), []
+
+    async def handle(job):
+        for _ in range(2):
+            with suppress(TypeError):
+                saved.append(await job.step("export", lambda: next(results)))
+
+    await perform(handle)
+    assert saved == [4]

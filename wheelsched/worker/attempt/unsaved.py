@@ -1,7 +1,7 @@
 """Keeps the result of a step whose save has failed, so that a handler's retry loop does not repeat the work.
 
 A handler may also call the step again in order to get a smaller result. That is new work, so the result is reused only for the same
-function with the same inputs. Each turn of a loop creates a new lambda or partial, so those are compared by their parts.
+function object, and only if nothing that is bound to it has changed. A new lambda always runs, because it may read anything.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ class UnsavedResult:
 
     def __init__(self, function: object, returned: Any) -> None:
         self.returned = returned
+        self._function = function
         self._parts = _snapshot(function)
 
     def is_from(self, function: object) -> bool:
         parts = _snapshot(function)
-        return len(parts) == len(self._parts) and all(map(operator.is_, parts, self._parts))
+        return function == self._function and len(parts) == len(self._parts) and all(map(operator.is_, parts, self._parts))
 
 
 def _snapshot(function: object) -> list[object]:
