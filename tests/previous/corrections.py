@@ -5,9 +5,18 @@ A better default or a new name is no reason for an entry. A Python test is writt
 
 CORRECTIONS = {
     "0e3c9c55": {
+        "An optional field that was null got 400, so a Go worker's success with a nil error was lost.": [
+            'test_api.py::test_a_bad_completion_is_told_its_fault[{"outcome":"succeeded","error":null}-400-/error]',
+            "test_api.py::test_bad_settings_are_told_their_fault[body5-/lease_s]",
+            "test_api.py::test_what_is_wrong_is_refused_with_its_place_on_every_path",
+            "test_api.py::test_what_is_wrong_with_a_graph_is_pointed_at",
+            "test_api.py::test_an_invalid_key_is_rejected[None]",
+            "test_outbox.py::test_the_outbox_rejects_the_jobs_that_the_server_rejects_and_makes_the_same_of_the_rest",
+            "test_fuzz_schema.py::test_answers_are_as_documented_whatever_is_sent",
+        ],
         "A step whose result had a masked secret made its job DEAD after the work was done, although it had succeeded in 0.4.0.": [
             "test_steps.py::test_a_masked_secret_is_an_error_that_is_not_retried"
-        ]
+        ],
     },
     "7d1717f1": {},
     # Release 0.4.0 promises the opposite of each of these, so no code can pass the tests of both.

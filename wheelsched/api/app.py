@@ -40,6 +40,7 @@ from wheelsched.core.errors import (
 )
 from wheelsched.core.schemas import problem
 from wheelsched.core.schemas.base import Nothing
+from wheelsched.core.schemas.nulls import is_null_body
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import decode, encode, shown
 from wheelsched.core.tracebacks import without_frames
@@ -147,6 +148,8 @@ class Api:
                     self.node.access.check_valid(caller, tenant)
                 if request.body:
                     _check_media_type(headers)
+                    if route.body_optional and is_null_body(route.body, request.body):
+                        request.body = b"{}"
                 elif route.body_optional:
                     request.body = b"{}"
                 if route.body is Nothing:

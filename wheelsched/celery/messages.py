@@ -198,6 +198,7 @@ def from_job(job: ClaimedJob | Job, queue: str, channel: Any) -> Message:
         parsed.task = job.labels.get("task")
     if parsed.task is None:
         raise ValueError('the payload is not a Celery task; it must be an object with "task", and optionally "args" and "kwargs"')
+    parsed.args, parsed.kwargs = (Raw() if bytes(value) == b"null" else value for value in (parsed.args, parsed.kwargs))
     args, kwargs = msgspec.json.decode(parsed.args or b"[]", type=list), msgspec.json.decode(parsed.kwargs or b"{}", type=dict)
     task_id = str(uuid.UUID(job.job_id.removeprefix("job_")))
     headers = {"lang": "py", "task": parsed.task, "id": task_id, "root_id": task_id, "retries": 0, "origin": job.schedule or "wheelsched"}

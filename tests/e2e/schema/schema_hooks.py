@@ -31,9 +31,17 @@ def before_call(context: Any, case: schemathesis.Case, **_: Any) -> None:
                 body["to"] = (start + BACKFILL_MAX).isoformat()
 
 
+def has_null_field(value: Any) -> bool:
+    if isinstance(value, dict):
+        return any(item is None or has_null_field(item) for item in value.values())
+    return isinstance(value, list) and any(map(has_null_field, value))
+
+
 @schemathesis.hook
 def filter_failure(context: Any, failure: Any, case: schemathesis.Case, response: schemathesis.Response) -> bool:
-    """Accept a 200 for an invalid batch if it rejects an item: items fail one by one."""
+    """Accept a null, which counts as omitted, and a 200 for an invalid batch if it rejects an item: items fail one by one."""
+    if isinstance(failure, AcceptedNegativeData) and (case.body is None or has_null_field(case.body)):
+        return False
     if not isinstance(failure, AcceptedNegativeData) or response.status_code != 200:
         return True
     return not any(result["status"] >= 400 for result in response.json().get("results", ()))

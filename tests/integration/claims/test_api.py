@@ -150,7 +150,7 @@ async def test_completions() -> None:
         (b"{}", 400, "/outcome"),
         (b'{"outcome":"done"}', 400, "/outcome"),
         (b'{"outcome":"succeeded","error":5}', 400, "/error"),
-        (b'{"outcome":"succeeded","error":null}', 400, "/error"),
+        (b'{"outcome":"succeeded","error":null}', 200, ""),
         (b'{"outcome":"succeeded","error":["x"]}', 400, "/error"),
         (b'{"outcome":"retryable_failure","retry_after_s":-1}', 400, "/retry_after_s"),
         (b'{"outcome":"succeeded","x":1}', 400, "/x"),

@@ -315,7 +315,7 @@ async def test_a_batch_leaves_tasks_out(api: Scheduling) -> None:
 async def test_what_is_wrong_with_a_graph_is_pointed_at(api: Scheduling) -> None:
     cases: list[tuple[Any, int, str]] = [
         ({}, 400, ""),
-        (None, 400, ""),
+        ([], 400, ""),
         (WIDE | {"more": {}}, 400, ""),
         ({"a b": {}}, 400, "/a b"),
         ({"a": {}, "b": 1}, 400, "/b"),

@@ -70,7 +70,7 @@ async def test_the_key_comes_back_with_the_job_its_claim_and_its_events(api):
     assert await listed(api, key) == []
 
 
-@pytest.mark.parametrize("job_key", ["", "x" * 256, "a\nb", "a\0", "\x7f", "\x85", "\ud800", 7, None])
+@pytest.mark.parametrize("job_key", ["", "x" * 256, "a\nb", "a\0", "\x7f", "\x85", "\ud800", 7])
 async def test_an_invalid_key_is_rejected(api, job_key):
     assert (await api.refused("POST", "/v1/jobs", JOB | {"job_key": job_key}))[0] == 400
 

@@ -91,7 +91,7 @@ async def test_put_replaces_and_what_is_left_out_returns_to_its_default() -> Non
         ({"max_concurrency_per_key": 0}, "/max_concurrency_per_key"),
         ({"rate_per_s": 0}, "/rate_per_s"),
         ({"lease_s": 0.5}, "/lease_s"),
-        ({"lease_s": None}, "/lease_s"),
+        ({"lease_s": "long"}, "/lease_s"),
         ({"retention_s": -1}, "/retention_s"),
         ({"paused": True}, "/paused"),
         ({"weights": {"urgent": 1}}, "/weights/urgent"),

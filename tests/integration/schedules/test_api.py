@@ -334,7 +334,7 @@ BAD: list[tuple[dict[str, Any], str, list[str]]] = [
     ({"paused": 1}, "invalid-request", ["/paused"]),
     ({"shadow": "yes"}, "invalid-request", ["/shadow"]),
     ({"job_template": {}}, "invalid-request", ["/job_template/queue"]),
-    ({"job_template": None}, "invalid-request", ["/job_template"]),
+    ({"job_template": []}, "invalid-request", ["/job_template"]),
     ({"job_template": {"queue": "a/b"}}, "invalid-request", ["/job_template/queue"]),
     ({"job_template": {"queue": "q", "run_at": "2026-01-01T00:00:00Z"}}, "invalid-request", ["/job_template/run_at"]),
     ({"job_template": {"queue": "q", "delay_s": 1}}, "invalid-request", ["/job_template/delay_s"]),

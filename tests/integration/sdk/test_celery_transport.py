@@ -24,7 +24,7 @@ from tests.harness.links import free_ports
 from tests.harness.process import NodeProcess
 from wheelsched.celery import UnsupportedFeature, compatibility
 from wheelsched.celery.broker import Broker
-from wheelsched.celery.messages import from_payload
+from wheelsched.celery.messages import from_job, from_payload
 from wheelsched.celery.publishing import BrokerUnavailable, OutgoingJob
 from wheelsched.celery.revocation import StoredRevocations
 from wheelsched.celery.routing import channel_of
@@ -71,6 +71,11 @@ def test_a_task_is_a_job_with_its_id_name_and_eta(app, client, protocol):
     assert (job.job_key, job.labels, job.status, job.fire_at) == (result.id, {"task": "shop.remind"}, "SCHEDULED", eta)
     if protocol == 2:
         assert (job.payload["args"], job.payload["kwargs"]) == ([7], {"polite": True})
+
+
+def test_null_arguments_from_another_language_count_as_omitted(client):
+    job = client.jobs.create("nulls", {"task": "t", "args": None, "kwargs": None})
+    assert json.loads(from_job(job, "nulls", None).body)[:2] == [[], {}]
 
 
 def test_an_eta_in_the_past_is_due_at_once(app, client):

@@ -192,3 +192,16 @@ async def test_a_task_takes_its_time_zone_to_a_pool_process():
     task = App(time_zone="Europe/Berlin").task("billing", cron="0 0 1 * *")(local_date)
     end = await perform(pickle.loads(pickle.dumps(task)), scheduled_for=datetime(2027, 2, 28, 23, tzinfo=UTC))
     assert end.result == "2027-03-01"
+
+
+def test_null_arguments_from_another_language_count_as_omitted(node):
+    app = App()
+
+    @app.function("mail", name="greet")
+    def greet(name: str = "all") -> str:
+        return name
+
+    calls = [{"args": None, "kwargs": None}, {"args": ["ada"], "kwargs": None}, {"args": None, "kwargs": {"name": "bob"}}]
+    jobs = [node.client.jobs.create("mail", {"task": "greet", **call}) for call in calls]
+    node.work_off(app)
+    assert [node.client.jobs.get(job.job_id).result for job in jobs] == ["all", "ada", "bob"]

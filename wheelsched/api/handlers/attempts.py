@@ -42,6 +42,7 @@ from wheelsched.core.schemas.attempts import (
     ReleaseRequest,
 )
 from wheelsched.core.schemas.base import Nothing, check_item_count, ms_of
+from wheelsched.core.schemas.nulls import NULL
 from wheelsched.core.schemas.problem import invalid, refusal
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.core.tracebacks import without_frames
@@ -240,7 +241,7 @@ async def complete(node: Node, request: Request) -> Response:
 def _completion(node: Node, model: Completion) -> tuple[int, bytes, bytes, int]:
     """Validate a completion, and return its outcome, error, result and retry delay in milliseconds."""
     error = result = b""
-    if not isinstance(model.error, UnsetType):
+    if not isinstance(model.error, UnsetType) and model.error != NULL:
         error = _cut_error(bytes(model.error))
     if not isinstance(model.result, UnsetType):
         result = bytes(model.result)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, ClassVar, Final, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
@@ -72,6 +72,9 @@ BATCH_LENGTH: Final = Meta(min_length=1, extra_json_schema={"maxItems": limits.B
 
 class RequestModel(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The base class of request bodies. Unknown fields are rejected, and every optional field must default to `UNSET`."""
+
+    # False for a PATCH, where null could mean a reset, and for a selection, which an omitted field would widen.
+    null_means_omitted: ClassVar[bool] = True
 
 
 class Nothing(RequestModel, kw_only=True):

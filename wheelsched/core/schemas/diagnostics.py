@@ -196,6 +196,8 @@ class BulkFilter(RequestModel, kw_only=True):
 class BulkRequest(RequestModel, kw_only=True):
     """Selects the jobs for a bulk action, with either `job_ids` or `filter`."""
 
+    null_means_omitted = False
+
     job_ids: Annotated[list[str], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)] | UnsetType = UNSET
     filter: BulkFilter | UnsetType = UNSET
     dry_run: Annotated[bool, Meta(description="Count the matching jobs, up to 100,000, and change nothing.")] | UnsetType = UNSET

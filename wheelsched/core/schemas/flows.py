@@ -45,6 +45,8 @@ class RawFlowTasksSchema(RequestModel, kw_only=True):
 class FlowClear(RequestModel, kw_only=True):
     """The tasks to rerun. Without `tasks`, every task that finished without succeeding is rerun."""
 
+    null_means_omitted = False
+
     tasks: Annotated[list[Name], Meta(min_length=1, max_length=FLOW_TASKS_MAX)] | UnsetType = UNSET
     following: (
         Annotated[bool, Meta(description="Also rerun every task downstream of the listed ones.", extra_json_schema={"default": True})]

@@ -26,6 +26,7 @@ from wheelsched.core.schemas.base import (
     batch_item,
 )
 from wheelsched.core.schemas.enums import MethodName, OnConflictName, PriorityName, StatusName, TaskStatusName, TriggerName, WhenName
+from wheelsched.core.schemas.nulls import NULL
 from wheelsched.core.schemas.problem import Fault, invalid
 from wheelsched.core.schemas.strict_json import shown
 
@@ -169,6 +170,10 @@ class JobTemplate(CommonJobRequestFields, kw_only=True):
     queue: Name
     tasks: TasksJson | UnsetType = UNSET
 
+    def __post_init__(self) -> None:
+        if self.tasks == NULL:  # The decoder accepts any value for raw JSON.
+            self.tasks = UNSET
+
 
 JobKey = Annotated[
     str,
@@ -263,6 +268,8 @@ class JobBatch(RequestModel, kw_only=True):
 
 
 class JobPatch(RequestModel, kw_only=True):
+    null_means_omitted = False
+
     run_at: Instant | UnsetType = UNSET
     delay_s: DelayS | UnsetType = UNSET
     timing: Timing | UnsetType = UNSET

@@ -125,6 +125,8 @@ class QueuePauseRequest(PauseRequest, kw_only=True):
 class DeadSelection(RequestModel, kw_only=True):
     """Selects dead letters, with either `job_ids` or `all` and its optional filters."""
 
+    null_means_omitted = False
+
     job_ids: Annotated[list[str], Meta(min_length=1, max_length=limits.BATCH_ITEMS_MAX)] | UnsetType = UNSET
     all: Literal[True] | UnsetType = UNSET
     error_contains: Annotated[str, Meta(min_length=1)] | UnsetType = UNSET

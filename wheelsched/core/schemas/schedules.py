@@ -155,6 +155,8 @@ class SchedulePatch(_ScheduleFields, kw_only=True):
     """Changes to a schedule. Each given field is replaced as a whole, and `null` resets it to its default. Setting `cron` removes
     `every_s`, and vice versa."""
 
+    null_means_omitted = False
+
     name: Name | UnsetType = UNSET
     job_template: JobTemplate | UnsetType = UNSET
 

@@ -29,6 +29,7 @@ from wheelsched.core.json_depth import is_deeper
 from wheelsched.core.json_lone_surrogates import decode_with_halves
 from wheelsched.core.limits import BATCH_ITEMS_MAX, DEPTH_MAX, REQUEST_BYTES_MAX
 from wheelsched.core.schemas import enums
+from wheelsched.core.schemas.nulls import type_of, without_nulls
 from wheelsched.core.schemas.problem import Fault, refuse
 
 T = TypeVar("T", bound=Struct)
@@ -91,12 +92,15 @@ def decode_part(kind: type[T], body: bytes, opaque: frozenset[str] = OPAQUE) -> 
     decoder: msgspec.json.Decoder[T] = _decoder(kind)
     try:
         model = decoder.decode(body)
-    except msgspec.ValidationError as error:
-        raise refuse([explain(str(error), body, kind)]) from None
     except RecursionError:
         raise InvalidRequest(_TOO_DEEP) from None
     except msgspec.DecodeError as error:
-        model = _decode_with_halves(kind, decoder, body, error)
+        if (reduced := without_nulls(kind, body)) is not None:
+            model = decode_part(kind, reduced, opaque)
+        elif isinstance(error, msgspec.ValidationError):
+            raise refuse([explain(str(error), body, kind)]) from None
+        else:
+            model = _decode_with_halves(kind, decoder, body, error)
     # Every field has one colon, so colons that the decoded model does not explain suggest a duplicate, and the slow check runs. An escaped
     # colon in a string could hide the difference. The envelope around a batch's items has no strings to hide it in.
     if body.count(b":") != _colons(model) or (opaque is OPAQUE and _COLON_ESCAPED.search(body) is not None):
@@ -228,7 +232,10 @@ def check_duplicates(body: bytes, opaque: frozenset[str]) -> None:
 
     This is slow, so use it only on suspect bodies.
     """
-    document = json.loads(body, object_pairs_hook=_Pairs, parse_int=str, parse_float=str)
+    try:
+        document = json.loads(body, object_pairs_hook=_Pairs, parse_int=str, parse_float=str)
+    except RecursionError:
+        raise InvalidRequest(_TOO_DEEP) from None
     faults: list[Fault] = []
     _find_duplicates(document, "", faults, opaque)
     if faults:
@@ -408,17 +415,12 @@ def _unknown_field_remedy(model: type[Struct], document: Any, steps: Sequence[st
         return _JOB_ONLY_FIELDS[name]
     if name == "idempotency_key":
         return _REMEDIES[name]
-    known = _field_names(_type_of(model), document, parents)
+    known = _field_names(type_of(model), document, parents)
     # Comparing takes time in proportion to the name's length, and a long name resembles no field anyway.
     close = difflib.get_close_matches(name.lower(), known, n=1, cutoff=0.7) if len(name) <= _VALUE_LENGTH_MAX else []
     if close:
         return f"did you mean {close[0]}?"
     return "remove it, or see /openapi.json for the allowed fields"
-
-
-@cache
-def _type_of(model: type[Struct]) -> inspect.Type:
-    return inspect.type_info(model)
 
 
 def _field_names(kind: inspect.Type, value: Any, steps: Sequence[str]) -> set[str]:

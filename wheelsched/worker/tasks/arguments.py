@@ -24,9 +24,9 @@ class Arguments(NamedTuple):
 
 
 class _Payload(msgspec.Struct, forbid_unknown_fields=True):
-    task: str = ""
-    args: list[msgspec.Raw] = []
-    kwargs: dict[str, msgspec.Raw] = {}
+    task: str | None = None
+    args: list[msgspec.Raw] | None = None
+    kwargs: dict[str, msgspec.Raw] | None = None
 
 
 class _Unannotated(Schema):
@@ -66,12 +66,12 @@ class ArgumentsSchema(Schema):
             payload = decode(raw, _Payload | None) or _Payload()  # type: ignore[arg-type]
         except msgspec.DecodeError as error:
             raise ValueError(f'{error}; expected {{"args": [...], "kwargs": {{...}}}}') from None
-        return self._convert(payload.args, payload.kwargs, lambda schema, value: schema.decode(bytes(value)))
+        return self._convert(payload.args or (), payload.kwargs or {}, lambda schema, value: schema.decode(bytes(value)))
 
     def prepare(self, value: Any) -> Any:
         if not isinstance(value, Mapping) or not value.keys() <= set(_Payload.__struct_fields__):
             return super().prepare(value)
-        args, kwargs = self._convert(value.get("args", ()), value.get("kwargs", {}), lambda schema, item: schema.prepare(item))
+        args, kwargs = self._convert(value.get("args") or (), value.get("kwargs") or {}, lambda schema, item: schema.prepare(item))
         return {**value, "args": args, "kwargs": kwargs}
 
     def by_name(self, raw: bytes) -> dict[str, Any]:
