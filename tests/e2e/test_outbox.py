@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import multiprocessing
 import os
 import random
@@ -33,6 +34,7 @@ from structlog.testing import capture_logs
 
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.links import free_ports
+from tests.harness.pages import ROOT, all_blocks_of
 from tests.harness.postgres import PostgresServer, postgres_server
 from tests.harness.process import MakeNode, NodeProcess, size, without_main
 from tests.harness.relay import run_relay
@@ -285,7 +287,7 @@ VALID_OPTIONS = [
 INVALID_OPTIONS = [
     *({"job_key": key} for key in (7, "", "a\n", "x" * 256)),
     *({"labels": labels} for labels in ({"a": 1}, {"": "b"}, {"a": "x" * 256}, {str(n): "" for n in range(17)})),
-    *({"retry": retry} for retry in ({"max_attempts": 0}, {"max_attempts": None}, {"tries": 1})),
+    *({"retry": retry} for retry in ({"max_attempts": 0}, {"max_attempts": "all"}, {"tries": 1})),
     *({"run_at": at} for at in ("tomorrow", "2027-01-01T00:00:00", FAR + timedelta(days=100))),
     *({"target": target} for target in ({"type": "http"}, {**CALL, "url": "ftp://a"}, {**CALL, "headers": {"Host": "a"}})),
     *({"tasks": {"a": task}} for task in ({"after": ["a"]}, {"after": ["c"]}, {"when": "failed"}, {"queue": "!"}, {"timeout_s": 0})),
@@ -533,3 +535,32 @@ def test_a_child_is_relayed_to_an_open_parent_with_one_warning(url: str, client:
         commit(url, outbox, NewJob("ship"), *[NewJob("pages", parent=parent.job_id)] * 2)
         assert Relay(outbox, client).flush() == 3
     assert [(event["event"], event["queue"]) for event in events] == [("outbox_child_may_be_late", "pages")]
+
+
+def test_a_row_from_the_manuals_sql_keeps_its_order_among_pythons_rows(url: str, client: Client) -> None:
+    (insert,) = [block.text for block in all_blocks_of(ROOT / "docs/outbox.md") if block.text.startswith("INSERT")]
+    keys = ["ada", 'a "quoted" \\ / <&> é \u2028 \N{ROCKET}', None]
+    outbox = Outbox(url)
+    outbox.create_table()
+    with psycopg.connect(url) as connection:
+        for key in keys:
+            options = {"delay_s": 600, "job_key": key, "on_conflict": key and "replace"}
+            for queue, producers in {"sql-last": ("python", "sql"), "python-last": ("sql", "python")}.items():
+                for producer in producers:
+                    if producer == "python":
+                        outbox.add(connection, NewJob(queue, producer, **options))
+                    else:
+                        psycopg.RawCursor(connection).execute(insert, [json.dumps({"queue": queue, "payload": producer, **options})])
+    assert scalar(url, "SELECT count(DISTINCT ordering_key) FROM wheelsched_outbox") == 4
+    with capture_logs() as logs:
+        assert Relay(outbox, client).flush() == 12
+    assert "outbox_row_unordered" not in [entry["event"] for entry in logs]
+    for last in ("sql", "python"):
+        assert [job.payload for job in client.jobs.iterate(queue=f"{last}-last", status="SCHEDULED") if job.job_key] == [last] * 2
+
+    with psycopg.connect(url) as connection:
+        body = '{"queue": "ship", "job_key": "ada"}'
+        connection.execute("INSERT INTO wheelsched_outbox (idempotency_key, body) VALUES ('a', %s), ('b', %s)", [body, body])
+    with capture_logs() as logs:
+        assert Relay(outbox, client).flush() == 2
+    assert [entry["event"] for entry in logs].count("outbox_row_unordered") == 1

@@ -54,6 +54,10 @@ class _Timed(msgspec.Struct):
     run_at: str | None = None
 
 
+class _Keyed(msgspec.Struct):
+    job_key: str | None = None
+
+
 class _Accepted(msgspec.Struct):
     """One result of a batch. The relay has no use for the job itself."""
 
@@ -108,6 +112,7 @@ class Relay:
         self._poll_s, self._batch_size, self._lease_s = poll_s, batch_size, lease_s
         self._has_leases: bool | None = None  # whether the table has the lease column; None until it has been looked at
         self._has_found_table = False
+        self._has_warned_of_order = False
         self._stopping = threading.Event()
 
     def flush(self) -> int:
@@ -219,6 +224,7 @@ class Relay:
             for (row, *rest), error in zip(chains, self._send([chain[0] for chain in chains]), strict=True):
                 if error is None:
                     batch.created.append(row)
+                    self._warn_if_unordered(row)
                 elif _is_permanent(error, row, self._outbox._now().timestamp()):
                     batch.rejected.append((row, error))
                 else:
@@ -228,6 +234,15 @@ class Relay:
                 if rest:
                     remaining.append(rest)
             chains = remaining
+
+    def _warn_if_unordered(self, row: PendingRow) -> None:
+        """Warn, once, that another program inserts rows with a job key but no ordering key. They can overtake their key's earlier rows."""
+        if row.ordering_key is not None or self._has_warned_of_order or '"job_key"' not in row.body:
+            return
+        if decode(row.body.encode(), _Keyed).job_key is not None:
+            self._has_warned_of_order = True
+            remedy = "set ordering_key in each row that has a job_key, as docs/outbox.md shows"
+            log.warning("outbox_row_unordered", table=self._table, row_id=row.id, remedy=remedy)
 
     def _send(self, rows: Sequence[PendingRow]) -> list[WheelschedError | None]:
         """Return the error of each row, or None if its job exists. Raise if the whole request failed for a reason that no row caused."""
