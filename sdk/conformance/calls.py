@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
@@ -35,6 +36,7 @@ class Call:
     reply: dict[str, Any] = field(default_factory=dict)
     is_open: bool = True
     results_field: str = "results"
+    headers: Mapping[str, str] = field(default_factory=dict)
 
     def record_response(self, status: int, document: dict[str, Any]) -> None:
         self.answered_at_s = time.monotonic()

@@ -27,7 +27,9 @@ _UNKNOWN_FIELDS: Final = {"added_later": {"payload": [1.5, None], "status": 500,
 
 
 class Effect(Enum):
-    REJECT_404 = auto()  # a proxy's own error page, which says nothing about the lease
+    REJECT_401 = auto()  # a proxy's own error page, which says nothing about the lease
+    REJECT_403 = auto()  # likewise
+    REJECT_404 = auto()  # likewise
     REJECT_409 = auto()  # likewise
     REJECT_429 = auto()
     REJECT_500 = auto()  # a proxy's own error, without a problem document
@@ -35,6 +37,7 @@ class Effect(Enum):
     REJECT_ITEMS = auto()  # 200, with a 503 for each item; a request that is not a batch gets a plain 503
     LOSE_REQUEST = auto()  # close the connection without forwarding the request
     LOSE_RESPONSE = auto()  # forward the request, and close the connection instead of responding
+    DELAY_REQUEST = auto()  # forward the request once the proxy's `resume` is set
     DELAY_RESPONSE = auto()  # forward the request, and respond once the proxy's `resume` is set
     STALL = auto()  # never respond, to this request or to any later one of its kind
 
@@ -66,6 +69,7 @@ class FaultyProxy:
         self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(), connector=connector)
         self.calls: list[Call] = []
         self.adds_unknown_fields = False
+        self.silent_urls: set[str] = set()  # These accept requests, but never respond.
         self.resume = asyncio.Event()
 
     @property
@@ -104,6 +108,8 @@ class FaultyProxy:
     async def _handle(self, index: int, request: web.BaseRequest) -> web.Response:
         body = await request.content.read()
         calls = calls_of(self._listeners[index].url, request.path, body)
+        for call in calls:
+            call.headers = request.headers
         self.calls += calls
         try:
             response = await self._respond(self._node_urls[index], request, body, calls)
@@ -123,7 +129,7 @@ class FaultyProxy:
 
     async def _respond(self, node_url: str, request: web.BaseRequest, body: bytes, calls: Sequence[Call]) -> _Response | None:
         """Return the response for the worker, or None if its connection is to be closed."""
-        effect = self._take_effect(calls)
+        effect = Effect.STALL if calls[0].url in self.silent_urls else self._take_effect(calls)
         items = [call for call in calls if call.item_index is not None]
         is_claim = calls[0].kind == "claim"
         match effect:
@@ -131,7 +137,7 @@ class FaultyProxy:
                 rejection = {"status": Unavailable.status, "problem": _problem(Unavailable)}
                 results = {call.results_field: [rejection] * (call.item_index + 1) for call in items}
                 return _Response(200, json.dumps(results | ({"jobs": []} if is_claim else {})).encode())
-            case Effect.REJECT_404 | Effect.REJECT_409 | Effect.REJECT_500:
+            case Effect.REJECT_401 | Effect.REJECT_403 | Effect.REJECT_404 | Effect.REJECT_409 | Effect.REJECT_500:
                 status = HTTPStatus(int(effect.name.removeprefix("REJECT_")))
                 return _Response(status.value, status.phrase.encode(), {"Content-Type": "text/plain"})
             case Effect.REJECT_429 | Effect.REJECT_503 | Effect.REJECT_ITEMS:
@@ -140,6 +146,8 @@ class FaultyProxy:
                 return _Response(error.status, json.dumps(_problem(error)).encode(), headers)
             case Effect.LOSE_REQUEST:
                 return None
+            case Effect.DELAY_REQUEST:
+                await self.resume.wait()
             case Effect.STALL:
                 await asyncio.Event().wait()
         if is_claim and items:

@@ -26,10 +26,15 @@ class Rule(StrEnum):
     NO_RETRY_AFTER_ACKNOWLEDGING = "no-retry-after-acknowledging"
     SAVE_CHECKPOINTS = "save-checkpoints"
     SEND_LOGS = "send-logs"
+    KEEP_LEASE_UNTIL_END = "keep-lease-until-end"
+    REPORT_STOPS = "report-stops"
+    ISOLATE_HANDLERS = "isolate-handlers"
+    TIME_OUT_REQUESTS = "time-out-requests"
     RESPECT_RETRY_AFTER = "respect-retry-after"
     FAIL_OVER = "fail-over"
     DRAIN_ON_SHUTDOWN = "drain-on-shutdown"
     RELEASE_ON_SHUTDOWN = "release-on-shutdown"
+    IGNORE_REPEATED_SIGNAL = "ignore-repeated-signal"
 
 
 class RuleBroken(Exception):

@@ -14,6 +14,7 @@ from typing import Final
 from sdk.conformance.proxy import RETRY_AFTER_S, Effect
 from sdk.conformance.rules import Rule, RuleBroken, require
 from sdk.conformance.trial import Timing, Trial
+from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
 from wheelsched.core.errors import JobFinished, StaleLease
 from wheelsched.leasing.report import RESULT_REFUSED
 
@@ -26,6 +27,13 @@ SHORT_LEASE: Final = (Timing(lease_s=2, patience_s=5), Timing(lease_s=10, patien
 SHORT_TIMEOUT: Final = (Timing(lease_s=600, patience_s=5, job_timeout_s=1), Timing(lease_s=600, patience_s=30, job_timeout_s=10))
 # An election can lose a claim, whose job then waits for its lease to expire.
 ELECTION: Final = (Timing(lease_s=12, patience_s=20), Timing(lease_s=30, patience_s=45))
+# The lease leaves time for one request to time out.
+SILENCE: Final = (Timing(lease_s=5, patience_s=10), Timing(lease_s=15, patience_s=30))
+MANY_RETRIES: Final = (Timing(lease_s=600, patience_s=60),)
+# A stall between two signals makes the second look deliberate, and longer times would not help.
+THREE_TRIES: Final = LONG_LEASE * 3
+SIGNAL_GAP_S: Final = 0.1
+ERROR_PAGES: Final = (Effect.REJECT_401, Effect.REJECT_403, Effect.REJECT_404)
 # How long to watch for a handler that must not start.
 HANDLER_START_S: Final = 0.3
 
@@ -81,6 +89,8 @@ async def failure(trial: Trial) -> None:
         first = (await trial.client.jobs.attempts(job_id))[0]
         require(first.outcome == expected, rule, f"the action {action} was reported as {first.outcome}, instead of {expected}")
         require(message in json.dumps(first.error), rule, f"the error {first.error!r:.200} lacks the handler's message {message!r}")
+    job_id = await trial.enqueue({"action": "fail", "message": message, "times": 1, "crash": True}, max_attempts=2)
+    await trial.wait_result(Rule.ISOLATE_HANDLERS, job_id, 2)
 
 
 @scenario(SHORT_LEASE)
@@ -91,10 +101,9 @@ async def heartbeats(trial: Trial) -> None:
     first = await trial.wait_heartbeat(Rule.SEND_HEARTBEATS, job, "a heartbeat")
     lease_end_s = first.received_at_s + trial.timing.lease_s
     await trial.wait_heartbeat(Rule.SEND_HEARTBEATS, job, "the job to outlast its lease", lambda call: call.received_at_s > lease_end_s)
-    fault = trial.proxy.inject("heartbeat", Effect.REJECT_ITEMS)
-    await trial.wait_heartbeat(
-        Rule.RETRY_HEARTBEATS, job, "a heartbeat after a 503", lambda call: fault.call and call.received_at_s > fault.call.received_at_s
-    )
+    await trial.wait_heartbeat_after(Rule.RETRY_HEARTBEATS, job, Effect.REJECT_ITEMS, "a 503")
+    for effect in ERROR_PAGES:
+        await trial.wait_heartbeat_after(Rule.RETRY_HEARTBEATS, job, effect, "a proxy's error page")
     await trial.finish(Rule.RETRY_HEARTBEATS, job)
 
 
@@ -171,17 +180,38 @@ async def cancel(trial: Trial) -> None:
     await trial.finish(rule, bystander)
 
 
+@scenario(SHORT_LEASE)
+async def slow_stop(trial: Trial) -> None:
+    rule = Rule.KEEP_LEASE_UNTIL_END
+    await trial.connect()
+    await trial.start_worker(grace_s=300)
+    cancelled, draining = await trial.start_held_job(rule, on_stop="ignore"), await trial.start_held_job(rule)
+    with lease_required():
+        await trial.client.jobs.cancel(cancelled.job_id)
+    await trial.wait_heartbeat(rule, cancelled, "a heartbeat after a cancellation", lambda call: call.reply.get("cancel_requested"))
+    await trial.wait_whole_lease(Rule.SEND_HEARTBEATS, draining, "a job to outlast its lease")
+    if not cancelled.hold.stopped:  # The program may not know `on_stop`, or its worker may kill handlers.
+        outcome = await trial.first_outcome(cancelled.job_id)
+        require(outcome == "running", rule, f"the handler of a cancelled job is still running, but its attempt ended as {outcome}")
+        await trial.finish(rule, cancelled)
+    trial.send_sigterm()
+    await trial.wait_whole_lease(rule, draining, "the job to outlast its lease after SIGTERM")
+    await trial.finish(rule, draining)
+
+
 @scenario(SHORT_TIMEOUT)
 async def timeout(trial: Trial) -> None:
     rule = Rule.STOP_ON_TIMEOUT
     await trial.connect()
-    await trial.start_worker(slots=1)
+    await trial.start_worker(slots=2)
+    bystander = await trial.start_held_job(rule)
     job = await trial.start_held_job(rule, timeout_s=trial.timing.job_timeout_s)
     await trial.wait_stopped(rule, job, f"its timeout_s of {trial.timing.job_timeout_s}")
     await trial.wait_final(rule, job.job_id, "DEAD")
     outcome = await trial.first_outcome(job.job_id)
     require(outcome in ("timed_out", "retryable_failure"), rule, f"the attempt ended as {outcome}, which rules out a retry")
     await trial.echo(Rule.KEEP_CLAIMING)
+    await trial.finish(Rule.ISOLATE_HANDLERS, bystander)
 
 
 @scenario()
@@ -202,16 +232,33 @@ async def drain(trial: Trial) -> None:
     await trial.wait_exit(rule)
 
 
+@scenario(THREE_TRIES)
+async def repeated_signal(trial: Trial) -> None:
+    rule = Rule.IGNORE_REPEATED_SIGNAL
+    await trial.connect()
+    await trial.start_worker(slots=1, grace_s=300)
+    job = await trial.start_held_job(rule)
+    for _ in range(2):
+        trial.send_sigterm()
+        await asyncio.sleep(SIGNAL_GAP_S)
+    await trial.finish(rule, job)
+    await trial.wait_exit(rule)
+
+
 @scenario()
 async def release(trial: Trial) -> None:
     rule = Rule.RELEASE_ON_SHUTDOWN
     await trial.connect()
-    await trial.start_worker(slots=1, grace_s=1)
+    await trial.start_worker(slots=3, grace_s=1)
     job = await trial.start_held_job(rule)
+    reacting = {reaction: await trial.start_held_job(rule, on_stop=reaction) for reaction in ("swallow", "wrap")}
     trial.send_sigterm()
     await trial.wait_exit(rule)
     outcome = await trial.first_outcome(job.job_id)
     require(outcome == "released", rule, f"the worker has exited, and its unfinished attempt is {outcome} instead of released")
+    for reaction, other in reacting.items():
+        outcome = await trial.first_outcome(other.job_id)
+        require(outcome == "released", Rule.REPORT_STOPS, f"with on_stop {reaction!r}, a stopped attempt is {outcome} instead of released")
 
 
 @scenario(ELECTION)
@@ -237,6 +284,20 @@ async def heartbeat_failover(trial: Trial) -> None:
     await trial.proxy.take_down(url)
     await trial.wait_heartbeat(rule, job, "a heartbeat at the other URL", lambda call: call.url != url)
     await trial.finish(rule, job)
+
+
+@scenario(SILENCE)
+async def silent_node(trial: Trial) -> None:
+    rule = Rule.TIME_OUT_REQUESTS
+    await trial.connect(url_count=2)
+    await trial.start_worker(slots=1)
+    job = await trial.start_held_job(rule)
+    url = (await trial.wait_heartbeat(rule, job, "a heartbeat")).url
+    trial.proxy.silent_urls.add(url)
+    await trial.wait_whole_lease(rule, job, "heartbeats at the URL that still responds")
+    # A completion's time limit may be longer than the suite's patience.
+    await trial.proxy.take_down(url)
+    await trial.finish(Rule.FAIL_OVER, job)
 
 
 @scenario()
@@ -276,7 +337,16 @@ async def overload(trial: Trial) -> None:
     for effect in (Effect.REJECT_ITEMS, Effect.REJECT_429, Effect.REJECT_503):
         trial.proxy.inject("complete", effect)
     await trial.echo(Rule.RETRY_COMPLETIONS)
-    for effect in (Effect.REJECT_404, Effect.REJECT_409):
+
+
+@scenario(MANY_RETRIES)
+async def error_pages(trial: Trial) -> None:
+    await trial.connect()
+    for effect in ERROR_PAGES:
+        trial.proxy.inject("claim", effect)
+    await trial.start_worker(slots=1)
+    await trial.echo(Rule.KEEP_CLAIMING)
+    for effect in (*ERROR_PAGES, Effect.REJECT_409) * 2:
         trial.proxy.inject("complete", effect)
     await trial.echo(Rule.RETRY_COMPLETIONS)
 
@@ -325,10 +395,11 @@ async def oversized_result(trial: Trial) -> None:
     rule = Rule.DROP_OVERSIZED_RESULTS
     await trial.connect()
     await trial.start_worker()
-    job = await trial.wait_final(rule, await trial.enqueue({"action": "large", "length": 300_000}))
-    require(job.result is None, rule, f"the job has the result {job.result!r:.60}, which is not what the handler returned")
-    is_explained = isinstance(job.last_error, dict) and job.last_error.get("type") == RESULT_REFUSED
-    require(is_explained, rule, f"the job has no result, and its error is {job.last_error!r:.200} instead of a {RESULT_REFUSED}")
+    for is_unencodable in (False, True):
+        job = await trial.wait_final(rule, await trial.enqueue({"action": "large", "length": 300_000, "unencodable": is_unencodable}))
+        require(job.result is None, rule, f"the job has the result {job.result!r:.60}, which is not what the handler returned")
+        is_explained = isinstance(job.last_error, dict) and job.last_error.get("type") == RESULT_REFUSED
+        require(is_explained, rule, f"the job has no result, and its error is {job.last_error!r:.200} instead of a {RESULT_REFUSED}")
     await trial.echo(Rule.KEEP_CLAIMING)
 
 
@@ -352,13 +423,28 @@ async def acknowledge(trial: Trial) -> None:
     rule = Rule.ACKNOWLEDGE_FIRST
     await trial.connect()
     await trial.start_worker(slots=1)
-    trial.proxy.inject("acknowledge", Effect.REJECT_503)
-    trial.proxy.inject("acknowledge", Effect.LOSE_RESPONSE)
-    job = await trial.start_held_job(rule, acknowledge=True)
+    for effect in (Effect.REJECT_503, Effect.LOSE_RESPONSE, Effect.REJECT_404):
+        trial.proxy.inject("acknowledge", effect)
+    job = await trial.start_held_job(rule, acknowledge=True, max_attempts=2)
     statuses = [call.status for call in trial.proxy.find("acknowledge", job.token)]
     require(200 in statuses, rule, f"the handler went on although its acknowledgements got only {statuses}")
     trial.send_sigterm()
-    await trial.wait_final(rule, job.job_id, "DEAD")
+    await trial.wait_final(Rule.NO_RETRY_AFTER_ACKNOWLEDGING, job.job_id, "DEAD")
+
+
+@scenario()
+async def acknowledge_cancelled(trial: Trial) -> None:
+    rule = Rule.ACKNOWLEDGE_FIRST
+    await trial.connect()
+    await trial.start_worker(slots=1)
+    fault = trial.proxy.inject("acknowledge", Effect.DELAY_REQUEST)
+    job_id, hold = await trial.enqueue_held_job(acknowledge=True)
+    await trial.wait(rule, "an acknowledgement", lambda: fault.call)
+    await trial.client.jobs.cancel(job_id)
+    trial.proxy.resume.set()
+    await trial.wait(rule, "the attempt to end", lambda: hold.started or trial.proxy.find("complete") or trial.proxy.find("release"))
+    require(not hold.started, rule, "the handler went on although the response to its acknowledgement had cancel_requested")
+    await trial.wait_final(rule, job_id, "CANCELLED")
 
 
 @scenario(SHORT_TIMEOUT)
@@ -379,10 +465,12 @@ async def acknowledged_timeout(trial: Trial) -> None:
 async def checkpoint(trial: Trial) -> None:
     await trial.connect()
     await trial.start_worker()
-    for effect in (Effect.LOSE_REQUEST, Effect.LOSE_RESPONSE, Effect.REJECT_503):
+    for effect in (Effect.LOSE_REQUEST, Effect.LOSE_RESPONSE, Effect.REJECT_503, Effect.REJECT_404):
         trial.proxy.inject("checkpoint", effect)
-    job_id = await trial.enqueue({"action": "count", "to": 3}, max_attempts=3)
+    job_id = await trial.enqueue({"action": "count", "to": 3, "reset": True}, max_attempts=3)
     await trial.wait_result(Rule.SAVE_CHECKPOINTS, job_id, {"count": 3, "redelivered": True})
+    are_numbered = all(CHECKPOINT_NUMBER_HEADER in call.headers for call in trial.proxy.find("checkpoint"))
+    require(are_numbered, Rule.SAVE_CHECKPOINTS, f"a checkpoint lacks the header {CHECKPOINT_NUMBER_HEADER}")
 
 
 @scenario()

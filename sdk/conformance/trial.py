@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from sdk.conformance.calls import Call
 from sdk.conformance.holds import Hold, HoldServer
-from sdk.conformance.proxy import FaultyProxy
+from sdk.conformance.proxy import Effect, FaultyProxy
 from sdk.conformance.rules import Rule, RuleBroken, require
 from sdk.conformance.worker_process import WorkerDidNotStart, WorkerProcess
 from tests.harness.cluster_process import ClusterProcesses
@@ -129,10 +129,13 @@ class Trial:
         retry = RetryPolicy(max_attempts=max_attempts, initial_backoff_s=0.1, max_backoff_s=0.1)
         return (await self.client.jobs.create(self._queue, payload, retry=retry, **options)).job_id
 
-    async def enqueue_held_job(self, *, acknowledge: bool = False, **options: Any) -> tuple[str, Hold]:
+    async def enqueue_held_job(self, *, acknowledge: bool = False, on_stop: str | None = None, **options: Any) -> tuple[str, Hold]:
         """Enqueue a `hold` job, and return its id and its hold."""
         hold = self._holds.add()
-        return await self.enqueue({"action": "hold", "url": hold.url, "acknowledge": acknowledge}, **options), hold
+        payload = {"action": "hold", "url": hold.url, "acknowledge": acknowledge}
+        if on_stop is not None:
+            payload["on_stop"] = on_stop
+        return await self.enqueue(payload, **options), hold
 
     async def start_held_job(self, rule: Rule, **options: Any) -> HeldJob:
         """Enqueue a `hold` job, and wait until its handler runs."""
@@ -187,6 +190,18 @@ class Trial:
             return None
 
         return await self.wait(rule, what, find)
+
+    async def wait_heartbeat_after(self, rule: Rule, job: HeldJob, effect: Effect, what: str) -> None:
+        """Make the next heartbeat fail, and wait for a later one to succeed."""
+        fault = self.proxy.inject("heartbeat", effect)
+        await self.wait_heartbeat(
+            rule, job, f"a heartbeat after {what}", lambda call: fault.call and call.received_at_s > fault.call.received_at_s
+        )
+
+    async def wait_whole_lease(self, rule: Rule, job: HeldJob, what: str) -> None:
+        """Wait until heartbeats have kept the job's attempt alive for longer than one lease from now."""
+        lease_end_s = time.monotonic() + self.timing.lease_s
+        await self.wait_heartbeat(rule, job, what, lambda call: call.received_at_s > lease_end_s)
 
     async def wait_stopped(self, rule: Rule, job: HeldJob, cause: str) -> None:
         await self.wait(rule, f"the handler to be stopped after {cause}", lambda: job.hold.stopped)

@@ -1,11 +1,13 @@
 """The Python SDK as a worker under test. The README in the parent folder has the contract."""
 
+import asyncio
 import os
+from contextlib import suppress
 from typing import Any
 
 import aiohttp
 
-from wheelsched.worker import App, Fatal, Job
+from wheelsched.worker import App, Fatal, Job, Stopped
 
 app = App(
     slots=int(os.environ["CONFORMANCE_SLOTS"]),
@@ -21,14 +23,17 @@ async def handle(job: Job) -> Any:
             return value
         case {"action": "fail", "message": message, "times": times}:
             if job.attempt <= times:
-                raise RuntimeError(message)
+                raise SystemExit(message) if job.payload.get("crash") else RuntimeError(message)
             return job.attempt
         case {"action": "fatal", "message": message}:
             raise Fatal(message)
         case {"action": "large", "length": length}:
-            return "x" * length
+            return object() if job.payload.get("unencodable") else "x" * length
         case {"action": "count", "to": to}:
-            await job.save_checkpoint(count := (job.checkpoint or 0) + 1)
+            count = (job.checkpoint or 0) + 1
+            if job.payload.get("reset"):
+                await job.save_checkpoint(0)
+            await job.save_checkpoint(count)
             if count < to:
                 raise RuntimeError("not yet")
             return {"count": count, "redelivered": job.redelivered}
@@ -39,9 +44,29 @@ async def handle(job: Job) -> Any:
         case {"action": "hold", "url": url}:
             if job.payload.get("acknowledge"):
                 await job.acknowledge()
-            async with aiohttp.request("GET", url, timeout=aiohttp.ClientTimeout()):
-                return None
+            return await hold(job, url, job.payload.get("on_stop"))
     raise Fatal(f"unknown payload: {job.payload!r}")
+
+
+async def hold(job: Job, url: str, on_stop: str | None) -> None:
+    async def fetch() -> None:
+        async with aiohttp.request("GET", url, timeout=aiohttp.ClientTimeout()):
+            pass
+
+    request = asyncio.create_task(fetch())
+    try:
+        await (asyncio.shield(request) if on_stop == "ignore" else request)
+    except asyncio.CancelledError:
+        match on_stop:
+            case "ignore":
+                await request
+            case "swallow":
+                with suppress(Stopped, asyncio.CancelledError):
+                    await job.step("next", lambda: asyncio.sleep(0))
+            case "wrap":
+                raise RuntimeError("the request failed") from None
+            case _:
+                raise
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A small worker that follows the whole protocol with only the standard library. Read it as an example for a new SDK.
+"""A small worker that follows every named rule of the protocol with only the standard library. Read it as an example for a new SDK.
 
 It uses the single endpoints, and one claim loop for each slot. `faulty.py` overrides its methods to plant faults.
 """
@@ -9,13 +9,18 @@ import asyncio
 import json
 import os
 import signal
+import socket
+import struct
 import time
 from contextlib import suppress
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, Literal
 from urllib.parse import urlsplit
 
 Json = dict[str, Any]
+StopReason = Literal["cancel", "timeout", "shutdown", "lost"]
 WAIT_S = 20
+ABANDON_S = 10
 RETRY_S = 0.2
 LOG_LINES_MAX, LOG_LENGTH_MAX = 50, 1_000
 
@@ -32,58 +37,90 @@ class Rejected(Exception):
         self.status = status
 
 
-async def http(method: str, url: str, body: bytes = b"") -> tuple[int, dict[str, str], bytes]:
-    """Send one request on a new connection, which is closed if the task is cancelled. Return the status, headers and body."""
+@dataclass
+class Attempt:
+    """A claimed job. Its lease counts from `extended_at_s`, when its claim or its last successful heartbeat was sent."""
+
+    job: Json
+    extended_at_s: float
+    handler: asyncio.Task[Json] | None = None
+    stop_reason: StopReason | None = None
+    abandoned: asyncio.Event = field(default_factory=asyncio.Event)
+    is_acknowledged: bool = False
+    has_skipped_work: bool = False
+    checkpoint_number: int = 0
+    log: list[Json] = field(default_factory=list)
+
+    @property
+    def path(self) -> str:
+        return f"/v1/attempts/{self.job['lease_token']}"
+
+
+async def http(method: str, url: str, body: bytes = b"", header_lines: str = "") -> tuple[int, dict[str, str], bytes]:
+    """Send one request on a new connection, which is reset if the task is cancelled. Return the status, headers and body."""
     parts = urlsplit(url)
     reader, writer = await asyncio.open_connection(parts.hostname, parts.port)
     try:
         head = f"{method} {parts.path} HTTP/1.1\r\nHost: {parts.netloc}\r\nContent-Type: application/json\r\n"
-        writer.write(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
+        writer.write(f"{head}{header_lines}Content-Length: {len(body)}\r\n\r\n".encode() + body)
         status_line, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().lower().split("\r\n")
         headers = dict(line.split(": ", 1) for line in lines)
         return int(status_line.split()[1]), headers, await reader.readexactly(int(headers["content-length"]))
+    except asyncio.CancelledError:
+        with suppress(OSError):  # Only a reset tells the node that the jobs in its response have not arrived.
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        raise
     finally:
         writer.close()
 
 
-def is_final(status: int, body: bytes) -> bool:
-    """Return whether sending a failed request again is pointless. A proxy's own 404 or 409 lacks the node's problem code."""
-    if status in (404, 409):
-        with suppress(ValueError, LookupError, TypeError):
-            return json.loads(body)["code"] in ("not-found", "stale-lease")
-        return False
-    return status < 500 and status not in (401, 403, 429)
-
-
-async def handle(payload: Any, job: Json, worker: Worker) -> Any:
+async def handle(payload: Any, attempt: Attempt, worker: Worker) -> Any:
     """The handler that the conformance suite expects."""
-    attempt = job["attempt"]
+    job = attempt.job
     match payload:
         case {"action": "echo", "value": value}:
             return value
         case {"action": "fail", "message": message, "times": times}:
-            if attempt <= times:
-                raise RuntimeError(message)
-            return attempt
+            if job["attempt"] <= times:
+                raise SystemExit(message) if payload.get("crash") else RuntimeError(message)
+            return job["attempt"]
         case {"action": "fatal", "message": message}:
             raise Fatal(message)
         case {"action": "large", "length": length}:
-            return "x" * length
+            return object() if payload.get("unencodable") else "x" * length
         case {"action": "count", "to": to}:
-            await worker.save_checkpoint(job, count := job.get("checkpoint", 0) + 1)
+            if payload.get("reset"):
+                await worker.save_checkpoint(attempt, 0)
+            await worker.save_checkpoint(attempt, count := job.get("checkpoint", 0) + 1)
             if count < to:
                 raise RuntimeError("not yet")
             return {"count": count, "redelivered": job.get("redelivered", False)}
         case {"action": "log", "lines": lines, "length": length}:
             for number in range(1, lines + 1):
-                worker.log(job, str(number).ljust(length))
+                worker.log(attempt, str(number).ljust(length))
             raise Fatal("logged")
         case {"action": "hold", "url": url}:
             if payload.get("acknowledge"):
-                await worker.acknowledge(job)
-            await http("GET", url)
-            return None
+                await worker.acknowledge(attempt)
+            return await hold(url, payload.get("on_stop"), attempt, worker)
     raise Fatal(f"unknown payload: {payload!r}")
+
+
+async def hold(url: str, on_stop: str | None, attempt: Attempt, worker: Worker) -> None:
+    request = asyncio.create_task(http("GET", url))
+    try:
+        await (asyncio.shield(request) if on_stop == "ignore" else request)
+    except asyncio.CancelledError:
+        match on_stop:
+            case "ignore":
+                await request
+            case "swallow":
+                with suppress(asyncio.CancelledError):
+                    worker.start_step(attempt)
+            case "wrap":
+                raise RuntimeError("the request failed") from None
+            case _:
+                raise
 
 
 class Worker:
@@ -96,55 +133,109 @@ class Worker:
         self.stopping = asyncio.Event()
 
     async def run(self) -> None:
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self.stopping.set)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self.on_sigterm)
         await asyncio.gather(*(self.run_slot() for _ in range(self.slots)))
+
+    def on_sigterm(self) -> None:
+        self.stopping.set()
 
     async def run_slot(self) -> None:
         body = {"wait_s": WAIT_S, "lease_s": self.lease_s}
         while not self.stopping.is_set():
             claim = self.call(f"/v1/queues/{self.queue}:claim", body, timeout_s=WAIT_S + 10)
             sent_at_s = time.monotonic()
-            response = await first_of(claim, self.stopping.wait())
-            for job in response["jobs"] if isinstance(response, dict) else ():
-                if await self.is_still_leased(job, age_s=time.monotonic() - sent_at_s):
-                    await self.run_job(job)
+            match await first_of(claim, self.stopping.wait()):
+                case {"jobs": [job]}:
+                    with suppress(Rejected):  # The lease is stale, so the job is no longer this worker's.
+                        await self.run_attempt(Attempt(job, sent_at_s))
+                case _:  # A node that is shutting down responds at once.
+                    await asyncio.sleep(sent_at_s + RETRY_S - time.monotonic())
 
-    async def is_still_leased(self, job: Json, *, age_s: float) -> bool:
-        """The lease began at some time after the claim was sent. If little of it may be left, ask the node."""
+    async def run_attempt(self, attempt: Attempt) -> None:
+        """Run the handler and report how it ended. Heartbeats continue until the node has that report."""
+        await self.confirm(attempt)
+        handler = asyncio.create_task(self.run_handler(attempt))
+        watchers = [asyncio.create_task(watch(attempt)) for watch in (self.keep_lease, self.watch_timeout, self.watch_shutdown)]
         try:
-            if age_s > self.lease_s / 2:
-                await self.heartbeat(f"/v1/attempts/{job['lease_token']}")
-        except Rejected:
-            return False
-        return True
+            await first_of(asyncio.wait([handler]), attempt.abandoned.wait())
+            if handler.done():
+                await self.report(attempt, handler.result())
+        finally:
+            for watcher in watchers:
+                watcher.cancel()
 
-    async def run_job(self, job: Json) -> None:
-        """Run the handler until it ends or something stops it, and tell the node what happened."""
-        path = f"/v1/attempts/{job['lease_token']}"
-        end = await first_of(self.run_handler(job), self.keep_lease(path), self.wait_timeout(job), self.wait_grace_period())
-        with suppress(Rejected):  # the lease is stale, so the job is no longer this worker's
-            if end == "release":
-                await self.release(path)
-            elif end != "lost":
-                await self.complete(path, end)
+    async def confirm(self, attempt: Attempt) -> None:
+        """The lease began at some time after the claim was sent. If little of it may be left, extend it first."""
+        while self.lease_left_s(attempt) < self.lease_s / 2:
+            await self.heartbeat(attempt)
 
-    async def run_handler(self, job: Json) -> Json:
+    async def run_handler(self, attempt: Attempt) -> Json:
+        """Return the completion that the handler's own ending calls for."""
+        attempt.handler = asyncio.current_task()
         try:
-            return {"outcome": "succeeded", "result": await handle(await self.payload_of(job), job, self)}
-        except Exception as error:
-            outcome = "fatal_failure" if isinstance(error, Fatal) else "retryable_failure"
-            return {"outcome": outcome, "error": str(error), "log": job.get("log", [])}
+            self.start_step(attempt)
+            return self.success(await handle(await self.payload_of(attempt.job), attempt, self))
+        except BaseException as error:  # Not even SystemExit may end the worker.
+            return self.failure(error) | {"log": attempt.log}
 
-    async def acknowledge(self, job: Json) -> None:
-        await self.call(f"/v1/attempts/{job['lease_token']}:acknowledge", {})
-        job["is_acknowledged"] = True
+    def success(self, result: Any) -> Json:
+        try:
+            json.dumps(result, allow_nan=False)
+        except (TypeError, ValueError, RecursionError) as error:
+            return self.without_details("succeeded", str(error))
+        return {"outcome": "succeeded", "result": result}
 
-    async def save_checkpoint(self, job: Json, state: Any) -> None:
-        await self.call(f"/v1/attempts/{job['lease_token']}:checkpoint", {"state": state})
+    def failure(self, error: BaseException) -> Json:
+        outcome = "fatal_failure" if isinstance(error, Fatal) else "retryable_failure"
+        return {"outcome": outcome, "error": {"type": type(error).__name__, "message": str(error)}}
 
-    def log(self, job: Json, message: str) -> None:
+    def stop(self, attempt: Attempt, reason: StopReason) -> None:
+        """Cancel the handler. The first reason decides the outcome, unless the lease is lost."""
+        if attempt.stop_reason is None and attempt.handler not in (None, asyncio.current_task()):
+            attempt.handler.cancel()
+        if attempt.stop_reason is None or reason == "lost":
+            attempt.stop_reason = reason
+        if reason != "cancel":
+            asyncio.get_running_loop().call_later(ABANDON_S, attempt.abandoned.set)
+
+    async def report(self, attempt: Attempt, completion: Json) -> None:
+        """Tell the node how the attempt ended. After a stop, any error counts as that stop, unless it is fatal."""
+        is_done = completion["outcome"] == "succeeded" and not attempt.has_skipped_work
+        reason = attempt.stop_reason
+        if reason == "lost":
+            return
+        if reason is None or is_done or (completion["outcome"] == "fatal_failure" and reason != "cancel"):
+            await self.complete(attempt.path, completion)
+        elif reason == "cancel":
+            await self.complete(attempt.path, {"outcome": "cancelled"})
+        elif reason == "timeout":
+            outcome = "fatal_failure" if attempt.is_acknowledged else "retryable_failure"
+            await self.complete(attempt.path, {"outcome": outcome, "error": "timed out", "log": attempt.log})
+        else:
+            await self.release(attempt)  # The node makes an acknowledged attempt's job DEAD instead.
+
+    def start_step(self, attempt: Attempt) -> None:
+        """Refuse new work after a stop. The attempt then cannot succeed, even if the handler catches the error."""
+        if attempt.stop_reason is not None:
+            attempt.has_skipped_work = True
+            raise asyncio.CancelledError
+
+    async def acknowledge(self, attempt: Attempt) -> None:
+        self.start_step(attempt)
+        response = await self.call(f"{attempt.path}:acknowledge", {})
+        attempt.is_acknowledged = True
+        if response["cancel_requested"]:
+            self.stop(attempt, "cancel")
+        self.start_step(attempt)
+
+    async def save_checkpoint(self, attempt: Attempt, state: Any) -> None:
+        attempt.checkpoint_number += 1
+        number = f"Wheelsched-Checkpoint-Number: {attempt.checkpoint_number}\r\n"
+        await self.call(f"{attempt.path}:checkpoint", {"state": state}, header_lines=number)
+
+    def log(self, attempt: Attempt, message: str) -> None:
         """Keep the first and the last lines, few and short enough for one request."""
-        lines = job.setdefault("log", [])
+        lines = attempt.log
         lines.append({"number": lines[-1]["number"] + 1 if lines else 1, "message": message[:LOG_LENGTH_MAX]})
         if len(lines) > LOG_LINES_MAX:
             del lines[LOG_LINES_MAX // 2]
@@ -152,66 +243,77 @@ class Worker:
     async def payload_of(self, job: Json) -> Any:
         return await self.call(f"/v1/blobs/{job['payload_ref']}") if "payload_ref" in job else job["payload"]
 
-    async def keep_lease(self, path: str) -> Json | str:
-        """Send heartbeats until the job is cancelled or the lease is lost."""
-        extended_at_s = time.monotonic()
-        while True:
-            await asyncio.sleep(self.lease_s / 3)
-            sent_at_s = time.monotonic()
-            try:
-                async with asyncio.timeout(self.lease_left_s(extended_at_s)):
-                    if await self.heartbeat(path):
-                        return {"outcome": "cancelled"}
-            except (Rejected, TimeoutError):
-                return "lost"
-            extended_at_s = sent_at_s
+    async def keep_lease(self, attempt: Attempt) -> None:
+        """Send heartbeats until the lease is lost."""
+        with suppress(Rejected, TimeoutError):
+            while True:
+                await asyncio.sleep(attempt.extended_at_s + self.lease_s / 3 - time.monotonic())
+                async with asyncio.timeout(self.lease_left_s(attempt)):
+                    await self.heartbeat(attempt)
+        self.stop(attempt, "lost")
 
-    def lease_left_s(self, extended_at_s: float) -> float:
-        return extended_at_s + self.lease_s - time.monotonic()
+    def lease_left_s(self, attempt: Attempt) -> float:
+        return attempt.extended_at_s + self.lease_s - time.monotonic()
 
-    async def heartbeat(self, path: str) -> bool:
-        """Extend the lease, and return whether the job has been cancelled."""
-        return (await self.call(f"{path}:heartbeat", {}, timeout_s=self.lease_s / 3, is_urgent=True))["cancel_requested"]
+    async def heartbeat(self, attempt: Attempt) -> None:
+        sent_at_s = time.monotonic()
+        response = await self.send_heartbeat(attempt.path)
+        attempt.extended_at_s = sent_at_s
+        if response["cancel_requested"]:
+            self.stop(attempt, "cancel")
 
-    async def wait_timeout(self, job: Json) -> Json:
-        await asyncio.sleep(job["timeout_s"])
-        return {"outcome": "fatal_failure" if job.get("is_acknowledged") else "retryable_failure", "error": "timed out"}
+    async def send_heartbeat(self, path: str) -> Json:
+        return await self.call(f"{path}:heartbeat", {}, timeout_s=self.lease_s / 3, is_urgent=True)
 
-    async def wait_grace_period(self) -> str:
+    async def watch_timeout(self, attempt: Attempt) -> None:
+        await asyncio.sleep(attempt.job["timeout_s"])
+        self.stop(attempt, "timeout")
+
+    async def watch_shutdown(self, attempt: Attempt) -> None:
         await self.stopping.wait()
         await asyncio.sleep(self.grace_s)
-        return "release"
+        self.stop(attempt, "shutdown")
 
-    async def release(self, path: str) -> None:
-        await self.call(f"{path}:release", {})
+    async def release(self, attempt: Attempt) -> None:
+        await self.call(f"{attempt.path}:release", {})
 
     async def complete(self, path: str, completion: Json) -> None:
         try:
             await self.call(f"{path}:complete", completion)
         except Rejected as error:
-            if error.status != 413:
+            if error.status not in (400, 413):
                 raise
-            await self.call(f"{path}:complete", self.without_result(completion, str(error)))
+            await self.call(f"{path}:complete", self.without_details(completion["outcome"], str(error)))
 
-    def without_result(self, completion: Json, why: str) -> Json:
-        return {"outcome": completion["outcome"], "error": {"type": "ResultRefused", "message": why}}
+    def without_details(self, outcome: str, why: str) -> Json:
+        return {"outcome": outcome, "error": {"type": "ResultRefused" if outcome == "succeeded" else "ErrorRefused", "message": why}}
 
-    async def call(self, path: str, body: Json | None = None, *, timeout_s: float = 30, is_urgent: bool = False) -> Any:
+    async def call(
+        self, path: str, body: Json | None = None, *, timeout_s: float = 30, is_urgent: bool = False, header_lines: str = ""
+    ) -> Any:
         """POST `body`, or GET if there is none, until a node accepts or rejects it. An urgent call does not wait for `Retry-After`."""
         method, content = ("GET", b"") if body is None else ("POST", json.dumps(body).encode())
         while True:
             url, wait_s = self.urls[0], RETRY_S
             with suppress(OSError, EOFError):  # including a timeout
                 async with asyncio.timeout(timeout_s):
-                    status, headers, response = await http(method, url + path, content)
+                    status, headers, response = await http(method, url + path, content, header_lines)
                 if status < 300:
                     return self.decode(response)
-                if is_final(status, response):
+                if self.is_final(status, response):
                     raise Rejected(status, response)
                 if not is_urgent:
                     wait_s = self.retry_after_s(headers)
             self.leave(url)
             await asyncio.sleep(wait_s)
+
+    def is_final(self, status: int, body: bytes) -> bool:
+        """Return whether sending a failed request again is pointless. A proxy's own 404 or 409 lacks the node's problem code."""
+        if status in (404, 409):
+            with suppress(ValueError, LookupError, TypeError):
+                return json.loads(body)["code"] in ("not-found", "stale-lease")
+            return False
+        return status < 500 and status not in (401, 403, 429)
 
     def decode(self, response: bytes) -> Any:
         return json.loads(response)

@@ -4,11 +4,11 @@ import { Client, FatalError, type Handler, Worker } from "wheelsched";
 
 type Action =
   | { action: "echo"; value: unknown }
-  | { action: "fail"; message: string; times: number }
+  | { action: "fail"; message: string; times: number; crash?: boolean }
   | { action: "fatal"; message: string }
-  | { action: "large"; length: number }
-  | { action: "hold"; url: string; acknowledge?: boolean }
-  | { action: "count"; to: number }
+  | { action: "large"; length: number; unencodable?: boolean }
+  | { action: "hold"; url: string; acknowledge?: boolean; on_stop?: "ignore" | "swallow" | "wrap" }
+  | { action: "count"; to: number; reset?: boolean }
   | { action: "log"; lines: number; length: number };
 
 const handle: Handler<Action> = async (job, signal) => {
@@ -17,14 +17,18 @@ const handle: Handler<Action> = async (job, signal) => {
     case "echo":
       return payload.value;
     case "fail":
-      if (attempt <= payload.times) throw new Error(payload.message);
+      if (attempt <= payload.times) throw payload.crash ? null : new Error(payload.message);
       return attempt;
     case "fatal":
       throw new FatalError(payload.message);
-    case "large":
-      return "x".repeat(payload.length);
+    case "large": {
+      const cycle: unknown[] = [];
+      cycle.push(cycle);
+      return payload.unencodable ? cycle : "x".repeat(payload.length);
+    }
     case "count": {
       const count = Number(job.checkpoint ?? 0) + 1;
+      if (payload.reset) await job.saveCheckpoint(0);
       await job.saveCheckpoint(count);
       if (count < payload.to) throw new Error("not yet");
       return { count, redelivered: job.redelivered ?? false };
@@ -34,7 +38,13 @@ const handle: Handler<Action> = async (job, signal) => {
       throw new FatalError("logged");
     case "hold":
       if (payload.acknowledge) await job.acknowledge();
-      await (await fetch(payload.url, { signal })).arrayBuffer();
+      try {
+        await (await fetch(payload.url, payload.on_stop === "ignore" ? {} : { signal })).arrayBuffer();
+      } catch (error) {
+        if (payload.on_stop === "wrap") throw new Error("the request failed");
+        if (payload.on_stop !== "swallow") throw error;
+        await job.step("next", () => null).catch(() => {});
+      }
       return null;
   }
 };

@@ -22,8 +22,8 @@ EXCEPTIONS = {
     "checkpoint": Rule.SAVE_CHECKPOINTS,
     "log": Rule.SEND_LOGS,
 }
-# The end-to-end tests of Celery cover these too.
-SOAK = ["success", "dead-node", "blob", "fan-out", "unknown-fields"]
+# Each scenario starts a Celery worker, which is costly, and the end-to-end tests of Celery cover most of these too.
+SOAK = ["success", "dead-node", "blob", "fan-out", "unknown-fields", "repeated-signal", "silent-node", "acknowledge-cancelled"]
 
 
 class CeleryTrial(Trial):

@@ -48,6 +48,21 @@ PLANTED = {
     "RetriesAcknowledgedTimeouts": ("acknowledged-timeout", "no-retry-after-acknowledging", "asked for a retry"),
     "CheckpointsOnce": ("checkpoint", "save-checkpoints", "it is DEAD after attempt 3"),
     "KeepsOnlyTheFirstLines": ("log", "send-logs", "'9', '10']"),
+    "TrustsSwallowedStops": ("release", "report-stops", "'swallow', a stopped attempt is succeeded"),
+    "FailsWrappedStops": ("release", "report-stops", "'wrap', a stopped attempt is retryable_failure"),
+    "NoHeartbeatsAfterCancellation": ("slow-stop", "keep-lease-until-end", ""),
+    "NoHeartbeatsAfterSigterm": ("slow-stop", "keep-lease-until-end", "after SIGTERM"),
+    "RetriesAcknowledgedShutdowns": ("acknowledge", "no-retry-after-acknowledging", "the job to become DEAD"),
+    "DiesOfSecondSigterm": ("repeated-signal", "ignore-repeated-signal", ""),
+    "DiesOfPanics": ("failure", "isolate-handlers", "exited with status 1"),
+    "RetriesUnencodableResults": ("oversized-result", "drop-oversized-results", "not JSON serializable"),
+    "TimeoutStopsAllJobs": ("timeout", "isolate-handlers", "should have been left to finish"),
+    "CompletesFiveTimes": ("error-pages", "retry-completions", "the job to become SUCCEEDED"),
+    "NoTimeLimits": ("silent-node", "time-out-requests", "the URL that still responds"),
+    "TrustsErrorPages": ("heartbeats", "retry-heartbeats", "a proxy's error page"),
+    "RunsCancelledWork": ("acknowledge-cancelled", "acknowledge-first", "had cancel_requested"),
+    "OmitsCheckpointNumbers": ("checkpoint", "save-checkpoints", "lacks the header"),
+    "RepeatsCheckpointNumbers": ("checkpoint", "save-checkpoints", "it is DEAD after attempt 3"),
 }
 
 
@@ -77,6 +92,7 @@ def test_a_correct_worker_passes_every_scenario(name: str) -> None:
     assert [result.scenario for result in report.results] == list(SCENARIOS)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("fault", PLANTED)
 def test_a_planted_fault_fails_with_its_rule_and_what_was_observed(planted_results: dict[str, Result], fault: str) -> None:
     scenario, rule, observed = PLANTED[fault]
@@ -87,7 +103,7 @@ def test_a_planted_fault_fails_with_its_rule_and_what_was_observed(planted_resul
 
 def test_every_rule_is_specified_and_has_a_planted_fault() -> None:
     specified = re.findall(r"^\| `([a-z-]+)` \|", (ROOT / "docs/worker-protocol.md").read_text(encoding="utf-8"), re.MULTILINE)
-    assert sorted(specified) == sorted(Rule) == sorted(rule for _, rule, _ in PLANTED.values())
+    assert sorted(specified) == sorted(Rule) == sorted({rule for _, rule, _ in PLANTED.values()})
 
 
 def test_the_readme_lists_every_scenario() -> None:
