@@ -24,7 +24,7 @@ BOUNDS = {
 
 def pages() -> dict[str, str]:
     """Markdown by name."""
-    document = json.loads(openapi.document())
+    document = openapi.as_declared()
     paragraphs = {
         "calls": _calls(document),
         "models": _models(document["components"]["schemas"]),

@@ -46,7 +46,7 @@ _PRIMITIVES: Final = {"string": "string", "integer": "number", "number": "number
 
 def files() -> dict[str, str]:
     """Return the text of each generated file, by name."""
-    models = openapi.as_dict()["components"]["schemas"]
+    models = openapi.as_declared()["components"]["schemas"]
     parts = {"models.ts": _models(models), "fields.ts": _fields(models), "errors.ts": _errors(), "limits.ts": _limits()}
     return {name: "\n\n".join([HEADER, *paragraphs]) + "\n" for name, paragraphs in parts.items()}
 

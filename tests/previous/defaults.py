@@ -49,6 +49,15 @@ def of_commands():
     return found | {"add_arguments": vars(parser.parse_args([]))}
 
 
+def declared_defaults(document):
+    """Yield the defaults in an OpenAPI document. Since 0.6.0, they are in the descriptions."""
+    for path, value in leaves("openapi", document):
+        if path.endswith(".default"):
+            yield path, value
+        elif path.endswith(".description") and (found := re.search(r'The default is `(".*"|[\d.]+|true|false)`\.$', value)):
+            yield path.removesuffix("description") + "default", json.loads(found[1])
+
+
 def of_requests():
     """Return the defaults that the API declares, and those that a node gives to a job, a queue and a schedule."""
     with tempfile.TemporaryDirectory() as folder, record.running_node(folder) as started:
@@ -56,7 +65,7 @@ def of_requests():
         def fetch(path, body=None):
             return Caller(started["url"]).ok("POST" if body else "GET", path, body)
 
-        declared = {path: value for path, value in leaves("openapi", fetch("/openapi.json")) if path.endswith(".default")}
+        declared = dict(declared_defaults(fetch("/openapi.json")))
         job = fetch("/v1/jobs", {"queue": "mail"})
         schedule = fetch("/v1/schedules", {"name": "daily", "cron": "0 9 * * *", "job_template": {"queue": "mail"}})
         stored = {"job": job, "schedule": schedule, "queue": fetch("/v1/queues/mail")["settings"]}

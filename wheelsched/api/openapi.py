@@ -11,11 +11,12 @@ from typing import Any, Final
 import msgspec
 
 import wheelsched
+from wheelsched.api.openapi_portability import make_portable, mark_optional_containers
 from wheelsched.api.routes import ROUTES, Route, RouteParameter
 from wheelsched.core.errors import BY_CODE, WheelschedError
 from wheelsched.core.placed_keys import PLACE_HEADER, PLACE_PATTERN
 from wheelsched.core.schemas.attempts import BatchAcknowledgement, BatchCompletion, BatchHeartbeat
-from wheelsched.core.schemas.base import NAME_PATTERN
+from wheelsched.core.schemas.base import NAME_PATTERN, RequestModel
 from wheelsched.core.schemas.events import EVENT_DATA
 from wheelsched.core.schemas.flows import FlowTask
 from wheelsched.core.schemas.jobs import BatchJob, Job
@@ -127,7 +128,29 @@ def document() -> bytes:
 
 
 def as_dict() -> dict[str, Any]:
-    """Build the OpenAPI document as a dictionary."""
+    """Build the document that a node serves, whose schemas suit client generators."""
+    served: dict[str, Any] = msgspec.json.decode(encode(as_declared()))  # a copy in which no two schemas are the same object
+    models = served["components"]["schemas"]
+    for schema in (*models.values(), *_schemas_in(served["paths"])):
+        make_portable(schema)
+    bodies = [route.body for route in ROUTES if route.body is not None and issubclass(route.body, RequestModel)]
+    accepting_null = _reachable(models, [body.__name__ for body in bodies if body.null_means_omitted])
+    for name in _reachable(models, [body.__name__ for body in bodies]):
+        mark_optional_containers(models[name], accepts_null=name in accepting_null)
+    return served
+
+
+def _schemas_in(paths: dict[str, Any]) -> Iterable[dict[str, Any]]:
+    """Yield the schemas of all parameters, requests and responses."""
+    for methods in paths.values():
+        for operation in methods.values():
+            yield from (parameter["schema"] for parameter in operation.get("parameters", ()))
+            for message in (operation.get("requestBody", {}), *operation["responses"].values()):
+                yield from (media["schema"] for media in message.get("content", {}).values())
+
+
+def as_declared() -> dict[str, Any]:
+    """Build the document with the schemas exactly as the models declare them, for the manual and the TypeScript SDK."""
     paths: dict[str, dict[str, Any]] = {}
     for route in ROUTES:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -82,6 +84,46 @@ def test_a_misspelled_completion_does_not_fit_a_batch(item: dict[str, Any]) -> N
 def test_responses_allow_new_fields_and_requests_do_not() -> None:
     assert {model["title"] for model in models_in("responses") if "additionalProperties" in model} == set()
     assert {model.get("additionalProperties") for model in models_in("requestBody")} == {False}
+
+
+@pytest.mark.slow
+def test_no_schema_has_a_keyword_that_breaks_a_generated_client() -> None:
+    parts = list(parts_of(DOCUMENT))
+    field_lists = {id(part["properties"]) for part in parts if "properties" in part}  # A field may be named `default` or `type`.
+    for schema in (part for part in parts if id(part) not in field_lists):
+        assert not schema.keys() & {"default", "uniqueItems"}, schema
+        match schema:
+            case {"type": "integer" | "number"}:
+                assert schema["format"] in ("int64", "double")
+            case {"type": list(kinds)}:
+                assert kinds[1:] == ["null"]
+            case {"format": "binary"}:
+                assert "minLength" not in schema
+    assert "The default is `1`." in DOCUMENT["components"]["schemas"]["ClaimRequest"]["properties"]["max"]["description"]
+
+
+def test_optional_containers_are_nullable_for_generators_but_null_is_valid_only_where_a_node_accepts_it() -> None:
+    optional = [field for model in models_in("requestBody") for name, field in model["properties"].items() if name not in model["required"]]
+    assert [field for field in optional if field.get("type") in ("array", "object") and not field.get("x-nullable")] == []
+    assert validator_of({"$ref": "#/components/schemas/JobCreate"}).is_valid({"queue": "mail", "labels": None})
+    for name in ("JobPatch", "BulkFilter"):
+        assert not validator_of({"$ref": f"#/components/schemas/{name}"}).is_valid({"labels": None})
+
+
+async def test_jobs_are_accepted_while_the_document_is_being_built(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, has_started, has_created = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
+
+    def build() -> bytes:
+        loop.call_soon_threadsafe(has_started.set)
+        return json.dumps({"overtaken": has_created.wait(20)}).encode()
+
+    monkeypatch.setattr(openapi, "document", build)
+    async with serving() as api:
+        reading = asyncio.create_task(api.call("GET", "/openapi.json"))
+        await has_started.wait()
+        await api.create()
+        has_created.set()
+        assert (await reading).json == {"overtaken": True}
 
 
 def test_the_error_codes_are_listed() -> None:

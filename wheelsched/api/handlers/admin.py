@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import chain
+from typing import Final
 
 import msgspec
 from msgspec import UnsetType
@@ -17,6 +19,8 @@ from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
 from wheelsched.node.status import node_status
 from wheelsched.runtime.metrics import CONTENT_TYPE
+
+_DOCUMENT_TTL_S: Final = 60.0
 
 
 async def livez(node: Node, request: Request) -> Response:
@@ -52,7 +56,9 @@ async def metrics(node: Node, request: Request) -> Response:
 
 
 async def openapi(node: Node, request: Request) -> Response:
-    return Response(200, request.shared.document())
+    """Return the document. Building it would stall the event loop, so a thread does that, and concurrent requests share the thread."""
+    shared = request.shared
+    return Response(200, await shared.cache.get("openapi", _DOCUMENT_TTL_S, lambda: asyncio.to_thread(shared.document)))
 
 
 async def clock(node: Node, request: Request) -> Response:
