@@ -10,8 +10,8 @@ import pytest
 
 from tests.harness.process import size
 from wheelsched.core.schemas.callbacks import OutgoingWebhookRequest, StoredCallbackTarget
-from wheelsched.executor.address_policy import networks
-from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.connections.address_policy import networks
+from wheelsched.executor.connections.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
 from wheelsched.executor.outcomes import CallbackHttpResponse
 from wheelsched.executor.sender import CallbackSender

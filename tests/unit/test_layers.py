@@ -47,7 +47,7 @@ SUBLAYERS = {
 # worker imports it by name, possibly after an upgrade.
 WORKER_SHARED = {"worker.outcomes", "worker.handover"}
 # These folders only group the files of one feature. They have no layer of their own, so only the cycle check orders their imports.
-FOLDERS = {("engine", "schedules"), ("cli", "processes")}
+FOLDERS = {("executor", "connections"), ("engine", "schedules"), ("cli", "processes")}
 SDK = ("client", "leasing", "worker", "celery", "django", "outbox")
 # Leaves import nothing from wheelsched. Each is listed with the packages that may import it.
 LEAVES = {

@@ -6,12 +6,12 @@ its response means.
 
 Guarantees:
 - Every request ends in one of the outcomes in `outcomes.py` within the job's `timeout_s`, whatever the receiver does.
-- It never connects to a forbidden address. The check runs when the socket is created (`address_policy.py`, `CallbackSender._socket`).
+- It never connects to a forbidden address. The check runs when the socket is created (`connections/address_policy.py`, `CallbackSender._socket`).
 - A secret is sent only to the host in whose directory it is stored, and only over TLS (`host_secrets.py`).
-- A slow receiver or DNS server cannot delay other tenants, which share only the event loop (`dns.py`).
-- New connections to one server take turns, so that they do not overflow its backlog (`server_turns.py`).
+- A slow receiver or DNS server cannot delay other tenants, which share only the event loop (`connections/dns.py`).
+- New connections to one server take turns, so that they do not overflow its backlog (`connections/server_turns.py`).
 - A bad job or batch fails alone and never ends the process (`runtime/error_boundary.py`).
-- A connection may be opened before a job is due, but no request is sent early (`connect_ahead.py`).
+- A connection may be opened before a job is due, but no request is sent early (`connections/connect_ahead.py`).
 - The process exits within a second of its node.
 
 It is a separate process because 3,000 requests a second stretch an event loop iteration to 59 ms, which would delay all of the node's

@@ -17,9 +17,9 @@ from wheelsched import tracing
 from wheelsched.client import AsyncClient
 from wheelsched.core.same_release import release_mismatch
 from wheelsched.core.schemas.executor import ExecutorStartupMessage
-from wheelsched.executor.address_policy import networks
+from wheelsched.executor.connections.address_policy import networks
 from wheelsched.executor.blobs import ExecutorBlobReader
-from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.connections.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
 from wheelsched.executor.node_client import ParentNodeHttpTransport
 from wheelsched.executor.runner import Executor

@@ -24,13 +24,13 @@ from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMessage
 from wheelsched.core.tracebacks import without_frames
 from wheelsched.executor.blobs import BlobReadsBusy
-from wheelsched.executor.connect_ahead import ConnectAhead
-from wheelsched.executor.handshake_backlog import HandshakeBacklog
+from wheelsched.executor.connections.connect_ahead import ConnectAhead
+from wheelsched.executor.connections.handshake_backlog import HandshakeBacklog
 from wheelsched.executor.held_reports import HeldReports
 from wheelsched.executor.node_client import CONNECTIONS_MAX, WAIT_S, UndecodableCallbackJob, claim_callbacks
 from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, CallbackTransportFailure, end_of
 from wheelsched.executor.sender import CallbackSender, HttpRequestProgress
-from wheelsched.executor.server_turns import ServerBusy
+from wheelsched.executor.connections.server_turns import ServerBusy
 from wheelsched.executor.sink_batches import send_batches
 from wheelsched.leasing.lease import LeaseState, is_lost, judge_renewal, renewal_interval_ms
 from wheelsched.leasing.reporter import Answer, Reporter

@@ -30,14 +30,14 @@ from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingWebh
 from wheelsched.core.schemas.executor import ClaimedCallback, ExpectedCall
 from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.core.tracebacks import without_frames
-from wheelsched.executor.address_policy import Network, is_address, may_be_called, plain_host
+from wheelsched.executor.connections.address_policy import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobReadsBusy, BlobUnavailable, ExecutorBlobReader
-from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, BoundedResponseHandler, ConnectionLimitingHttpConnector
-from wheelsched.executor.connection_sharing import ConnectionSharing
-from wheelsched.executor.dns import Addresses, DnsResolver
+from wheelsched.executor.connections.connection_limits import HEADER_BYTES_MAX, BoundedResponseHandler, ConnectionLimitingHttpConnector
+from wheelsched.executor.connections.connection_sharing import ConnectionSharing
+from wheelsched.executor.connections.dns import Addresses, DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostCredentials, CallbackHostSecretCache, CallbackSecretError, system_tls
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, KEPT_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, Trouble
-from wheelsched.executor.server_turns import PLAIN_TURN_S, PLAIN_TURNS, TLS_TURNS, WAIT_S_MAX, WAIT_SHARE, ServerBusy, ServerTurns
+from wheelsched.executor.connections.server_turns import PLAIN_TURN_S, PLAIN_TURNS, TLS_TURNS, WAIT_S_MAX, WAIT_SHARE, ServerBusy, ServerTurns
 from wheelsched.webhooks import Signer
 
 log = structlog.get_logger("wheelsched.executor")

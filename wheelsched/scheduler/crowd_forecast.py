@@ -1,6 +1,6 @@
 """Looks a few seconds ahead for *crowds*: seconds in which unusually many precise jobs are due.
 
-The executors connect to a crowd's hosts beforehand (`executor/connect_ahead.py`), and a cluster books its waiting workers
+The executors connect to a crowd's hosts beforehand (`executor/connections/connect_ahead.py`), and a cluster books its waiting workers
 (`remote/offers.py`). A forecast reserves and changes no job, so a wrong or missing one costs only time.
 """
 

@@ -14,8 +14,8 @@ from tests.integration.callbacks.test_executor import settings
 from tests.support.receivers import OK, FakeNode, Receiver, a_callback
 from wheelsched.client import AsyncClient
 from wheelsched.executor import blobs
-from wheelsched.executor.address_policy import networks
-from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.connections.address_policy import networks
+from wheelsched.executor.connections.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
 from wheelsched.executor.node_client import ParentNodeHttpTransport
 from wheelsched.executor.outcomes import CallbackHttpResponse

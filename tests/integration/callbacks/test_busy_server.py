@@ -14,7 +14,7 @@ from tests.integration.callbacks.test_executor import executing
 from tests.support.receivers import OK, FakeNode, Receiver, a_callback
 from wheelsched.executor import sender as sender_module
 from wheelsched.executor.sender import HttpRequestProgress
-from wheelsched.executor.server_turns import ServerBusy
+from wheelsched.executor.connections.server_turns import ServerBusy
 
 pytestmark = pytest.mark.slow
 

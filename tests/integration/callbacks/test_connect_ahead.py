@@ -12,11 +12,11 @@ import pytest
 from tests.harness.certificates import Authority
 from tests.support.receivers import OK, Receiver, a_callback, answer
 from wheelsched.core.schemas.executor import CallbackForecast, ExpectedCall
-from wheelsched.executor import connect_ahead, connection_sharing
+from wheelsched.executor.connections import connect_ahead, connection_sharing
 from wheelsched.executor import sender as sender_module
-from wheelsched.executor.address_policy import networks
-from wheelsched.executor.connect_ahead import ConnectAhead
-from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.connections.address_policy import networks
+from wheelsched.executor.connections.connect_ahead import ConnectAhead
+from wheelsched.executor.connections.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
 from wheelsched.executor.sender import CallbackSender
 

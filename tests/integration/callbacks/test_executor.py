@@ -28,9 +28,9 @@ from wheelsched.api import ExecutorProcessPool
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMessage
-from wheelsched.executor import handshake_backlog
-from wheelsched.executor.address_policy import networks
-from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.connections import handshake_backlog
+from wheelsched.executor.connections.address_policy import networks
+from wheelsched.executor.connections.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
 from wheelsched.executor.node_client import ParentNodeHttpTransport
 from wheelsched.executor.runner import Executor

@@ -2,7 +2,7 @@
 
 import pytest
 
-from wheelsched.executor.handshake_backlog import COUNTED_S, TENANTS_MAX, HandshakeBacklog
+from wheelsched.executor.connections.handshake_backlog import COUNTED_S, TENANTS_MAX, HandshakeBacklog
 from wheelsched.executor.sender import HttpRequestProgress
 
 

@@ -13,8 +13,8 @@ import pytest
 
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
 from wheelsched.core.tokens import secret_of, tokens_of
-from wheelsched.executor.address_policy import may_be_called, networks
-from wheelsched.executor.dns import Addresses, DnsResolver
+from wheelsched.executor.connections.address_policy import may_be_called, networks
+from wheelsched.executor.connections.dns import Addresses, DnsResolver
 from wheelsched.executor.host_secrets import VALUE_BYTES_MAX, CallbackHostSecretCache
 from wheelsched.executor.outcomes import KEPT_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, end_of, retry_after
 
@@ -215,7 +215,7 @@ async def test_a_tenant_whose_names_hang_leaves_room_for_others(hanging: Hanging
 async def test_a_name_that_answered_before_does_not_wait_behind_those_that_may_never(
     hanging: HangingNames, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("wheelsched.executor.dns.FRESH_S", 0)
+    monkeypatch.setattr("wheelsched.executor.connections.dns.FRESH_S", 0)
     good = asyncio.ensure_future(hanging.names.addresses("a", "good"))
     hanging.gates[await hanging.begun.get()].set()
     await good

@@ -26,10 +26,10 @@ from tests.harness.process import size
 from tests.support.garbage import leaving_no_garbage
 from tests.support.receivers import OK, SECRET, Receiver, a_callback, answer, secret
 from wheelsched.core.schemas.executor import ClaimedCallback, ExpectedCall
-from wheelsched.executor import connection_limits, dns
+from wheelsched.executor.connections import connection_limits, dns
 from wheelsched.executor import sender as caller_module
-from wheelsched.executor.address_policy import networks
-from wheelsched.executor.dns import Addresses, DnsResolver
+from wheelsched.executor.connections.address_policy import networks
+from wheelsched.executor.connections.dns import Addresses, DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
 from wheelsched.executor.outcomes import KEPT_BYTES_MAX, CallbackHttpResponse, CallbackOutcomeReport, CallbackTransportFailure, end_of
 from wheelsched.executor.sender import CallbackSender
@@ -611,7 +611,7 @@ async def test_what_the_operator_allows_is_called_however_it_is_spelled(caller: 
 
 async def test_a_name_that_becomes_another_address_is_refused_when_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
     """The answer of each lookup is looked at, not the first one: 127.0.0.2 stands for a public address."""
-    monkeypatch.setattr("wheelsched.executor.dns.FRESH_S", 0)
+    monkeypatch.setattr("wheelsched.executor.connections.dns.FRESH_S", 0)
     names = {"shop.example": ["127.0.0.1", "169.254.169.254", "127.0.0.2"]}
     async with Receiver([answer(200, Connection="close")]) as receiver, a_caller(["127.0.0.1/32"], names=names) as caller:
         job = a_callback(f"http://shop.example:{receiver.port}/")

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from wheelsched.executor.server_turns import ServerBusy, ServerTurns
+from wheelsched.executor.connections.server_turns import ServerBusy, ServerTurns
 
 
 async def settle():

@@ -24,7 +24,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.http_parser import RawResponseMessage
 
 from wheelsched.executor.blobs import BlobBody, finish_upload
-from wheelsched.executor.host_habits import HostHabits
+from wheelsched.executor.connections.host_habits import HostHabits
 
 # The size limit for one response header. aiohttp's default of 8 KiB is smaller than some content security policies.
 HEADER_BYTES_MAX: Final = 32 * 1024

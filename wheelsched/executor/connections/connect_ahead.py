@@ -21,7 +21,7 @@ from aiohttp.client_reqrep import ConnectionKey
 from wheelsched.client import AsyncClient
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.executor import CallbackForecast, ExpectedCall
-from wheelsched.executor.connection_limits import BoundedResponseHandler
+from wheelsched.executor.connections.connection_limits import BoundedResponseHandler
 from wheelsched.executor.node_client import wait_forecasts
 from wheelsched.executor.sender import CallbackSender
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
