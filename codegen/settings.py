@@ -20,9 +20,20 @@ _RESPONSE_TYPES: Final = {
     "weights": "WeightsInfo",
     "retry": "DefaultRetryInfo | UnsetType = UNSET",
     "retry_on": "list[int] | UnsetType = UNSET",
+    "callback_rewrites": "list[CallbackRewriteInfo] | UnsetType = UNSET",
 }
-_OPTION_TYPES: Final = {"weights": "Mapping[str, int]", "retry": "RetryPolicy | Mapping[str, Any]", "retry_on": "Sequence[int]"}
-_RECORD_TYPES: Final = {"weights": "Mapping[str, int] = {}", "retry": "Mapping[str, Any] | None = None", "retry_on": "tuple[int, ...] = ()"}
+_OPTION_TYPES: Final = {
+    "weights": "Mapping[str, int]",
+    "retry": "RetryPolicy | Mapping[str, Any]",
+    "retry_on": "Sequence[int]",
+    "callback_rewrites": "Sequence[Mapping[str, Any]]",
+}
+_RECORD_TYPES: Final = {
+    "weights": "Mapping[str, int] = {}",
+    "retry": "Mapping[str, Any] | None = None",
+    "retry_on": "tuple[int, ...] = ()",
+    "callback_rewrites": "tuple[Mapping[str, Any], ...] = ()",
+}
 _LINE_LENGTH: Final = 140
 
 

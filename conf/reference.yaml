@@ -117,8 +117,12 @@ executor:
   grace_s: 30.0
   # Private networks that callbacks are allowed to reach. (a list in which each item is an address with its prefix length, like 10.1.0.0/16 or fd00::/8)
   allow_networks: []
-  # HTTP proxy for all callbacks; empty for none. The proxy resolves names, so it must block private addresses itself. (an http:// address without a user name or password, like http://proxy.example.org:3128)
+  # HTTP proxy for callbacks; empty for none. The proxy resolves names, so it must block private addresses itself. (an http:// address without a user name or password, like http://proxy.example.org:3128)
   proxy: ""
+  # Hosts that are called without the proxy. Each name includes its subdomains. (a list in which each item is a host name without a port, like jobs.example.org)
+  no_proxy: []
+  # File with USER:PASSWORD for the proxy; empty for none. It is reread every 10 s.
+  proxy_auth_file: ""
   # Directory with each callback host's header secrets, client.pem and ca.pem, under TENANT/HOST/. Empty for none.
   secrets_dir: ""
 

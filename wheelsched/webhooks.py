@@ -41,6 +41,7 @@ class Callback:
         attempt: The number of this attempt, starting at 1.
         fencing_token: Increases with every attempt of the job.
         deadline: When the attempt times out.
+        attempts_left: How many attempts may follow this one, so 0 on the last. It is None for a job with `retry.for_s`.
     """
 
     idempotency_key: str
@@ -48,6 +49,7 @@ class Callback:
     attempt: int | None
     fencing_token: int | None
     deadline: datetime | None
+    attempts_left: int | None = None
 
     @property
     def payload(self) -> Any:
@@ -99,6 +101,7 @@ def verify(
         _whole(found.get("wheelsched-attempt")),
         _whole(found.get("wheelsched-fencing-token")),
         _instant(found.get("wheelsched-deadline")),
+        _whole(found.get("wheelsched-attempts-left")),
     )
 
 

@@ -16,6 +16,9 @@ from http_calls import Http, wait_until
 
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import MakeNode, NodeProcess
+from tests.support.receivers import answer
+from tests.support.threaded_servers import http_server
+from wheelsched.webhooks import verify
 
 
 class Receiver(ThreadingHTTPServer):
@@ -131,3 +134,17 @@ def test_a_stopping_node_finishes_its_calls_while_the_others_send_new_ones(tmp_p
         assert receiver.runs_of(jobs) == [1] * 9
     finally:
         cluster.kill()
+
+
+def test_a_receiver_recognises_the_last_attempt_before_and_after_a_redrive(node: NodeProcess) -> None:
+    with http_server("127.0.0.1", lambda _: answer(500)) as server, Http(node.url) as http:
+        job = {"queue": "q", "target": {"type": "http", "url": server.url}}
+        job_id = http.post("/v1/jobs", job | {"retry": {"max_attempts": 2, "initial_backoff_s": 0}})["job_id"]
+        wait_finished(node, [job_id])
+        http.post(f"/v1/jobs/{job_id}:redrive", {})
+        wait_finished(node, [job_id])
+        http.post("/v1/jobs", job | {"retry": {"for_s": 60}})
+        wait_until(lambda: len(server.received) >= 5)
+        secret = http.get("/v1/signing-secrets?host=127.0.0.1")["secrets"][0]["secret"]
+    calls = [verify(request.body, request.headers, secret) for request in server.received[:5]]
+    assert [(call.attempt, call.attempts_left) for call in calls] == [(1, 1), (2, 0), (3, 1), (4, 0), (1, None)]

@@ -24,7 +24,9 @@ CALLS_EACH = 40
 @pytest.mark.timeout(300)
 async def test_a_receiver_that_closes_idle_connections_costs_no_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each port has one connection, so that it does idle, and is called again within some milliseconds of closing it."""
-    monkeypatch.setattr("wheelsched.executor.sender.RESENT_WITHIN_S", 600)  # a loaded machine may stall for longer than a second
+    monkeypatch.setattr(
+        "wheelsched.executor.connections.idle_close.RESENT_WITHIN_S", 600
+    )  # a loaded machine may stall for longer than a second
     rng, connections = random.Random(1), 0
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

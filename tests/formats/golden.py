@@ -134,6 +134,8 @@ class Writer:
         if self._format > 5:
             self._snooze_with_a_reason()
             self._keep_keys_in_order()
+            rule = ("https://old.example/v1", "https://new.example/v2", (("Authorization", "api"),))
+            self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(callback_rewrites=(rule,)))))
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:

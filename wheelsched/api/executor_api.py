@@ -25,9 +25,11 @@ from wheelsched.api.handlers import attempts, blobs
 from wheelsched.api.routes import ROUTES, find
 from wheelsched.core import ids
 from wheelsched.core.errors import InvalidRequest, NotFound, WheelschedError
+from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
 from wheelsched.core.schemas import problem
 from wheelsched.core.schemas.attempts import HeartbeatResults
 from wheelsched.core.schemas.base import ms_of
+from wheelsched.core.schemas.callback_rewrites import StoredRewrites, rewrite_target
 from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.core.schemas.executor import (
     CallbackClaimRequest,
@@ -78,10 +80,11 @@ _ENDPOINTS: Final = {
 
 
 class _CallbackErrorSummary(msgspec.Struct):
-    """The type and message of a callback's error."""
+    """The parts of a callback's error that the node uses."""
 
     type: str = ""
     message: str = ""
+    rewritten_to: str = ""
 
 
 class ExecutorRequestHandler:
@@ -152,7 +155,9 @@ class ExecutorRequestHandler:
                 with LogAndSuppressErrors("callback encoding", tenant=job.state.tenant, queue=job.state.queue):
                     settings = self._node.queues.settings(job.state.tenant, job.state.queue)
                     keys, beat_ms = signing[job.state.tenant], self._service.beat_ms_of(job)
-                    encoded.append(encode(_render_callback(job, keys, settings, beat_ms, may_wait=self._may_wait(job))))
+                    if (rewrites := self._node.dispatcher.callbacks.rewrites_of(job.state)) is None:
+                        rewrites = settings.callback_rewrites
+                    encoded.append(encode(_render_callback(job, keys, settings, rewrites, beat_ms, may_wait=self._may_wait(job))))
                     handed_out.append(job)
                     continue
                 self._service.abandon(job.state.job_id, job.state.attempt, job.state.fencing)
@@ -246,9 +251,12 @@ def _decoded(raw: bytes, kind: type[T]) -> T:
 
 
 def _render_callback(
-    job: ClaimedJob, signing: Sequence[SigningKey], settings: QueueSettings, beat_ms: int, *, may_wait: bool
+    job: ClaimedJob, signing: Sequence[SigningKey], settings: QueueSettings, rewrites: StoredRewrites, beat_ms: int, *, may_wait: bool
 ) -> ClaimedCallbackInfo:
-    target = decode_target(job.spec.target)
+    state, stored = job.state, decode_target(job.spec.target)
+    target = rewrite_target(stored, rewrites)
+    rewritten_to = msgspec.UNSET if target is stored else origin_of(target.url).name
+    attempts_left = state.attempt_base + state.max_attempts - state.attempt
     if settings.retry_on:
         target = msgspec.structs.replace(target, retry_on=[*target.retry_on, *settings.retry_on])
     host = origin_of(target.url).host
@@ -259,6 +267,8 @@ def _render_callback(
         may_wait=may_wait,
         reports_send_time=job.state.attempt == 1,
         count_every_response=settings.count_every_response,
+        attempts_left=None if state.max_attempts == RETRY_PERIOD_ATTEMPTS else max(attempts_left, 0),
+        rewritten_to=rewritten_to,
         signing_secrets=[host_secret(key.key, host) for key in signing],
         **responses.claimed_fields(job),
     )
@@ -284,4 +294,5 @@ def _end(end: CallbackCompletion) -> CallbackResult:
         said.type,
         said.message,
         end.sent_at_s,
+        said.rewritten_to,
     )

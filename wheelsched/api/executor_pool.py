@@ -98,6 +98,8 @@ class ExecutorProcessPool:
             max_concurrency=executor.max_concurrency,
             allow_networks=executor.allow_networks,
             proxy=executor.proxy,
+            no_proxy=executor.no_proxy,
+            proxy_auth_file=executor.proxy_auth_file,
             secrets_dir=executor.secrets_dir,
             drain_s=self._grace_s,
             version=wheelsched.__version__,

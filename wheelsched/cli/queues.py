@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -10,7 +11,7 @@ import click
 
 from wheelsched.cli.callback_options import parse_statuses
 from wheelsched.cli.errors import OK
-from wheelsched.cli.options import DURATION, CommandContext, ParamType, remote_options
+from wheelsched.cli.options import DURATION, CommandContext, JsonValue, ParamType, remote_options
 from wheelsched.cli.setting_options import setting_options
 from wheelsched.core.errors import NotFound
 from wheelsched.core.instants import format_instant, parse_instant
@@ -173,10 +174,19 @@ def _retry(ctx: click.Context, param: click.Parameter, value: str | None) -> dic
     return {**limit, **dict(zip(("initial_backoff_s", "max_backoff_s"), durations, strict=False))}
 
 
+def _rewrites(ctx: click.Context, param: click.Parameter, value: str | None) -> Any:
+    if value is None or value == "none":
+        return value
+    if not isinstance(rules := json.loads(JsonValue().convert(value, param, ctx)), list):
+        raise click.BadParameter('give a list of rules, such as [{"from": "https://old.example.com", "to": "https://new.example.com"}]')
+    return rules
+
+
 _OWN_SYNTAX: Final[dict[str, dict[str, Any]]] = {
     "weights": {"callback": _weights, "metavar": "C,D,B"},
     "retry": {"callback": _retry, "metavar": "N[,FIRST[,MAX]]|none", "help": "Give attempts or a period, then backoffs: 10,1s,5m or 24h."},
     "retry_on": {"callback": parse_statuses, "multiple": True, "metavar": "STATUS,...|none"},
+    "callback_rewrites": {"callback": _rewrites, "metavar": "JSON|@FILE|none"},
 }
 
 
@@ -233,7 +243,7 @@ def _told(value: Any) -> str:
     if isinstance(value, dict):
         return "/".join(map(str, value.values()))
     if isinstance(value, list):
-        return "/".join(map(str, value))
+        return "/".join(map(json.dumps, value))
     return "none" if value is None else str(value)
 
 

@@ -42,6 +42,8 @@ class QueueOptions(TypedDict, total=False):
         connect_when_due: Connect to a callback's host only when the job is due, and never ahead of a crowded second.
         fair_keys: Let the job keys that have due jobs take turns, so that one key's backlog does not delay the others.
         ordered_keys: Run one job of each job key at a time, and let no other overtake it while it waits for a retry.
+        callback_rewrites: Rules that send the queue's callbacks to other URLs, including those that are already waiting. Each has `from`,
+            `to` and optionally `secret_headers`. The default is none.
     """
 
     max_concurrency: int | None
@@ -60,6 +62,7 @@ class QueueOptions(TypedDict, total=False):
     connect_when_due: bool | None
     fair_keys: bool | None
     ordered_keys: bool | None
+    callback_rewrites: Sequence[Mapping[str, Any]] | None
     # END GENERATED
 
 

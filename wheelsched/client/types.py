@@ -249,6 +249,7 @@ class QueueSettings(_Record, frozen=True, kw_only=True):
     connect_when_due: bool = False
     fair_keys: bool = False
     ordered_keys: bool = False
+    callback_rewrites: tuple[Mapping[str, Any], ...] = ()
     # END GENERATED
 
 

@@ -230,11 +230,11 @@ class CallbackSettings(_Section, frozen=True):
         str,
         Meta(
             pattern=r"^$|^http://[^/?#@\s]+/?$",
-            description=(
-                "HTTP proxy for all callbacks; empty for none. The proxy resolves names, so it must block private addresses itself."
-            ),
+            description=("HTTP proxy for callbacks; empty for none. The proxy resolves names, so it must block private addresses itself."),
         ),
     ] = ""
+    no_proxy: Annotated[tuple[HostName, ...], _doc("Hosts that are called without the proxy. Each name includes its subdomains.")] = ()
+    proxy_auth_file: Annotated[str, _doc("File with USER:PASSWORD for the proxy; empty for none. It is reread every 10 s.")] = ""
     secrets_dir: Annotated[
         str, _doc("Directory with each callback host's header secrets, client.pem and ca.pem, under TENANT/HOST/. Empty for none.")
     ] = ""

@@ -1,4 +1,4 @@
-"""Load a host's secrets from `SECRETS_DIR/TENANT/HOST/`: one file per secret header, `client.pem` and `ca.pem`.
+"""Load a host's secrets from `SECRETS_DIR/TENANT/HOST/`: one file per secret header, `client.pem`, `ca.pem` and `oauth2/NAME.json`.
 
 The directory determines which host receives a secret, so someone who can create jobs cannot send it elsewhere. Files are read on first use
 and again after `FRESH_S`, so a rotated secret takes effect without a restart.
@@ -20,6 +20,7 @@ import structlog
 
 from wheelsched.core.limits import NAME_PATTERN
 from wheelsched.core.text_files import STRAY_BYTE, TextFileReadError, decode
+from wheelsched.executor.oauth_clients import CLIENT_FILE_BYTES_MAX, OAuthClient, parse_client
 
 log = structlog.get_logger("wheelsched.executor")
 
@@ -27,6 +28,8 @@ FRESH_S: Final = 10.0
 VALUE_BYTES_MAX: Final = 4 * 1024
 _KNOWN_MAX: Final = 10_000
 _CLIENT, _AUTHORITY = "client.pem", "ca.pem"
+# OAuth clients have a subdirectory, because a job can have any one-line file of the host's own directory sent as a header.
+_OAUTH: Final = "oauth2"
 _NAME: Final = re.compile(NAME_PATTERN)
 # The host becomes part of a path, so it must not escape the directory or exceed the length of a DNS name. IPv6 has no brackets.
 _HOST: Final = re.compile(r"[a-z0-9:][a-z0-9:._-]{0,252}")
@@ -41,16 +44,22 @@ class CallbackHostCredentials:
     """The secret header values and TLS settings of one host.
 
     `tls` is None if the system's CAs are used without a client certificate. `fault` says why the files are unusable, if they are.
+    `oauth_clients` has the client of each secret that is a token, or the reason why its file is unusable.
     """
 
     values: Mapping[str, str] = field(default_factory=dict)
     tls: ssl.SSLContext | None = None
     fault: str = ""
     certificates: tuple[bytes | None, bytes | None] = (None, None)
+    oauth_clients: Mapping[str, OAuthClient | str] = field(default_factory=dict)
 
     def value(self, name: str) -> str:
         """Return the value of a secret, or raise `CallbackSecretError`."""
         if name not in self.values:
+            if isinstance(client := self.oauth_clients.get(name), str):
+                raise CallbackSecretError(f"{_OAUTH}/{name}.json of this host cannot be used: {client}")
+            if client is not None:
+                raise CallbackSecretError(f"the secret {name} is an OAuth token, which can be sent only in the Authorization header")
             raise CallbackSecretError(f"there is no secret {name} for this host, or it is not one line of 1 to {VALUE_BYTES_MAX} bytes")
         return self.values[name]
 
@@ -106,13 +115,24 @@ def _read(folder: Path, before: CallbackHostCredentials) -> CallbackHostCredenti
     for name in names:
         if _NAME.fullmatch(name) and not name.endswith(".pem") and (value := _value(folder / name)):
             values[name] = value
+    files = (folder / _OAUTH).glob("*.json") if _OAUTH in names else ()
     try:
+        clients = {path.stem: _oauth_client(path) for path in files if path.stem not in names}
         certificates = (_content(folder / _CLIENT), _content(folder / _AUTHORITY))
         if certificates == before.certificates and not before.fault:
-            return CallbackHostCredentials(values, before.tls, certificates=certificates)
-        return CallbackHostCredentials(values, _context(folder, *certificates), "", certificates)
+            return CallbackHostCredentials(values, before.tls, "", certificates, clients)
+        return CallbackHostCredentials(values, _context(folder, *certificates), "", certificates, clients)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         return _unusable(folder, error)
+
+
+def _oauth_client(path: Path) -> OAuthClient | str:
+    try:
+        return parse_client(_content(path, CLIENT_FILE_BYTES_MAX + 1) or b"")
+    except OSError as error:
+        return str(error.strerror)
+    except ValueError as error:
+        return str(error)
 
 
 def _unusable(folder: Path, error: OSError | ValueError) -> CallbackHostCredentials:

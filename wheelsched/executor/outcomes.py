@@ -22,7 +22,17 @@ BODY_BYTES_MAX: Final = 64 * 1024 * 1024
 KEPT_BYTES_MAX: Final = 4 * 1024
 
 Trouble: TypeAlias = Literal[
-    "timeout", "connection", "tls", "dns", "invalid-answer", "address-refused", "secret-missing", "blob-unavailable", "internal", "aborted"
+    "timeout",
+    "connection",
+    "tls",
+    "dns",
+    "invalid-answer",
+    "address-refused",
+    "secret-missing",
+    "blob-unavailable",
+    "internal",
+    "aborted",
+    "token",
 ]
 
 _BUSY: Final = frozenset({408, 425, 429})
@@ -197,10 +207,22 @@ def _error(kind: str, message: str, response: CallbackHttpResponse | CallbackTra
     if response.status is not None:
         error["http_status"] = response.status
     if isinstance(response, CallbackHttpResponse) and response.body:
-        capacity = ERROR_BYTES_MAX - len(msgspec.json.encode(error | {"body": ""}))
-        text = _text(response.body)
-        while (over := len(msgspec.json.encode(text)) - 2 - capacity) > 0:
-            # A character takes at most six bytes in JSON, so about this many certainly have to go.
-            text = text[: -(over // 6 + 1)]
-        error["body"] = text
+        _add_body(error, _text(response.body))
     return error
+
+
+def _add_body(error: dict[str, Any], text: str) -> None:
+    capacity = ERROR_BYTES_MAX - len(msgspec.json.encode(error | {"body": ""}))
+    while text and (over := len(msgspec.json.encode(text)) - 2 - capacity) > 0:
+        # A character takes at most six bytes in JSON, so about this many certainly have to go.
+        text = text[: -(over // 6 + 1)]
+    error["body"] = text
+
+
+def record_rewrite(report: CallbackOutcomeReport, origin: str) -> None:
+    """Add to a report's result or error the origin to which the queue's rules sent the request."""
+    details = report.error or report.result
+    assert isinstance(details, dict)
+    details["rewritten_to"] = origin
+    if report.error and "body" in details:
+        _add_body(details, details["body"])

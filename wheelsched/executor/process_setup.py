@@ -8,7 +8,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 import structlog
@@ -17,8 +17,8 @@ from wheelsched import tracing
 from wheelsched.client import AsyncClient
 from wheelsched.core.same_release import release_mismatch
 from wheelsched.core.schemas.executor import ExecutorStartupMessage
-from wheelsched.executor.connections.address_policy import networks
 from wheelsched.executor.blobs import ExecutorBlobReader
+from wheelsched.executor.connections.address_policy import networks
 from wheelsched.executor.connections.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
 from wheelsched.executor.node_client import ParentNodeHttpTransport
@@ -64,16 +64,28 @@ async def _run(settings: ExecutorStartupMessage) -> None:
         names=DnsResolver(),
         blobs=ExecutorBlobReader(settings.socket),
         proxy=settings.proxy,
+        no_proxy=settings.no_proxy,
+        proxy_auth_file=settings.proxy_auth_file,
         version=settings.version,
         connections_max=settings.max_concurrency,
     )
     executor = Executor(settings, AsyncClient(transport=ParentNodeHttpTransport(settings.socket)), caller)
     loop = asyncio.get_running_loop()
+    loop.set_exception_handler(report_loop_error)
     loop.add_signal_handler(signal.SIGTERM, executor.stop)
     loop.add_signal_handler(signal.SIGHUP, hosts.forget)
     # Ctrl-C reaches every process of the terminal. Ignore it, because the node sends SIGTERM when the executor should stop.
     loop.add_signal_handler(signal.SIGINT, lambda: None)
     await executor.run()
+
+
+def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log an error of the event loop, except for a harmless one of uvloop's that only its text identifies.
+
+    If a connection is abandoned just as its handshake ends, uvloop still tries to send the last message on the closed socket.
+    """
+    if context["message"] != "Fatal error on SSL protocol" or not str(context.get("exception")).endswith("the handler is closed"):
+        loop.default_exception_handler(context)
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:

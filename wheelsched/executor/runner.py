@@ -26,11 +26,12 @@ from wheelsched.core.tracebacks import without_frames
 from wheelsched.executor.blobs import BlobReadsBusy
 from wheelsched.executor.connections.connect_ahead import ConnectAhead
 from wheelsched.executor.connections.handshake_backlog import HandshakeBacklog
+from wheelsched.executor.connections.progress import HttpRequestProgress
+from wheelsched.executor.connections.server_turns import ServerBusy
 from wheelsched.executor.held_reports import HeldReports
 from wheelsched.executor.node_client import CONNECTIONS_MAX, WAIT_S, UndecodableCallbackJob, claim_callbacks
-from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, CallbackTransportFailure, end_of
-from wheelsched.executor.sender import CallbackSender, HttpRequestProgress
-from wheelsched.executor.connections.server_turns import ServerBusy
+from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, CallbackTransportFailure, end_of, record_rewrite
+from wheelsched.executor.sender import CallbackSender
 from wheelsched.executor.sink_batches import send_batches
 from wheelsched.leasing.lease import LeaseState, is_lost, judge_renewal, renewal_interval_ms
 from wheelsched.leasing.reporter import Answer, Reporter
@@ -235,6 +236,8 @@ class Executor:
                 count_every_response=job.count_every_response,
             )
             end = replace(end, sent_at_s=call.sent_at_s)
+            if job.rewritten_to:
+                record_rewrite(end, job.rewritten_to)
             tracing.processed("timed_out" if end.has_timed_out else end.outcome, end.error)
         call.task = None
         period_ms = _GATHER_MS if job.may_wait and len(self._calls) >= _BUSY_CALLS else job.beat_ms
@@ -247,6 +250,8 @@ class Executor:
         call.task = None
         failure = CallbackTransportFailure("aborted", f"the response was not complete {reason}", call.progress.status)
         end = end_of(call.job.lease_token, failure, retry_on=(), now_s=0, jitter=0)
+        if call.job.rewritten_to:
+            record_rewrite(end, call.job.rewritten_to)
         self._reporter.submit(replace(end, outcome="cancelled") if is_cancelled else end)
 
     # Leases

@@ -247,6 +247,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     connect_when_due: bool = False  # since format 5
     fair_keys: bool = False  # since format 5
     ordered_keys: bool = False  # since format 5
+    callback_rewrites: tuple[tuple[str, str, tuple[tuple[str, str], ...]], ...] = ()  # (from, to, secret headers); since format 6
 
     @property
     def leases_per_key_max(self) -> int:

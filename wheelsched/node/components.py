@@ -156,6 +156,7 @@ class NodeComponents:
             self.read_zones(),
             group_count=self.group_count,
             callback_slots=settings.executor.max_concurrency,
+            executor_count=settings.executor.processes,
             weight_of=self._weight_of,
             is_contended=self.is_contended,
             make_purger=partial(ArchivingPurger, settings, store, replicas, clock, rng, line_of) if settings.archive.url else None,

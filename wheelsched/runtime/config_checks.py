@@ -32,6 +32,11 @@ def find_contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
             ipaddress.ip_network(text)
         except ValueError as error:
             yield f"executor.allow_networks[{number}]", f"executor.allow_networks {text!r} is not a valid network: {error}"
+    if settings.executor.proxy and settings.executor.proxy_auth_file:
+        try:
+            read_proxy_credentials(settings.executor.proxy_auth_file)
+        except ValueError as error:
+            yield "executor.proxy_auth_file", str(error)
     for key, url in (("blobs.url", settings.blobs.url), ("archive.url", settings.archive.url), ("backups.url", settings.backups.url)):
         try:
             if url:
@@ -102,6 +107,20 @@ def read_admin_tokens(auth: AuthSettings) -> tuple[str, ...]:
         raise ValueError(f"auth.admin_token_file {file} cannot be read: {error.strerror}") from error
     except ValueError as error:
         raise ValueError(f"auth.admin_token_file {file}: {error}; generate a token with `wheelsched tokens new`") from None
+
+
+def read_proxy_credentials(file: str) -> tuple[str, str]:
+    """Return the user and password in `executor.proxy_auth_file`. Raise a `ValueError` that names the setting if the file is unusable."""
+    try:
+        line = read_bytes(file, bytes_max=SMALL_FILE_BYTES_MAX).decode("utf-8-sig", "surrogateescape").rstrip("\r\n")
+    except OSError as error:
+        raise ValueError(f"executor.proxy_auth_file {file} cannot be read: {error.strerror}") from error
+    except ValueError as error:
+        raise ValueError(f"executor.proxy_auth_file {file}: {error}") from None
+    user, _, password = line.partition(":")
+    if not (user and password and line.isprintable()):
+        raise ValueError(f"executor.proxy_auth_file {file} must hold one line of UTF-8 in the form USER:PASSWORD")
+    return user, password
 
 
 def _peer_security_errors(settings: Settings) -> Iterator[tuple[str, str]]:

@@ -48,6 +48,11 @@ def ineffective_settings(settings: Settings) -> Iterator[tuple[str, str]]:
             "while auth.mode is none, because every request has full access; remove it, or set auth.mode to token",
         ),
         (settings.auth.mode == "token", ("http.host_names",), "while auth.mode is token, which accepts any host name; remove it"),
+        (
+            not settings.executor.proxy,
+            ("executor.no_proxy", "executor.proxy_auth_file"),
+            "without executor.proxy; remove it, or set a proxy",
+        ),
     )
     for applies, names, reason in cases:
         for name, key in KEYS.items() if applies else ():

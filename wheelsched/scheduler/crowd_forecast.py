@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, defaultdict, deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Hashable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice, zip_longest
@@ -17,6 +17,7 @@ from statistics import median_low
 from typing import Final
 
 from wheelsched.core.clock import Clock
+from wheelsched.core.schemas.callback_rewrites import rewrite_target
 from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.core.schemas.executor import ExpectedCall
 from wheelsched.engine import JobCache
@@ -26,6 +27,7 @@ from wheelsched.model.states import TimingLane
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.runtime.pacer import pace
 from wheelsched.scheduler.callbacks.callback_targets import CallbackTargetLimiter
+from wheelsched.scheduler.callbacks.circuit_breaker import WINDOW_FIRST
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.timers.wheels import Timers, starts_precise_job
@@ -70,6 +72,8 @@ class CrowdForecast:
         targets: CallbackTargetLimiter,
         *,
         led: Sequence[int],
+        group_count: int,
+        executor_count: int,
     ) -> None:
         self._store = store
         self._job_cache = job_cache
@@ -78,6 +82,9 @@ class CrowdForecast:
         self._queues = queues
         self._targets = targets
         self._led = led
+        self._group_count = group_count
+        self._executor_count = executor_count
+        self._is_outdated = False
         self.crowds: dict[int, Crowd] = {}  # by Unix second
         self._number = 0
         self._changed = asyncio.Event()
@@ -90,6 +97,10 @@ class CrowdForecast:
                     await self._changed.wait()
         return [crowd for crowd in self.crowds.values() if crowd.number > number]
 
+    def on_targets_changed(self) -> None:
+        """Make the current forecasts again within a second, because their callbacks may now go to other hosts."""
+        self._is_outdated = True
+
     async def run(self) -> None:
         recent_counts = {lead_s: deque([0] * _USUAL_OF_S, _USUAL_OF_S) for lead_s in LEADS_S}
         now_s = 0
@@ -97,6 +108,11 @@ class CrowdForecast:
             await asyncio.sleep((1_000 - (self._clock.wall_ms() - _PHASE_MS) % 1_000) / 1_000)
             before_s, now_s = now_s, self._clock.wall_ms() // 1_000
             self.crowds = {second: crowd for second, crowd in self.crowds.items() if now_s <= second <= now_s + max(LEADS_S)}
+            if self._is_outdated:
+                self._is_outdated = False
+                for second in [second for second in self.crowds if second > now_s]:
+                    with LogAndSuppressErrors("crowd forecast"):
+                        await self._look_at(second, CROWD_MIN)
             for lead_s, counts in recent_counts.items():
                 for second in range(max(before_s + lead_s, now_s) + 1, now_s + lead_s + 1):  # a slow look skips no second
                     with LogAndSuppressErrors("crowd forecast"):
@@ -131,6 +147,7 @@ class CrowdForecast:
         crowd = Crowd(first_ms=second * 1_000 + 999, last_ms=second * 1_000)
         of_tenant, of_queue, of_host = Counter[str](), Counter[QueueState](), Counter[tuple[str, str]]()
         of_key = Counter[tuple[QueueState, str]]()
+        connections = _EarlyConnectionBudget(len(self._led) / self._group_count, self._executor_count)
         calls: dict[str, list[ExpectedCall]] = {}
         async for rows in self._slices(second, ROWS_MAX, ROWS_MAX // max(len(self._led), 1)):
             for key, row in rows:
@@ -156,14 +173,42 @@ class CrowdForecast:
                 if not header.callback:
                     crowd.tasks[fire_at_ms][queue] += 1
                     continue
-                url = decode_target(decode_spec(split_job(row)[0]).target).url
-                host = tenant, origin_of(url).name
+                target = rewrite_target(decode_target(decode_spec(split_job(row)[0]).target), queue.settings.callback_rewrites)
+                host = tenant, origin_of(target.url).name
                 if of_host[host] < self._targets.healthy_window(*host, queue.settings.max_concurrency):
                     of_host[host] += 1
-                    calls.setdefault(tenant, []).append(ExpectedCall(tenant, url, not queue.settings.connect_when_due))
+                    call = ExpectedCall(tenant, target.url, connections.try_take(queue, host), target.authorization_secret)
+                    calls.setdefault(tenant, []).append(call)
         by_turns = filter(None, chain.from_iterable(zip_longest(*calls.values())))
         crowd.calls = list(islice(by_turns, int((self._targets.free + self._targets.in_flight) * _CALLS_SHARE)))
         return crowd
+
+
+class _EarlyConnectionBudget:
+    """Counts the connections that each executor may open ahead of one crowd. `node_share` is the share of groups that the node leads.
+
+    A host gets only its first window. A grown window proves nothing here: a server can queue many more calls than it has workers, whereas
+    each silent connection may occupy one.
+    """
+
+    def __init__(self, node_share: float, executor_count: int) -> None:
+        self._node_share = node_share
+        self._executor_count = executor_count
+        self._counts = Counter[Hashable]()
+
+    def try_take(self, queue: QueueState, host: tuple[str, str]) -> bool:
+        if queue.settings.connect_when_due:
+            return False
+        limits: dict[Hashable, float] = {
+            host: max(WINDOW_FIRST, queue.settings.max_concurrency * self._node_share),
+            queue: _starts_max(queue) * self._node_share,
+        }
+        if queue.tenant_cap is not None:
+            limits[queue.tenant] = queue.tenant_cap.max_concurrency * self._node_share
+        if any(self._counts[key] + 1 > max(limit / self._executor_count, 1) for key, limit in limits.items()):
+            return False
+        self._counts.update(limits.keys())
+        return True
 
 
 def _starts_max(queue: QueueState) -> float:

@@ -134,6 +134,7 @@ class Dispatcher:
         *,
         group_count: int,
         callback_slots: int,
+        executor_count: int = 1,
         weight_of: Callable[[str], int] = lambda _tenant: 1,
         is_contended: Callable[[], bool] = lambda: False,
         make_purger: Callable[[QueueRegistry, Sequence[int]], JobPurger] | None = None,
@@ -142,6 +143,7 @@ class Dispatcher:
 
         Args:
             callback_slots: How many callbacks may be in flight at once.
+            executor_count: How many processes send them.
             weight_of: Returns a tenant's weight in the fair sharing of callback slots and flexible starts.
             is_contended: Returns whether the node is saturated, and has several tenants.
             make_purger: Builds a replacement for the default `JobPurger` from the queue registry and the live list of led groups.
@@ -309,7 +311,17 @@ class Dispatcher:
             group_count=group_count,
         )
         self.claim_on_create = ClaimOnCreate(replicas, self.claims, self.queues, self.loader, recorder.on_started)
-        self.forecast = CrowdForecast(store, replicas.job_cache, clock, self.timers, self.queues, self.callbacks.targets, led=self.led)
+        self.forecast = CrowdForecast(
+            store,
+            replicas.job_cache,
+            clock,
+            self.timers,
+            self.queues,
+            self.callbacks.targets,
+            led=self.led,
+            group_count=group_count,
+            executor_count=executor_count,
+        )
         self._refiller = ReadyQueueRefiller(self.queues, self.loader, self._large_keys, self._fair_keys, self.claims, self._suspended)
 
     # Start-up and changes of leadership.
@@ -528,7 +540,9 @@ class Dispatcher:
     def _set_settings(self, queue: QueueState, settings: QueueSettings) -> None:
         """Apply a queue's new settings. If those for job keys have changed, reconsider which jobs belong in its ready queues."""
         before = queue.settings
-        if before.fair_keys != settings.fair_keys:
+        if moves_callbacks := before.callback_rewrites != settings.callback_rewrites:
+            self.forecast.on_targets_changed()
+        if moves_callbacks or before.fair_keys != settings.fair_keys:
             self.callbacks.targets.unpark_queue(queue)
         queue.set_settings(settings)
         if _key_settings(before) == _key_settings(settings):

@@ -19,6 +19,8 @@ export interface Callback<Payload = unknown> {
   /** The body parsed as JSON on each access, or null if it is empty. */
   readonly payload: Payload;
   readonly attempt: number | undefined;
+  /** How many attempts may follow this one, so 0 on the last. It is undefined for a job with `retry.forS`. */
+  readonly attemptsLeft?: number | undefined;
   readonly fencingToken: number | undefined;
   /** When the attempt times out. */
   readonly deadline: Date | undefined;
@@ -83,6 +85,7 @@ export function verifyCallback<Payload = unknown>(
       return (bytes.length > 0 ? parse(bytes.toString()) : null) as Payload;
     },
     attempt: wholeNumber(found.get("wheelsched-attempt")),
+    attemptsLeft: wholeNumber(found.get("wheelsched-attempts-left")),
     fencingToken: wholeNumber(found.get("wheelsched-fencing-token")),
     deadline: Number.isNaN(deadline.getTime()) ? undefined : deadline,
   };

@@ -297,3 +297,12 @@ test("a callback that cannot be sent as written causes one warning", async (t) =
   const messages = warn.mock.calls.map((call) => String(call.arguments[0]).split(",")[0]);
   assert.deepEqual(messages, ["a DELETE callback has no body", "a secret header is sent only over https"]);
 });
+
+test("a queue's rewrites keep the names of their headers", async (t) => {
+  const node = await fakeNode(t, ({ body }) => ({ body: { settings: body } }));
+  const urls = { from: "https://a.example", to: "https://b.example" };
+  const callbackRewrites = [{ ...urls, secretHeaders: { "X-Key": "api" } }];
+  const queue = await clientOf(t, node.url).queues.put("q", { callbackRewrites });
+  assert.deepEqual(node.requests[0]?.body, { callback_rewrites: [{ ...urls, secret_headers: { "X-Key": "api" } }] });
+  assert.deepEqual(queue.settings.callbackRewrites, callbackRewrites);
+});

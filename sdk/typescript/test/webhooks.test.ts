@@ -43,6 +43,12 @@ test("the payload and the unsigned headers are read from a Fetch API request", (
   );
 });
 
+test("the last attempt has no attempts left, and an older node does not say", () => {
+  const headers = signCallback("", { idempotencyKey: "k", secrets: SECRET });
+  assert.equal(verifyCallback("", { ...headers, "Wheelsched-Attempts-Left": "0" }, SECRET).attemptsLeft, 0);
+  assert.equal(verifyCallback("", headers, SECRET).attemptsLeft, undefined);
+});
+
 test("a malformed secret or a parsed body is the caller's mistake", () => {
   for (const secret of ["", "whsec_", "secret", "whsec_?", "c2VjcmV0", [], undefined as never]) {
     assert.throws(() => verifyCallback("{}", {}, secret), { name: "TypeError", message: /secret/ });

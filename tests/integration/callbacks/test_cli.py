@@ -100,3 +100,13 @@ def test_a_sink_with_a_secret_header_on_http_causes_a_warning(call: Call, fake: 
     fake.answers["PUT", "/v1/sinks/k"] = (400, {"code": "invalid-request", "detail": "rejected"})
     call("sinks", "put", "k", "http://a.example/", "--secret-header", "A=token", "--url", fake.url)
     assert warnings() == BOTH[1:]
+
+
+def test_queues_set_takes_rewrites_as_json(call: Call, fake: ScriptedNode) -> None:
+    rules = [{"from": "https://a.example", "to": "https://b.example"}]
+    fake.answers["PUT", "/v1/queues/q"] = (200, {"name": "q", "settings": {"callback_rewrites": rules}})
+    line = f"queues set q --reset --url {fake.url} --callback-rewrites".split()
+    for text, sent in ((json.dumps(rules), {"callback_rewrites": rules}), ("none", {})):
+        assert call(*line, text)[0] == 0
+        assert fake.asked[-1][2] == sent
+    assert [call(*line, bad)[0] for bad in ("[", "null", json.dumps(rules[0]))] == [2] * 3

@@ -5,6 +5,7 @@ import shutil
 import socket
 import ssl
 import sys
+import time
 from contextlib import asynccontextmanager
 
 import pytest
@@ -12,8 +13,7 @@ import pytest
 from tests.harness.certificates import Authority
 from tests.support.receivers import OK, Receiver, a_callback, answer
 from wheelsched.core.schemas.executor import CallbackForecast, ExpectedCall
-from wheelsched.executor.connections import connect_ahead, connection_sharing
-from wheelsched.executor import sender as sender_module
+from wheelsched.executor.connections import connect_ahead, connection_sharing, idle_close
 from wheelsched.executor.connections.address_policy import networks
 from wheelsched.executor.connections.connect_ahead import ConnectAhead
 from wheelsched.executor.connections.dns import DnsResolver
@@ -48,7 +48,8 @@ class Shop:
 
 @pytest.fixture
 def shop(tmp_path, monkeypatch):
-    monkeypatch.setattr(sender_module, "RESENT_WITHIN_S", 60)  # the machine may be busy
+    monkeypatch.setattr(idle_close, "RESENT_WITHIN_S", 60)  # the machine may be busy
+    monkeypatch.setattr(idle_close, "CROSSING_S_MIN", 60)
     return Shop(tmp_path)
 
 
@@ -133,6 +134,35 @@ async def test_a_close_that_crosses_the_first_request_costs_no_attempt(shop, rep
         assert await sender.connect_ahead(expected(receiver), 30) is not None
         assert await status_of(sender, expected(receiver)) == status
         assert len(receiver.received) == receiver.connections == request_count
+
+
+@pytest.mark.blocking_allowed
+@pytest.mark.parametrize("is_reused", [False, True])
+@pytest.mark.parametrize(
+    ("handshake_s", "is_loop_blocked", "request_count"),
+    [(0.005, False, 1), (5, False, 2), (0.2, True, 2)],
+    ids=["a crash", "a distant receiver's close", "a close that is noticed late"],
+)
+async def test_a_request_is_resent_only_if_the_close_can_have_crossed_it(
+    tmp_path, monkeypatch, is_reused, handshake_s, is_loop_blocked, request_count
+):
+    monkeypatch.setattr(idle_close, "RESENT_WITHIN_S", 60)
+
+    async def hang_up_late(writer):
+        if is_loop_blocked:
+            time.sleep(0.5)  # noqa: ASYNC251
+        for _ in range(0 if is_loop_blocked else 10):  # in steps, so that a busy machine slows this down as it does the sender
+            await asyncio.sleep(0.02)
+        writer.transport.abort()
+
+    shop = Shop(tmp_path)
+    async with shop.sender() as sender, shop.receiver(*[OK] * is_reused, hang_up_late) as receiver:
+        handler = await sender.connect_ahead(expected(receiver), 30)
+        assert handler.handshake_s > 0
+        handler.handshake_s = handshake_s
+        for _ in range(1 + is_reused):
+            await status_of(sender, expected(receiver))
+        assert len(receiver.received) - is_reused == request_count
 
 
 @pytest.mark.parametrize("reason", ["plain HTTP", "the queue's switch", "a forbidden address", "an untrusted certificate"])

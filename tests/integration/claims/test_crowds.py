@@ -97,6 +97,43 @@ async def test_a_forecast_lists_the_calls_that_can_start_and_tenants_take_turns(
         assert {each.tenant for each in second.calls[:2]} == {"default", "latecomer"}
 
 
+@pytest.mark.slow
+async def test_a_grown_window_adds_no_early_connections():
+    async with open_calling(lambda *_: OK) as calling:
+        await calling.create(count=150)
+        await calling.create(count=150, delay_s=20)
+        (crowd,) = await calling.node.dispatcher.forecast.wait_newer(0, 20)
+        assert Counter(each.may_connect for each in crowd.calls) == {True: 10, False: 140}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("processes", [1, 2])
+async def test_all_executors_together_connect_ahead_within_a_queue_s_limit(processes):
+    async with open_test_cluster(executor={"processes": processes}) as cluster:
+        await cluster.call(1, "PUT", "/v1/queues/q", {"max_concurrency": 20})
+        job = {
+            "queue": "q",
+            "run_at": format_instant(cluster.face(1).clock.wall_ms() + 6_000),
+            "target": {"type": "http", "url": "https://a.example/"},
+        }
+        await cluster.call(1, "POST", "/v1/jobs:batch", {"jobs": [job | {"idempotency_key": str(number)} for number in range(150)]})
+        await asyncio.sleep(5)
+        crowds = [crowd for node in cluster.nodes for crowd in cluster.face(node).dispatcher.forecast.crowds.values()]
+        assert len(crowds) > 1
+        assert 15 <= processes * sum(each.may_connect for crowd in crowds for each in crowd.calls) <= 20
+
+
+async def test_a_forecast_follows_a_new_rewrite_within_a_second():
+    async with open_calling(lambda *_: OK) as calling:
+        open_api(node := calling.node)
+        await calling.create("old.example", count=5, delay_s=15)
+        (first,) = await node.dispatcher.forecast.wait_newer(0, 15)
+        rule = {"from": "http://old.example", "to": "https://new.example", "secret_headers": {"authorization": "api"}}
+        await call(node, "PUT", "/v1/queues/q", {"callback_rewrites": [rule]})
+        (second,) = await node.dispatcher.forecast.wait_newer(first.number, 1.1)
+        assert {(each.url, each.secret) for each in second.calls} == {("https://new.example/", "api")}
+
+
 async def test_the_extra_claims_for_a_crowd_take_no_flexible_job():
     async with open_calling(lambda *_: OK, claims=0) as calling:
         await calling.create(window_s=1)

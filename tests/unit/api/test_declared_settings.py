@@ -15,8 +15,13 @@ SETTINGS = [
     for codec in (QUEUE_SETTINGS, TENANT_SETTINGS)
     for setting in codec.settings
 ]
-MODELS = {"weights": {"critical": 3, "default": 2, "bulk": 1}, "retry": {"max_attempts": 2, "initial_backoff_s": 0}, "retry_on": [404, 409]}
-OMITTED_IF_UNSET = {"retry", "retry_on", "count_every_response", "connect_when_due", "fair_keys", "ordered_keys"}
+MODELS = {
+    "weights": {"critical": 3, "default": 2, "bulk": 1},
+    "retry": {"max_attempts": 2, "initial_backoff_s": 0},
+    "retry_on": [404, 409],
+    "callback_rewrites": [{"from": "http://a.example", "to": "https://b.example", "secret_headers": {"X-Key": "key"}}],
+}
+OMITTED_IF_UNSET = {"retry", "retry_on", "count_every_response", "connect_when_due", "fair_keys", "ordered_keys", "callback_rewrites"}
 
 
 def shown(codec, body, format_version=NEWEST_FORMAT):

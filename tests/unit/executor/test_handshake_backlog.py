@@ -3,7 +3,7 @@
 import pytest
 
 from wheelsched.executor.connections.handshake_backlog import COUNTED_S, TENANTS_MAX, HandshakeBacklog
-from wheelsched.executor.sender import HttpRequestProgress
+from wheelsched.executor.connections.progress import HttpRequestProgress
 
 
 @pytest.mark.parametrize(

@@ -26,10 +26,11 @@ from tests.harness.process import size
 from tests.support.garbage import leaving_no_garbage
 from tests.support.receivers import OK, SECRET, Receiver, a_callback, answer, secret
 from wheelsched.core.schemas.executor import ClaimedCallback, ExpectedCall
-from wheelsched.executor.connections import connection_limits, dns
-from wheelsched.executor import sender as caller_module
+from wheelsched.executor import exchange
+from wheelsched.executor.connections import connection_limits, dialer, dns, idle_close
 from wheelsched.executor.connections.address_policy import networks
 from wheelsched.executor.connections.dns import Addresses, DnsResolver
+from wheelsched.executor.connections.progress import HttpRequestProgress
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
 from wheelsched.executor.outcomes import KEPT_BYTES_MAX, CallbackHttpResponse, CallbackOutcomeReport, CallbackTransportFailure, end_of
 from wheelsched.executor.sender import CallbackSender
@@ -82,7 +83,7 @@ def reachable(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[str]]:
 def way_of_sending(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every test runs twice, because small requests bypass aiohttp's session and must behave exactly as they would with it."""
     if request.param == "session":
-        monkeypatch.setattr(caller_module, "PLAIN_BODY_BYTES_MAX", -1)
+        monkeypatch.setattr(exchange, "PLAIN_BODY_BYTES_MAX", -1)
 
 
 @pytest.fixture
@@ -272,7 +273,7 @@ async def test_a_job_succeeds_only_once_its_response_has_ended(caller: CallbackS
 
 
 async def test_an_endless_response_fails_at_the_size_limit(caller: CallbackSender, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(caller_module, "BODY_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr(exchange, "BODY_BYTES_MAX", 1_000_000)
 
     async def endless(writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
@@ -303,15 +304,17 @@ CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 async def test_a_tenant_that_has_used_its_parsing_time_waits_alone(caller: CallbackSender, monkeypatch: pytest.MonkeyPatch) -> None:
     long = in_parts(CHUNKED, *[b"1\r\nx\r\n" * 100] * 20, b"0\r\n\r\n")
-    monkeypatch.setattr(caller_module, "_PARSE_SLICE_S", 0)
-    has_paused, pause = asyncio.Event(), caller._pause_parsing
-    monkeypatch.setattr(caller, "_pause_parsing", lambda tenant, _: has_paused.set() or pause(tenant, 3_600 if tenant == "greedy" else 0))
+    monkeypatch.setattr(exchange, "_PARSE_SLICE_S", 0)
+    has_paused, pause = asyncio.Event(), caller._http._pause_parsing
+    monkeypatch.setattr(
+        caller._http, "_pause_parsing", lambda tenant, _: has_paused.set() or pause(tenant, 3_600 if tenant == "greedy" else 0)
+    )
 
     async with Receiver([in_parts(CHUNKED, b"1\r\nx\r\n")]) as endless, Receiver([long]) as healthy:
         greedy = asyncio.create_task(called(caller, a_callback(endless.url, tenant="greedy", timeout_s=600)))
         await asyncio.wait_for(has_paused.wait(), 30)
         assert (await called(caller, a_callback(healthy.url, timeout_s=30))).outcome == "succeeded"
-        assert caller._parse_resumes_at_s["greedy"] > time.monotonic() + 3_600 and not greedy.done()
+        assert caller._http._parse_resumes_at_s["greedy"] > time.monotonic() + 3_600 and not greedy.done()
         greedy.cancel()
 
 
@@ -430,7 +433,7 @@ async def test_no_connection_and_no_such_name_are_told_apart(caller: CallbackSen
 
 
 async def test_a_connection_that_does_not_come_about_is_given_up_before_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(caller_module, "CONNECT_S", 0.05)
+    monkeypatch.setattr(dialer, "CONNECT_S", 0.05)
     async with CallbackSender(allowed=(), hosts=CallbackHostSecretCache(""), names=DnsResolver(lambda _: time.sleep(0.3) or ())) as caller:
         came = await caller.call(a_callback("http://shop.example/", timeout_s=30))
     assert came == CallbackTransportFailure("connection", "the connection attempt timed out after 0.05 s", is_unsent=True)
@@ -444,7 +447,7 @@ async def test_a_call_on_a_connection_that_was_just_closed_is_made_again_on_a_ne
     caller: CallbackSender, method: str, monkeypatch
 ) -> None:
     """Of ten idle connections all are dead: one more call is made, not ten."""
-    monkeypatch.setattr(caller_module, "RESENT_WITHIN_S", 600)
+    monkeypatch.setattr(idle_close, "RESENT_WITHIN_S", 600)
     together = asyncio.Barrier(10)
 
     async def all_at_once(writer: asyncio.StreamWriter) -> None:
@@ -465,7 +468,7 @@ async def test_a_call_on_a_connection_that_was_just_closed_is_made_again_on_a_ne
 @pytest.mark.parametrize("reset", [False, True])
 @pytest.mark.parametrize(("sent", "within_s"), [(b"", 0), (b"HTTP/1.1 100 Continue\r\n\r\n", 600)], ids=["late", "after 100"])
 async def test_a_request_that_may_have_run_is_not_resent(caller: CallbackSender, monkeypatch, method, reset, sent, within_s) -> None:
-    monkeypatch.setattr(caller_module, "RESENT_WITHIN_S", within_s)
+    monkeypatch.setattr(idle_close, "RESENT_WITHIN_S", within_s)
     async with Receiver([OK, then_cut(sent, reset=reset and not sent), OK]) as receiver:
         await caller.call(a_callback(receiver.url))
         end = await called(caller, a_callback(receiver.url, method=method))
@@ -485,7 +488,7 @@ async def test_a_busy_target_follows_its_name_to_a_new_address(monkeypatch: pyte
 
 
 async def test_connections_have_tcp_keep_alive(caller: CallbackSender) -> None:
-    progress = caller_module.HttpRequestProgress("default")
+    progress = HttpRequestProgress("default")
     async with Receiver() as receiver:
         await caller.call(a_callback(receiver.url), progress)
         assert progress.handler.transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
@@ -498,7 +501,7 @@ async def test_calls_to_many_hosts_leave_files_to_open_for_the_next() -> None:
     async with Receiver() as receiver, a_caller(names=names, connections_max=100) as caller:
         for host in names:
             assert (await called(caller, a_callback(receiver.url.replace("127.0.0.1", host)))).outcome == "succeeded"
-            assert len(caller._kept.connector._conns) <= 150  # type: ignore[union-attr]
+            assert len(caller.pool._conns) <= 150  # type: ignore[union-attr]
         assert receiver.connections == 300
 
 
@@ -517,7 +520,7 @@ async def test_an_answer_that_nobody_asked_for_is_not_the_next_calls(caller: Cal
     later: asyncio.Future[asyncio.StreamWriter] = asyncio.get_running_loop().create_future()
     async with Receiver([also_later, answer(500)]) as receiver:
         assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded"
-        [[(kept, _)]] = caller._kept.connector._conns.values()  # type: ignore[union-attr]
+        [[(kept, _)]] = caller.pool._conns.values()  # type: ignore[union-attr]
         later.result().write(answer(200, b"not asked"))
         while not kept.should_close:  # noqa: ASYNC110 - aiohttp tells nobody
             await asyncio.sleep(0)
@@ -811,7 +814,7 @@ def test_a_long_response_over_tls_is_read_although_the_receiver_has_closed(
     tmp_path: Path, folder: Path, certificates: Path, whole: bytes, is_complete: bool, new_loop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The executor runs on uvloop, whose TLS layer drops unread data when the connection closes."""
-    monkeypatch.setattr(caller_module, "_PARSE_SLICE_S", 0)
+    monkeypatch.setattr(exchange, "_PARSE_SLICE_S", 0)
 
     def reply(listener: socket.socket) -> None:
         with tls_of(certificates, "server").wrap_socket(listener.accept()[0], server_side=True) as connection:

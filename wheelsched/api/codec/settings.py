@@ -15,6 +15,7 @@ from msgspec import UNSET, Struct, UnsetType
 from wheelsched.core.instants import to_ms, to_seconds
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
 from wheelsched.core.schemas.base import given, ms_of
+from wheelsched.core.schemas.callback_rewrites import show_rewrites, store_rewrites
 from wheelsched.core.schemas.declarations import DeclaredField, declared_fields
 from wheelsched.core.schemas.jobs import Retry
 from wheelsched.core.schemas.queues import DefaultRetryInfo, QueuePut, QueueSettingsInfo, Weights, WeightsInfo
@@ -119,7 +120,12 @@ QUEUE_SETTINGS: Final = SettingsCodec(
     QueuePut,
     QueueSettings,
     QueueSettingsInfo,
-    store={"weights": _store_weights, "retry": _store_retry, "retry_on": lambda statuses: tuple(sorted(set(statuses)))},
+    store={
+        "weights": _store_weights,
+        "retry": _store_retry,
+        "retry_on": lambda statuses: tuple(sorted(set(statuses))),
+        "callback_rewrites": store_rewrites,
+    },
     show={
         "weights": _show_weights,
         "retry": _show_retry,
@@ -129,6 +135,7 @@ QUEUE_SETTINGS: Final = SettingsCodec(
         "connect_when_due": _show_if_set,
         "fair_keys": _show_if_set,
         "ordered_keys": _show_if_set,
+        "callback_rewrites": show_rewrites,
     },
 )
 TENANT_SETTINGS: Final = SettingsCodec(TenantPut, TenantRow, TenantSettings)

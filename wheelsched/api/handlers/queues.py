@@ -13,15 +13,17 @@ from wheelsched.api.codec.query_params import choice_in, name_in
 from wheelsched.api.codec.settings import QUEUE_SETTINGS, ineffective_queue_settings
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers.diagnostics import history_info, summary_ttl_s
-from wheelsched.core.errors import NotFound
+from wheelsched.core.errors import Forbidden, NotFound
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.attempts import CLAIM_QUEUES_MAX
 from wheelsched.core.schemas.base import check_name, given, ms_of
+from wheelsched.core.schemas.callback_rewrites import check_rewrites
 from wheelsched.core.schemas.jobs import Retry
 from wheelsched.core.schemas.problem import Fault, invalid, refuse
 from wheelsched.core.schemas.queues import Demand, Queue, QueuePage, QueuePauseRequest, QueuePut
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.rows import QueueSettings
+from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
 from wheelsched.runtime.pacer import paced
 from wheelsched.services.result_types import QueueView
@@ -117,8 +119,14 @@ async def delete(node: Node, request: Request) -> Response:
 async def put(node: Node, request: Request) -> Response:
     queue = queue_in_path(request)
     model = strict_json.decode(QueuePut, request.body)
-    view = await node.queues.put(request.tenant, queue, checked_settings(node, model), author=request.author)
-    if any(setting.waits and setting.is_used(model) for setting in QUEUE_SETTINGS.settings):
+    settings, author = checked_settings(node, model), request.author
+    moves_callbacks = settings.callback_rewrites != node.queues.settings(request.tenant, queue).callback_rewrites
+    if moves_callbacks and not request.caller.scopes & Scope.READ:
+        raise Forbidden("changing or omitting callback_rewrites sends payloads elsewhere; use a token with the scopes read and operate")
+    if settings.callback_rewrites:
+        author = replace(author, detail=encode(model).decode())  # the usual truncation could hide a rule from the audit log
+    view = await node.queues.put(request.tenant, queue, settings, author=author)
+    if moves_callbacks or any(setting.waits and setting.is_used(model) for setting in QUEUE_SETTINGS.settings):
         await node.tenants.wait_known()
     return ok(_render(node, view))
 
@@ -134,6 +142,7 @@ def checked_settings(node: Node, model: QueuePut) -> QueueSettings:
     """
     faults: list[Fault] = []
     job_spec.check_retry_policy(node, given(model.retry, Retry()), faults)
+    check_rewrites(model.callback_rewrites or [], faults)
     if faults:
         raise refuse(faults)
     settings = QUEUE_SETTINGS.to_row(model)

@@ -75,6 +75,14 @@ class StoredCallbackTarget(msgspec.Struct, frozen=True, gc=False):
     retry_on: list[int] = []
     body: str | UnsetType = UNSET  # sent instead of the payload; left out of the JSON if there is none
 
+    @property
+    def authorization_secret(self) -> str:
+        """The name of the secret in the Authorization header, or an empty string."""
+        for name, value in self.headers.items():
+            if isinstance(value, SecretHeader) and name.lower() == "authorization":
+                return value.secret
+        return ""
+
 
 class OutgoingWebhookRequest(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that the executor needs to send one signed HTTP request: a job's callback, or a batch of events for a sink."""
@@ -139,6 +147,13 @@ def origin_of(url: str) -> CallbackUrlOrigin:
     return CallbackUrlOrigin(f"{scheme}://[{host}]:{port}", host)
 
 
+def path_of(url: str) -> str:
+    """Return the path of a valid target URL as it is written, which may be empty."""
+    found = _URL.match(url)
+    assert found is not None
+    return found["path"] or ""
+
+
 def host_of(text: str) -> str:
     """Return a bare host name or IP address in lower case, without IPv6 brackets. Raise `ValueError` with the reason if it is invalid."""
     if _HOST.match(text) is None:
@@ -193,12 +208,17 @@ def check_target(target: StoredCallbackTarget, faults: list[Fault], within: str)
     size = 0
     for name, value in target.headers.items():
         size += len(name) + (len(value) if isinstance(value, str) else 0)
-        if fault := _fault_of_name(name, seen) or _fault_of_value(value):
+        if fault := fault_of_header(name, value, seen):
             faults.append({"pointer": f"{pointer}headers/{escape_pointer(name)}", "detail": f"the header {shown(name)} {fault}"})
         seen.add(name.lower())
     if size > limits.TARGET_HEADERS_BYTES_MAX:
         detail = f"{within}headers have {size} bytes, but the limit is {limits.TARGET_HEADERS_BYTES_MAX}; send the rest in the payload"
         faults.append({"pointer": f"{pointer}headers", "detail": detail})
+
+
+def fault_of_header(name: str, value: str | SecretHeader, seen: set[str]) -> str:
+    """Return what is wrong with a header, or an empty string. `seen` has the names of the earlier headers, in lower case."""
+    return _fault_of_name(name, seen) or _fault_of_value(value)
 
 
 def _fault_of_name(name: str, seen: set[str]) -> str:

@@ -31,6 +31,8 @@ class ExecutorStartupMessage(msgspec.Struct, frozen=True, kw_only=True):
     max_concurrency: int
     allow_networks: tuple[str, ...] = ()
     proxy: str = ""
+    no_proxy: tuple[str, ...] = ()
+    proxy_auth_file: str = ""
     secrets_dir: str = ""
     drain_s: float = 30.0
     version: str = ""
@@ -59,6 +61,8 @@ class ClaimedCallback(OutgoingWebhookRequest, frozen=True, kw_only=True):
     may_wait: bool = False
     reports_send_time: bool = False
     count_every_response: bool = False
+    attempts_left: int | None = None
+    rewritten_to: str = ""
 
 
 class ClaimedCallbackInfo(ClaimedJobInfo, kw_only=True):
@@ -71,14 +75,17 @@ class ClaimedCallbackInfo(ClaimedJobInfo, kw_only=True):
     may_wait: bool = False  # whether the call may wait briefly for a connection that is in use
     reports_send_time: bool = False  # whether the node needs to know when the request was sent, to measure the job's lateness
     count_every_response: bool = False
+    attempts_left: int | None = None  # after this one; None if the job is retried for a period
+    rewritten_to: str | UnsetType = UNSET  # the origin of `target`, if one of the queue's rules has been applied to it
 
 
 class ExpectedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A callback that will soon be due. `may_connect` is False if its queue forbids that."""
+    """A callback that will soon be due. `may_connect` is False if its queue forbids that, or its host gets enough connections."""
 
     tenant: str
     url: str
     may_connect: bool = True
+    secret: str = ""  # the name of the secret in its Authorization header
 
 
 class CallbackForecast(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core import limits
 from wheelsched.core.schemas.base import Instant, RequestModel, ResponseModel, SpreadS
+from wheelsched.core.schemas.callback_rewrites import REWRITES_MAX, CallbackRewrite, CallbackRewriteInfo
 from wheelsched.core.schemas.declarations import setting, since
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.core.schemas.jobs import Retry
@@ -105,6 +106,13 @@ class QueuePut(RequestModel, kw_only=True):
         title="Jobs of the same key", choices=("May overtake a retry", "Run in strict order"), since=5, waits=True,
         details="See [Strict order](job-keys.md#strict-order). Responses omit it if it is false.",
     )] | UnsetType = UNSET
+    callback_rewrites: Annotated[list[CallbackRewrite], Meta(max_length=REWRITES_MAX), setting(
+        "Rules that send the queue's callbacks to other URLs, including those that are already waiting. "
+        "Each has `from`, `to` and optionally `secret_headers`.",
+        title="Callback rewrites", default_text="none", since=6, waits=True,
+        details="Changing them also needs the `read` scope. See [Rewrites](reference/callbacks.md#rewrites). "
+        "Responses omit it if it is empty.",
+    )] | UnsetType | None = UNSET
     # fmt: on
 
 
@@ -168,6 +176,7 @@ class QueueSettingsInfo(ResponseModel, kw_only=True):
     connect_when_due: bool | UnsetType = UNSET
     fair_keys: bool | UnsetType = UNSET
     ordered_keys: bool | UnsetType = UNSET
+    callback_rewrites: list[CallbackRewriteInfo] | UnsetType = UNSET
     # END GENERATED
 
 

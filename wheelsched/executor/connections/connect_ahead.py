@@ -1,6 +1,6 @@
-"""Resolves names and opens HTTPS connections shortly before a crowd of precise callbacks is due.
+"""Resolves names, gets OAuth tokens and opens HTTPS connections shortly before a crowd of precise callbacks is due.
 
-No request is sent, and a failure uses no attempt and trips no circuit breaker. Receivers close silent connections, so they are opened
+No callback is sent, and a failure uses no attempt and trips no circuit breaker. Receivers close silent connections, so they are opened
 as late as an even pace allows, and those of impatient hosts last. The plan is made afresh in every round from what the pool holds, so a
 connection that has been closed is replaced.
 """
@@ -22,6 +22,7 @@ from wheelsched.client import AsyncClient
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.executor import CallbackForecast, ExpectedCall
 from wheelsched.executor.connections.connection_limits import BoundedResponseHandler
+from wheelsched.executor.destinations import destination_of
 from wheelsched.executor.node_client import wait_forecasts
 from wheelsched.executor.sender import CallbackSender
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
@@ -74,8 +75,20 @@ class ConnectAhead:
                     for forecast in await wait_forecasts(client, number):
                         number = max(number, forecast.number)
                         tasks.create_task(self.prepare(forecast), name="connect ahead")
+                        tasks.create_task(self._fetch_tokens(forecast), name="tokens ahead")
                     continue
                 await asyncio.sleep(_RETRY_S)
+
+    async def _fetch_tokens(self, forecast: CallbackForecast) -> None:
+        """Get the OAuth tokens that a crowd needs, even for hosts that have enough connections."""
+        due_s = time.monotonic() + forecast.due_in_s
+        with LogAndSuppressErrors("tokens ahead"):
+            keys = {(call.tenant, destination_of(call.url).host, call.secret): None for call in forecast.calls if call.secret}
+            for key in keys:
+                if (left_s := due_s - time.monotonic()) < _NEAR_S:
+                    return
+                self._sender.fetch_token_ahead(key, left_s + forecast.length_s + _MARGIN_S)
+                await asyncio.sleep(_ROUND_S / _ROUND_MAX)
 
     async def prepare(self, forecast: CallbackForecast) -> None:
         """Prepare for a crowd, and clean up after it. If that is under way already, only update its forecast."""

@@ -58,7 +58,9 @@ class BoundedResponseHandler(ResponseHandler):
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
-        self.reused_until_s = time.monotonic() + random.uniform(*REUSED_S)
+        self.reached_at_s = time.monotonic()  # aiohttp makes the handler just before any TLS handshake
+        self.handshake_s: float | None = None
+        self.reused_until_s = self.reached_at_s + random.uniform(*REUSED_S)
         self.has_received = False  # whether any byte has arrived since the current request got this connection
         self.parse_s = 0.0  # CPU time spent on parsing, until its reader resets this
         self.blob: BlobBody | None = None  # the current request's body, if that is a blob
@@ -229,6 +231,8 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         async with self._connecting(request):
             handler = await super()._create_connection(request, *arguments)
         if tls := handler.transport and handler.transport.get_extra_info("ssl_object"):
+            assert isinstance(handler, BoundedResponseHandler)
+            handler.handshake_s = time.monotonic() - handler.reached_at_s
             self.habits.on_handshake(request.connection_key, has_alpn=tls.selected_alpn_protocol() is not None)
         return handler
 

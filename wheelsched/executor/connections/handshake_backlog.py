@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from wheelsched.executor.sender import HttpRequestProgress
+from wheelsched.executor.connections.progress import HttpRequestProgress
 
 # Tenants are counted instead of calls, so that one tenant's unreachable hosts cannot hold back the others.
 TENANTS_MAX: Final = 16
@@ -27,4 +27,4 @@ class HandshakeBacklog:
 
     def is_full(self, now_s: float) -> bool:
         self._calls = [(until_s, call) for until_s, call in self._calls if now_s < until_s and not (call.is_connected or call.has_ended)]
-        return len({call.tenant for _, call in self._calls if not call.is_waiting_to_share}) >= TENANTS_MAX
+        return len({call.tenant for _, call in self._calls if not (call.is_waiting_to_share or call.is_waiting_for_token)}) >= TENANTS_MAX

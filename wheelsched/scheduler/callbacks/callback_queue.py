@@ -20,6 +20,7 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
+from wheelsched.core.schemas.callback_rewrites import StoredRewrites, rewrite_target
 from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.model.rows import (
     CALLBACK_INDEX_BASE,
@@ -411,7 +412,8 @@ class CallbackJobDispatcher:
             self._duplicates.setdefault(job.job_id, []).append((queue, job))  # needed only if the claim in flight fails
             self._parked_surplus[queue.tenant] -= 1
             return False
-        url = _url_of(job)
+        rewrites = queue.settings.callback_rewrites
+        url = rewrite_target(decode_target(decode_spec(split_job(job.row)[0]).target), rewrites).url
         origin = origin_of(url)
         call = self.targets.begin(queue.tenant, origin, url, queue.settings.max_concurrency)
         if call is None:
@@ -420,6 +422,7 @@ class CallbackJobDispatcher:
             ref = ReadyQueueRef(queue, job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]), is_untried=not state.fencing)
             self.targets.park(queue.tenant, origin, ref, job.record, url, state.job_key if queue.settings.fair_keys else None)
             return False
+        call.rewrites = rewrites
         self._chosen[job.job_id] = call
         self._parked_surplus[queue.tenant] -= 2  # `_take` counted it as parked; count it as admitted instead
         if call.is_probe:
@@ -470,6 +473,11 @@ class CallbackJobDispatcher:
             or targets.has_parked(queue)
             or 3 * targets.in_flight > targets.free
         )
+
+    def rewrites_of(self, state: JobState) -> StoredRewrites | None:
+        """Return the rules under which a claimed job took its slot, or None if its call has ended. Later changes do not apply to it."""
+        call = self._calls.get((state.job_id, state.fencing))
+        return None if call is None else call.rewrites
 
     def may_end_on_beat(self, job_id: bytes, fencing: int) -> bool:
         """Return whether the success of a call in flight may wait for the node's beat."""
@@ -563,10 +571,6 @@ class CallbackJobDispatcher:
             self._list(queue)
         if any(self._ready):
             self._wake()  # a tenant that had no free slot may have one now
-
-
-def _url_of(job: ReservedJob) -> str:
-    return decode_target(decode_spec(split_job(job.row)[0]).target).url
 
 
 def _rotate(line: dict[Key, Any], count: int) -> list[Key]:

@@ -28,6 +28,7 @@ from itertools import islice
 from typing import Final
 
 from wheelsched.core.ids import PARTITION_COUNT
+from wheelsched.core.schemas.callback_rewrites import StoredRewrites
 from wheelsched.core.schemas.callbacks import CallbackUrlOrigin
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES
 from wheelsched.model.states import TimingLane
@@ -194,11 +195,12 @@ class CallbackRouteState:
 class CallbackConcurrencySlot:
     """One of the node's limited slots for concurrent HTTP calls, held from when a job is chosen until its outcome is reported."""
 
-    __slots__ = ("began_at_ms", "epoch", "host_epoch", "is_probe", "is_running", "is_trial", "target", "url")
+    __slots__ = ("began_at_ms", "epoch", "host_epoch", "is_probe", "is_running", "is_trial", "rewrites", "target", "url")
 
     def __init__(self, target: CallbackRouteState, url: str, began_at_ms: int) -> None:
         self.target = target
         self.url = url
+        self.rewrites: StoredRewrites = ()  # the queue's rules at the time when `url` was decided
         self.epoch = self.host_epoch = _BYPASSED
         self.is_trial = False  # whether the call bypassed a host's breaker that is not closed
         self.is_probe = False  # whether it tests a route or host whose breaker is not closed
@@ -559,7 +561,7 @@ class CallbackTargetLimiter:
         return list(queues)
 
     def unpark_queue(self, queue: QueueState) -> None:
-        """Requeue all of a queue's parked callbacks, because they are to wait in another order."""
+        """Requeue all of a queue's parked callbacks, because they are to wait in another order or for other targets."""
         for target in [target for target in self._parked if target.tenant == queue.tenant]:
             self._unpark_all(target, {}, queue)
 

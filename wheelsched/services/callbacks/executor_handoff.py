@@ -40,6 +40,7 @@ class CallbackResult(msgspec.Struct, frozen=True, gc=False):
     kind: str = ""  # `type` of the error
     message: str = ""  # the error's message, which operators see as the target's last error
     sent_at_s: float | None = None  # Unix time
+    rewritten_to: str = ""  # the field of that name in the error
 
 
 class CommandProposer(Protocol):
@@ -220,8 +221,11 @@ class CallbackExecutorSession:
 
 
 def _probe_error(end: CallbackResult) -> bytes:
-    """Return the JSON error to store for a failed circuit breaker probe: only the type and a truncated message.
+    """Return the JSON error to store for a failed circuit breaker probe: the type, a truncated message and any new origin.
 
     The response body is left out to save space, because a job's history keeps the errors of its newest 100 probes.
     """
-    return msgspec.json.encode({"type": end.kind, "message": end.message[:_PROBE_MESSAGE_LENGTH_MAX]})
+    error = {"type": end.kind, "message": end.message[:_PROBE_MESSAGE_LENGTH_MAX]}
+    if end.rewritten_to:
+        error["rewritten_to"] = end.rewritten_to
+    return msgspec.json.encode(error)

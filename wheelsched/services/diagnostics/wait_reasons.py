@@ -14,6 +14,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import format_job_id, group_of
 from wheelsched.core.instants import format_instant
+from wheelsched.core.schemas.callback_rewrites import rewrite_target
 from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.core.schemas.enums import WaitCode
 from wheelsched.model.fan_out import is_open_parent, is_waiting_parent
@@ -90,7 +91,7 @@ class WaitExplainer:
             return None
         wait = await self._explain(tenant, record)
         if wait is not None and wait.reasons and record.state.callback:
-            host = origin_of(decode_target(record.spec.target).url).name
+            host = origin_of(self._callback_url(record)).name
             if self._dispatcher.callbacks.reachability.is_unreachable_here((tenant, host)):
                 # This has no code of its own, because the node that asked may run a release that could not decode one.
                 code, detail = wait.reasons[-1]
@@ -190,8 +191,12 @@ class WaitExplainer:
             return
         yield "key-busy", f"its job key is held by {held_by} (ordered_keys)"
 
+    def _callback_url(self, record: JobRecord) -> str:
+        queue = self._dispatcher.queues.get(record.state.tenant, record.state.queue)
+        return rewrite_target(decode_target(record.spec.target), () if queue is None else queue.settings.callback_rewrites).url
+
     def _target_reasons(self, record: JobRecord) -> Iterator[_Reason]:
-        url = decode_target(record.spec.target).url
+        url = self._callback_url(record)
         name = origin_of(url).name
         if (target := self._dispatcher.callbacks.targets.get(record.state.tenant, name, url)) is None:
             return

@@ -18,6 +18,8 @@ export const MAP_FIELDS: ReadonlySet<string> = new Set([
   "headers",
   "labels",
   "refused",
+  "secretHeaders",
+  "secret_headers",
   "skipped",
   "tasks",
   "tenants",

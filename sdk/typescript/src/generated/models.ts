@@ -288,6 +288,22 @@ export interface BulkResult {
   nextCursor: string | null;
 }
 
+/** A rule that sends a queue's callbacks to another URL, or with other secrets. */
+export interface CallbackRewrite {
+  /** The origin and the whole leading path segments that a callback's URL must have. */
+  from: string;
+  /** What replaces them. The rest of the URL stays. */
+  to: string;
+  /** Headers to add or replace. Each value names a secret of the new host. */
+  secretHeaders?: Record<string, string> | undefined;
+}
+
+export interface CallbackRewriteInfo {
+  from: string;
+  to: string;
+  secretHeaders?: Record<string, string>;
+}
+
 export interface CheckpointRequest {
   /** Any JSON value, up to the limit for a payload. Null deletes the checkpoint. */
   state: unknown;
@@ -1366,6 +1382,11 @@ export interface QueuePut {
   fairKeys?: boolean | undefined;
   /** Run one job of each job key at a time, and let no other overtake it while it waits for a retry. */
   orderedKeys?: boolean | undefined;
+  /**
+   * Rules that send the queue's callbacks to other URLs, including those that are already waiting. Each has `from`, `to` and
+   * optionally `secretHeaders`.
+   */
+  callbackRewrites?: ReadonlyArray<CallbackRewrite> | null | undefined;
 }
 
 export interface QueueSettingsInfo {
@@ -1385,6 +1406,7 @@ export interface QueueSettingsInfo {
   connectWhenDue?: boolean;
   fairKeys?: boolean;
   orderedKeys?: boolean;
+  callbackRewrites?: Array<CallbackRewriteInfo>;
 }
 
 export interface Ready {

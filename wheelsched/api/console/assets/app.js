@@ -142,7 +142,7 @@ const KEYS = {
 let lastKey;
 
 function onKey(event) {
-  const isTyping = event.target.matches("input:not([type=checkbox]), select");
+  const isTyping = event.target.matches("input:not([type=checkbox]), select, textarea");
   if (state.shortcuts === "off" || !state.session || state.dialog || isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
   const section = lastKey === "g" && sections().find(({ letter }) => letter === event.key);
   lastKey = event.key;

@@ -72,8 +72,16 @@ function valueOf(key, text) {
   return text === "" ? null : Number(text);
 }
 
+function parseRewrites(text) {
+  try {
+    return text.trim() ? JSON.parse(text) : null;
+  } catch (error) {
+    throw Object.assign(error, { title: "The callback rewrites are not valid JSON" });
+  }
+}
+
 function Settings({ name, settings }) {
-  const [save, error] = useAction(async (texts) => {
+  const [save, error] = useAction(async ({ callback_rewrites, ...texts }) => {
     const values = Object.fromEntries(Object.entries(texts).map(([key, text]) => [key, valueOf(key, text)]));
     const { critical, default: normal, bulk, max_attempts, initial_backoff_s, max_backoff_s, for_s, ...rest } = values;
     const retry = Object.entries({ max_attempts, initial_backoff_s, max_backoff_s, for_s }).filter(([, value]) => value !== null);
@@ -82,6 +90,7 @@ function Settings({ name, settings }) {
       ...rest,
       weights: { critical, default: normal, bulk },
       retry: retry.length ? Object.fromEntries(retry) : null,
+      callback_rewrites: parseRewrites(callback_rewrites),
     };
     // An omitted setting has its default. During a rolling upgrade, an older node would reject a new one even as null.
     await send("PUT", `queues/${name}`, Object.fromEntries(Object.entries(wanted).filter(([, value]) => value !== null)));
@@ -110,6 +119,14 @@ function Settings({ name, settings }) {
         ${retryField("Longest backoff", "max_backoff_s", "10m")}
         ${Object.entries(settings.weights).map(([priority, value]) => field(`Weight of ${priority}`, priority, { value, required: true }))}
       </div>
+      <${Field}
+        label="Callback rewrites"
+        name="callback_rewrites"
+        rows="3"
+        hint="callback_rewrites, as JSON; they also apply to jobs that are already waiting"
+        placeholder=${'[{"from": "https://old.example.com/v1", "to": "https://new.example.com/v2"}]'}
+        value=${JSON.stringify(settings.callback_rewrites)}
+      />
       <${Problem} error=${error} />
       <div><${Button} needs="operate" type="submit" class="primary">Save settings<//></div>
     </form>

@@ -1,0 +1,78 @@
+"""When OAuth tokens are requested, reused and dropped, in virtual time."""
+
+import asyncio
+import json
+
+import pytest
+from msgspec.structs import replace
+
+from wheelsched.executor.oauth import OAuthTokenCache, TokenUnavailable
+from wheelsched.executor.oauth_clients import OAuthClient
+from wheelsched.executor.outcomes import CallbackHttpResponse
+
+pytestmark = pytest.mark.virtual_time
+KEY, CLIENT = ("default", "shop.example", "api"), OAuthClient("https://login.example/token", "jobs", "secret")
+
+
+class Issuer:
+    """Issues the tokens "1", "2" and so on, each after 0.1 s."""
+
+    def __init__(self, **fields):
+        self.fields, self.count, self.status = fields, 0, 200
+        self.cache = OAuthTokenCache(self._send)
+
+    async def _send(self, _tenant, _client):
+        self.count += 1
+        body = json.dumps({"access_token": str(self.count), "token_type": "BEARER", **self.fields})
+        return await asyncio.sleep(0.1, CallbackHttpResponse(self.status, body.encode()))
+
+    async def get(self, after_s=0):
+        await asyncio.sleep(after_s)
+        return await self.cache.get(KEY, CLIENT)
+
+
+@pytest.mark.parametrize(("fields", "use_s"), [({"expires_in": 20}, 18), ({"expires_in": "20"}, 18), ({}, 300), ({"expires_in": 0}, 300)])
+async def test_calls_share_a_token_for_most_of_its_lifetime(fields, use_s):
+    issuer = Issuer(**fields)
+    assert await asyncio.gather(*map(issuer.get, (0, 0, use_s - 0.01, use_s + 0.01, use_s + 0.02))) == list("11122")
+
+
+async def test_tenants_hosts_names_and_changed_files_do_not_share_tokens():
+    cache = Issuer().cache
+    keys = [KEY, *((*KEY[:index], "other", *KEY[index + 1 :]) for index in range(3))]
+    assert [await cache.get(key, CLIENT) for key in keys * 2] == list("12341234")
+    assert await cache.get(KEY, replace(CLIENT, client_secret="rotated")) == "5"
+
+
+async def test_a_401_drops_only_the_token_that_was_sent_and_at_most_once_a_second():
+    issuer = Issuer()
+    await issuer.get()
+    for after_s, rejected, expected in ((0, "1", "2"), (0, "2", "2"), (2, "1", "2"), (0, "2", "3")):
+        await asyncio.sleep(after_s)
+        issuer.cache.on_rejected(KEY, rejected)
+        assert await issuer.get() == expected
+
+
+async def test_a_call_that_gives_up_does_not_cancel_the_shared_request():
+    issuer = Issuer()
+    asyncio.get_running_loop().call_later(0.05, asyncio.create_task(issuer.get()).cancel)
+    assert await issuer.get(0.01) == "1"
+
+
+async def test_a_failure_is_remembered_for_a_second():
+    issuer = Issuer()
+    issuer.status = 503
+    for after_s in (0, 0.9):
+        with pytest.raises(TokenUnavailable, match="returned 503"):
+            await issuer.get(after_s)
+        issuer.status = 200
+    assert await issuer.get(0.2) == "2"
+
+
+@pytest.mark.parametrize(("needed_in_s", "status", "token"), [(10, 200, "1"), (19, 200, "2"), (19, 503, "1")])
+async def test_fetching_ahead_replaces_only_a_token_that_would_expire(needed_in_s, status, token):
+    issuer = Issuer(expires_in=20)
+    await issuer.get()
+    issuer.status = status
+    issuer.cache.fetch_ahead(KEY, CLIENT, needed_in_s)
+    assert await issuer.get(0.2) == token

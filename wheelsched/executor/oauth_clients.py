@@ -1,0 +1,62 @@
+"""Parses the file that describes an OAuth 2.0 client, and builds its token request (RFC 6749, sections 2.3.1 and 4.4.2)."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from typing import Final
+from urllib.parse import quote, urlencode
+
+import msgspec
+
+from wheelsched.core.schemas.callbacks import origin_of
+
+CLIENT_FILE_BYTES_MAX: Final = 16 * 1024
+
+
+class OAuthClient(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The contents of `oauth2/NAME.json` in a host's directory."""
+
+    token_url: str
+    client_id: str
+    client_secret: str
+    params: dict[str, str] = {}
+
+    def __repr__(self) -> str:
+        return f"OAuthClient({self.client_id!r})"
+
+    def request_headers(self) -> dict[str, str]:
+        # A space becomes %20, which even a server that does not decode a plus sign understands.
+        credentials = f"{quote(self.client_id, safe='')}:{quote(self.client_secret, safe='')}"
+        return {
+            "Authorization": f"Basic {b64encode(credentials.encode()).decode()}",
+            "Content-Type": "application/x-www-form-urlencoded",
+            "Accept": "application/json",
+            "Accept-Encoding": "identity",
+        }
+
+    def request_body(self) -> bytes:
+        return urlencode({"grant_type": "client_credentials", **self.params}).encode()
+
+
+def parse_client(data: bytes) -> OAuthClient:
+    """Parse a client's file. Raise a `ValueError` that quotes nothing from it, because the message is stored with jobs."""
+    if len(data) > CLIENT_FILE_BYTES_MAX:
+        raise ValueError(f"it has more than {CLIENT_FILE_BYTES_MAX:,} bytes")
+    try:
+        client = msgspec.json.decode(data.decode("utf-8-sig"), type=OAuthClient)
+    except (msgspec.DecodeError, UnicodeError):
+        raise ValueError(
+            "it must be a JSON object in UTF-8 with the strings token_url, client_id and client_secret, and optionally strings in params"
+        ) from None
+    if not _is_https_url(client.token_url):
+        raise ValueError("token_url must be an https URL without a user name, password or fragment")
+    if client.params.keys() & {"grant_type", "client_secret"}:
+        raise ValueError("params must not include grant_type or client_secret")
+    return client
+
+
+def _is_https_url(text: str) -> bool:
+    try:
+        return origin_of(text).name.startswith("https:")
+    except ValueError:
+        return False
