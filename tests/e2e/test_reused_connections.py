@@ -10,8 +10,8 @@ import pytest
 
 from tests.harness.process import size
 from wheelsched.core.schemas.callbacks import OutgoingWebhookRequest, StoredCallbackTarget
-from wheelsched.executor.address_policy import networks
-from wheelsched.executor.dns import DnsResolver
+from wheelsched.executor.connections.address_policy import networks
+from wheelsched.executor.connections.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostSecretCache
 from wheelsched.executor.outcomes import CallbackHttpResponse
 from wheelsched.executor.sender import CallbackSender
@@ -24,7 +24,9 @@ CALLS_EACH = 40
 @pytest.mark.timeout(300)
 async def test_a_receiver_that_closes_idle_connections_costs_no_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each port has one connection, so that it does idle, and is called again within some milliseconds of closing it."""
-    monkeypatch.setattr("wheelsched.executor.sender.RESENT_WITHIN_S", 600)  # a loaded machine may stall for longer than a second
+    monkeypatch.setattr(
+        "wheelsched.executor.connections.idle_close.RESENT_WITHIN_S", 600
+    )  # a loaded machine may stall for longer than a second
     rng, connections = random.Random(1), 0
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

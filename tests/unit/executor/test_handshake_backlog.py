@@ -2,8 +2,8 @@
 
 import pytest
 
-from wheelsched.executor.handshake_backlog import COUNTED_S, TENANTS_MAX, HandshakeBacklog
-from wheelsched.executor.sender import HttpRequestProgress
+from wheelsched.executor.connections.handshake_backlog import COUNTED_S, TENANTS_MAX, HandshakeBacklog
+from wheelsched.executor.connections.progress import HttpRequestProgress
 
 
 @pytest.mark.parametrize(

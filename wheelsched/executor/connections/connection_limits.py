@@ -24,7 +24,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.http_parser import RawResponseMessage
 
 from wheelsched.executor.blobs import BlobBody, finish_upload
-from wheelsched.executor.host_habits import HostHabits
+from wheelsched.executor.connections.host_habits import HostHabits
 
 # The size limit for one response header. aiohttp's default of 8 KiB is smaller than some content security policies.
 HEADER_BYTES_MAX: Final = 32 * 1024
@@ -58,7 +58,9 @@ class BoundedResponseHandler(ResponseHandler):
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
-        self.reused_until_s = time.monotonic() + random.uniform(*REUSED_S)
+        self.reached_at_s = time.monotonic()  # aiohttp makes the handler just before any TLS handshake
+        self.handshake_s: float | None = None
+        self.reused_until_s = self.reached_at_s + random.uniform(*REUSED_S)
         self.has_received = False  # whether any byte has arrived since the current request got this connection
         self.parse_s = 0.0  # CPU time spent on parsing, until its reader resets this
         self.blob: BlobBody | None = None  # the current request's body, if that is a blob
@@ -229,6 +231,8 @@ class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
         async with self._connecting(request):
             handler = await super()._create_connection(request, *arguments)
         if tls := handler.transport and handler.transport.get_extra_info("ssl_object"):
+            assert isinstance(handler, BoundedResponseHandler)
+            handler.handshake_s = time.monotonic() - handler.reached_at_s
             self.habits.on_handshake(request.connection_key, has_alpn=tls.selected_alpn_protocol() is not None)
         return handler
 
