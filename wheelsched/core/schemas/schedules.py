@@ -190,6 +190,8 @@ class RunCreate(RequestModel, kw_only=True):
 
 
 class BackfillRequest(Interval, kw_only=True):
+    null_means_omitted = False
+
     dry_run: Annotated[bool, Meta(description="Only count the runs, without creating them.")] | UnsetType = UNSET
 
 
