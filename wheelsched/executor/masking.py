@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from typing import Final
+from urllib.parse import quote
 
 from msgspec.structs import replace
 
@@ -13,8 +15,8 @@ _PREFIX_BYTES: Final = 16
 
 
 def mask_secrets(result: CallbackHttpResponse | CallbackTransportFailure, *secrets: str) -> CallbackHttpResponse | CallbackTransportFailure:
-    """Replace each literal occurrence of the secrets with asterisks. Empty secrets are ignored."""
-    for secret in map(str.encode, filter(None, secrets)):
+    """Replace the secrets with asterisks, also where JSON or a URL has escaped them in a common way. Empty secrets are ignored."""
+    for secret in [form.encode() for text in secrets if text for form in _forms_of(text)]:
         if isinstance(result, CallbackTransportFailure):
             result = replace(result, message=_mask_text(result.text, secret))
         else:
@@ -25,6 +27,13 @@ def mask_secrets(result: CallbackHttpResponse | CallbackTransportFailure, *secre
                 location=result.location and _mask_text(result.location, secret),
             )
     return result
+
+
+def _forms_of(secret: str) -> dict[str, None]:
+    """Return a secret as it is, as the JSON encoders of PHP, .NET and Gson write it, and as part of a URL."""
+    in_json = json.dumps(secret)[1:-1]
+    escaped = [in_json.replace(*pair) for pair in (("/", r"\/"), ("+", r"\u002B"), ("=", r"\u003d"))]
+    return dict.fromkeys([secret, in_json, *escaped, quote(secret, safe="")])
 
 
 def _mask_text(text: str, secret: bytes) -> str:

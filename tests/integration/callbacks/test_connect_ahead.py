@@ -162,7 +162,7 @@ async def test_a_request_is_resent_only_if_the_close_can_have_crossed_it(
         handler.handshake_s = handshake_s
         for _ in range(1 + is_reused):
             await status_of(sender, expected(receiver))
-        assert len(receiver.received) - is_reused == request_count
+        assert len(receiver.received) == (3 if is_reused else request_count), "a reused connection has only the limit of a second"
 
 
 @pytest.mark.parametrize("reason", ["plain HTTP", "the queue's switch", "a forbidden address", "an untrusted certificate"])

@@ -92,6 +92,7 @@ async def test_a_change_needs_read_and_operate_and_is_audited_in_full(tmp_path, 
         newest = (await callers.ok("GET", "/v1/audit", tenant="acme"))["entries"][0]
         assert (newest["actor"]["name"], json.loads(newest["detail"])) == ("read-operate", settings)
         assert await put(settings | {"lease_s": 9}, "operate") == 200
+        assert (await callers.call("DELETE", "/v1/queues/q", token=await callers.token("operate"))).status == 403
         assert (await put({}, "operate"), await put({}, "admin")) == (403, 200)
 
 

@@ -111,18 +111,25 @@ async def history(node: Node, request: Request) -> Response:
 
 async def delete(node: Node, request: Request) -> Response:
     queue = queue_in_path(request)
+    _check_moving_callbacks(node, request, queue, QueueSettings())
     await node.queue_deleter.delete(request.tenant, queue, request.author, sees_all_queues=request.caller.queues is None)
     await node.tenants.wait_known()
     return Response(204, b"")
+
+
+def _check_moving_callbacks(node: Node, request: Request, queue: str, settings: QueueSettings) -> bool:
+    """Return whether these settings change the queue's rewrites. If so, raise `Forbidden` unless the caller may read its payloads."""
+    is_changed = settings.callback_rewrites != node.queues.settings(request.tenant, queue).callback_rewrites
+    if is_changed and not request.caller.scopes & Scope.READ:
+        raise Forbidden("changing or removing callback_rewrites sends payloads elsewhere; use a token with the scopes read and operate")
+    return is_changed
 
 
 async def put(node: Node, request: Request) -> Response:
     queue = queue_in_path(request)
     model = strict_json.decode(QueuePut, request.body)
     settings, author = checked_settings(node, model), request.author
-    moves_callbacks = settings.callback_rewrites != node.queues.settings(request.tenant, queue).callback_rewrites
-    if moves_callbacks and not request.caller.scopes & Scope.READ:
-        raise Forbidden("changing or omitting callback_rewrites sends payloads elsewhere; use a token with the scopes read and operate")
+    moves_callbacks = _check_moving_callbacks(node, request, queue, settings)
     if settings.callback_rewrites:
         author = replace(author, detail=encode(model).decode())  # the usual truncation could hide a rule from the audit log
     view = await node.queues.put(request.tenant, queue, settings, author=author)

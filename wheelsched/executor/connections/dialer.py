@@ -135,7 +135,7 @@ class Dialer:
         progress.handler, progress.connected_at_s = handler, time.monotonic()
         progress.was_opened_ahead = handler.unused_since_s is not None
         handler.blob = progress.blob
-        if handler.handshake_s is not None and not progress.is_connection_new:
+        if handler.handshake_s is not None and progress.was_opened_ahead:
             self.idle_closes.watch(progress, handler.handshake_s)
 
 

@@ -12,9 +12,10 @@ from typing import Final
 
 from wheelsched.executor.connections.progress import HttpRequestProgress
 
-# No request is resent after this long. Without TLS it is the only limit, because no handshake has timed the receiver.
+# No request is resent after this long. It is the only limit on a reused connection, whose handshake may be long past.
 RESENT_WITHIN_S = 1.0
-# With TLS, the close must arrive within this many handshakes' time. The minimum allows for a nearby receiver that is busy.
+# On a connection that was opened ahead, the close must arrive within this many handshakes' time.
+# The minimum allows for a nearby receiver that is busy.
 _HANDSHAKES, CROSSING_S_MIN = 2, 0.1
 _TICK_S: Final = 0.02
 
@@ -27,7 +28,7 @@ class IdleCloseDetector:
         self._needed_until_tick = -1.0  # the timer runs until it has passed this
 
     def watch(self, progress: HttpRequestProgress, handshake_s: float) -> None:
-        """Start timing a request that is about to be sent on an idle TLS connection."""
+        """Start timing the first request on a connection that was opened ahead."""
         crossing_s = _HANDSHAKES * handshake_s
         if crossing_s < CROSSING_S_MIN:
             crossing_s = CROSSING_S_MIN
