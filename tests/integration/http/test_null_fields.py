@@ -18,7 +18,7 @@ from wheelsched.core.schemas.strict_json import decode
 
 MODELS = {route.body.__name__: route.body for route in ROUTES if route.body not in (None, bytes)}
 PATCHES = {route.body.__name__ for route in ROUTES if route.method == "PATCH"}
-SELECTIONS = {"BulkRequest", "BulkRedrive", "BulkDiscard", "DeadSelection", "DeadRedrive", "FlowClear"}
+SELECTIONS = {"BackfillRequest", "BulkRequest", "BulkRedrive", "BulkDiscard", "DeadSelection", "DeadRedrive", "FlowClear"}
 
 
 @pytest.mark.parametrize("name", MODELS)
