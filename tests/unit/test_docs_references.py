@@ -106,6 +106,7 @@ def test_the_readme_lists_every_page() -> None:
     assert [str(page) for page in pages if f"({page})" not in table] == ["docs/reference/node.md"]
 
 
+@pytest.mark.slow
 def test_pages_named_in_code_exist() -> None:
     """By the path from the root, from `docs/`, or beside the file that names them. Nobody can look up a page that lies elsewhere."""
     folders = ("wheelsched", "native", "tests", "benchmarks", "conf")

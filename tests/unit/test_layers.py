@@ -75,6 +75,9 @@ FORBIDDEN_MODULES = {"asyncio", "time", "random", "secrets", "uuid", "socket", "
 FORBIDDEN_CALLS = {"open", "hash", "id", "input", "print"}
 FORBIDDEN_ATTRIBUTES = {("os", "urandom"), ("os", "open"), ("os", "getrandom"), ("time", "time")}
 
+# These tests share the parsed source of every module.
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("layers")]
+
 
 def depths(layers: tuple[str, ...]) -> dict[str, int]:
     return {name: depth for depth, names in enumerate(layers) for name in names.split()}
@@ -212,7 +215,6 @@ def test_the_cycle_check_finds_an_indirect_cycle() -> None:
     assert set(find_cycle({"a": frozenset("b"), "b": frozenset("cd"), "c": frozenset("a")})) == {"a", "b", "c"}
 
 
-@pytest.mark.slow
 def test_imports_are_absolute() -> None:
     assert not [module for module in FILES for node in ast.walk(tree_of(module)) if isinstance(node, ast.ImportFrom) and node.level]
 

@@ -35,6 +35,7 @@ OPTIONAL = {
 }
 
 
+@pytest.mark.slow
 def test_the_sdk_imports_nothing_outside_itself_and_its_dependencies() -> None:
     required = {line.partition(">=")[0] for line in REQUIREMENTS}
     allowed = {"wheelsched", *sys.stdlib_module_names, *required, *WITH_AIOHTTP, *WITH_OTLP_EXPORTER, *FOR_TYPE_CHECKERS, *OPTIONAL}
