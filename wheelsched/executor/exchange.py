@@ -14,7 +14,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from wheelsched.client.plain_requests import PLAIN_BODY_BYTES_MAX, PlainRequests
 from wheelsched.executor.blobs import BlobBody
 from wheelsched.executor.connections.connection_limits import HEADER_BYTES_MAX, BoundedResponseHandler, ConnectionLimitingHttpConnector
-from wheelsched.executor.connections.dialer import Dialer
+from wheelsched.executor.connections.dialer import CallbackDialer
 from wheelsched.executor.connections.progress import PROGRESS, HttpRequestProgress
 from wheelsched.executor.connections.proxy import OutboundProxy
 from wheelsched.executor.destinations import Destination
@@ -30,7 +30,7 @@ _Pause = Callable[[str, float], Awaitable[None]]
 class HttpExchanger:
     """Owns the connection pool. Create it on the event loop that will use it, and `close` it afterwards."""
 
-    def __init__(self, dialer: Dialer, proxy: OutboundProxy) -> None:
+    def __init__(self, dialer: CallbackDialer, proxy: OutboundProxy) -> None:
         self._idle_closes = dialer.idle_closes
         self._proxy = proxy
         self._parse_resumes_at_s: dict[str, float] = {}  # by tenant

@@ -22,7 +22,7 @@ from wheelsched.executor.blobs import BlobBody, BlobReadsBusy, ExecutorBlobReade
 from wheelsched.executor.connections.address_policy import Network
 from wheelsched.executor.connections.connection_limits import BoundedResponseHandler
 from wheelsched.executor.connections.connection_sharing import ConnectionSharing
-from wheelsched.executor.connections.dialer import Dialer
+from wheelsched.executor.connections.dialer import CallbackDialer
 from wheelsched.executor.connections.dns import DnsResolver
 from wheelsched.executor.connections.progress import PROGRESS, HttpRequestProgress
 from wheelsched.executor.connections.proxy import OutboundProxy
@@ -63,7 +63,7 @@ class CallbackSender:
         connections_max: int = 4_000,
         wall_s: Callable[[], float] = time.time,
     ) -> None:
-        self._dialer = Dialer(allowed, names, connections_max)
+        self._dialer = CallbackDialer(allowed, names, connections_max)
         self._may_be_called = self._dialer.may_be_called
         self._hosts = hosts
         self._names = names

@@ -40,7 +40,7 @@ class CallbackAddressBlockedError(OSError):
     """The address is neither public nor in `executor.allow_networks`, so no connection is made."""
 
 
-class Dialer:
+class CallbackDialer:
     """Makes aiohttp sessions whose connections follow the executor's rules. A task must set `PROGRESS` before it uses one."""
 
     def __init__(self, allowed: Sequence[Network], names: DnsResolver, connections_max: int) -> None:
