@@ -334,10 +334,10 @@ for (const kind of ["checkpoint", "step"]) {
       void worker.close();
       try {
         for (let item = 0; ; item++) await (kind === "step" ? job.step(`${item}`, () => item) : job.saveCheckpoint(null));
-      } catch {
+      } finally {
         seen.push(signal.aborted);
+        await parallel;
       }
-      await parallel;
     };
     const { worker, running, requests } = await work(t, [{}], handler, { graceS: 0 });
     await running;

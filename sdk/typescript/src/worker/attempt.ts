@@ -19,6 +19,8 @@ const PATIENCE_MS_MAX = 30_000;
 // may be repeated, so this is as long as a handler without saved progress gets before it is abandoned.
 const ABORT_DELAY_MS = 5_000;
 const LOOK_AGAIN_MS = 20;
+// Work that obeys the signal ends within about this long.
+const REACTION_MS = 150;
 
 export type Ending = { type: "returned"; result: unknown } | { type: "threw"; error: unknown } | { type: "abandoned" };
 
@@ -55,6 +57,7 @@ export class Attempt {
   readonly #onEnded: (ending: Ending) => void;
   #ending: Ending | undefined;
   #wasAbortDelayed = false;
+  #abortedAtMs: number | undefined;
   /** The one checkpoint that was saved after a shutdown's abort, and how to restore the one before it. */
   #lateSave: { json: string; undo: () => Promise<void>; undoing?: Promise<void> } | undefined;
   #steps: Set<RunningStep> | undefined;
@@ -123,8 +126,7 @@ export class Attempt {
       if (this.stopReason) throw new StoppedError(this.stopReason);
       if (!step.outer && this.phase !== "running") throw new StoppedError("lease-lost");
       const returned = await currentStep.run(step, run);
-      // A step that returns after the abort may have caught it, and left its work undone.
-      if (step.hasSkippedStep || (this.#isLeaving && this.signal.aborted)) throw new StoppedError(this.stopReason ?? "shutdown");
+      if (step.hasSkippedStep || this.#mayHaveCaughtAbort()) throw new StoppedError(this.stopReason ?? "shutdown");
       step.isSaving = true;
       return await save(returned);
     } catch (error) {
@@ -137,6 +139,12 @@ export class Attempt {
       this.#steps.delete(step);
       this.#onStepEnded?.();
     }
+  }
+
+  /** Whether a step that returns now may have caught a shutdown's abort. One that has outlasted the abort and its handler has not. */
+  #mayHaveCaughtAbort(): boolean {
+    if (!this.#isLeaving || this.#abortedAtMs === undefined) return false;
+    return this.phase === "running" || performance.now() - this.#abortedAtMs < REACTION_MS;
   }
 
   get signal(): AbortSignal {
@@ -172,7 +180,6 @@ export class Attempt {
     await checkpoints.save(state);
     if (!this.#isLeaving) return;
     await this.#abortAfterOtherSteps(currentStep.getStore());
-    this.hasSkippedStep ||= this.phase === "running";
     throw new StoppedError("shutdown");
   }
 
@@ -201,6 +208,7 @@ export class Attempt {
     if (this.stopReason === undefined || reason === "lease-lost") this.stopReason = reason;
     const abandonMs = ABANDON_MS[reason];
     if (abandonMs !== undefined) this.#timers.push(setTimeout(() => this.#abandon(), abandonMs));
+    this.#abortedAtMs ??= performance.now();
     if (!this.#abort.signal.aborted) this.#abort.abort(new StoppedError(reason));
     this.#resume?.();
   }
