@@ -54,4 +54,7 @@ CORRECTIONS = {
 }
 
 # These have a race in the test itself. Today's suite has each with the same assertions, and without the race.
-RACES = ["test_celery.py::test_a_cold_shutdown_returns_only_tasks_that_may_run_again"]
+RACES = [
+    "test_celery.py::test_a_cold_shutdown_returns_only_tasks_that_may_run_again",
+    "test_deadlines.py::test_a_request_that_never_got_a_connection_was_not_accepted",
+]

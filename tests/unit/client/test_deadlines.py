@@ -13,7 +13,7 @@ import pytest
 
 from tests.harness.node import open_test_node
 from tests.support.fake_server import FakeServer
-from wheelsched.client import AsyncClient, Client, JobFailed, jobs
+from wheelsched.client import AsyncClient, Client, JobFailed, async_transport, jobs
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
@@ -78,12 +78,14 @@ async def test_waits_leave_the_pool_to_other_requests():
         await asyncio.wait(polls)
 
 
-async def test_a_request_that_never_got_a_connection_was_not_accepted(frozen_url):
+async def test_a_request_that_never_got_a_connection_was_not_accepted(frozen_url, monkeypatch):
+    assert async_transport._CONNECT_SHARE < 1, "the wait for a connection must end before the request's timeout"
+    monkeypatch.setattr(async_transport, "_CONNECT_SHARE", 0.005)  # On a busy machine, two close timers would expire together.
     async with AsyncClient(frozen_url, connections_max=1, retries=0) as client:
         holding = asyncio.create_task(client.request("GET", "/status", timeout_s=3600))
         await asyncio.sleep(0)
         with pytest.raises(Unavailable, match="one of the client's 1 connections"):
-            await client.request("POST", "/v1/jobs", {"queue": "mail"}, timeout_s=0.2)
+            await client.request("POST", "/v1/jobs", {"queue": "mail"}, timeout_s=40)
         holding.cancel()
         await asyncio.wait([holding])
 
