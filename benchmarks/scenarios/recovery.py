@@ -27,6 +27,7 @@ from tests.harness.releases import RELEASES, release_tree
 RECOVERY_S_MAX: Final = 10.0
 NORMAL_CREATE_S: Final = 1.0
 PERIOD_S: Final = 0.04
+NEVER_S: Final = 999  # stands for infinity, which a report cannot round
 
 Durations = dict[float, float]  # of creates, by start time; infinite unless the create has succeeded
 
@@ -107,7 +108,10 @@ def recovery(incident: str, creates: Durations) -> Figure:
     note = (
         f"{len(abnormal)} of {len(creates)} later creates were slow, and {sum(map(math.isinf, creates.values()))} of those did not succeed"
     )
-    return Figure(f"normal after the {incident}", max(abnormal, default=0) if creates else math.inf, "s", RECOVERY_S_MAX, note)
+    # If creates were still slow in the last second, the end of the watch must not pass for a recovery.
+    last_slow_s = max(abnormal, default=0)
+    has_recovered = last_slow_s + NORMAL_CREATE_S <= max(creates, default=0)
+    return Figure(f"normal after the {incident}", last_slow_s if has_recovered else NEVER_S, "s", RECOVERY_S_MAX, note)
 
 
 def measure(arguments: argparse.Namespace) -> Iterator[Figure]:
@@ -130,7 +134,7 @@ def measure(arguments: argparse.Namespace) -> Iterator[Figure]:
             before = list(watch(read, sample_s).values())
             yield Figure(
                 "slowest create before",
-                min(max(before), 999),
+                min(max(before), NEVER_S),
                 "s",
                 NORMAL_CREATE_S,
                 f"at {rate:.0f} jobs/s; median {percentile(before, 0.5):.3f} s",
