@@ -57,6 +57,8 @@ async def test_invalid_rules_are_rejected_with_their_place():
             ([RULE, RULE | {"to": "HTTP://b"}], "/1/to"),
             ([RULE | {"to": "https://b/?q"}], "/0/to"),
             ([RULE | {"from": "https://u:p@a"}], "/0/from"),
+            ([RULE | {"from": "https://a/v1/*"}], "/0/from"),
+            ([RULE | {"to": "https://b/*"}], "/0/to"),
             ([{"to": "https://b"}], "/0/from"),
             ([{"from": "http://a", "to": "http://b", "secret_headers": {"X": "key"}}], "/0/to"),
             ([RULE | {"secret_headers": {"Host": "key"}}], "/0/secret_headers/Host"),

@@ -49,15 +49,15 @@ def test_a_payload_beside_a_null_is_kept_byte_for_byte(template):
 @pytest.mark.parametrize(
     ("name", "body", "message"),
     [
-        ("JobCreate", b'{"labels": null, "queue": null}', "queue null"),
+        ("JobCreate", b'{"labels": null, "queue": null}', "queue cannot be null"),
         ("JobCreate", b'{"labels": null, "queue": "q", "lables": null}', "unknown field lables"),
-        ("JobCreate", b'{"labels": {"a": null}, "queue": "q"}', "labels.a null"),
+        ("JobCreate", b'{"labels": {"a": null}, "queue": "q"}', "labels.a cannot be null"),
         ("JobCreate", b'{"labels": {}, "labels": null, "queue": "q"}', "more than once"),
         ("JobCreate", b'{"labels": null, "queue": "q", "queue": "r"}', "more than once"),
         ("JobCreate", b'{"labels": null, "queue": "q", "delay_s": -1}', "delay_s -1"),
         ("JobCreate", b'{"labels": null, "queue": "q"', "labels"),
-        ("JobPatch", b'{"retry": {"max_attempts": null}}', "max_attempts null"),
-        ("BulkRequest", b'{"filter": {"queue": "q", "labels": null}}', "labels null"),
+        ("JobPatch", b'{"retry": {"max_attempts": null}}', "max_attempts cannot be null"),
+        ("BulkRequest", b'{"filter": {"queue": "q", "labels": null}}', "labels cannot be null; expected an object"),
     ],
 )
 def test_a_null_hides_no_mistake(name, body, message):

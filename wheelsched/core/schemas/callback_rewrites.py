@@ -75,6 +75,8 @@ def _url_faults(rule: CallbackRewrite) -> Iterator[tuple[str, str]]:
             yield name, f"{name} {shown(url)} {error}"
         if "?" in url:
             yield name, f"{name} {shown(url)} has a query; remove it, because each job keeps its own"
+        if url.endswith("*"):
+            yield name, f"{name} {shown(url)} ends with a wildcard; remove it, because a rule already covers the paths below its URL"
     if rule.to.lower().startswith("http:") and (rule.from_.lower().startswith("https:") or rule.secret_headers):
         yield "to", f"to {shown(rule.to)} is not encrypted; a rule from an https URL or with secret_headers must lead to an https URL"
 

@@ -337,6 +337,8 @@ def explain(message: str, body: bytes, model: type[Struct]) -> Fault:
         kinds = " or ".join(_TYPE_NAMES.get(word, word) for word in kind.split(" | "))
         # msgspec names the type that it found, except for the tag of a union.
         got = rest.split("`")[1] if rest.startswith(", got") else _KINDS.get(type(value), "")
+        if got == "null":
+            return _fault(steps, f"{place} cannot be null; expected {kinds}")
         return _fault(steps, f"{place} {_shown(value)} is {_TYPE_NAMES.get(got, 'something else')}; expected {kinds}")
     return _fault(steps, f"{place} {_bound(kind, bound, value)}{_remedy(steps)}")
 
