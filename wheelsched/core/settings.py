@@ -24,6 +24,7 @@ Positive = Annotated[float, Meta(gt=0)]
 # host:port, with an IPv6 address in brackets.
 _ADDRESS = r"^([A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.%]+\]):[0-9]{1,5}$"
 Address = Annotated[str, Meta(pattern=_ADDRESS)]
+DomainName = Annotated[str, Meta(pattern=r"^\.?[A-Za-z0-9][A-Za-z0-9._-]*$")]  # NO_PROXY lists often have a leading dot
 HostName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$")]
 Origin = Annotated[str, Meta(pattern=r"^https?://([A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?$")]
 
@@ -233,7 +234,7 @@ class CallbackSettings(_Section, frozen=True):
             description=("HTTP proxy for callbacks; empty for none. The proxy resolves names, so it must block private addresses itself."),
         ),
     ] = ""
-    no_proxy: Annotated[tuple[HostName, ...], _doc("Hosts that are called without the proxy. Each name includes its subdomains.")] = ()
+    no_proxy: Annotated[tuple[DomainName, ...], _doc("Hosts that are called without the proxy. Each name includes its subdomains.")] = ()
     proxy_auth_file: Annotated[str, _doc("File with USER:PASSWORD for the proxy; empty for none. It is reread every 10 s.")] = ""
     secrets_dir: Annotated[
         str, _doc("Directory with each callback host's header secrets, client.pem and ca.pem, under TENANT/HOST/. Empty for none.")

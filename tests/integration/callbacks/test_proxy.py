@@ -10,6 +10,7 @@ from tests.integration.callbacks.test_connect_ahead import HOST, Shop, expected,
 from tests.support.receivers import Receiver, a_callback, answer
 from wheelsched.executor.connections.proxy import OutboundProxy
 from wheelsched.executor.destinations import destination_of
+from wheelsched.runtime.config import load_settings
 from wheelsched.runtime.config_checks import find_contradictions
 
 pytestmark = pytest.mark.slow
@@ -28,8 +29,10 @@ def auth_file(tmp_path):
     return file
 
 
-def test_a_name_includes_its_subdomains_and_an_address_only_itself():
-    proxy = OutboundProxy("http://proxy.example", ["Shop.example", "127.0.0.1", "0.2"], "")
+@pytest.mark.parametrize("name", ["Shop.example", ".shop.example"])
+def test_a_name_includes_its_subdomains_and_an_address_only_itself(name):
+    settings = load_settings(environment={"WHEELSCHED_EXECUTOR__NO_PROXY": f"[{name}, 127.0.0.1, '0.2']"})
+    proxy = OutboundProxy("http://proxy.example", settings.executor.no_proxy, "")
     direct = ["shop.example", "a.b.SHOP.example.:8", "127.0.0.1"]
     hosts = [*direct, "myshop.example", "shop.example.test", "127.0.0.2"]
     assert [host for host in hosts if proxy.url_for(destination_of(f"https://{host}/")) is None] == direct
