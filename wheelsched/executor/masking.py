@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Iterable
 from typing import Final
 from urllib.parse import quote
 
@@ -12,6 +14,25 @@ from wheelsched.executor.outcomes import KEPT_BYTES_MAX, CallbackHttpResponse, C
 
 # A secret whose end has been cut off is recognised by this many bytes.
 _PREFIX_BYTES: Final = 16
+# A shorter value would also match ordinary words and numbers.
+_SECRET_LENGTH_MIN: Final = 8
+_CREDENTIAL_HEADER: Final = re.compile(r"(?:auth|authentication|authorization|cookie|key|password|secret|token)$", re.IGNORECASE)
+
+
+def secrets_to_mask(headers: Iterable[tuple[str, str]], result: CallbackHttpResponse | CallbackTransportFailure) -> list[str]:
+    """Return what to mask in `result`, given the names and values of the request's secret headers.
+
+    A secret file may also hold an identifier, such as an account's, which programs read from the job's result. So a successful response
+    is searched only for the headers that are named like credentials.
+    """
+    is_success = isinstance(result, CallbackHttpResponse) and result.status < 300
+    secrets = []
+    for name, value in headers:
+        if name.lower().endswith("authorization"):
+            secrets.append(value.strip().split(" ", 1)[-1])  # a receiver may repeat it without the scheme
+        elif not is_success or _CREDENTIAL_HEADER.search(name):
+            secrets.append(value.strip())
+    return [secret for secret in secrets if len(secret) >= _SECRET_LENGTH_MIN]
 
 
 def mask_secrets(result: CallbackHttpResponse | CallbackTransportFailure, *secrets: str) -> CallbackHttpResponse | CallbackTransportFailure:

@@ -52,12 +52,16 @@ class _TokenErrorResponse(msgspec.Struct):
 
 @dataclass(slots=True, repr=False)
 class _CachedToken:
-    """A client's token or, if that is empty, its latest failure. Either is good until `until_s`."""
+    """A client's token or, if that is empty, its latest failure. Either is good until `until_s`.
+
+    A token that cannot be renewed then is kept until `expires_at_s`.
+    """
 
     client: OAuthClient
     token: str = ""
     failure: str = ""
     until_s: float = -math.inf
+    expires_at_s: float = -math.inf
     dropped_at_s: float = -math.inf
     request: asyncio.Task[None] | None = None
 
@@ -95,7 +99,7 @@ class OAuthTokenCache:
         """Stop using a token that got 401, unless it has been replaced already."""
         cached, now_s = self._known.get(key), self._loop.time()
         if cached is not None and cached.token == token and cached.dropped_at_s + _PAUSE_S <= now_s:
-            cached.until_s = cached.dropped_at_s = now_s
+            cached.until_s = cached.expires_at_s = cached.dropped_at_s = now_s
 
     def _ensure(self, key: TokenKey, client: OAuthClient) -> _CachedToken:
         cached = self._known.pop(key, None)
@@ -116,17 +120,18 @@ class OAuthTokenCache:
     async def _renew(self, tenant: str, cached: _CachedToken) -> None:
         asked_at_s = self._loop.time()
         try:
-            cached.token, use_s = _read_token(await self._send(tenant, cached.client))
-            cached.until_s = asked_at_s + use_s
+            cached.token, use_s, lifetime_s = _read_token(await self._send(tenant, cached.client))
+            cached.until_s, cached.expires_at_s = asked_at_s + use_s, asked_at_s + lifetime_s
         except TokenUnavailable as error:
-            if cached.until_s <= self._loop.time():  # a request that was made ahead must not cost a good token
-                cached.token, cached.failure, cached.until_s = "", str(error), self._loop.time() + _PAUSE_S
+            cached.until_s = max(cached.until_s, self._loop.time() + _PAUSE_S)
+            if cached.expires_at_s < cached.until_s:
+                cached.token, cached.failure = "", str(error)
         finally:
             cached.request = None
 
 
-def _read_token(result: _Result) -> tuple[str, float]:
-    """Return the token in a token server's response and the seconds for which to use it, or raise `TokenUnavailable`."""
+def _read_token(result: _Result) -> tuple[str, float, float]:
+    """Return the token in a token server's response, the seconds until its renewal, and its lifetime, or raise `TokenUnavailable`."""
     if isinstance(result, CallbackTransportFailure):
         raise TokenUnavailable(_describe_failure(result))
     if not 200 <= result.status < 300:
@@ -135,8 +140,8 @@ def _read_token(result: _Result) -> tuple[str, float]:
         issued = msgspec.json.decode(result.body, type=_TokenResponse, strict=False)  # some servers send `expires_in` as a string
         if issued.token_type.lower() == "bearer" and _TOKEN.fullmatch(issued.access_token):
             if issued.expires_in is not None and 0 < issued.expires_in < math.inf:
-                return issued.access_token, issued.expires_in * _LIFETIME_SHARE
-            return issued.access_token, _DEFAULT_USE_S
+                return issued.access_token, issued.expires_in * _LIFETIME_SHARE, issued.expires_in
+            return issued.access_token, _DEFAULT_USE_S, _DEFAULT_USE_S
     raise TokenUnavailable(f"the token server returned {result.status} without a valid bearer token")
 
 

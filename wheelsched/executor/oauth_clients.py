@@ -13,7 +13,7 @@ from wheelsched.core.schemas.callbacks import origin_of
 CLIENT_FILE_BYTES_MAX: Final = 16 * 1024
 
 
-class OAuthClient(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class OAuthClient(msgspec.Struct, frozen=True):
     """The contents of `oauth2/NAME.json` in a host's directory."""
 
     token_url: str
@@ -43,16 +43,33 @@ def parse_client(data: bytes) -> OAuthClient:
     if len(data) > CLIENT_FILE_BYTES_MAX:
         raise ValueError(f"it has more than {CLIENT_FILE_BYTES_MAX:,} bytes")
     try:
-        client = msgspec.json.decode(data.decode("utf-8-sig"), type=OAuthClient)
-    except (msgspec.DecodeError, UnicodeError):
-        raise ValueError(
-            "it must be a JSON object in UTF-8 with the strings token_url, client_id and client_secret, and optionally strings in params"
-        ) from None
+        document = msgspec.json.decode(data.decode("utf-8-sig"))
+    except UnicodeError:
+        raise ValueError("it is not UTF-8; save it in that encoding") from None
+    except (msgspec.DecodeError, RecursionError):
+        raise ValueError("it is not valid JSON; check its quotes and commas") from None
+    _check_fields(document)
+    client = OAuthClient(**document)
     if not _is_https_url(client.token_url):
         raise ValueError("token_url must be an https URL without a user name, password or fragment")
     if client.params.keys() & {"grant_type", "client_secret"}:
         raise ValueError("params must not include grant_type or client_secret")
     return client
+
+
+def _check_fields(document: object) -> None:
+    if not isinstance(document, dict):
+        raise ValueError("it must be a JSON object with token_url, client_id and client_secret")
+    for name in ("token_url", "client_id", "client_secret"):
+        if name not in document:
+            raise ValueError(f"{name} is missing")
+        if not isinstance(document[name], str):
+            raise ValueError(f"{name} must be a string")
+    if document.keys() - OAuthClient.__struct_fields__:
+        raise ValueError("it has an unknown field; put form fields such as scope and audience in params")
+    params = document.get("params", {})
+    if not isinstance(params, dict) or not all(isinstance(value, str) for value in params.values()):
+        raise ValueError('params must be an object of strings, such as {"scope": "read write"}')
 
 
 def _is_https_url(text: str) -> bool:

@@ -31,7 +31,7 @@ from wheelsched.executor.destinations import Destination, destination_of
 from wheelsched.executor.exchange import HttpExchanger
 from wheelsched.executor.failures import failure_of, refusal_of
 from wheelsched.executor.host_secrets import CallbackHostCredentials, CallbackHostSecretCache, CallbackSecretError
-from wheelsched.executor.masking import mask_secrets
+from wheelsched.executor.masking import mask_secrets, secrets_to_mask
 from wheelsched.executor.oauth import TOKEN_REQUEST_S, TOKEN_RESPONSE_BYTES_MAX, OAuthTokenCache, TokenKey
 from wheelsched.executor.oauth_clients import OAuthClient
 from wheelsched.executor.outcomes import CallbackHttpResponse, CallbackTransportFailure
@@ -155,7 +155,7 @@ class CallbackSender:
         except Exception as error:
             result = failure_of(error, progress, job.timeout_s, job)
             without_frames(error)
-        return self._mask(result, progress.token) if progress.token or self._proxy.password else result
+        return self._mask(result, progress) if progress.token or progress.secret_headers or self._proxy.password else result
 
     async def _call(self, job: OutgoingWebhookRequest, progress: HttpRequestProgress) -> CallbackHttpResponse | CallbackTransportFailure:
         place = destination_of(job.target.url)
@@ -166,6 +166,10 @@ class CallbackSender:
         if host is not None and host.oauth_clients:
             await self._wait_token(job, place, host, progress)
         headers = build_headers(job, host, progress.token, self._agent, now_s)
+        if host is not None and host.values:
+            progress.secret_headers = [
+                (name, headers[name]) for name, value in job.target.headers.items() if isinstance(value, SecretHeader)
+            ]
         signer = Signer(idempotency_key=job.idempotency_key, at_s=int(now_s), secrets=job.signing_secrets)
         body = None if job.target.method in METHODS_WITHOUT_BODY else await self._signed_body(job, signer, progress)
         progress.blob = body if isinstance(body, BlobBody) else None
@@ -213,10 +217,15 @@ class CallbackSender:
             without_frames(error)
             return failure
 
-    def _mask(self, result: CallbackHttpResponse | CallbackTransportFailure, token: str) -> CallbackHttpResponse | CallbackTransportFailure:
+    def _mask(
+        self, result: CallbackHttpResponse | CallbackTransportFailure, progress: HttpRequestProgress
+    ) -> CallbackHttpResponse | CallbackTransportFailure:
         # The bare password may be an ordinary word, so it is left alone in what a receiver wrote.
         is_from_proxy = result.is_unsent if isinstance(result, CallbackTransportFailure) else result.hint == _PROXY_HINT
-        return mask_secrets(result, token, self._proxy.encoded_credentials, self._proxy.password if is_from_proxy else "")
+        secrets = secrets_to_mask(progress.secret_headers, result)
+        return mask_secrets(
+            result, progress.token, *secrets, self._proxy.encoded_credentials, self._proxy.password if is_from_proxy else ""
+        )
 
     def _explain(
         self, response: CallbackHttpResponse, job: OutgoingWebhookRequest, host: CallbackHostCredentials | None, body: object

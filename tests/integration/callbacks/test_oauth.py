@@ -86,7 +86,7 @@ async def test_a_token_server_s_fault_counts_as_unavailable_and_is_not_quoted(sh
     [
         ({}, "X-Key", "only in the Authorization header"),
         ({"token_url": f"http://{HOST}/hush"}, "Authorization", "must be an https URL"),
-        ({"hush": 1}, "Authorization", "must be a JSON object"),
+        ({"hush": 1}, "Authorization", "unknown field"),
         ({"params": {"grant_type": "password"}}, "Authorization", "must not include"),
     ],
 )
@@ -129,6 +129,23 @@ async def test_a_token_that_the_receiver_echoes_is_masked(shop, reply):
     async with gateway(shop, reply=reply) as (sender, _, receiver):
         stored = repr(await call(sender, receiver))
     assert "****" in stored and "0123456789" not in stored
+
+
+@pytest.mark.parametrize(
+    ("header", "value", "status", "stored"),
+    [
+        ("Authorization", "Bearer 12345678", 200, "got ********"),
+        ("X-Api-Key", "12345678", 200, "got ********"),
+        ("X-Account", "12345678", 403, "got ********"),
+        ("X-Account", "12345678", 200, "got 12345678"),
+        ("X-Api-Key", "1234567", 200, "got 12345678"),
+    ],
+)
+async def test_an_echoed_secret_file_is_masked_unless_it_may_be_ordinary_data(shop, header, value, status, stored):
+    (shop.folder / "default" / HOST / "plain").write_text(value)
+    async with shop.receiver(answer(status, b"got 12345678")) as receiver, shop.sender() as sender:
+        end = await call(sender, receiver, header, "plain")
+    assert (receiver.received[0].headers[header], (end.error or end.result)["body"]) == (value, stored)
 
 
 async def test_a_forecast_fetches_the_token(shop, monkeypatch):

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from wheelsched.executor.oauth import OAuthTokenCache, TokenUnavailable
-from wheelsched.executor.oauth_clients import OAuthClient
+from wheelsched.executor.oauth_clients import OAuthClient, parse_client
 from wheelsched.executor.outcomes import CallbackHttpResponse
 
 pytestmark = pytest.mark.virtual_time
@@ -76,3 +76,41 @@ async def test_fetching_ahead_replaces_only_a_token_that_would_expire(needed_in_
     issuer.status = status
     issuer.cache.fetch_ahead(KEY, CLIENT, needed_in_s)
     assert await issuer.get(0.2) == token
+
+
+async def test_a_token_that_cannot_be_renewed_is_used_until_it_expires():
+    issuer = Issuer(expires_in=100)
+    await issuer.get()
+    issuer.status = 503
+    assert [await issuer.get(after_s) for after_s in (91, 0.5, 6)] == list("111")
+    assert issuer.count == 3
+    with pytest.raises(TokenUnavailable):
+        await issuer.get(2.5)
+
+
+async def test_a_rejected_token_is_not_used_during_an_outage():
+    issuer = Issuer(expires_in=100)
+    issuer.cache.on_rejected(KEY, await issuer.get())
+    issuer.status = 503
+    with pytest.raises(TokenUnavailable):
+        await issuer.get()
+
+
+FILE = b'{"token_url": "https://login.example", "client_id": "jobs", "client_secret": "hush"}'
+BAD_FILES = {
+    "not UTF-8": FILE.decode().encode("utf-16"),
+    "not valid JSON": FILE.replace(b"}", b",}"),
+    "check its quotes": b"[" * 16_000,
+    "JSON object with token_url": b'"hush"',
+    "client_id is missing": FILE.replace(b"client_id", b"clientId"),
+    "client_id must be a string": FILE.replace(b'"jobs"', b"17"),
+    "unknown field": FILE.replace(b"}", b', "hush": ""}'),
+    "params must be an object of strings": FILE.replace(b"}", b', "params": {"scope": ["hush"]}}'),
+}
+
+
+@pytest.mark.parametrize("words", BAD_FILES)
+async def test_the_error_for_a_bad_file_names_the_mistake_and_quotes_nothing(words):
+    with pytest.raises(ValueError, match=words) as raised:
+        parse_client(BAD_FILES[words])
+    assert "hush" not in str(raised.value)

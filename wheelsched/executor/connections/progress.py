@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 
@@ -49,6 +49,7 @@ class HttpRequestProgress:
     status: int | None = None
     kept_bytes_max: int = KEPT_BYTES_MAX  # of the response's body
     token: str = field(default="", repr=False)  # the OAuth token that the request carries
+    secret_headers: Sequence[tuple[str, str]] = field(default=(), repr=False)  # its headers from secret files, with their values
     blob: BlobBody | None = None
 
     def end_turn(self) -> None:
