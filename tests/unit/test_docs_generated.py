@@ -14,6 +14,7 @@ import pytest
 from wheelsched import __version__
 from wheelsched.api.routes import ROUTES
 from wheelsched.cli.main import cli
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.states import LEGAL, MOVES, Status
 from wheelsched.runtime.config import KEYS
 
@@ -68,6 +69,11 @@ def test_every_dependency_is_explained() -> None:
 @pytest.mark.parametrize("page", ["CHANGELOG.md", "docs/upgrading.md"])
 def test_this_version_has_its_section(page: str) -> None:
     assert f"## {__version__}" in (ROOT / page).read_text(encoding="utf-8")
+
+
+def test_the_example_of_postponing_a_switch_names_the_previous_format() -> None:
+    """A node whose data has a higher format than `format_max` does not start."""
+    assert re.findall(r"format_max: (\d+)", (ROOT / "docs/upgrading.md").read_text(encoding="utf-8")) == [str(NEWEST_FORMAT - 1)]
 
 
 def test_no_page_or_setting_names_a_path_of_one_machine() -> None:
