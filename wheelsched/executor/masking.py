@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable
 from typing import Final
 from urllib.parse import quote
@@ -16,22 +15,18 @@ from wheelsched.executor.outcomes import KEPT_BYTES_MAX, CallbackHttpResponse, C
 _PREFIX_BYTES: Final = 16
 # A shorter value would also match ordinary words and numbers.
 _SECRET_LENGTH_MIN: Final = 8
-_CREDENTIAL_HEADER: Final = re.compile(r"(?:auth|authentication|authorization|cookie|key|password|secret|token)$", re.IGNORECASE)
 
 
 def secrets_to_mask(headers: Iterable[tuple[str, str]], result: CallbackHttpResponse | CallbackTransportFailure) -> list[str]:
     """Return what to mask in `result`, given the names and values of the request's secret headers.
 
     A secret file may also hold an identifier, such as an account's, which programs read from the job's result. So a successful response
-    is searched only for the headers that are named like credentials.
+    is left unchanged.
     """
-    is_success = isinstance(result, CallbackHttpResponse) and result.status < 300
-    secrets = []
-    for name, value in headers:
-        if name.lower().endswith("authorization"):
-            secrets.append(value.strip().split(" ", 1)[-1])  # a receiver may repeat it without the scheme
-        elif not is_success or _CREDENTIAL_HEADER.search(name):
-            secrets.append(value.strip())
+    if isinstance(result, CallbackHttpResponse) and result.status < 300:
+        return []
+    # A receiver may repeat an authorization without its scheme.
+    secrets = [value.strip().split(" ", 1)[-1] if name.lower().endswith("authorization") else value.strip() for name, value in headers]
     return [secret for secret in secrets if len(secret) >= _SECRET_LENGTH_MIN]
 
 

@@ -134,11 +134,10 @@ async def test_a_token_that_the_receiver_echoes_is_masked(shop, reply):
 @pytest.mark.parametrize(
     ("header", "value", "status", "stored"),
     [
-        ("Authorization", "Bearer 12345678", 200, "got ********"),
-        ("X-Api-Key", "12345678", 200, "got ********"),
+        ("Authorization", "Bearer 12345678", 401, "got ********"),
+        ("X-Project-Key", "12345678", 200, "got 12345678"),
         ("X-Account", "12345678", 403, "got ********"),
-        ("X-Account", "12345678", 200, "got 12345678"),
-        ("X-Api-Key", "1234567", 200, "got 12345678"),
+        ("X-Api-Key", "1234567", 403, "got 12345678"),
     ],
 )
 async def test_an_echoed_secret_file_is_masked_unless_it_may_be_ordinary_data(shop, header, value, status, stored):
