@@ -315,6 +315,7 @@ for (const kind of ["checkpoints", "steps"]) {
         return sleep(20, null, { signal }).then(() => finished++, String);
       };
       for (let next = 1; next <= 500; next++) {
+        signal.throwIfAborted();
         if (kind === "steps") await job.step(`${next}`, send);
         else await send().then(() => job.saveCheckpoint(next));
       }
@@ -327,13 +328,16 @@ for (const kind of ["checkpoints", "steps"]) {
 }
 
 for (const kind of ["checkpoint", "step"]) {
-  test(`a shutdown lets a parallel step finish, and aborts the signal before a ${kind} throws`, async (t) => {
+  test(`a shutdown lets a parallel step finish, and aborts the signal at the next ${kind}`, async (t) => {
     const seen: unknown[] = [];
     const handler: Handler = async (job, signal) => {
       const parallel = job.step("parallel", () => sleep(200, null, { signal }).then(() => seen.push("finished")));
       void worker.close();
       try {
-        for (let item = 0; ; item++) await (kind === "step" ? job.step(`${item}`, () => item) : job.saveCheckpoint(null));
+        for (let item = 0; ; item++) {
+          await (kind === "step" ? job.step(`${item}`, () => item) : job.saveCheckpoint(null));
+          signal.throwIfAborted();
+        }
       } finally {
         seen.push(signal.aborted);
         await parallel;
@@ -358,6 +362,97 @@ test("an aborted handler can save one more checkpoint, and gets a warning if it 
   const { worker, outcomes } = await work(t, [{}], handler, { graceS: 0 });
   assert.equal((await outcomes())[0]?.result, 1);
   assert.match(String(logged.mock.calls[0]?.arguments[1]), /returned after it was told to stop/);
+});
+
+/** Runs `rest` after the grace period, in a job whose checkpoint is 0. Returns the last checkpoint and whether the job was released. */
+async function afterGrace(t: TestContext, rest: Handler) {
+  t.mock.method(console, "error", () => {});
+  const timers = t.mock.method(globalThis, "setTimeout");
+  const handler: Handler = async (job, signal) => {
+    timers.mock.resetCalls();
+    void worker.close();
+    await until(() => timers.mock.calls.some((call) => call.arguments[1] === 5_000));
+    return rest(job, signal);
+  };
+  const { worker, running, requests } = await work(t, [{ checkpoint: 0 }], handler, { graceS: 0 });
+  await running;
+  const saved = requests.filter(({ path }) => path.endsWith(":checkpoint")).at(-1)?.body.state;
+  return { saved, isReleased: requests.some(({ path }) => path.endsWith(":release")) };
+}
+
+for (const obeys of [true, false]) {
+  test(`a shutdown loses no item of a loop that saves its position first and ${obeys ? "obeys" : "ignores"} the signal`, async (t) => {
+    let sent = 0;
+    const end = await afterGrace(t, async (job, signal) => {
+      for (let item = 1; item <= 4; item++) {
+        await job.saveCheckpoint(item);
+        sent++;
+        if (obeys) await sleep(1, null, { signal });
+      }
+    });
+    assert.deepEqual(end, { saved: sent, isReleased: obeys });
+  });
+}
+
+const ABORT_CHECKS: Record<string, (signal: AbortSignal) => () => unknown> = {
+  "a timer": (signal) => () => sleep(1, null, { signal }),
+  throwIfAborted: (signal) => () => signal.throwIfAborted(),
+  "AbortSignal.any": (signal) => {
+    const derived = AbortSignal.any([signal]);
+    return () => derived.throwIfAborted();
+  },
+  "a listener": (signal) => {
+    const own = new AbortController();
+    signal.addEventListener("abort", () => own.abort(), { once: true });
+    signal.throwIfAborted();
+    return () => own.signal.throwIfAborted();
+  },
+};
+for (const [source, checkOf] of Object.entries(ABORT_CHECKS)) {
+  test(`a shutdown skips no item of a loop that catches the abort from ${source}`, async (t) => {
+    let sent = 0;
+    const end = await afterGrace(t, async (job, signal) => {
+      const check = checkOf(signal);
+      for (let item = 1; item <= 9; item++) {
+        try {
+          await check();
+          sent++;
+        } catch {}
+        await job.saveCheckpoint(item);
+      }
+    });
+    assert.deepEqual(end, { saved: sent, isReleased: true });
+  });
+}
+
+test("a listener that earlier work has left on the signal does not make a loop repeat items", async (t) => {
+  const end = await afterGrace(t, async (job, signal) => {
+    signal.addEventListener("abort", () => {});
+    for (let item = 1; item <= 4; item++) await job.saveCheckpoint(item);
+  });
+  assert.deepEqual(end, { saved: 4, isReleased: false });
+});
+
+test("a shutdown does not cut a step at a checkpoint inside it", async (t) => {
+  const handler: Handler = (job, signal) =>
+    job.step("upload", async () => {
+      void worker.close();
+      for (let part = 0; part < 5; part++) await job.saveCheckpoint({ part: await sleep(20, part, { signal }) });
+    });
+  const { worker, running, requests } = await work(t, [{}], handler, { graceS: 0 });
+  await running;
+  assert.ok(requests.some(({ body }) => body?.state?.steps));
+});
+
+test("a step that ends after the abort is saved if its handler ignores the signal", async (t) => {
+  const handler: Handler = (job) => {
+    skipTimer(t, 5_000);
+    void worker.close();
+    return job.step("charge", () => sleep(200));
+  };
+  const { worker, running, requests } = await work(t, [{}], handler, { graceS: 0 });
+  await running;
+  assert.ok(requests.some(({ body }) => body?.state?.steps));
 });
 
 /** Makes the next timer of this length fire at once. */

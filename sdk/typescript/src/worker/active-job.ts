@@ -31,7 +31,7 @@ export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobIn
   /**
    * Durably stores any JSON value up to the payload limit, as the `checkpoint` of this and later attempts. It replaces any steps.
    *
-   * Once the grace period is over, this throws `StoppedError` after the save. Let that propagate, and another worker continues the job.
+   * Once the grace period is over, this aborts the handler's signal after the save. If the handler then throws, another worker continues.
    */
   saveCheckpoint(state: unknown): Promise<void>;
   /**
@@ -90,7 +90,7 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
       fields.checkpoint = checkpoints.value;
       return result;
     } catch (error) {
-      if (error instanceof StoppedError) fields.checkpoint = checkpoints.value; // A stop can follow a successful save.
+      if (error instanceof StoppedError) fields.checkpoint = checkpoints.value; // An earlier checkpoint may have been restored.
       throw error;
     }
   }

@@ -4,6 +4,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { ClaimedJobInfo } from "../generated/models.js";
 import { parse, stringify } from "../json.js";
+import { AbortWatch } from "./abort-watch.js";
 import type { ActiveJob, Handler } from "./active-job.js";
 import type { Checkpoints } from "./checkpoints.js";
 import type { JobLog } from "./job-log.js";
@@ -58,7 +59,9 @@ export class Attempt {
   #ending: Ending | undefined;
   #wasAbortDelayed = false;
   #abortedAtMs: number | undefined;
-  /** The one checkpoint that was saved after a shutdown's abort, and how to restore the one before it. */
+  /** Present once the handler is being stopped. */
+  #watch: AbortWatch | undefined;
+  /** The one checkpoint that was saved after the handler had seen a shutdown's abort, and how to restore the one before it. */
   #lateSave: { json: string; undo: () => Promise<void>; undoing?: Promise<void> } | undefined;
   #steps: Set<RunningStep> | undefined;
   #onStepEnded: (() => void) | undefined;
@@ -122,7 +125,7 @@ export class Attempt {
     const step = { outer: enclosing && this.#steps.has(enclosing) ? enclosing : undefined, hasSkippedStep: false, isSaving: false };
     this.#steps.add(step);
     try {
-      if (this.stopReason && !this.signal.aborted) await this.#abortAfterOtherSteps(step);
+      if (this.stopReason && !this.#isAborted) await this.#abortAfterOtherSteps(step);
       if (this.stopReason) throw new StoppedError(this.stopReason);
       if (!step.outer && this.phase !== "running") throw new StoppedError("lease-lost");
       const returned = await currentStep.run(step, run);
@@ -143,12 +146,22 @@ export class Attempt {
 
   /** Whether a step that returns now may have caught a shutdown's abort. One that has outlasted the abort and its handler has not. */
   #mayHaveCaughtAbort(): boolean {
-    if (!this.#isLeaving || this.#abortedAtMs === undefined) return false;
+    if (!this.#isLeaving || this.#abortedAtMs === undefined || !this.mayHaveSeenAbort) return false;
     return this.phase === "running" || performance.now() - this.#abortedAtMs < REACTION_MS;
   }
 
   get signal(): AbortSignal {
     return this.#abort.signal;
+  }
+
+  /** Whether the signal is aborted. Reading the signal itself would count as the handler's seeing that. */
+  get #isAborted(): boolean {
+    return this.#abortedAtMs !== undefined;
+  }
+
+  /** Whether the handler may know of the abort, from its signal or from a refused step. */
+  get mayHaveSeenAbort(): boolean {
+    return this.#isAborted && (this.hasSkippedStep || this.#watch?.isSeen === true);
   }
 
   confirm(): void {
@@ -161,15 +174,20 @@ export class Attempt {
     if (canResume && this.stopReason === undefined) {
       this.stopReason = "shutdown";
       this.#wasAbortDelayed = true;
+      this.#watch = new AbortWatch(this.#abort);
       this.#timers.push(setTimeout(() => this.stop("shutdown"), ABORT_DELAY_MS));
     } else {
       this.stop("shutdown");
     }
   }
 
-  /** Saves a checkpoint. After the grace period, this then stops the handler, so that another worker continues from there. */
+  /**
+   * Saves a checkpoint. After the grace period, this then aborts the signal, unless that would cut an enclosing step in half.
+   *
+   * It must not throw after a save, because the checkpoint may already count the work that follows it.
+   */
   async runSave(checkpoints: Checkpoints, state: unknown): Promise<void> {
-    if (this.#isLeaving && this.signal.aborted) {
+    if (this.#isLeaving && this.mayHaveSeenAbort) {
       const [json, before] = [stringify(state ?? null), checkpoints.value];
       this.#lateSave ??= { json, undo: () => checkpoints.save(before) };
       // This may be the handler's clean-up, which must be able to go on.
@@ -178,16 +196,17 @@ export class Attempt {
       throw new StoppedError("shutdown");
     }
     await checkpoints.save(state);
-    if (!this.#isLeaving) return;
-    await this.#abortAfterOtherSteps(currentStep.getStore());
-    throw new StoppedError("shutdown");
+    // If the handler's use of its signal is unclear, its work after an abort would have to be repeated. So it gets the whole delay.
+    if (!this.#isLeaving || this.#watch?.isUnclear) return;
+    const enclosing = currentStep.getStore();
+    if (!(enclosing && this.#steps?.has(enclosing))) await this.#abortAfterOtherSteps(undefined);
   }
 
   /** Brings a delayed abort forward. It must precede any `StoppedError`, because handlers use the signal to tell a stop from a failure. */
   async #abortAfterOtherSteps(own: RunningStep | undefined): Promise<void> {
     for (let step = own; step; step = step.outer) step.isWaiting = true;
-    while (!this.signal.aborted && [...(this.#steps ?? [])].some((step) => !step.isWaiting)) await sleep(LOOK_AGAIN_MS);
-    if (!this.signal.aborted) this.stop("shutdown");
+    while (!this.#isAborted && [...(this.#steps ?? [])].some((step) => !step.isWaiting)) await sleep(LOOK_AGAIN_MS);
+    if (!this.#isAborted) this.stop("shutdown");
   }
 
   /** Restores the earlier checkpoint of a handler that has carried on after the abort. It may have counted an aborted item as done. */
@@ -208,9 +227,15 @@ export class Attempt {
     if (this.stopReason === undefined || reason === "lease-lost") this.stopReason = reason;
     const abandonMs = ABANDON_MS[reason];
     if (abandonMs !== undefined) this.#timers.push(setTimeout(() => this.#abandon(), abandonMs));
-    this.#abortedAtMs ??= performance.now();
-    if (!this.#abort.signal.aborted) this.#abort.abort(new StoppedError(reason));
+    this.#abortOnce(reason);
     this.#resume?.();
+  }
+
+  #abortOnce(reason: StopReason): void {
+    if (this.#isAborted) return;
+    this.#abortedAtMs = performance.now();
+    this.#watch ??= new AbortWatch(this.#abort);
+    this.#watch.abort(new StoppedError(reason));
   }
 
   /** Stops waiting. A handler's success or fatal error stands, because its job will not run beside the step that it has left. */
@@ -225,7 +250,7 @@ export class Attempt {
     this.phase = "ended";
     for (const timer of this.#timers) clearTimeout(timer);
     this.#onEnded(ending);
-    if (this.stopReason) this.#abort.abort(new StoppedError(this.stopReason)); // The handler may have left work running.
+    if (this.stopReason) this.#abortOnce(this.stopReason); // The handler may have left work running.
   }
 }
 

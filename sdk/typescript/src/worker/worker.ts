@@ -146,7 +146,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
       runStep: (token, name, run, save) => {
         const attempt = this.#attemptOf(token);
         return attempt.runStep(run, async (returned) => {
-          if (attempt.signal.aborted) warnOfReturn(attempt.job, `step ${JSON.stringify(name.slice(0, 100))}`);
+          if (attempt.mayHaveSeenAbort) warnOfReturn(attempt.job, `step ${JSON.stringify(name.slice(0, 100))}`);
           const result = await save(returned);
           this.#warnIfChanged(attempt.job, name, returned);
           return result;

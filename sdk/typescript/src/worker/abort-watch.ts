@@ -1,0 +1,45 @@
+/** Finds out whether an abort can have reached a handler. If it cannot, the handler has skipped no work because of it. */
+
+import { getEventListeners } from "node:events";
+
+const WATCHED = ["aborted", "reason", "throwIfAborted"];
+
+export class AbortWatch {
+  readonly #controller: AbortController;
+  /** Whether the signal has been read since the watch began. From the abort on, whether any code may have seen that. */
+  isSeen = false;
+
+  constructor(controller: AbortController) {
+    this.#controller = controller;
+    for (const name of WATCHED) {
+      const get = () => {
+        this.isSeen = true;
+        return Reflect.get(AbortSignal.prototype, name, controller.signal);
+      };
+      Reflect.defineProperty(controller.signal, name, { get, configurable: true });
+    }
+  }
+
+  /** Whether the signal has a listener but no reader. `fetch` leaves its listener behind, so the handler may be ignoring the signal. */
+  get isUnclear(): boolean {
+    return !this.isSeen && hasListeners(this.#controller.signal);
+  }
+
+  abort(reason: Error): void {
+    const isFollowed = hasListeners(this.#controller.signal) || hasDerivedSignals(this.#controller.signal);
+    this.isSeen = true; // The listeners run during the next call.
+    this.#controller.abort(reason);
+    this.isSeen = isFollowed;
+  }
+}
+
+function hasListeners(signal: AbortSignal): boolean {
+  return getEventListeners(signal, "abort").length > 0;
+}
+
+/** `AbortSignal.any` adds a property to its sources instead of a listener. If a runtime does not, every signal may be such a source. */
+function hasDerivedSignals(signal: AbortSignal): boolean {
+  const source = new AbortController().signal;
+  AbortSignal.any?.([source]);
+  return Object.getOwnPropertySymbols(signal).length >= Object.getOwnPropertySymbols(source).length;
+}
