@@ -37,7 +37,7 @@ class AccessOptions(TypedDict, total=False):
 def mask_token(options: AccessOptions) -> None:
     """Mask the token in `options`, in place, because they stay in a frame or an object for as long as a worker runs."""
     if isinstance(token := options.get("token"), str):
-        options["token"] = MaskedText(token)
+        options["token"] = MaskedText(str.__str__(token))
 
 
 class Access:

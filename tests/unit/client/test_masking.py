@@ -9,7 +9,9 @@ import pytest
 from pydantic import SecretStr
 
 from wheelsched.client import Client
+from wheelsched.client.access import Access
 from wheelsched.client.transport import urls_of
+from wheelsched.worker import App
 
 
 def test_a_url_from_a_string_enum_keeps_its_value() -> None:
@@ -18,6 +20,11 @@ def test_a_url_from_a_string_enum_keeps_its_value() -> None:
     urls = urls_of(list(nodes))
     assert urls == [url]
     assert "password" not in repr(urls)
+
+
+def test_an_apps_token_from_a_string_enum_keeps_its_value() -> None:
+    tokens: Any = Enum("tokens", {"WORKER": "abc"}, type=str)
+    assert Access(**App(token=tokens.WORKER)._settings.access).token == "abc"
 
 
 @pytest.mark.parametrize("token", [b"abc", SecretStr("abc")])
