@@ -212,54 +212,12 @@ async def test_a_step_in_an_open_transaction_gets_one_warning(logged, library, c
     assert ((await perform(handle)).outcome, logged()) == ("succeeded", [] if commits else ["checkpoint_in_transaction"])
 
 
-async def test_retrying_an_unsaved_step_calls_only_a_different_function(logged):
-    calls = []
-
-    def charge():
-        calls.append("charge")
-        return object()
+async def test_a_step_whose_result_could_not_be_saved_can_call_the_same_function_for_another(logged):
+    export = partial(next, iter([object(), "smaller"]))
 
     async def handle(job):
-        for function in (charge, charge, charge, lambda: calls.append("fallback")):
-            with suppress(TypeError):
-                await job.step("charge", function)
+        with suppress(TypeError):
+            await job.step("export", export)
+        return await job.step("export", export)
 
-    await perform(handle)
-    assert (calls, logged()) == (["charge", "fallback"], ["unsaved_step_repeated"])
-
-
-class Export:
-    def __init__(self):
-        self.limit, self.calls = 0, []
-
-    def run(self, limit=None):
-        self.calls.append(self.limit if limit is None else limit)
-        return object()
-
-
-@pytest.mark.parametrize("bound", ["variable", "item", "attribute"])
-async def test_the_same_function_repeats_an_unsaved_step_only_if_its_inputs_have_changed(bound):
-    export, options = Export(), {}
-    run = export.run
-
-    async def handle(job):
-        function = {"variable": lambda: run(limit), "item": partial(lambda given: run(**given), options), "attribute": run}[bound]
-        for limit in (100, 100, 100, 10):
-            export.limit = options["limit"] = limit
-            with suppress(TypeError):
-                await job.step("export", function)
-
-    await perform(handle)
-    assert export.calls == [100, 10]
-
-
-async def test_a_new_lambda_repeats_an_unsaved_step():
-    results, saved = iter([object(), 4]), []
-
-    async def handle(job):
-        for _ in range(2):
-            with suppress(TypeError):
-                saved.append(await job.step("export", lambda: next(results)))
-
-    await perform(handle)
-    assert saved == [4]
+    assert ((await perform(handle)).result, logged()) == ("smaller", ["unsaved_step_repeated"])

@@ -500,12 +500,13 @@ test("a release that keeps failing does not delay the exit for a whole lease", a
   assert.match(String(problems), /has to exit/);
 });
 
-test("retrying an unsaved step repeats only its save", async (t) => {
-  let [charges, saves] = [0, 0];
-  const intercept = ({ path }: Received) => (path.endsWith(":checkpoint") && saves++ === 0 ? problem(413, "payload-too-large") : undefined);
-  const charge = () => ++charges;
-  const { outcomes } = await work(t, [{}], (job) => job.step("charge", charge).catch(() => job.step("charge", charge)), { intercept });
-  assert.deepEqual([(await outcomes())[0]?.result, saves], [1, 2]);
+test("a step whose result could not be saved can call the same function for another", async (t) => {
+  const logged = t.mock.method(console, "error", () => {});
+  const results = [Symbol(), "smaller"];
+  const read = () => results.shift();
+  const { outcomes } = await work(t, [{}], (job) => job.step("read", read).catch(() => job.step("read", read)));
+  assert.equal((await outcomes())[0]?.result, "smaller");
+  assert.match(String(logged.mock.calls[0]?.arguments[1]), /repeats step "read"/);
 });
 
 for (const [expected, stored] of Object.entries({

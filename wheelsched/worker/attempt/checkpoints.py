@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from wheelsched.client.encoding import decode_json, encode_json
-from wheelsched.worker.attempt.unsaved import UnsavedResult
 from wheelsched.worker.outcomes import Stopped
 
 _STEPS: Final = "steps"
@@ -23,7 +22,6 @@ class Checkpoints:
         self._saved = checkpoint
         self._newest = checkpoint  # includes what is still being saved
         self._step_names: set[str] = set()
-        self.unsaved: dict[str, UnsavedResult] = {}  # by the name of the step
 
     def value(self) -> Any:
         return decode_json(self._saved)

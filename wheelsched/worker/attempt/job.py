@@ -29,7 +29,6 @@ from wheelsched.worker.attempt import hazards
 from wheelsched.worker.attempt.checkpoints import Checkpoints
 from wheelsched.worker.attempt.phases import NEXT_PHASES, Phase, ShutdownStage
 from wheelsched.worker.attempt.steps import ENCLOSING, RunningStep, Steps
-from wheelsched.worker.attempt.unsaved import UnsavedResult
 from wheelsched.worker.host.waits import PROGRAMS
 from wheelsched.worker.outcomes import SoftTimeout, Stopped, StopReason
 from wheelsched.worker.payloads.checkpoint_codec import CheckpointCodec, encoded_part
@@ -552,7 +551,7 @@ class Job(Generic[P_co]):
             returned = self._call_step(name, function)
             if inspect.isawaitable(returned):
                 returned = await returned
-            with self._saving_step(step, function, returned, schema) as result:
+            with self._saving_step(step, returned, schema) as result:
                 await _wait(checkpoints.save_step(name, result, self._send))
             return result
 
@@ -589,7 +588,7 @@ class Job(Generic[P_co]):
             with self._running_step(name) as step:
                 for pause_s in self._admit(step, may_wait=asyncio._get_running_loop() is None):
                     time.sleep(pause_s)
-                with self._saving_step(step, function, self._call_step(name, function), schema) as result:
+                with self._saving_step(step, self._call_step(name, function), schema) as result:
                     checkpoints.save_step(name, result, self._send).result()
             return step_result(name, result, schema)
 
@@ -673,28 +672,20 @@ class Job(Generic[P_co]):
         raise asyncio.CancelledError  # `except Exception` must not take it for a failure.
 
     def _call_step(self, name: str, function: Callable[[], Any]) -> Any:
-        """Call a step's function, unless it has already returned in this attempt and only its save has failed."""
-        if (unsaved := self._own_checkpoints().unsaved.get(name)) is not None:
-            if unsaved.is_from(function):
-                return unsaved.returned
+        """Call a step's function, even if only its save has failed before. The handler may now be asking for a smaller result."""
+        if name in self._signs.unsaved:
             hazards.warn_of_repeat(self, name)
         return function()
 
     @contextmanager
-    def _saving_step(self, step: RunningStep, function: object, returned: Any, schema: Schema) -> Iterator[bytes]:
+    def _saving_step(self, step: RunningStep, returned: Any, schema: Schema) -> Iterator[bytes]:
         """Yield the result to save. A step is not saved if the worker has stopped a part of its work."""
         if step.has_skipped_inner_step or self._signs.lost_programs:
             raise Stopped
         step.is_saving = True
         hazards.check_return(self, step.name)
-        unsaved = self._own_checkpoints().unsaved
-        try:
-            with self._signs.saving(step.name):
-                yield encode_step_result(step.name, returned, schema)
-        except BaseException:
-            unsaved[step.name] = UnsavedResult(function, returned)
-            raise
-        unsaved.pop(step.name, None)
+        with self._signs.saving(step.name):
+            yield encode_step_result(step.name, returned, schema)
 
     def _own_checkpoints(self) -> Checkpoints:
         with _CREATING_CHECKPOINTS:

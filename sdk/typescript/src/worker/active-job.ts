@@ -111,10 +111,9 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
     acknowledge: () => harmless(services.store(leaseToken)),
     saveCheckpoint: (state: unknown) => harmless(withCheckpoints((own) => services.runSave(leaseToken, own, state))),
     step<Result>(name: string, run: () => Result) {
-      const unsaved = checkpoints?.unsavedSteps.get(name);
-      if (unsaved && unsaved.work !== run)
+      if (checkpoints?.unsavedSteps.has(name))
         services.warn(leaseToken, `repeats step ${JSON.stringify(name.slice(0, 100))}, although only its save has failed`);
-      const stepping = withCheckpoints((own) => own.step(name, run, (work, save) => services.runStep(leaseToken, name, work, save)));
+      const stepping = withCheckpoints((own) => own.step(name, (save) => services.runStep(leaseToken, name, run, save)));
       return harmless(stepping) as Promise<Awaited<Result>>;
     },
     async upstream<Result>(task: string) {

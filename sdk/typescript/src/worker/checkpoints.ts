@@ -11,7 +11,7 @@ export class Checkpoints {
   readonly #send: (json: string) => Promise<void>;
   readonly #stepNames = new Set<string>();
   /** The steps that have run, but whose results could not be saved. */
-  readonly unsavedSteps = new Map<string, { work: () => unknown; returned: unknown }>();
+  readonly unsavedSteps = new Set<string>();
   /** Whether the latest `save` has failed. */
   hasUnsavedState = false;
   #lastSave: Promise<unknown> = Promise.resolve();
@@ -36,12 +36,8 @@ export class Checkpoints {
     }
   }
 
-  /** Returns the step's saved result, or else lets `run` do and save its work. After a failed save, the same `work` is not redone. */
-  async step(
-    name: string,
-    work: () => unknown,
-    run: (work: () => unknown, save: (returned: unknown) => Promise<unknown>) => Promise<unknown>,
-  ): Promise<unknown> {
+  /** Returns the step's saved result, or else calls `run` with the function that saves one. */
+  async step(name: string, run: (save: (returned: unknown) => Promise<unknown>) => Promise<unknown>): Promise<unknown> {
     if (typeof name !== "string") throw new TypeError(`a step's name must be a string, not ${typeof name}`);
     if (this.#stepNames.has(name)) {
       throw new RangeError(`this attempt already has a step named ${JSON.stringify(name)}; in a loop, add the item's id to the name`);
@@ -50,17 +46,14 @@ export class Checkpoints {
     try {
       const { steps } = this.#stateWithSteps();
       if (Object.hasOwn(steps, name)) return steps[name];
-      const unsaved = this.unsavedSteps.get(name);
-      return await run(unsaved && unsaved.work === work ? () => unsaved.returned : work, (returned) =>
-        this.#saveStep(name, work, returned),
-      );
+      return await run((returned) => this.#saveStep(name, returned));
     } catch (error) {
       this.#stepNames.delete(name);
       throw error;
     }
   }
 
-  async #saveStep(name: string, work: () => unknown, returned: unknown): Promise<unknown> {
+  async #saveStep(name: string, returned: unknown): Promise<unknown> {
     try {
       const result = stringify(returned ?? null);
       await this.#saveInOrder(() => {
@@ -70,7 +63,7 @@ export class Checkpoints {
       this.unsavedSteps.delete(name);
       return parse(result);
     } catch (error) {
-      if (!(error instanceof StoppedError)) this.unsavedSteps.set(name, { work, returned });
+      if (!(error instanceof StoppedError)) this.unsavedSteps.add(name);
       throw error;
     }
   }

@@ -33,7 +33,7 @@ export function chooseOutcome(attempt: Attempt, ending: Ending, codec?: Codec): 
   if (isAcknowledged && reason === undefined && attempt.isWorkerClosing && !isDeliberate(error)) {
     return { type: "fail", outcome: workerLost(token, error), error };
   }
-  const [step] = attempt.checkpoints?.unsavedSteps.keys() ?? [];
+  const [step] = attempt.checkpoints?.unsavedSteps ?? [];
   if (step !== undefined) {
     return { type: "fail", outcome: notSaved(token, error, `the result of step ${JSON.stringify(step.slice(0, 100))}`), error };
   }
