@@ -127,7 +127,7 @@ class Player:
         """Return why a step was interrupted, if a sibling's failure may do that."""
         if self.case.event != "failure":
             return UNEXPLAINED
-        if isinstance(error, httpx.ReadError):
+        if isinstance(error, httpx.ReadError) or (isinstance(error, RuntimeError) and self.http and self.http.is_closed):
             return "closed client" if {"client", "gather"} & {*self.inside} else UNEXPLAINED
         if "anyio_group" in self.inside:
             return "anyio group"

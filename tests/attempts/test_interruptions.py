@@ -3,7 +3,6 @@
 import asyncio
 import sqlite3
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
@@ -94,32 +93,53 @@ async def test_a_step_and_a_handler_that_swallow_a_stop_get_warnings(logged):
     assert ((await perform(handle)).outcome, logged()) == ("succeeded", ["returned_after_stop"] * 2)
 
 
-@pytest.mark.parametrize("in_thread", [False, True])
-async def test_a_hook_closes_its_client_only_after_the_running_steps(in_thread):
-    app, seen, has_started = App(), [], threading.Event()
+@in_virtual_time
+async def test_a_hook_can_cancel_the_step_of_a_failed_handler():
+    app, shipped = App(), []
 
     @app.around
-    def connect(job):
+    def cancel_shipping(job):
         try:
             yield
         finally:
-            seen.append("closed")
+            job.state.shipping.cancel()
 
-    def charge():
+    async def ship():
+        await asyncio.sleep(5)
+        shipped.append(1)
+
+    @app.task("q")
+    async def handle(job):
+        job.state.shipping = asyncio.create_task(job.step("ship", ship))
+        await asyncio.sleep(1)
+        await fail()
+
+    end = await run_attempt(handle, local_claim(NewJob("q")), hooks=app._hooks)
+    assert (shipped, end.error["type"]) == ([], "ConnectionError")
+
+
+async def test_a_step_in_a_thread_can_wait_for_the_hook_of_a_failed_handler():
+    app, has_started, is_unlocked = App(), threading.Event(), threading.Event()
+
+    @app.around
+    def lock(job):
+        try:
+            yield
+        finally:
+            is_unlocked.set()
+
+    def audit():
         has_started.set()
-        time.sleep(0.05)
-        seen.append("charged")
+        return is_unlocked.wait(10)
 
-    async def as_coroutine(job):
-        await asyncio.gather(job.step("charge", lambda: asyncio.to_thread(charge)), fail())
-
-    def as_function(job):
-        job.own(threading.Thread(target=job.step_blocking, args=("charge", charge))).start()
+    @app.task("q")
+    def handle(job):
+        job.own(threading.Thread(target=job.step_blocking, args=("audit", audit))).start()
         has_started.wait()
         raise ConnectionError
 
-    end = await run_attempt(app.task("q")(as_function if in_thread else as_coroutine), local_claim(NewJob("q")), hooks=app._hooks)
-    assert (seen, end.error["type"]) == (["charged", "closed"], "ConnectionError")
+    end = await run_attempt(handle, local_claim(NewJob("q")), hooks=app._hooks)
+    assert end.job.checkpoint == {"steps": {"audit": True}}
 
 
 @in_virtual_time

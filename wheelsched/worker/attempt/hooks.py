@@ -131,12 +131,7 @@ class Hooks:
             loop = asyncio.get_running_loop()
             if (encoded := self._add_codec(job, stored, lambda: loop)) is not None:
                 job._resume_from(await self.decoding(is_certain=True).decode(*as_payload(job._claimed, encoded)))
-            try:
-                result = await resolve(handler(job))
-            except BaseException:
-                if job._signs.live_steps():
-                    await scope.drain_steps(job)
-                raise
+            result = await resolve(handler(job))
         return result
 
     def call_blocking(self, handler: Callable[[Job], Any], job: Job, get_loop: GetLoop) -> Any:
@@ -146,12 +141,7 @@ class Hooks:
             self._enter_blocking(stack, job, get_loop)
             if (encoded := self._add_codec(job, stored, get_loop, stack)) is not None:
                 job._resume_from(self.decoding(is_certain=True).decode_blocking(*as_payload(job._claimed, encoded), get_loop, stack))
-            try:
-                result = resolve_blocking(handler(job), get_loop)
-            except BaseException:
-                if self.around and job._signs.live_steps():
-                    scope.drain_steps_blocking(job)
-                raise
+            result = resolve_blocking(handler(job), get_loop)
         return result
 
     def _enter_blocking(self, stack: ExitStack, job: Job, get_loop: GetLoop) -> None:

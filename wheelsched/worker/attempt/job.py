@@ -177,9 +177,6 @@ class Signs:
         """Return whether the handler and its `around` hooks have ended."""
         return self.phase is not Phase.RUNNING
 
-    def is_draining(self) -> bool:
-        return self.steps is not None and self.steps.is_draining
-
     def has_skipped_steps(self) -> bool:
         return self.steps is not None and bool(self.steps.skipped)
 
@@ -636,10 +633,8 @@ class Job(Generic[P_co]):
         # The soft timeout is raised only once. In a task or thread that the handler has started, it might never reach the handler.
         leaves_soft_timeout = may_wait and signs.is_interruptible and link is not None and not link.is_handler()
         if leaves_soft_timeout and signs.is_past_soft_deadline() and not signs.had_soft_timeout:
-            yield from self._hold_back(step, lambda: signs.soft_deadline_ms is not None)
+            yield from self._hold_back(step)
         if not step.outer_steps:  # Refusing an inner step would cut the outer one in half.
-            if may_wait and signs.is_draining():  # Only the hooks know whether the attempt goes on.
-                yield from self._hold_back(step, signs.is_draining)
             if link is not None:
                 link.refresh(self)
                 if signs.shutdown >= ShutdownStage.LATE and not signs.is_acknowledged and link.refuses_late_steps():
@@ -649,10 +644,10 @@ class Job(Generic[P_co]):
         if self.should_stop or not leaves_soft_timeout:
             self.raise_if_stopped()
 
-    def _hold_back(self, step: RunningStep, is_held: Callable[[], bool]) -> Iterator[float]:
-        """Yield pauses while an exception is on its way to the handler or its hooks."""
+    def _hold_back(self, step: RunningStep) -> Iterator[float]:
+        """Yield pauses while the soft timeout is on its way to the handler or its hooks."""
         step.is_waiting = True
-        while is_held() and not (self._signs.is_stopping() or self._signs.has_handler_ended()):
+        while self._signs.soft_deadline_ms is not None and not (self._signs.is_stopping() or self._signs.has_handler_ended()):
             yield _LOOK_AGAIN_S
         yield _LOOK_AGAIN_S  # They need a moment to end, or to cancel their tasks.
         step.is_waiting = False

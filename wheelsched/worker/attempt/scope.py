@@ -157,8 +157,8 @@ class Scope:
         if self.job is None or (steps := self.job._signs.steps) is None or self.job.should_stop:
             return False
         self._gives_up_at_ms = self._gives_up_at_ms or mono_ms() + steps.patience_s() * 1000
-        for step in steps.live():
-            if step.is_overdue or mono_ms() >= self._gives_up_at_ms:
+        if mono_ms() >= self._gives_up_at_ms:
+            for step in steps.live():
                 step.give_up()
         return bool(steps.live())
 
@@ -250,47 +250,6 @@ class Scope:
     def _kill_terminated(self) -> None:
         running = [process.pid for process in self._terminated if system.is_running(process)]
         system.send_signal(self._terminated | system.process_tree(running), signal.SIGKILL)
-
-
-async def drain_steps(job: Job) -> None:
-    """Wait for the steps that a failed handler has left running, before its hooks close what those are using.
-
-    This neither refuses nor cancels a step, because a hook may catch the exception and let the handler's tasks finish.
-    """
-    with _draining(job) as must_wait:
-        await _wait_while(must_wait)
-
-
-def drain_steps_blocking(job: Job) -> None:
-    """Wait for the steps that a handler has left running, like `drain_steps`, in its thread."""
-    with _draining(job) as must_wait:
-        while must_wait():
-            time.sleep(_LOOK_AGAIN_S)
-
-
-@contextmanager
-def _draining(job: Job) -> Iterator[Callable[[], bool]]:
-    """Hold new steps back, and yield a function that says whether to keep waiting for the running ones."""
-    signs, steps = job._signs, job._signs.steps
-    assert steps is not None
-    until_ms = mono_ms() + steps.patience_s() * 1000
-
-    def must_wait() -> bool:
-        started = [step for step in steps.live() if not step.is_waiting]
-        if mono_ms() < until_ms:
-            return bool(started) and not job.should_stop
-        for step in started:
-            step.is_overdue = True
-        return False
-
-    # The handler has ended, so neither the soft timeout nor a cancellation may change its outcome.
-    signs.had_soft_timeout, signs.soft_deadline_ms = signs.is_past_soft_deadline(), None
-    steps.is_draining = True
-    try:
-        with suppress(asyncio.CancelledError):
-            yield must_wait
-    finally:
-        steps.is_draining = False
 
 
 async def _wait_while(condition: Callable[[], bool]) -> None:

@@ -34,8 +34,7 @@ class RunningStep:
 
     task: asyncio.Task[Any] | None = None  # None for a blocking step
     is_saving = False
-    is_waiting = False  # It has not started, because of the soft timeout, a shutdown or the handler's failure.
-    is_overdue = False  # The hooks have already waited for it as long as the attempt would.
+    is_waiting = False  # It has not started, because of the soft timeout or a shutdown.
     is_refused = False
     has_context = True  # False in a thread that has not inherited the job's context variables
     outer_steps: Sequence[RunningStep] = ()
@@ -149,7 +148,6 @@ class Steps:
     Attributes:
         skipped: The steps that the worker has refused or interrupted, so that the attempt cannot succeed.
         soft_timed_out: The steps that the soft timeout has left undone. The handler decides whether it needs them.
-        is_draining: The handler has raised, and its `around` hooks are waiting for the running steps.
     """
 
     def __init__(self, deadline_ms: int | None = None) -> None:
@@ -158,7 +156,6 @@ class Steps:
         self.failure_count = 0
         self.skipped: set[str] = set()
         self.soft_timed_out: set[str] = set()
-        self.is_draining = False
 
     def patience_s(self) -> float:
         """Return how long to wait for a step that the handler no longer needs. It may hang, and the outcome must precede the timeout."""
