@@ -401,6 +401,11 @@ const ABORT_CHECKS: Record<string, (signal: AbortSignal) => () => unknown> = {
     const derived = AbortSignal.any([signal]);
     return () => derived.throwIfAborted();
   },
+  "a listener of AbortSignal.any": (signal) => {
+    const own = new AbortController();
+    AbortSignal.any([signal]).addEventListener("abort", () => own.abort());
+    return () => own.signal.throwIfAborted();
+  },
   "a listener": (signal) => {
     const own = new AbortController();
     signal.addEventListener("abort", () => own.abort(), { once: true });

@@ -37,9 +37,16 @@ function hasListeners(signal: AbortSignal): boolean {
   return getEventListeners(signal, "abort").length > 0;
 }
 
-/** `AbortSignal.any` adds a property to its sources instead of a listener. If a runtime does not, every signal may be such a source. */
+/**
+ * `AbortSignal.any` adds a property to its sources instead of a listener. If a runtime does not, every signal may be such a source.
+ *
+ * Node.js 24 adds it only once the derived signal has a listener. Until then, reading that signal reads its sources, which the watch sees.
+ */
 function hasDerivedSignals(signal: AbortSignal): boolean {
   const source = new AbortController().signal;
-  AbortSignal.any?.([source]);
+  const derived = AbortSignal.any?.([source]);
+  const listener = () => {};
+  derived?.addEventListener("abort", listener);
+  derived?.removeEventListener("abort", listener);
   return Object.getOwnPropertySymbols(signal).length >= Object.getOwnPropertySymbols(source).length;
 }
