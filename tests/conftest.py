@@ -7,6 +7,7 @@ import gc
 import importlib
 import os
 import platform
+import re
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
@@ -39,6 +40,8 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.enviro
 # A Saturday, 2026-01-03T04:05:06.007Z: every field of a date differs.
 START_MS = 1_767_413_106_007
 
+SLOW_FILE_MARK = re.compile(r"^pytestmark = [^#\n]*pytest\.mark\.slow\b", re.MULTILINE)
+
 # name -> (native module, plain-Python module); a test that asks for `<name>_twin` runs once with each.
 TWINS = {
     "wheel": ("wheelsched._native.wheel", "wheelsched.scheduler.structures.timing_wheel"),
@@ -68,8 +71,11 @@ def _is_slow_by_default(file: Path) -> bool:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Spare `make test` the imports of the files that have only slow tests, which include browsers, frameworks and database drivers."""
-    if config.option.markexpr == "not slow" and collection_path.suffix == ".py" and _is_slow_by_default(collection_path):
-        return "pytest.mark.quick" not in collection_path.read_text(encoding="utf-8") or None
+    if config.option.markexpr != "not slow" or not collection_path.match("test_*.py"):
+        return None
+    source = collection_path.read_text(encoding="utf-8")
+    if SLOW_FILE_MARK.search(source) or (_is_slow_by_default(collection_path) and "pytest.mark.quick" not in source):
+        return True
     return None
 
 

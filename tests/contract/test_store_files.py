@@ -26,7 +26,7 @@ from wheelsched.store.views import ViewFailed
 
 # ruff: noqa: F811
 
-pytestmark = pytest.mark.blocking_allowed
+pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
 
 
 def rows_of(group, count, value=b"value"):
@@ -51,7 +51,6 @@ async def parts_of(data):
     yield data[100:]
 
 
-@pytest.mark.slow
 async def test_a_view_shows_the_rows_of_its_moment_including_buffered_ones(store):
     store.write({JOBS: rows_of(1, 10)})
     await store.prepare_view()
@@ -68,7 +67,6 @@ async def test_a_view_shows_the_rows_of_its_moment_including_buffered_ones(store
         await view.call(read_rows, JOBS, b"", b"")
 
 
-@pytest.mark.slow
 async def test_files_replace_deleted_rows_and_leave_other_groups_alone(make_store):
     source, target = make_store(), make_store()
     source.write({DONE: rows_of(1, 50) | rows_of(2, 1_000) | rows_of(3, 50)})
@@ -113,7 +111,6 @@ def test_the_loader_accepts_groups_that_alternate(store, file_row_bytes):
     assert everything(store, JOBS) == everything(store, STATE) == dict(first + second)
 
 
-@pytest.mark.slow
 async def test_a_database_that_is_killed_right_after_an_ingestion_opens_with_the_rows(tmp_path):
     """An ingestion that used up a sequence number would look like a lost end of the write-ahead log."""
     source, target = RocksStore(tmp_path / "source", SMALL), RocksStore(tmp_path / "target", SMALL)
@@ -136,7 +133,6 @@ async def test_a_database_that_is_killed_right_after_an_ingestion_opens_with_the
     killed.close()
 
 
-@pytest.mark.slow
 async def test_a_view_whose_process_dies_fails_alone_and_leaves_no_files(tmp_path):
     store = RocksStore(tmp_path, SMALL)
     view = store.open_view()
@@ -148,7 +144,6 @@ async def test_a_view_whose_process_dies_fails_alone_and_leaves_no_files(tmp_pat
     assert not (tmp_path / "db" / "scratch").exists()
 
 
-@pytest.mark.slow
 async def test_large_events_are_sent_although_they_lie_in_blob_files(tmp_path):
     source, target = RocksStore(tmp_path / "source", SMALL), RocksStore(tmp_path / "target", SMALL)
     rows = rows_of(1, 20, os.urandom(3_000))
@@ -170,7 +165,6 @@ def open_files_with_data(pid):
     return [os.readlink(link) for link in Path(f"/proc/{pid}/fd").iterdir() if link.stat().st_size]
 
 
-@pytest.mark.slow
 async def test_views_that_follow_each_other_share_a_process_but_not_their_rows(tmp_path):
     store, pids = RocksStore(tmp_path, SMALL), set()
     for group in range(3):
@@ -190,7 +184,6 @@ async def test_views_that_follow_each_other_share_a_process_but_not_their_rows(t
     assert not exists(pids.pop()) and not (tmp_path / "db" / "scratch").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sorted_file", ["in memory if possible", "on disk"])
 async def test_an_idle_view_process_keeps_no_data_on_disk_and_is_stopped(tmp_path, monkeypatch, sorted_file):
     if sorted_file == "on disk":
@@ -212,7 +205,6 @@ async def test_an_idle_view_process_keeps_no_data_on_disk_and_is_stopped(tmp_pat
     store.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fate", ["busy", "cancelled", "killed while idle"])
 async def test_a_view_does_not_inherit_a_process_that_is_busy_or_dead(tmp_path, fate):
     store = RocksStore(tmp_path, SMALL)
@@ -238,7 +230,6 @@ async def test_a_view_does_not_inherit_a_process_that_is_busy_or_dead(tmp_path, 
     store.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("call", [(read_rows, JOBS, b"", b""), (write_file, JOBS, b"", b"", 1 << 30)], ids=["rows", "file"])
 async def test_a_view_fails_at_a_damaged_block_instead_of_ending_there(tmp_path, call):
     store = RocksStore(tmp_path, SMALL)
@@ -254,7 +245,6 @@ async def test_a_view_fails_at_a_damaged_block_instead_of_ending_there(tmp_path,
     store.close()
 
 
-@pytest.mark.slow
 async def test_views_are_exact_while_flushes_and_compactions_replace_the_files(tmp_path):
     store, rng, rows, views = RocksStore(tmp_path, SMALL), random.Random(1), {}, []
     for number in range(240):
@@ -285,7 +275,6 @@ def test_a_checkpoint_has_the_file_of_a_flush_that_ends_while_it_is_taken(tmp_pa
     store.close()
 
 
-@pytest.mark.slow
 async def test_the_event_loop_links_only_the_table_files_that_are_newer_than_the_preparation(tmp_path, monkeypatch):
     store, link, linked_by_loop, rows = RocksStore(tmp_path, SMALL), os.link, [], {}
 
@@ -326,7 +315,6 @@ async def test_a_view_that_is_prepared_but_never_opened_keeps_no_files(tmp_path,
     store.close()
 
 
-@pytest.mark.slow
 async def test_a_view_writes_no_table_files_unless_the_log_is_long(tmp_path):
     """Small files would bring large compactions forward, and enough of them make the node reject new jobs."""
     store = RocksStore(tmp_path, StoreSettings())
@@ -339,7 +327,6 @@ async def test_a_view_writes_no_table_files_unless_the_log_is_long(tmp_path):
     store.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("damage", [lambda log: log[:-1], lambda log: b""], ids=["torn", "empty"])
 async def test_a_view_fails_if_its_log_is_incomplete(tmp_path, damage):
     store = RocksStore(tmp_path, SMALL)
@@ -354,7 +341,6 @@ async def test_a_view_fails_if_its_log_is_incomplete(tmp_path, damage):
     store.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("batches", [0, 1])
 async def test_a_view_opens_straight_after_a_crash_that_tore_the_log(tmp_path, batches):
     store, rows = RocksStore(tmp_path / "running", SMALL), rows_of(1, 100 * batches)
@@ -373,7 +359,6 @@ async def test_a_view_opens_straight_after_a_crash_that_tore_the_log(tmp_path, b
     store.close()
 
 
-@pytest.mark.slow
 async def test_groups_are_sent_on_a_system_without_files_in_memory(make_store, monkeypatch):
     monkeypatch.delattr(os, "memfd_create", raising=False)
     source, target, rows = make_store(), make_store(), rows_of(1, 1_000)

@@ -24,12 +24,15 @@ def today():
     return describe()
 
 
+@pytest.mark.slow
+@pytest.mark.xdist_group("public_surface")
 @pytest.mark.parametrize("release", RELEASES)
 def test_everything_that_a_release_offered_is_still_offered(release, today):
     found = breaks(RELEASES[release], today)
     assert not found, "\n".join([f"programs written for {release} would break; keep an alias in earlier.py:", *found])
 
 
+@pytest.mark.slow
 def test_the_typescript_sdk_still_offers_what_each_release_offered():
     need_node()
     today = {"types": {}, "typescript": describe_typescript()}

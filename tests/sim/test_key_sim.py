@@ -22,7 +22,6 @@ def _quiet() -> None:
     quiet_logs()
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("on_conflict", "outcome"), [(OnConflict.KEEP, "kept"), (OnConflict.REPLACE, "replaced")], ids=["keep", "replace"])
 def test_a_key_has_one_waiting_job_while_leaders_are_killed(on_conflict: OnConflict, outcome: str) -> None:
     counts = sum((run_seed(seed, on_conflict, steps=STEPS) for seed in range(3)), Counter[str]())

@@ -32,7 +32,6 @@ OTHER_FAULTS: tuple[dict[str, Any], ...] = (
 )
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("step", STEPS)
 async def test_a_promotion_survives_the_loss_of_a_standby_node_at_any_step(step: str) -> None:
     number = STEPS.index(step)

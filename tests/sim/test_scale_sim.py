@@ -52,7 +52,6 @@ async def test_many_queues_with_limits_and_callbacks_need_few_messages_and_comma
     assert max(limited) == CONCURRENCY_MAX < max(load.most_running.values())
 
 
-@pytest.mark.quick
 async def test_producers_at_different_nodes_start_in_different_groups() -> None:
     async with open_zones(6, 8) as cluster, Load(cluster) as load:
         await load.start()

@@ -16,7 +16,6 @@ def _quiet() -> None:
     quiet_logs()
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("fault", "node_count"), [*((fault, 3) for fault in FAULTS), ("link", 5)])
 def test_callers_move_on(fault: str, node_count: int) -> None:
     assert fault in run_seed(1, [fault], node_count).slowest_s

@@ -19,6 +19,8 @@ from benchmarks.harness.common import ROOT, end_group
 from benchmarks.scenarios import bad_day, peers, scripts
 from tests.harness.hosts import open_hosts
 
+pytestmark = pytest.mark.slow
+
 NAMES = [script.stem for script in scripts()]
 RUN_S_MAX = 900
 SMALL_NEIGHBOURS = [f"{case.name}:{case.size // 100 + 1}" for case in bad_day.NEIGHBOURS]
@@ -219,7 +221,6 @@ def marks_of(run):
     return [pytest.mark.soak, pytest.mark.xdist_group("scenarios")] if run.soak else []
 
 
-@pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.timeout(RUN_S_MAX + 60)
 @pytest.mark.parametrize("run", [pytest.param(run, id=run.command, marks=marks_of(run)) for run in RUNS])
@@ -232,7 +233,6 @@ def test_a_scenario_produces_its_figures(run):
         assert 0 < values[name] < math.inf if expected is POSITIVE else values[name] == expected, name
 
 
-@pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.soak
 @pytest.mark.xdist_group("scenarios")
@@ -247,7 +247,6 @@ def test_every_scenario_and_each_of_its_parts_has_a_run(name):
     assert {name, *getattr(importlib.import_module(f"benchmarks.scenarios.{name}"), "PARTS", ())} <= words
 
 
-@pytest.mark.slow
 def test_the_help_lists_every_scenario_with_a_summary(capsys):
     runpy.run_module("benchmarks.scenarios", run_name="__main__")
     assert re.findall(r"^  (\w+) +\S", capsys.readouterr().out, re.MULTILINE) == NAMES
@@ -262,7 +261,6 @@ def test_a_scenario_explains_its_options(script, monkeypatch, capsys):
     assert "options:" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_the_aged_copy_still_finds_the_constants_that_it_changes(tmp_path):
     package = aged_tree(ROOT, tmp_path, 7) / "wheelsched"
     assert "RETENTION_MS_DEFAULT = 7000\n" in (package / "core/limits.py").read_text()

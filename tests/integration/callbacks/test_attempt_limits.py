@@ -16,6 +16,8 @@ from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOut
 from wheelsched.scheduler.firing import timer_loader
 from wheelsched.store.memory import MemoryStore
 
+pytestmark = pytest.mark.slow
+
 MINUTE_CALL = Answer(60, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED)
 TIMES_OUT = HANGS._replace(after_s=0.5)
 QUICK = {"initial_backoff_ms": 100, "max_backoff_ms": 1_000}
@@ -47,7 +49,6 @@ def test_a_retry_period_ends_although_the_route_is_slowed() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("failure", "max_concurrency"), [(FAILS, -1), (FAILS, 1), (TIMES_OUT, -1)], ids=["500", "limited", "timeout"])
 def test_healthy_jobs_do_not_wait_behind_a_thousand_failing_ones(failure: Answer, max_concurrency: int) -> None:
     async def story() -> None:
@@ -82,7 +83,6 @@ def test_newer_jobs_that_get_503_do_not_take_every_probe() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_a_probe_honours_retry_after() -> None:
     async def story() -> None:
         busy = Answer(0.1, CircuitBreakerCallOutcome.BUSY, Outcome.RETRYABLE_FAILURE, retry_after_s=3_600)
@@ -95,7 +95,6 @@ def test_a_probe_honours_retry_after() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 11, size("FAILING_JOBS", 40)])
 def test_an_outage_causes_no_dead_letter(count: int) -> None:
     """At full length the jobs have the default retry policy. A shorter outage shortens their backoffs alike."""

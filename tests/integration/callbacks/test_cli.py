@@ -10,6 +10,8 @@ import pytest
 from tests.harness.commands import Call, ScriptedNode
 from wheelsched.client import NewJob, NewSchedule, callback_warnings
 
+pytestmark = pytest.mark.slow
+
 JOB = {"job_id": "job_2", "queue": "q", "status": "QUEUED", "fire_at": "2026-01-01T00:00:00Z"}
 HEADERS = {"X-Key": "a=b:c", "Authorization": {"secret": "token"}}
 TARGET = {"type": "http", "url": "https://a.example/old", "method": "PUT", "headers": HEADERS, "retry_on": [404, 409]}

@@ -30,6 +30,8 @@ from wheelsched.scheduler.parking.parked_jobs import LimitBlockedJobs, ReadyQueu
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.services.callbacks.executor_handoff import CallbackResult
 
+pytestmark = pytest.mark.slow
+
 
 def test_callbacks_are_called_and_tasks_are_left_to_workers() -> None:
     async def story() -> None:
@@ -68,7 +70,6 @@ HOUR_S = 3_600 // HASTE
 QUICK = {"initial_backoff_ms": 10_000 // HASTE, "max_backoff_ms": 600_000 // HASTE}
 
 
-@pytest.mark.slow
 def test_an_endpoint_that_is_down_for_two_minutes_costs_ten_attempts_and_a_few_probes() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: DOWN if now < 2 * MINUTE_S else OK) as calling:
@@ -94,7 +95,6 @@ def test_an_endpoint_that_is_down_for_two_minutes_costs_ten_attempts_and_a_few_p
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_calls_to_one_that_came_back_begin_with_ten_and_double_at_most() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: DOWN if now < 5 else OK) as calling:
@@ -109,7 +109,6 @@ def test_calls_to_one_that_came_back_begin_with_ten_and_double_at_most() -> None
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_an_outage_many_times_as_long_as_all_retries_kills_no_job() -> None:
     """Seen elsewhere: all attempts spent in the first minute of a three-hour outage."""
 
@@ -122,7 +121,6 @@ def test_an_outage_many_times_as_long_as_all_retries_kills_no_job() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("failure", [DOWN, FAILS], ids=["down", "fails"])
 def test_after_a_day_of_failures_every_job_ends(monkeypatch: pytest.MonkeyPatch, failure: Answer) -> None:
     day_s = MINUTE_S if HASTE > 1 else circuit_breaker.FAILING_AFTER_MS // 1_000
@@ -140,7 +138,6 @@ def test_after_a_day_of_failures_every_job_ends(monkeypatch: pytest.MonkeyPatch,
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_jobs_that_break_their_receiver_keep_the_others_waiting_for_a_moment_only() -> None:
     async def story() -> None:
         bad: set[bytes] = set()
@@ -154,7 +151,6 @@ def test_jobs_that_break_their_receiver_keep_the_others_waiting_for_a_moment_onl
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_a_probe_that_is_reported_again_is_no_attempt_either(monkeypatch: pytest.MonkeyPatch) -> None:
     """A group without a leader takes no report; the executor repeats it."""
 
@@ -180,7 +176,6 @@ def test_a_probe_that_is_reported_again_is_no_attempt_either(monkeypatch: pytest
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_an_executor_that_dies_while_the_log_is_full_holds_no_place_and_its_jobs_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: HANGS if now < 0.5 else OK) as calling:
@@ -196,7 +191,6 @@ def test_an_executor_that_dies_while_the_log_is_full_holds_no_place_and_its_jobs
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_a_reset_calls_at_once() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: DOWN if now < 40 else OK) as calling:
@@ -211,7 +205,6 @@ def test_a_reset_calls_at_once() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_a_refusal_is_no_failure_of_the_endpoint() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: GONE) as calling:
@@ -223,7 +216,6 @@ def test_a_refusal_is_no_failure_of_the_endpoint() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_endpoints_that_hang_leave_places_to_whoever_comes_next() -> None:
     """Once a target has grown its window, one alone gets a third of the places, and its tenant half, however many hang."""
 
@@ -248,7 +240,6 @@ def test_endpoints_that_hang_leave_places_to_whoever_comes_next() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_a_tenant_whose_endpoints_hang_holds_up_nobody() -> None:
     """Seen elsewhere: one slow receiver holds up the others."""
 
@@ -270,7 +261,6 @@ def test_a_tenant_whose_endpoints_hang_holds_up_nobody() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_hundreds_of_hosts_that_hang_leave_places_to_those_that_answer() -> None:
     """Each is given ten calls before it is known to fail: together that is more than there are places."""
 
@@ -292,7 +282,6 @@ def test_hundreds_of_hosts_that_hang_leave_places_to_those_that_answer() -> None
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("answer", "has_company", "is_paced"), [(HANGS, True, True), (HANGS, False, False), (OK, True, False)])
 def test_calls_that_nobody_answers_begin_at_a_pace_while_others_call_too(answer: Answer, has_company: bool, is_paced: bool) -> None:
     async def story() -> None:
@@ -306,7 +295,6 @@ def test_calls_that_nobody_answers_begin_at_a_pace_while_others_call_too(answer:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_new_hosts_do_not_wait_behind_another_tenant_s_that_hang() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: OK if host.startswith("good") else HANGS) as calling:
@@ -319,7 +307,6 @@ def test_new_hosts_do_not_wait_behind_another_tenant_s_that_hang() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_parking_a_dead_endpoints_jobs_leaves_room_for_a_job_that_is_about_to_start() -> None:
     async def story() -> None:
         waiting = {}
@@ -339,7 +326,6 @@ def test_parking_a_dead_endpoints_jobs_leaves_room_for_a_job_that_is_about_to_st
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_thousands_of_queues_that_may_have_nothing_called_hold_up_no_other_tenant() -> None:
     async def story() -> None:
         slow = Answer(1_000, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED)
@@ -358,7 +344,6 @@ def test_thousands_of_queues_that_may_have_nothing_called_hold_up_no_other_tenan
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("claims", [1, 2])
 def test_a_dead_endpoint_s_jobs_are_not_all_looked_at_before_those_of_another_queue(claims: int) -> None:
     async def story() -> None:
@@ -406,7 +391,6 @@ def test_precise_ones_come_first_then_priorities_by_weight_then_the_oldest() -> 
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_the_callbacks_of_many_tenants_share_their_commands(monkeypatch) -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: OK) as calling:
@@ -427,7 +411,6 @@ def test_the_callbacks_of_many_tenants_share_their_commands(monkeypatch) -> None
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_a_cap_holds_for_both_kinds_together_and_neither_starves() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: OK) as calling:
@@ -457,7 +440,6 @@ def test_a_cap_holds_for_both_kinds_together_and_neither_starves() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_what_a_paused_queue_holds_back_does_not_keep_its_target_from_others() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: DOWN if now < 20 else OK) as calling:
@@ -475,7 +457,6 @@ def test_what_a_paused_queue_holds_back_does_not_keep_its_target_from_others() -
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", [QueueSettings(max_concurrency=1), QueueSettings(rate_per_s=1.37)], ids=["concurrency", "rate"])
 def test_jobs_resume_after_an_outage_although_another_host_keeps_their_queue_at_its_limit(limit: QueueSettings) -> None:
     slow = OK._replace(after_s=0.73)
@@ -493,7 +474,6 @@ def test_jobs_resume_after_an_outage_although_another_host_keeps_their_queue_at_
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_a_full_queue_does_not_keep_its_target_from_other_queues() -> None:
     async def story() -> None:
         endless = OK._replace(after_s=600)
@@ -509,7 +489,6 @@ def test_a_full_queue_does_not_keep_its_target_from_other_queues() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_jobs_that_were_cancelled_while_they_waited_keep_nobody_waiting() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: DOWN if now < 20 else OK) as calling:
@@ -522,7 +501,6 @@ def test_jobs_that_were_cancelled_while_they_waited_keep_nobody_waiting() -> Non
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_tenants_share_places_by_weight() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: OK, places=8) as calling:
@@ -537,7 +515,6 @@ def test_tenants_share_places_by_weight() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_saturated", [False, True])
 def test_a_saturated_node_claims_few_of_a_tenants_callbacks_at_a_time(monkeypatch, is_saturated: bool) -> None:
     async def story() -> None:
@@ -629,7 +606,6 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
     assert known.statistics()[0] == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_claims_that_are_given_up_at_any_moment_keep_no_place_and_lose_no_job(seed: int) -> None:
     """Among jobs that are cancelled, queues that are paused and calls that fail."""
@@ -685,7 +661,6 @@ def test_claims_that_are_given_up_at_any_moment_keep_no_place_and_lose_no_job(se
 # Routes of one host
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("failure", [DOWN, FAILS, HANGS], ids=["down", "fails", "hangs"])
 @pytest.mark.parametrize(("broken", "fine"), [("/broken", "/fine"), ("/orders/{}/paid", "/orders/1/refund"), ("/hook?to=a", "/hook?to=b")])
 def test_a_broken_url_does_not_hold_up_the_others_of_its_host(failure: Answer, broken: str, fine: str) -> None:
@@ -718,7 +693,6 @@ def test_a_broken_url_leaves_the_route_that_it_shared() -> None:
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", [str, lambda number: "x" * number, lambda number: "abcde"[number % 5]], ids=["ids", "names", "five"])
 def test_a_host_that_is_down_is_spared_however_many_urls_it_has(path: Callable[[int], str]) -> None:
     async def story() -> None:
@@ -733,7 +707,6 @@ def test_a_host_that_is_down_is_spared_however_many_urls_it_has(path: Callable[[
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_a_url_that_stays_broken_after_an_outage_does_not_take_all_probes() -> None:
     async def story() -> None:
         bad: set[bytes] = set()
@@ -746,7 +719,6 @@ def test_a_url_that_stays_broken_after_an_outage_does_not_take_all_probes() -> N
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_failed_probes_are_recorded_without_the_response_body(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: DOWN) as calling:
@@ -775,7 +747,6 @@ def test_a_failed_probe_or_trial_call_does_not_meet_the_start_deadline() -> None
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("open_s", [1, pytest.param(120, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("broken_count", [7, 40, 300])
 def test_many_broken_urls_do_not_hold_up_the_healthy_ones_of_their_route(broken_count: int, open_s: int) -> None:
@@ -792,7 +763,6 @@ def test_many_broken_urls_do_not_hold_up_the_healthy_ones_of_their_route(broken_
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("broken", "fine"), [("/customers/50", "/customers/51"), ("/orders/{}/paid", "/refunds")], ids=["url", "pattern"])
 def test_a_steady_stream_of_failing_jobs_does_not_hold_up_another_url(broken: str, fine: str) -> None:
     """The newest job is always a failing one here, so only separate routes can protect the healthy URL."""
@@ -811,7 +781,6 @@ def test_a_steady_stream_of_failing_jobs_does_not_hold_up_another_url(broken: st
     on_virtual_loop(story())
 
 
-@pytest.mark.slow
 def test_a_broken_url_that_cannot_get_a_route_of_its_own_does_not_take_all_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(callback_targets, "ROUTES_MAX", 0)
 

@@ -7,6 +7,8 @@ import pytest
 from wheelsched.testing import open_test_node
 from wheelsched.worker import App, Fatal, Job, Snooze
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("way", ["clear", "clear alone and redrive", "clear alone during a snooze", "redrive only"])
 async def test_a_task_starts_afresh_once_a_task_before_it_has_a_new_result(way):

@@ -19,7 +19,7 @@ from wheelsched.scheduler import crowd_forecast
 from wheelsched.scheduler.remote import claims
 from wheelsched.scheduler.schedules import early_occurrence_decisions
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 QUEUES, JOBS_PER_QUEUE = [f"q{number}" for number in range(12)], 5
 
 
@@ -44,7 +44,6 @@ def claimed_on_fire(monkeypatch):
     return job_ids
 
 
-@pytest.mark.slow
 async def test_small_tenants_are_claimed_as_they_fire_beside_a_large_one(claimed_on_fire):
     async with open_calling(lambda *_: OK, claims=3) as calling:
         await calling.create(tenant="large", count=600, delay_s=2)
@@ -97,7 +96,6 @@ async def test_a_forecast_lists_the_calls_that_can_start_and_tenants_take_turns(
         assert {each.tenant for each in second.calls[:2]} == {"default", "latecomer"}
 
 
-@pytest.mark.slow
 async def test_a_grown_window_adds_no_early_connections():
     async with open_calling(lambda *_: OK) as calling:
         await calling.create(count=150)
@@ -106,7 +104,6 @@ async def test_a_grown_window_adds_no_early_connections():
         assert Counter(each.may_connect for each in crowd.calls) == {True: 10, False: 140}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 async def test_all_executors_together_connect_ahead_within_a_queue_s_limit(processes):
     async with open_test_cluster(executor={"processes": processes}) as cluster:
@@ -149,7 +146,6 @@ async def test_a_claim_for_precise_jobs_lets_no_flexible_job_miss_its_start_dead
         assert [job.state.job_id for job in jobs] == urgent
 
 
-@pytest.mark.slow
 async def test_steady_traffic_is_no_crowd():
     async with open_calling(lambda *_: OK) as calling:
         for second in range(1, 40):
@@ -226,7 +222,6 @@ async def open_crowd(**options):
                 worker.cancel()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("wait_s", [20, 0.23], ids=["one poll", "renewed polls"])
 async def test_a_worker_gets_its_jobs_from_all_leaders_in_one_response(claimed_on_fire, wait_s):
     async with open_crowd(wait_s=wait_s) as crowd:
@@ -236,7 +231,6 @@ async def test_a_worker_gets_its_jobs_from_all_leaders_in_one_response(claimed_o
         assert len(claimed_on_fire) == len(crowd.job_ids)
 
 
-@pytest.mark.slow
 async def test_polls_and_flexible_jobs_wait_for_a_busy_leader(monkeypatch):
     request = CallNetwork.request
 
@@ -259,14 +253,12 @@ async def test_polls_and_flexible_jobs_wait_for_a_busy_leader(monkeypatch):
         assert len(crowd.responses) == len(QUEUES)
 
 
-@pytest.mark.slow
 async def test_leaders_book_no_more_than_a_poll_can_take():
     async with open_crowd(max=2) as crowd:
         await crowd.sleep_until(1_000)
         crowd.check_each_started_once()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("offset_ms", [-450, -100], ids=["before the booking", "after the booking"])
 async def test_changes_in_the_last_half_second_take_effect(offset_ms):
     async with open_crowd() as crowd:
@@ -282,7 +274,6 @@ async def test_changes_in_the_last_half_second_take_effect(offset_ms):
         assert [job["payload"] for job in crowd.started if job["job_id"] == edited] == ["new"]
 
 
-@pytest.mark.slow
 async def test_a_booked_poll_may_take_another_job_or_leave_without_costing_an_attempt():
     async with open_crowd() as crowd:
         await crowd.sleep_until(-200)
@@ -296,7 +287,6 @@ async def test_a_booked_poll_may_take_another_job_or_leave_without_costing_an_at
         crowd.check_each_started_once()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["booking rejected", "booking's response lost", "booking's response late", "delivery repeated"])
 async def test_a_fault_in_one_nodes_messages_costs_no_attempt(monkeypatch, fault):
     request, methods = CallNetwork.request, set()
@@ -320,7 +310,6 @@ async def test_a_fault_in_one_nodes_messages_costs_no_attempt(monkeypatch, fault
         crowd.check_each_started_once()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("offset_ms", [-400, -100, 1, 3, 6])
 @pytest.mark.parametrize("fault", ["crash", "stop"])
 async def test_a_failover_around_the_instant_loses_no_job(offset_ms, fault):

@@ -30,7 +30,7 @@ from wheelsched.scheduler.claims.broker import SERVED_AT_ONCE
 from wheelsched.scheduler.limits import flexible_budget
 from wheelsched.scheduler.limits.flexible_budget import LINGER_S, PAUSE_MAX_S, SIZE_MIN, SIZE_START, TICK_S, FlexibleBudget
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 COMMIT_S = 0.02
 TENANTS = [f"t{number}" for number in range(40)]
@@ -113,7 +113,6 @@ async def test_a_burst_of_precise_jobs_starts_before_the_flexible_jobs_of_other_
         assert [start.is_flexible for start in bench.starts] == [False] * 100 + [True] * 400
 
 
-@pytest.mark.slow
 async def test_flexible_callbacks_wait_for_the_precise_callbacks_of_every_tenant():
     async with open_node() as (calling, _):
         tenants = [f"t{number}" for number in range(600)]
@@ -130,7 +129,6 @@ async def test_flexible_callbacks_wait_for_the_precise_callbacks_of_every_tenant
         assert [is_flexible[call.job_id] for call in sorted(calling.calls, key=lambda call: call.at_s)] == [False] * 600 + [True] * 600
 
 
-@pytest.mark.slow
 async def test_a_burst_on_one_node_holds_back_the_flexible_jobs_of_the_others():
     async with open_test_cluster() as cluster, open_bench() as bench:
         leaders = {cluster.leader_of(group): group for group in range(cluster.face(1).group_count)}
@@ -164,7 +162,6 @@ async def test_a_burst_in_many_queues_is_handed_out_over_several_loop_iterations
         assert max(claims_by_turn.values()) == SERVED_AT_ONCE
 
 
-@pytest.mark.slow
 async def test_precise_jobs_without_a_worker_hold_up_nothing():
     async with open_node() as (calling, bench):
         node, due_ms = calling.node, calling.node.clock.wall_ms() + 1_000
@@ -177,7 +174,6 @@ async def test_precise_jobs_without_a_worker_hold_up_nothing():
         assert bench.starts[-1].at_s - due_s < LINGER_S
 
 
-@pytest.mark.slow
 async def test_tenants_with_weights_1_and_3_start_flexible_jobs_in_that_proportion(monkeypatch):
     monkeypatch.setattr(flexible_budget, "SIZE_MAX", SIZE_START)  # a node on virtual time never lags, so its budget would outgrow the load
     async with open_node() as (calling, bench):
@@ -211,7 +207,6 @@ async def test_flexible_jobs_near_the_end_of_their_window_go_first(is_cached):
         assert {ends_in_s[start.tenant] for start in bench.starts[300:700]} == {1, 2, 3, 4}  # the budget has room for four claims
 
 
-@pytest.mark.slow
 async def test_flexible_jobs_start_although_precise_jobs_never_let_up():
     async with open_node() as (calling, bench):
         node = calling.node
@@ -270,7 +265,6 @@ async def test_the_budget_grows_while_the_node_keeps_up_and_shrinks_when_it_does
     assert budget.size == SIZE_MIN
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_remote", [False, True])
 async def test_a_claim_that_does_not_wait_still_gets_flexible_jobs_that_are_waiting_for_their_turn(is_remote):
     async with open_test_cluster() as cluster:
@@ -310,7 +304,6 @@ async def test_the_stragglers_of_a_burst_start_before_any_flexible_job():
         assert [start.is_flexible for start in bench.starts] == [False] * 60 + [True] * 50
 
 
-@pytest.mark.slow
 async def test_a_slow_worker_with_a_backlog_does_not_prolong_a_burst():
     async with open_node() as (calling, bench):
         node, due_ms = calling.node, calling.node.clock.wall_ms() + 1_000

@@ -34,7 +34,7 @@ from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.demand import INTEREST_MS
 from wheelsched.scheduler.remote.offers import DELIVER_TRIES_MS, DEMAND_MS, OFFER_MS, RENEW_MS, STARVED_MS
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 Fault = Callable[[int, int, str], str]
 
@@ -165,7 +165,6 @@ async def world() -> AsyncIterator[World]:
 # What is claimed, and for whom.
 
 
-@pytest.mark.slow
 async def test_one_worker_takes_300_jobs_of_three_leaders_one_by_one_and_only_those_are_claimed(world: World) -> None:
     made = {(await node.create()).job_id for node in world.nodes.values() for _ in range(100)}
     taken = []
@@ -177,7 +176,6 @@ async def test_one_worker_takes_300_jobs_of_three_leaders_one_by_one_and_only_th
     assert await world.release_count() == 0
 
 
-@pytest.mark.slow
 async def test_one_waiter_that_three_leaders_have_jobs_for_in_the_same_turn_is_claimed_for_once(world: World) -> None:
     for node in world.nodes.values():
         await node.pause()
@@ -251,7 +249,6 @@ async def test_of_two_nodes_that_want_all_jobs_neither_gets_them_all(world: Worl
     assert sum(shares) == 20 and min(shares) >= 4, shares
 
 
-@pytest.mark.slow
 async def test_waiters_of_a_node_that_waits_too_long_come_before_those_of_the_leader(world: World) -> None:
     far, near = world.poll(2), [world.poll(1) for _ in range(5)]
     await world.settle()
@@ -361,7 +358,6 @@ async def test_a_rate_holds_back_what_is_offered_to_others(world: World) -> None
     assert [task.done() for task in waiting] == [True, False, False]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 async def test_no_wake_up_is_lost_in_any_interleaving(seed: int) -> None:
     """Workers arrive and hang up anywhere, jobs are made, end and are given back, and calls take their time. When it is quiet, no job is
@@ -419,7 +415,6 @@ async def _ready(node: DirectNode) -> int:
 # Who hangs up.
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("leave_after", range(0, 36, 1))
 async def test_a_job_claimed_for_one_who_hung_up_anywhere_on_the_way_goes_back_uncounted(world: World, leave_after: int) -> None:
     """The worker hangs up while another node has, offers or sends its job."""
@@ -439,7 +434,6 @@ async def test_a_job_claimed_for_one_who_hung_up_anywhere_on_the_way_goes_back_u
     assert claimed.state.attempt == 1
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("leave_after", range(0, 30, 1))
 async def test_a_claim_that_asks_another_node_and_is_cancelled_gives_back_what_comes(world: World, leave_after: int) -> None:
     await world.nodes[2].create()
@@ -621,7 +615,6 @@ async def test_demand_that_was_lost_is_heard_within_a_second(world: World) -> No
     assert len(waiting.result()) == 1
 
 
-@pytest.mark.slow
 async def test_a_queue_that_nobody_claims_from_any_more_is_not_talked_of(world: World) -> None:
     await world.claim(1)
     await world.advance(ms=INTEREST_MS + DEMAND_MS + 2 * RENEW_MS)
@@ -641,7 +634,6 @@ async def idle_polls(world: World, count: int) -> list[asyncio.Task[list[Claimed
     return polls
 
 
-@pytest.mark.slow
 async def test_idle_long_polls_cost_one_digest_a_second_and_still_get_jobs(world: World) -> None:
     polls = await idle_polls(world, 100)
     await world.advance(ms=5 * RENEW_MS)
@@ -652,7 +644,6 @@ async def test_idle_long_polls_cost_one_digest_a_second_and_still_get_jobs(world
     assert len(polls[7].result()) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["long outage", "older release", "queue deleted", "offer lost"])
 async def test_an_idle_long_poll_gets_its_job_although_a_peer_cannot_use_the_digest(world: World, trouble: str) -> None:
     polls = await idle_polls(world, 10)
@@ -671,7 +662,6 @@ async def test_an_idle_long_poll_gets_its_job_although_a_peer_cannot_use_the_dig
     assert len(polls[7].result()) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_older_release", [False, True])
 async def test_the_jobs_of_many_queues_reach_a_peer_in_a_few_requests(world: World, is_older_release: bool) -> None:
     polls = await idle_polls(world, 100)
@@ -684,7 +674,6 @@ async def test_the_jobs_of_many_queues_reach_a_peer_in_a_few_requests(world: Wor
     assert sent == 201 if is_older_release else sent <= 6
 
 
-@pytest.mark.slow
 async def test_peers_forget_the_demand_of_idle_long_polls_that_were_cancelled(world: World) -> None:
     polls = await idle_polls(world, 10)
     for poll in polls[1:]:
@@ -694,7 +683,6 @@ async def test_peers_forget_the_demand_of_idle_long_polls_that_were_cancelled(wo
     assert [queue.name for queue in world.claims[1].demand._sent_demand[2]] == ["q0"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 async def test_a_network_that_loses_calls_loses_no_job_and_leases_none_twice(seed: int) -> None:
     """A tenth of all calls or their answers is lost. Once it heals, all waiters are served; a lease that nobody holds ends by itself."""
@@ -841,7 +829,6 @@ def test_jobs_too_large_for_one_message_are_split() -> None:
 # Over a real cluster.
 
 
-@pytest.mark.slow
 async def test_a_worker_of_one_node_of_a_cluster_is_given_the_jobs_of_all_as_they_come_due() -> None:
     async with open_test_cluster() as cluster:
         worker = cluster.face(3)
@@ -855,7 +842,6 @@ async def test_a_worker_of_one_node_of_a_cluster_is_given_the_jobs_of_all_as_the
         assert all(job.state.attempt == 1 and job.state.version == 2 for job in jobs), "each was claimed once, and never released"
 
 
-@pytest.mark.slow
 async def test_no_job_is_lost_or_reserved_for_ever_while_groups_change_their_leaders() -> None:
     """Workers of all nodes take and finish jobs of a queue with a cap, while each group moves again and again."""
     async with open_test_cluster() as cluster:

@@ -24,7 +24,7 @@ from wheelsched.node import Node
 from wheelsched.services import attempts
 from wheelsched.services.result_types import JobFilter, JobRecord
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 TENANT = "default"
 SPEC = encode_spec(JobSpec())
@@ -48,7 +48,6 @@ async def succeed(face: Node, job: ClaimedJob) -> None:
     assert not (await end(face, job)).refusal
 
 
-@pytest.mark.slow
 async def test_any_node_takes_any_job_and_shows_it_at_once() -> None:
     async with open_test_cluster() as cluster:
         for writer in cluster.nodes:
@@ -57,7 +56,6 @@ async def test_any_node_takes_any_job_and_shows_it_at_once() -> None:
                     assert (await read(cluster.face(reader), job_id))["status"] == "QUEUED"
 
 
-@pytest.mark.slow
 async def test_a_worker_of_one_node_is_given_the_jobs_of_all() -> None:
     async with open_test_cluster() as cluster:
         made = set(await create(cluster.face(1), 60))
@@ -125,7 +123,6 @@ async def test_a_lease_that_is_made_longer_while_its_leader_changes_is_not_calle
         assert not (await beat(leader, job, lease_ms=state.lease_ms + 1)).refusal
 
 
-@pytest.mark.slow
 async def test_pages_of_a_listing_neither_skip_nor_repeat_a_job_of_any_leader() -> None:
     async with open_test_cluster() as cluster:
         made = set(await create(cluster.face(2), 57, delay_ms=3_600_000))
@@ -162,7 +159,6 @@ async def all_pages(read: Callable[[Any], Awaitable[tuple[Sequence[Any], Any]]],
     return [record for page in pages for record in page]
 
 
-@pytest.mark.slow
 async def test_a_page_of_large_jobs_fits_into_an_answer_between_nodes() -> None:
     async with open_test_cluster() as cluster:
         face = asker_of_group_0(cluster)
@@ -179,7 +175,6 @@ async def test_a_page_of_large_jobs_fits_into_an_answer_between_nodes() -> None:
         }
 
 
-@pytest.mark.slow
 async def test_pages_of_large_schedules_and_of_their_runs_fit_into_an_answer_between_nodes() -> None:
     async with open_test_cluster() as cluster:
         face = asker_of_group_0(cluster)
@@ -199,7 +194,6 @@ async def test_pages_of_large_schedules_and_of_their_runs_fit_into_an_answer_bet
         assert len({job["job_id"] for job in await all_pages(read_runs, "")}) == LARGE_COUNT
 
 
-@pytest.mark.slow
 async def test_a_forecast_of_many_queues_fits_into_answers_between_nodes() -> None:
     """Each runs every minute of a week."""
     async with open_test_cluster() as cluster:
@@ -215,7 +209,6 @@ async def test_a_forecast_of_many_queues_fits_into_answers_between_nodes() -> No
         assert all(len(minute.queues) == len(names) for minute in minutes)
 
 
-@pytest.mark.slow
 async def test_jobs_that_were_acknowledged_are_there_after_their_leader_died() -> None:
     async with open_test_cluster() as cluster:
         made = set(await create(cluster.face(1), 40))
@@ -238,7 +231,6 @@ async def test_jobs_that_were_acknowledged_are_there_after_their_leader_died() -
         assert {record.state.job_id for record in page.jobs} == made
 
 
-@pytest.mark.slow
 async def test_a_node_that_is_cut_off_answers_503_and_leads_nothing() -> None:
     async with open_test_cluster() as cluster:
         lonely = cluster.leader_of(0)
@@ -256,7 +248,6 @@ async def test_a_node_that_is_cut_off_answers_503_and_leads_nothing() -> None:
         await create(cluster.face(lonely), 20)
 
 
-@pytest.mark.slow
 async def test_memory_equals_the_rows_after_leaders_changed_ten_times() -> None:
     """Whoever comes to lead a group again has each timer once."""
     async with open_test_cluster() as cluster:
@@ -289,7 +280,6 @@ async def test_a_queue_paused_on_one_node_gives_nothing_on_the_others() -> None:
         assert len(await claim(cluster.face(2), 10)) > 0
 
 
-@pytest.mark.slow
 async def test_a_schedule_goes_on_after_its_leader_died() -> None:
     async with open_test_cluster() as cluster:
         definition = Definition(b"", TENANT, "beat", "q", every_ms=1_000, anchor_ms=0, overlap=Overlap.ALLOW, spec=SPEC)

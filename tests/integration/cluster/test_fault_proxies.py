@@ -11,6 +11,8 @@ import pytest
 from tests.harness.links import Links, free_ports, run_links
 from wheelsched.cluster.transport.frames import FrameKind, HandshakeHello, encode
 
+pytestmark = pytest.mark.slow
+
 HELLO = encode(FrameKind.HELLO, HandshakeHello("wheelsched", 1, 1, "c", b"", "n1", 1, 2, b"i", "1", b"n", 8, 1024, b"h", ()), 1)
 # Longer than anything takes here, shorter than anybody waits.
 NOTHING_S = 0.2
@@ -41,7 +43,6 @@ async def nothing_from(reader: asyncio.StreamReader) -> None:
             await reader.readexactly(1)
 
 
-@pytest.mark.slow
 async def test_a_cut_holds_one_direction_up_until_it_is_healed() -> None:
     async with talk() as (links, reader, writer, far_reader, far_writer):
         links.cut([("n1", "n2")])
@@ -53,7 +54,6 @@ async def test_a_cut_holds_one_direction_up_until_it_is_healed() -> None:
         assert await far_reader.readexactly(5) == b"there"
 
 
-@pytest.mark.slow
 async def test_an_end_of_a_connection_does_not_pass_a_cut_either() -> None:
     async with talk() as (links, reader, _writer, _far_reader, far_writer):
         links.cut([("n2", "n1")])
@@ -72,7 +72,6 @@ async def test_a_slow_link_delays_what_passes() -> None:
         assert asyncio.get_running_loop().time() - began >= 0.1
 
 
-@pytest.mark.slow
 async def test_a_call_across_a_cut_does_not_reach_the_other_side() -> None:
     async with talk() as (links, _reader, _writer, far_reader, _far_writer):
         links.cut([("n2", "n1")])  # a connection takes both directions

@@ -18,7 +18,7 @@ from wheelsched.scheduler.remote.forwarded_claims import COMPLETE_AND_CLAIM
 from wheelsched.scheduler.remote.offers import CLAIM_NOW
 from wheelsched.services import claims
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 CLAIM = "/v1/queues/q:claim"
 
@@ -114,7 +114,6 @@ async def test_a_peer_of_an_earlier_release_is_served_with_the_separate_rpcs():
         assert len(answer["jobs"]) == 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("is_reachable", "status"), [(True, 200), (False, OutcomeUnknown.status)])
 async def test_completions_whose_response_is_lost_are_sent_again_and_never_reported_as_rejected(is_reachable, status):
     async with busy_worker() as (worker, held):
@@ -150,7 +149,6 @@ async def test_jobs_are_released_if_the_worker_hangs_up_while_the_response_is_on
         assert {job["attempt"] for job in (await worker.claim(7))["jobs"]} == {1}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_forwarded", [False, True])
 async def test_jobs_are_released_if_an_overloaded_peers_response_arrives_late(is_forwarded):
     async with busy_worker() as (worker, held):
@@ -179,7 +177,6 @@ async def test_jobs_of_a_response_that_was_not_delivered_can_be_released():
         assert await worker.depth() == {"SUCCEEDED": 3, "QUEUED": 7}
 
 
-@pytest.mark.slow
 async def test_an_old_bulk_backlog_on_one_node_does_not_starve_critical_jobs_on_another():
     async with open_test_cluster() as cluster:
         await cluster.wait_for_format(2)
@@ -213,7 +210,6 @@ async def test_jobs_whose_json_does_not_fit_between_nodes_are_released(monkeypat
         assert await worker.depth() == {"SUCCEEDED": 3, "RUNNING": 2, "QUEUED": 5}
 
 
-@pytest.mark.slow
 async def test_jobs_are_released_if_the_token_is_revoked_during_the_rpc(monkeypatch):
     async with busy_worker() as (worker, held):
 

@@ -16,6 +16,8 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.runtime.metrics import QUEUE_LABELS_MAX
 from wheelsched.services.diagnostics import problem_metrics, shared_result, tenant_reports
 
+pytestmark = pytest.mark.slow
+
 OVERVIEW = "/v1/overview?all_tenants=true"
 
 
@@ -106,7 +108,6 @@ async def test_private_queues_stay_private_for_a_cluster_token_that_may_only_rea
                 assert ("hidden" in json.dumps(await callers.ok("GET", path, token=token))) != is_private
 
 
-@pytest.mark.slow
 async def test_the_commands_cover_all_tenants_and_find_a_job_by_its_id(call):
     async with serving() as api:
 
@@ -138,7 +139,6 @@ async def test_one_tenants_problems_cannot_take_all_the_series(tmp_path, monkeyp
 
 
 @needs_promtool
-@pytest.mark.slow
 async def test_the_no_worker_alert_fires_for_the_9000th_queue(tmp_path):
     async with open_callers(tmp_path) as callers:
         for first in range(1, 9_000, 1_000):
@@ -162,7 +162,6 @@ async def test_the_no_worker_alert_fires_for_the_9000th_queue(tmp_path):
     promtool("test", "rules", tmp_path / "test.yaml")
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_three_nodes_agree_and_say_when_one_is_not_counted(monkeypatch):
     in_memory(monkeypatch)

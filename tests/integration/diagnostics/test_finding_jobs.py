@@ -14,6 +14,8 @@ from wheelsched.scheduler.ready.queue_stats import STEP_COUNT, QueueActivityTime
 from wheelsched.services.diagnostics import job_search, recent_jobs
 from wheelsched.testing import TestNode, open_test_node
 
+pytestmark = pytest.mark.slow
+
 
 async def finish(node: TestNode, queue: str, outcome: Any = "succeeded", *, most: int = 100) -> None:
     for job in await node.client.claim(queue, jobs_max=most):

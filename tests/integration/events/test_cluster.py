@@ -28,7 +28,7 @@ from wheelsched.model import keys
 from wheelsched.node import Node
 from wheelsched.services.events.batch_queue import SinkDeliveryResult
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 FAULTS, JOBS = size("FEED_FAULTS", 8), size("FEED_JOBS", 800)
 SINK = {"url": "https://example.org/"}
@@ -164,7 +164,6 @@ class Storm:
         await asyncio.sleep(self.rng.random())
 
 
-@pytest.mark.slow
 async def test_under_faults_a_reader_and_a_sink_get_exactly_the_history_of_every_job() -> None:
     receiver = Receiver(lambda _: "")
     async with three(receiver) as cluster, asyncio.TaskGroup() as tasks:
@@ -189,7 +188,6 @@ async def test_under_faults_a_reader_and_a_sink_get_exactly_the_history_of_every
     print(f"{FAULTS} faults, {len(read)} jobs, {len(storm.events)} events read, {len(receiver.events)} pushed: {dict(kinds)}")
 
 
-@pytest.mark.slow
 async def test_an_event_is_on_every_node_at_once_and_ends_a_wait_within_a_second() -> None:
     async with open_test_cluster() as cluster:
         waiting = asyncio.gather(*(cluster.call(node, "GET", "/v1/events?wait_s=60") for node in cluster.nodes))
@@ -218,7 +216,6 @@ async def test_the_cursor_stands_still_for_a_group_without_a_leader_alone(monkey
     assert 0 < len(second["events"]) == 100 - len(first["events"]) < 100
 
 
-@pytest.mark.slow
 async def test_no_worker_is_told_once_and_its_end_once_whoever_leads() -> None:
     receiver = Receiver(lambda _: "")
     async with three(receiver) as cluster:
@@ -243,7 +240,6 @@ async def test_no_worker_is_told_once_and_its_end_once_whoever_leads() -> None:
     assert (begin["until"], end["since"], bool(end["until"])) == (None, begin["since"], True)
 
 
-@pytest.mark.slow
 async def test_a_receiver_that_is_down_for_ten_minutes_gets_the_same_batches_and_then_all() -> None:
     receiver = Receiver(lambda _: "connection: refused")
     async with alone(receiver) as node:
@@ -265,7 +261,6 @@ async def test_a_receiver_that_is_down_for_ten_minutes_gets_the_same_batches_and
     assert (sink["lag_s"], sink["last_error"], sink["missed_until"]) == (0, None, None)
 
 
-@pytest.mark.slow
 async def test_a_sink_that_was_down_too_long_says_so_and_goes_on_at_once_when_it_is_mended() -> None:
     receiver = Receiver(lambda sent: "" if "mended" in sent.target.url else "dns: no such name")
     async with alone(receiver) as node:
@@ -284,7 +279,6 @@ async def test_a_sink_that_was_down_too_long_says_so_and_goes_on_at_once_when_it
         assert not [key for key, _ in node.store.scan(keys.META, b"", b"", 1_000) if key[2:3] in b"kK"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("error", ["connection: refused", None], ids=["refuse", "hang"])
 async def test_a_hundred_dead_sinks_hold_up_no_other(error: str | None) -> None:
     receiver = Receiver(lambda sent: "" if "good" in sent.target.url else error)
@@ -300,7 +294,6 @@ async def test_a_hundred_dead_sinks_hold_up_no_other(error: str | None) -> None:
         assert len(receiver.events) == 20
 
 
-@pytest.mark.slow
 async def test_a_batch_that_is_too_large_is_halved_until_it_passes() -> None:
     def answer(sent: OutgoingWebhookRequest) -> str | SinkDeliveryResult:
         sizes.append(len(sent.payload))
@@ -318,7 +311,6 @@ async def test_a_batch_that_is_too_large_is_halved_until_it_passes() -> None:
     assert 0 < sum(size > 2_000 for size in sizes) <= 6 * GROUP_COUNT, "the smaller size is remembered"
 
 
-@pytest.mark.slow
 async def test_a_single_event_that_is_too_large_is_retried_with_backoff() -> None:
     receiver = Receiver(lambda _: SinkDeliveryResult("http-status: answered 413", 413))
     async with alone(receiver) as node:
@@ -329,7 +321,6 @@ async def test_a_single_event_that_is_too_large_is_retried_with_backoff() -> Non
     assert 3 < len(receiver.keys) < 15
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_changed", [False, True])
 async def test_retry_after_pauses_all_groups_of_a_sink_until_it_is_over_or_the_sink_is_changed(is_changed: bool) -> None:
     receiver = Receiver(lambda _: SinkDeliveryResult("http-status: answered 429", 429, 60) if len(receiver.keys) == 1 else "")

@@ -9,6 +9,8 @@ from wheelsched.core.ids import group_of, parse_job_id
 from wheelsched.model.commands import CancelChildren
 from wheelsched.scheduler.upkeep.child_cancellation import ChildCancellationLoop
 
+pytestmark = pytest.mark.slow
+
 NOT_WAITING, UNFINISHED, FINISHED, FIXED = "parent-not-waiting", "parent-unfinished", "job-finished", "job-not-scheduled"
 REQUESTS = {
     "close": ("POST", ":close", None),
@@ -74,7 +76,6 @@ async def act(api, job_id, action):
     return await api.outcome(method, f"/v1/jobs/{job_id}{verb}", body)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("stage", ON_PARENT)
 async def test_each_action_on_a_parent(api, stage):
     found = []

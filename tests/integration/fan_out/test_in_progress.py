@@ -7,6 +7,8 @@ import pytest
 from tests.integration.fan_out.conftest import open_api
 from wheelsched.model.tenants import TenantRow
 
+pytestmark = pytest.mark.slow
+
 FLOW = {"tasks": {"children": {}}}
 
 
@@ -75,7 +77,6 @@ async def test_a_parent_loses_its_checkpoint_only_to_a_new_result(api, outcome):
     assert ("checkpoint" in await api.run("parents")) == (outcome != "succeeded")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cancelled", ["inner", "middle", "outer"])
 @pytest.mark.parametrize("is_outer_closed", [False, True])
 async def test_cancellation_descends_through_dead_parents(api, cancelled, is_outer_closed):
@@ -118,7 +119,6 @@ async def test_keep_keeps_a_parent_that_waits_for_longer_than_its_start_deadline
     assert await api.parent(**options) == parent
 
 
-@pytest.mark.slow
 async def test_children_get_the_whole_quota_per_minute_and_leave_the_share_of_other_jobs():
     async with open_api(cluster={"group_count": 32}) as api:
         await api.ok("PUT", "/v1/tenants/default", {"max_due_per_minute": 20_000})

@@ -14,6 +14,8 @@ from wheelsched.core.ids import group_of, parse_job_id
 from wheelsched.scheduler.upkeep.child_cancellation import ChildCancellationLoop
 from wheelsched.services.backup.verify import verify
 
+pytestmark = pytest.mark.slow
+
 
 async def no_step(self, **_):
     return False
@@ -46,7 +48,6 @@ async def test_open_closed_and_cancelled_parents_continue_after_a_restore(api, t
         await restored.check()
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_new_leader_finishes_a_cancellation_and_keeps_the_close_deadline(monkeypatch):
     async with open_test_cluster(3) as cluster:

@@ -15,6 +15,8 @@ from tests.support.scheduling import Scheduling, scheduling
 from wheelsched.model import keys
 from wheelsched.model.commands import WipeTenant
 
+pytestmark = pytest.mark.slow
+
 api = test_api.api
 TEMPLATE = {"queue": "etl", "tasks": {"a": {"queue": "work"}, "b": {"queue": "work"}, "c": {"queue": "work", "after": ["a", "b"]}}}
 
@@ -51,7 +53,6 @@ async def test_flows_start_in_order_as_slots_become_free_and_their_tasks_are_not
     assert await states(api, paths) == "SUCCEEDED CANCELLED RUNNING"
 
 
-@pytest.mark.slow
 async def test_occurrences_and_backfills_wait_too(api: Scheduling) -> None:
     await api.put("etl", cron="0 * * * *", max_concurrency=2, job_template=TEMPLATE)
     await api.good("POST", "/v1/schedules/etl:backfill", {"from": "2026-03-25T00:00:00Z", "to": "2026-03-25T04:00:00Z"})
@@ -62,7 +63,6 @@ async def test_occurrences_and_backfills_wait_too(api: Scheduling) -> None:
         await finish_running(api)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("overlap", ["allow", "forbid", "buffer_one"])
 @pytest.mark.parametrize("verb", ["clear", "redrive"])
 async def test_flows_that_are_rerun_together_take_turns(api: Scheduling, overlap: str, verb: str) -> None:
@@ -80,7 +80,6 @@ async def test_flows_that_are_rerun_together_take_turns(api: Scheduling, overlap
     assert await statuses(api, paths[1]) == "RUNNING: QUEUED SUCCEEDED BLOCKED"
 
 
-@pytest.mark.slow
 async def test_a_single_task_cannot_be_redriven_past_the_limit(api: Scheduling) -> None:
     dead, _ = await start(api, 2, max_concurrency=1)
     await finish_running(api, "fatal_failure")
@@ -92,7 +91,6 @@ async def test_a_single_task_cannot_be_redriven_past_the_limit(api: Scheduling) 
     assert (await api.good("POST", "/v1/schedules/etl/runs"))["status"] == "SCHEDULED"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("limit", "running"), [(9, 9), (None, 12), ("deleted", 12)])
 async def test_a_new_limit_counts_running_flows_and_a_higher_one_starts_waiting_flows(api: Scheduling, limit: Any, running: int) -> None:
     paths = await start(api, 2) + await start(api, 10, max_concurrency=2)
@@ -111,7 +109,6 @@ async def test_a_replacing_run_waits_until_the_replaced_one_has_stopped(api: Sch
     assert await states(api, paths) == "CANCELLED SKIPPED RUNNING"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(size("FLOW_LIMIT_STORIES", 4)))
 async def test_random_operations_never_exceed_the_limit_or_strand_a_flow(seed: int) -> None:
     rng, limit, running = random.Random(seed), 1, set[str]()

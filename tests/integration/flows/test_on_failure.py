@@ -11,6 +11,8 @@ from tests.integration.flows.test_api import create, end, statuses
 from tests.support.scheduling import Scheduling
 from wheelsched.cli.flows import _again, task_rows
 
+pytestmark = pytest.mark.slow
+
 api = test_api.api
 TASKS = {
     "charge": {},

@@ -10,6 +10,8 @@ from tests.harness.serving import serving
 from wheelsched.api.routes import ROUTES
 from wheelsched.core import limits
 
+pytestmark = pytest.mark.slow
+
 FIELDS = ("jobs", "schedules", "heartbeats", "completions")
 LARGE_ROUTES = [route for route in ROUTES if route.body is not bytes and route.body_bytes_max > limits.REQUEST_BYTES_MAX]
 BATCH_ROUTES = [route for route in LARGE_ROUTES if route.path != "/v1/broadcasts"]  # that takes all of its messages or none
@@ -23,7 +25,6 @@ def body_for(route, template):
     return field, b"{" + queues + template.replace(b"FIELD", field.encode()).replace(b"MANY", MANY) + b"}"
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("route", BATCH_ROUTES, ids=lambda route: route.path)
 @pytest.mark.parametrize(
     ("template", "status"),
@@ -56,7 +57,6 @@ async def test_a_batch_of_countless_values_is_not_decoded(route, template, statu
     assert peak_bytes < 10 * len(body)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("route", BATCH_ROUTES, ids=lambda route: route.path)
 @pytest.mark.parametrize("count", [0, 1, limits.BATCH_ITEMS_MAX, limits.BATCH_ITEMS_MAX + 1])
 async def test_a_large_batch_is_answered_like_a_small_one(route, count):

@@ -7,6 +7,8 @@ import pytest
 from tests.harness.serving import ServedNode, Serving, serving
 from wheelsched.api.routes import ROUTES
 
+pytestmark = pytest.mark.slow
+
 JOB = b'{"queue":"mail"}'
 
 
@@ -50,7 +52,6 @@ async def test_a_page_of_another_site_changes_nothing(lines: list[str]) -> None:
         assert await status_of(api, "GET", "/v1/jobs", "Host: localhost:8080", *lines) == 200
 
 
-@pytest.mark.slow
 async def test_every_call_that_changes_something_is_closed_to_other_sites() -> None:
     """With and without a body; what is wrong with the call otherwise is not told."""
     async with serving() as api:

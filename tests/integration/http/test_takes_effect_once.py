@@ -17,7 +17,7 @@ from wheelsched.api.routes import ROUTES, find
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, WheelschedError
 from wheelsched.model.commands import AnyCommand
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 SCHEDULE = {"cron": "* * * * *", "job_template": {"queue": "runs"}}
 LATER = {"queue": "q", "delay_s": 3_600}
@@ -128,7 +128,6 @@ async def observe(cluster: TestCluster) -> Any:
     return sorted((job["job_id"], job["status"], job.get("version")) for job in jobs), [each["version"] for each in schedules], keys
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("route", FORWARDED)
 async def test_a_forwarded_request_whose_response_is_lost_takes_effect_once(route: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_test_cluster() as cluster:

@@ -25,6 +25,8 @@ from wheelsched.core.settings import HttpTlsSettings, PeerTlsSettings
 from wheelsched.runtime.tls import HANDSHAKES_PER_ITERATION, TlsAcceptor, certificate_end_s, client_port_context
 from wheelsched.worker import App
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = int(os.environ.get("WHEELSCHED_TEST_ROUNDS", "50"))
 LOOPBACK = "IP:127.0.0.1"
 
@@ -45,7 +47,6 @@ def node_with(tls: dict[str, str]) -> ServedNode:
     return ServedNode({"http": {"tls": tls}})
 
 
-@pytest.mark.slow
 def test_the_end_of_a_certificate_is_told(tmp_path: Path) -> None:
     """As openssl reads it, in both forms that the standard has for it, with a key behind it or not; 0 for what is none."""
     authority = Authority(tmp_path)
@@ -58,7 +59,6 @@ def test_the_end_of_a_certificate_is_told(tmp_path: Path) -> None:
     assert [certificate_end_s(file) for file in (made.key_file, str(tmp_path / "gone"), __file__, str(tmp_path / "cut"))] == [0] * 4
 
 
-@pytest.mark.slow
 @pytest.mark.blocking_allowed
 async def test_plain_http_ends_a_worker_at_once_unless_it_comes_from_a_proxy(tls: dict[str, str]) -> None:
     async with serving(node_with(tls)) as api, asyncio.timeout(20):
@@ -86,7 +86,6 @@ async def test_calls_go_over_tls(authority: Authority, tls: dict[str, str]) -> N
         assert wire.writer.get_extra_info("ssl_object").version() == "TLSv1.3"
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_clients_that_keep_a_connection_hold_up_no_end(authority: Authority, tls: dict[str, str]) -> None:
     """They read nothing until they call again, so they say no farewell either."""
@@ -139,7 +138,6 @@ async def test_a_client_that_resets_with_the_answer_unread_gets_nothing(authorit
         assert again["attempt"] == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(0, ROUNDS, 50))
 @on_both_loops
 async def test_a_job_that_met_a_client_hanging_up_goes_to_the_next_one(authority: Authority, tls: dict[str, str], seed: int) -> None:
@@ -172,7 +170,6 @@ async def test_a_clean_close_after_the_answer_was_read_keeps_the_jobs(authority:
         assert (await api.call("GET", f"/v1/jobs/{job['job_id']}")).json["status"] == "RUNNING"
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_who_is_not_let_in_harms_nothing(
     authority: Authority, tls: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -228,7 +225,6 @@ async def test_who_says_nothing_takes_no_more_than_a_place(authority: Authority,
     listener.close()
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_a_crowd_is_greeted_some_at_a_time(authority: Authority, tls: dict[str, str]) -> None:
     """When a node goes, its clients come to the others at once, and the loop has more to do than to greet."""
@@ -264,7 +260,6 @@ class Hello(asyncio.Protocol):
         transport.write(b"hello")
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_new_certificates_count_without_a_restart(authority: Authority, tmp_path: Path) -> None:
     """The node's own, and the authority of clients. Connections that are open go on; half of a pair changes nothing."""
@@ -304,7 +299,6 @@ async def test_new_certificates_count_without_a_restart(authority: Authority, tm
         assert (await before.answer()).status == 200
 
 
-@pytest.mark.slow
 @on_both_loops
 async def test_the_expiry_metric_follows_the_certificates_in_use(authority: Authority, tmp_path: Path) -> None:
     old, new = authority.issue("soon", LOOPBACK, days=5), authority.issue("late", LOOPBACK, days=365)

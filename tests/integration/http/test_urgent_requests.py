@@ -19,6 +19,8 @@ from wheelsched.api.context.fair_queue import HOLD_S_MAX, ITEMS_MAX, SATURATED_I
 from wheelsched.api.routes import ROUTES
 from wheelsched.cluster.routing.router import CALL_MS
 
+pytestmark = pytest.mark.slow
+
 # Chosen by what a route is for, and not by its `lane`, which is what the tests check.
 URGENT = [route for route in ROUTES if route.tag == "attempts" or (route.tag == "node" and route.path != "/openapi.json")]
 OTHERS = [route for route in ROUTES if route not in URGENT]

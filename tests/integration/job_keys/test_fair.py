@@ -15,6 +15,8 @@ from wheelsched.core.ids import group_of, key_digest
 from wheelsched.model.rows import TIMER_BYTES
 from wheelsched.scheduler.ready import fair_keys
 
+pytestmark = pytest.mark.slow
+
 FAIR = {"fair_keys": True}
 
 
@@ -26,7 +28,6 @@ def group_of_key(key):
     return group_of(key_digest("default", "q", key), GROUP_COUNT)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("large", "small"), [("large", "small"), ("", "small"), ("large", "")])
 @pytest.mark.parametrize("how", ["created due", "fired", "set later", "restarted"])
 async def test_a_backlog_stays_on_disk_and_in_order_while_another_key_gets_the_next_turn(how, large, small, monkeypatch):
@@ -52,7 +53,6 @@ async def test_a_backlog_stays_on_disk_and_in_order_while_another_key_gets_the_n
         assert len(rest) == 14 or not large, "a key that is alone fills every claim"
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("settings", [{}, FAIR, {"ordered_keys": True}], ids=["both", "ordered", "fair"])
 async def test_turning_a_setting_off_moves_many_keys_in_slices_and_loses_no_job(settings, monkeypatch):
     monkeypatch.setattr(fair_keys, "DRAINED_AT_ONCE", 4)
@@ -102,7 +102,6 @@ async def test_jobs_that_have_missed_their_deadline_use_no_turns(key):
 SETTINGS = {"plain": {}, "ordered": {"ordered_keys": True}, "rate": {"rate_per_s": 100}, "concurrency": {"max_concurrency": 3}}
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("node_count", "settings"), [(1, "plain"), (1, "rate"), (3, "plain"), (3, "ordered"), (3, "concurrency")])
 async def test_a_hundred_keys_each_get_about_an_equal_share_while_they_have_work(node_count, settings):
@@ -131,7 +130,6 @@ async def test_a_hundred_keys_each_get_about_an_equal_share_while_they_have_work
             assert 0.5 <= shares[0] <= shares[-1] <= 2
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("settings", SETTINGS)
 async def test_a_new_key_on_any_node_starts_within_a_second(settings):
@@ -159,7 +157,6 @@ async def test_a_new_key_on_any_node_starts_within_a_second(settings):
                 worker.cancel()
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("settings", ["plain", "ordered"])
 async def test_a_new_leader_finds_a_key_before_it_has_loaded_the_backlog_in_front(settings):
@@ -186,7 +183,6 @@ async def test_a_new_leader_finds_a_key_before_it_has_loaded_the_backlog_in_fron
         assert (await cluster.call(node, "GET", "/v1/queues/q"))["depth"]["QUEUED"]["default"] == 18
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("large", ["large", ""])
 @pytest.mark.parametrize("how", ["plain", "ordered", "concurrency", "set later"])
@@ -208,7 +204,6 @@ async def test_callbacks_take_turns_even_while_they_wait_for_the_same_receiver(h
         assert len({made.job_id for made in calling.calls}) == len(calling.calls) == 301
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_keys_whose_callbacks_fail_do_not_delay_a_new_key_of_the_same_receiver():
     target, failing = {"type": "http", "url": "https://a.example.com/"}, set()

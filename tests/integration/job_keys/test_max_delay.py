@@ -10,6 +10,8 @@ from tests.harness.checks import check_audit, check_depth, check_rows
 from tests.harness.node import open_test_node
 from wheelsched.core.errors import InvalidRequest, Unavailable
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def node():

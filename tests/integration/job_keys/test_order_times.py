@@ -9,6 +9,8 @@ from tests.harness.node import make_settings, open_test_node
 from wheelsched.client import NewJob
 from wheelsched.core.instants import format_instant
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def node():
@@ -62,7 +64,6 @@ async def test_waiting_for_an_earlier_jobs_spread_does_not_use_up_a_deadline(nod
     assert await run_due(node) == ran
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("period", [{"spread_s": 600}, {"window_s": 600}], ids=["spread", "window"])
 async def test_jobs_that_a_spread_would_keep_apart_do_not_miss_their_deadlines_by_waiting_for_each_other(node, period):
     first, *_ = await create(node, range(3), start_deadline_s=5, **period)
@@ -76,7 +77,6 @@ async def test_jobs_that_a_spread_would_keep_apart_do_not_miss_their_deadlines_b
     assert sorted(ran) == [0, 1, 2, 3]
 
 
-@pytest.mark.slow
 async def test_only_the_jobs_behind_a_spread_job_get_more_time_and_are_skipped_when_it_ends(node):
     first, second = await create(node, range(2), 600, delay_s=3_600, start_deadline_s=5)
     (before,) = await create(node, [2], start_deadline_s=5)
@@ -206,11 +206,9 @@ async def history(formats, *, is_ordered):
         return seen
 
 
-@pytest.mark.slow
 async def test_jobs_of_format_5_keep_their_order_times_and_idempotency_keys_through_the_upgrade():
     assert await history((5, 6), is_ordered=True) == await history((5, 5), is_ordered=True) != await history((6, 6), is_ordered=True)
 
 
-@pytest.mark.slow
 async def test_other_queues_keep_their_times():
     assert await history((6, 6), is_ordered=False) == await history((5, 5), is_ordered=False)

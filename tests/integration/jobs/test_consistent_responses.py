@@ -13,6 +13,8 @@ from tests.harness.http import call_with_headers
 from tests.support.scheduling import scheduling
 from wheelsched.core.errors import InvalidRequest
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("value", [b'"x\\ud83d"', b'{"message":"\\udc80"}', b"[1e999]", b'"\\u0000"', b"[%b]" % (b"9" * 400)])
 async def test_every_route_returns_a_job_that_holds_an_awkward_value(value: bytes) -> None:
@@ -68,7 +70,6 @@ async def test_the_response_to_a_patch_shows_that_patch(node_count: int) -> None
 
 
 @pytest.mark.virtual_time
-@pytest.mark.slow
 async def test_callbacks_whose_bodies_grow_sixfold_when_escaped_are_replicated_and_listed() -> None:
     async with open_test_cluster(limits={"payload_bytes": 256 * 1024}) as cluster:
         await cluster.wait_for_format(2)

@@ -10,6 +10,8 @@ from wheelsched.client.encoding import decode_json, format_instant
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.testing import open_test_node
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("way", ["snooze", "lost worker"])
 async def test_a_first_failure_is_retried_after_the_retry_period_and_a_second_is_not(way):

@@ -12,6 +12,8 @@ from wheelsched.client import NewJob, RetryPolicy
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.worker import App
 
+pytestmark = pytest.mark.slow
+
 MINUTE = RetryPolicy(for_s=timedelta(minutes=1), initial_backoff_s=0)
 
 
@@ -35,7 +37,6 @@ async def check_period_of_a_minute(node):
     assert await fail(node) == "DEAD"
 
 
-@pytest.mark.slow
 async def test_the_period_starts_with_the_first_attempt_and_again_after_a_redrive(node):
     job = await node.client.jobs.create("q", retry=MINUTE)
     assert job.retry["for_s"] == 60
@@ -45,7 +46,6 @@ async def test_the_period_starts_with_the_first_attempt_and_again_after_a_redriv
         await node.client.jobs.redrive(job.job_id)
 
 
-@pytest.mark.slow
 async def test_a_job_may_have_more_than_100_attempts_and_its_history_keeps_the_newest(node):
     job = await node.client.jobs.create("q", retry=MINUTE)
     for _ in range(110):

@@ -18,6 +18,8 @@ from wheelsched.model.rate_limit_rows import last_starts_prefix
 from wheelsched.model.rows import decode_state
 from wheelsched.testing import open_test_node
 
+pytestmark = pytest.mark.slow
+
 DAY_S = 86_400
 
 
@@ -113,7 +115,6 @@ async def with_workers(cluster, meanwhile):
         await asyncio.gather(*workers, return_exceptions=True)
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("node_count", [1, 3])
 @pytest.mark.parametrize("cap", [None, 1_000])
@@ -136,7 +137,6 @@ async def test_starts_are_evenly_spaced_and_reach_the_rate_although_fsyncs_vary(
         assert len(times) >= 22
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("seed", "interval_s", "burst"), [(0, 0.25, 1), (1, 4, 1), (2, 1, 3)])
 async def test_failovers_never_bring_starts_closer(seed, interval_s, burst):
@@ -166,7 +166,6 @@ async def test_failovers_never_bring_starts_closer(seed, interval_s, burst):
         assert len(times) >= 0.6 * 26 / interval_s
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_cluster_starts_a_daily_job_at_once_keeps_an_unused_token_and_remembers_the_start():
     async with open_test_cluster() as cluster:

@@ -14,6 +14,8 @@ from tests.support.backups import back_up, restored_node
 from wheelsched.client import AsyncClient
 from wheelsched.testing import open_test_node
 
+pytestmark = pytest.mark.slow
+
 ODD_NAME = '<b>"a\\b"\n\x1b[31m\u202e'
 
 
@@ -158,7 +160,6 @@ async def test_a_token_sees_only_its_tenant_and_its_queues_and_no_content_of_a_p
         assert (group["task"], group["error"]) == ("t", None)
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_every_node_sums_all_nodes_and_a_new_leader_counts_the_attempts_that_it_takes_over():
     async with open_test_cluster() as cluster:
@@ -180,7 +181,6 @@ async def test_every_node_sums_all_nodes_and_a_new_leader_counts_the_attempts_th
         assert rows(await cluster.call(second, "GET", "/v1/tasks")) == [("q", "send", 0, 40)]
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_node_that_loses_its_groups_no_longer_counts_their_running_jobs():
     async with open_test_cluster() as cluster:
@@ -254,7 +254,6 @@ def test_the_command_sorts_a_table_and_escapes_names(call, fake):
     assert json.loads(call("tasks", "--json", "--url", fake.url)[1]) == {"tasks": tasks}
 
 
-@pytest.mark.slow
 async def test_one_tenants_many_tasks_leave_metrics_for_another_tenant(monkeypatch):
     monkeypatch.setattr("wheelsched.scheduler.reporting.task_metrics.HISTOGRAMS_MAX", 2)
     async with open_test_node(serve=True) as node, AsyncClient(node.url, tenant="acme") as acme:

@@ -16,6 +16,8 @@ from wheelsched.model.commands import ExpireAttempt, Fire
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.scheduler.parking.job_key_concurrency import JobKeyConcurrencyLimit
 
+pytestmark = pytest.mark.slow
+
 virtual = pytest.mark.virtual_time
 
 
@@ -23,7 +25,6 @@ def claim(node, tenant, queue="q", *, lease_ms=60_000, wait_ms=30_000):
     return node.claim(tenant, [queue], jobs_max=100, lease_ms=lease_ms, wait_ms=wait_ms, worker="w")
 
 
-@pytest.mark.slow
 @virtual
 @pytest.mark.parametrize("cause", ["start deadlines", "leases"])
 async def test_mass_expiries_enter_the_log_in_small_batches_that_tenants_share(monkeypatch, cause):
@@ -92,7 +93,6 @@ async def claim_all(node):
     return count
 
 
-@pytest.mark.slow
 async def test_a_new_limit_per_key_visits_only_its_own_queue_and_frees_all_its_keys(monkeypatch):
     async with open_test_node() as node:
         await park_keys(node, 300)
@@ -121,7 +121,6 @@ async def test_under_a_new_leader_a_free_key_does_not_queue_behind_keys_that_wai
         assert await claim_all(node) >= 20
 
 
-@pytest.mark.slow
 @virtual
 @pytest.mark.parametrize(("count", "size"), [(1, 100_000), (50, 2_000)])
 async def test_a_broadcast_crosses_to_each_node_once(monkeypatch, count, size):
@@ -155,7 +154,6 @@ async def test_a_large_body_takes_as_much_of_its_tenants_share_as_many_small_job
         assert sum(sizes) > 250
 
 
-@pytest.mark.slow
 @virtual
 @pytest.mark.parametrize(
     "job",

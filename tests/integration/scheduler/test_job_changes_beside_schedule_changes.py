@@ -5,6 +5,8 @@ import pytest
 from tests.harness.callers import Callers
 from tests.harness.node import open_test_node
 
+pytestmark = pytest.mark.slow
+
 SCHEDULE = "/v1/schedules/s"
 
 

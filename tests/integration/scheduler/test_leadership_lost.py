@@ -17,7 +17,7 @@ from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.node import Node
 from wheelsched.scheduler.dispatcher import Dispatcher
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 TENANT = "default"
 SPEC = encode_spec(JobSpec())
@@ -57,7 +57,6 @@ async def test_a_lease_that_ends_with_the_leadership_is_the_next_leaders(monkeyp
         assert (await read(face, job.state.job_id))["status"] in ("RUNNING", "RETRYING", "QUEUED")
 
 
-@pytest.mark.slow
 async def test_a_node_that_gains_many_large_groups_at_once_keeps_serving_between_them(monkeypatch) -> None:
     def slow_lead(self, group):
         loop._now_us += 1_000 * LEAD_BUDGET_MS

@@ -13,6 +13,8 @@ from tests.support.scheduling import TEMPLATE, scheduling
 from wheelsched.core.instants import parse_instant
 from wheelsched.cron import ZoneData
 
+pytestmark = pytest.mark.slow
+
 
 def at(*times: str, day: str) -> list[str]:
     return [f"{day}T{time}:00Z" for time in times]
@@ -77,7 +79,6 @@ async def test_a_frequent_schedule_goes_on_through_the_repeated_hour(cron: str, 
         assert {later - run for run, later in pairwise(fired)} == {3 * 3_600_000 // count}
 
 
-@pytest.mark.slow
 async def test_every_previewed_instant_survives_the_way_to_the_zones_clock_and_back() -> None:
     """The local rendering is a real reading of that instant, in zones from everywhere."""
     async with scheduling() as api:

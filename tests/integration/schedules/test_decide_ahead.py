@@ -25,6 +25,8 @@ from wheelsched.model.states import Status
 from wheelsched.runtime.pacer import Share, pacing
 from wheelsched.scheduler.schedules import early_occurrence_decisions
 
+pytestmark = pytest.mark.slow
+
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 # The second occurrence of an hourly schedule. Tests begin 20 seconds before it, when the first has run.
 DUE_MS = START_MS // HOUR_MS * HOUR_MS + 2 * HOUR_MS
@@ -162,7 +164,6 @@ CHANGES: dict[str, Callable[[Story], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("change", CHANGES)
 async def test_a_change_within_the_lead_has_the_same_result_as_without_deciding_ahead(change: str) -> None:
     results = []
@@ -268,7 +269,6 @@ async def test_an_occurrence_whose_outcome_depends_on_its_moment_is_not_decided_
         assert all_rows(story.node.store) == rows
 
 
-@pytest.mark.slow
 async def test_only_a_crowded_second_is_decided_and_only_within_half_the_period(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(early_occurrence_decisions, "CROWD_MIN", 100)
     async with open_test_node() as node:
@@ -319,7 +319,6 @@ async def test_a_restored_backup_runs_each_run_decided_ahead_once_unless_its_sch
         assert [(run.schedule, run.scheduled_for_ms) for run in runs if run] == [("kept", due_ms), ("kept", due_ms + HOUR_MS)]
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_cluster_decides_ahead_by_itself_and_runs_each_occurrence_once_after_losing_a_leader() -> None:
     async with open_test_cluster(scheduler={"occurrence_lead_s": 8}) as cluster, asyncio.timeout(120):
@@ -347,7 +346,6 @@ async def test_a_cluster_decides_ahead_by_itself_and_runs_each_occurrence_once_a
         assert sorted(ran) == names[1:]
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_deciding_ahead_continues_during_a_burst(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(early_occurrence_decisions, "SLICE", 1)

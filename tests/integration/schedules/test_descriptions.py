@@ -11,6 +11,8 @@ from tests.harness.callers import open_callers
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.testing import open_test_node
 
+pytestmark = pytest.mark.slow
+
 
 async def test_a_pattern_is_put_into_words() -> None:
     cases: list[tuple[dict[str, Any], str]] = [

@@ -14,6 +14,8 @@ from tests.harness.node import DirectNode, open_test_node
 from tests.support.imports_reference import NOW_MS
 from wheelsched.cli.node_client import NodeConnection
 
+pytestmark = pytest.mark.slow
+
 EIGHT, SIX = "0 8 * * * /bin/report\n", "0 18 * * * /bin/report\n"
 
 Apply = Callable[..., Awaitable[str]]
@@ -61,7 +63,6 @@ async def test_what_the_source_no_longer_has_is_told_and_deleted_on_request(node
     assert await times(node) == ["1 1 * * *"]
 
 
-@pytest.mark.slow
 async def test_schedules_of_other_sources_are_left_alone(node: DirectNode, apply: Apply) -> None:
     """Made by hand, from another file, and from one of the same name on a machine with a prefix of its own."""
     await node.put_schedule("by-hand", cron="1 1 * * *")

@@ -26,6 +26,8 @@ from wheelsched.model.states import Status
 from wheelsched.node.status import node_status
 from wheelsched.services.result_types import JobRecord
 
+pytestmark = pytest.mark.slow
+
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
 
@@ -265,7 +267,6 @@ async def test_a_run_by_hand_is_told_what_forbids_it() -> None:
 # --- a slow loop ----------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("missed", ["run_all", "run_latest", "skip"])
 @pytest.mark.parametrize("seed", range(4))
 async def test_stalls_longer_than_the_interval_leave_no_gap(missed: str, seed: int) -> None:
@@ -371,7 +372,6 @@ async def test_an_occurrence_that_new_zone_data_moves_into_the_past_runs_at_once
         ]
 
 
-@pytest.mark.slow
 async def test_ten_changes_of_leader_between_two_versions_compute_each_occurrence_anew_once_at_most(tmp_path: Path) -> None:
     """Nodes that carry different data take no turns: only a newer version recomputes. Method: the same node restarted with
     the one and the other data, and the versions that the waiting job went through."""

@@ -22,7 +22,7 @@ from wheelsched.core.errors import Forbidden, IdempotencyKeyReused
 from wheelsched.testing import SyncTestNode
 from wheelsched.worker import App, Fatal, Retry
 
-pytestmark = pytest.mark.blocking_allowed
+pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
 
 
 @pytest.fixture
@@ -184,7 +184,6 @@ def test_a_hook_that_needs_the_callers_context_does_not_stop_encryption(node):
     assert type(node.work_off(app)[0].exception) is ZeroDivisionError and CARD not in stored(node)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("decoder", [decrypt, decrypt_async])
 async def test_on_dead_receives_the_decrypted_job(decoder):
     async with served() as (_, client, app):
@@ -246,7 +245,6 @@ def test_an_idempotency_key_still_rejects_another_payload(node):
         parent.add_many([task.new(1, idempotency_key="k"), task.new(2, idempotency_key="k")])
 
 
-@pytest.mark.slow
 async def test_a_pool_process_encrypts_and_resumes_steps(tmp_path):
     async with served() as (server, client, _):
         (job,) = await client.jobs.create_many([vault.charge.options(retry={"max_attempts": 2}).new(str(ledger := tmp_path / "ledger"))])
@@ -491,7 +489,6 @@ def test_a_hook_that_encrypts_fields_by_name_still_covers_checkpoints(node):
     assert seen[-1] == {"card": CARD} and CARD not in stored(node)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hook", "error"),
     [

@@ -17,7 +17,7 @@ from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.testing import SyncTestNode
 from wheelsched.worker import App, Fatal, Retry, Snooze, SoftTimeout, current_job
 
-pytestmark = pytest.mark.blocking_allowed
+pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
 
 
 @pytest.fixture
@@ -33,7 +33,6 @@ def billing(app):
     return invoice, app.function("summaries", name="summary")(lambda: ran.append(("summary", current_job().children.total))), ran
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["async", "plain"])
 def test_a_retry_continues_a_fan_out_whose_parent_has_a_key(node, kind):
     app = App()
@@ -60,7 +59,6 @@ def test_a_retry_continues_a_fan_out_whose_parent_has_a_key(node, kind):
     assert (sorted(ran[:-1]), ran[-1:]) == ([0, 1, 2, 3], [("summary", 4)])
 
 
-@pytest.mark.slow
 async def test_the_next_worker_continues_a_fan_out_that_a_shutdown_has_interrupted():
     async with served() as (server, client, _):
         app, half_done = App(server.url, wait_s=0.1, grace_s=0), asyncio.Event()
@@ -234,7 +232,6 @@ def test_a_timeout_of_the_handlers_own_is_retried_after_an_acknowledgement(node)
     assert statuses(node, app) == ["RETRYING", "SUCCEEDED"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("queue", "error_type"), [("unsaved", "CheckpointNotSaved"), ("killed", "CheckpointNotSaved"), ("slow", "worker_lost")]
 )
@@ -252,7 +249,6 @@ async def test_a_pool_process_does_not_repeat_such_work_either(tmp_path, queue, 
     assert (charges.read_text(), failed.value.job.last_error["type"]) == ("charged\n", error_type)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("queue", ["refused", "recovered"], ids=["failed before its soft timeout", "saved its step on a second try"])
 async def test_a_pool_process_retries_an_attempt_that_repeats_no_such_work(queue):
     app = unsaved_work.app

@@ -39,7 +39,7 @@ from wheelsched.store import DataDirectoryUnusable, StoreError
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog, read_group_state
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 TENANT = "default"
 SPEC = encode_spec(JobSpec())
@@ -77,7 +77,6 @@ async def create_until(cluster: TestCluster, done: asyncio.Event) -> None:
 # ---- other numbers of nodes
 
 
-@pytest.mark.slow
 async def test_a_cluster_is_backed_up_under_load_and_restored_to_one_node_and_to_three(tmp_path: Path) -> None:
     async with open_test_cluster() as cluster:
         made = await create(cluster.face(1), 200)
@@ -98,7 +97,6 @@ async def test_a_cluster_is_backed_up_under_load_and_restored_to_one_node_and_to
         assert await claim_all(three.face(2)) == alone | new
 
 
-@pytest.mark.slow
 async def test_one_node_becomes_three_and_its_fencing_and_watermarks_do_not_fall(tmp_path: Path) -> None:
     # On the clock of the cluster to be: an attempt of a year ago is over.
     async with open_test_node(start_ms=time.time_ns() // 1_000_000) as node:
@@ -119,7 +117,6 @@ async def test_one_node_becomes_three_and_its_fencing_and_watermarks_do_not_fall
         assert not (await end(three.face(1), leased[0])).refusal
 
 
-@pytest.mark.slow
 async def test_a_backup_goes_on_where_a_leader_dies_on_the_way(tmp_path: Path) -> None:
     async with open_test_cluster() as cluster:
         made = await create(cluster.face(1), 300)
@@ -136,7 +133,6 @@ async def test_a_backup_goes_on_where_a_leader_dies_on_the_way(tmp_path: Path) -
         assert {job.state.job_id for job in await one.list_jobs("q")} == made
 
 
-@pytest.mark.slow
 async def test_a_held_cluster_fires_on_no_node_until_it_is_released_on_one(tmp_path: Path) -> None:
     async with open_test_node() as node:
         await node.create("q", delay_s=1)
@@ -269,7 +265,6 @@ def disk_settings(folder: Path, **cluster: Any) -> Settings:
     return msgspec.structs.replace(found, store=msgspec.structs.replace(found.store, block_cache_mib=8, write_buffer_mib=8))
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time(False)  # its disk has a thread
 async def test_a_data_directory_is_made_and_a_node_starts_on_it(tmp_path: Path) -> None:
     folder = await a_backup(tmp_path / "b")
@@ -290,7 +285,6 @@ async def test_a_data_directory_is_made_and_a_node_starts_on_it(tmp_path: Path) 
         await asyncio.to_thread(restore, folder, manifest, settings, ["n1"])
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time(False)  # its disk has a thread
 async def test_a_restore_that_was_cut_short_leaves_nothing_to_start_on_and_can_be_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -338,7 +332,6 @@ def a_file(folder: Path, names: Sequence[str], data_dir: str, group_count: int =
     return str(path)
 
 
-@pytest.mark.slow
 def test_verify_and_restore_as_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = asyncio.run(a_backup(tmp_path / "b"))
     capsys.readouterr()

@@ -7,6 +7,8 @@ import pytest
 from tests.harness.commands import ScriptedNode
 from wheelsched.cli import backup_request
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("listings", "code", "text"),

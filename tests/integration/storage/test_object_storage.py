@@ -26,6 +26,8 @@ from wheelsched.store import object_store
 from wheelsched.store.object_store import PIECE_BYTES, ObjectStore
 from wheelsched.store.object_store_errors import describe
 
+pytestmark = pytest.mark.slow
+
 URL = "s3://bucket/nightly"
 DAY_S = 86_400
 
@@ -53,7 +55,6 @@ async def test_a_password_in_the_endpoint_is_not_logged(bucket: MockBucket, monk
     assert f"http://127.0.0.1:{bucket.server_port}/bucket/nightly/a" in told and "hush" not in told + str(raised.value.__cause__)
 
 
-@pytest.mark.slow
 async def test_a_panic_in_the_library_is_unavailable(bucket: MockBucket, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_store, "environment_problem", lambda *_: "")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "dummy\n")
@@ -141,7 +142,6 @@ def throttle(bucket: MockBucket, method: str, count: int) -> None:
     bucket.intercept = lambda request: responses.pop() if request.method == method and responses else None
 
 
-@pytest.mark.slow
 async def test_backups_and_the_archive_outlast_throttling_that_fails_an_upload(bucket: MockBucket) -> None:
     async with open_test_node(settings={"blobs": {"url": "s3://bucket/blobs"}, "archive": {"url": "s3://bucket/archive"}}) as node:
         throttle(bucket, "PUT", 3)
@@ -156,7 +156,6 @@ async def test_backups_and_the_archive_outlast_throttling_that_fails_an_upload(b
     assert not failures(logs) and any(key.startswith("archive/") for key in bucket.objects)
 
 
-@pytest.mark.slow
 def test_verify_outlasts_throttling(bucket: MockBucket) -> None:
     async def back_up() -> None:
         async with open_test_node() as node:
@@ -172,7 +171,6 @@ def test_verify_outlasts_throttling(bucket: MockBucket) -> None:
 # Large objects
 
 
-@pytest.mark.slow
 async def test_parts_grow_so_that_their_number_stays_within_the_limit(bucket: MockBucket, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_store, "_PARTS_MAX", 2)
     data = random.randbytes(11 * 2**20 + 1)
@@ -180,7 +178,6 @@ async def test_parts_grow_so_that_their_number_stays_within_the_limit(bucket: Mo
     assert len(bucket.parts) == 2 and bucket.objects["nightly/a"] == data
 
 
-@pytest.mark.slow
 async def test_pieces_are_requested_together_and_arrive_in_order(bucket: MockBucket) -> None:
     data = bucket.objects["nightly/a"] = random.randbytes(4 * PIECE_BYTES - 1)
     together = threading.Barrier(4, timeout=10)
@@ -192,7 +189,6 @@ async def test_pieces_are_requested_together_and_arrive_in_order(bucket: MockBuc
     assert b"".join([piece async for piece in ObjectStore(URL, "blobs.url").pieces("a", len(data))]) == data
 
 
-@pytest.mark.slow
 async def test_slow_readers_share_a_bound_on_what_is_read_ahead(bucket: MockBucket) -> None:
     bucket.objects["nightly/a"] = bytes(100)
     store = ObjectStore(URL, "blobs.url")
@@ -209,7 +205,6 @@ async def test_slow_readers_share_a_bound_on_what_is_read_ahead(bucket: MockBuck
 # Backups
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", ["bucket", "directory"])
 async def test_of_two_backups_to_one_place_exactly_one_succeeds(bucket: MockBucket, tmp_path: Path, place: str) -> None:
     both_have_listed = threading.Barrier(2, timeout=10)
@@ -245,14 +240,12 @@ async def test_a_claim_whose_response_was_lost_is_still_ours(bucket: MockBucket)
     assert [await store.claim("a", owner) for owner in (b"first", b"second")] == [True, False]
 
 
-@pytest.mark.slow
 async def test_a_server_without_conditional_writes_can_still_be_claimed(bucket: MockBucket) -> None:
     bucket.intercept = lambda request: s3_error(501, "NotImplemented") if request.is_conditional else None
     assert await ObjectStore(URL, "the backup", is_patient=False).claim("a", b"first")
     assert bucket.objects == {"nightly/a": b"first"}
 
 
-@pytest.mark.slow
 async def test_an_empty_folder_object_is_not_part_of_a_backup(bucket: MockBucket, tmp_path: Path) -> None:
     bucket.objects["nightly/"] = b""
     async with open_test_node() as node:

@@ -13,6 +13,8 @@ from tests.harness.callers import Callers, open_callers
 from wheelsched.api.codec.credential_detection import find_credential
 from wheelsched.core.tokens import new_token
 
+pytestmark = pytest.mark.slow
+
 PEM = "-----BEGIN {}-----".format
 KEY_ID = "AK" + "IA" + "Q7" * 8
 URL = "postgres://{}@db/shop".format
@@ -76,7 +78,6 @@ def test_lookalikes_are_not_credentials() -> None:
     assert [text for text in harmless if find_credential(json.dumps(text, separators=(",", ":")).encode())] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("unit", [b"\\", b":", b"a", b"://", b"://a:", b"a:@/", b"@", b"AKIA", b"wst_-", b"-----BEGIN ", b"\\u00"])
 def test_repetitive_text_is_searched_in_linear_time(unit: bytes) -> None:
     """A quadratic search of a megabyte would run into the test's time limit."""

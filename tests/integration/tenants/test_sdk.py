@@ -20,6 +20,8 @@ from wheelsched.core.errors import Forbidden, NotFound, Unauthenticated
 from wheelsched.core.tokens import new_token
 from wheelsched.worker import App, Fatal, Job
 
+pytestmark = pytest.mark.slow
+
 FAR = datetime(2030, 1, 1, tzinfo=UTC)
 
 
@@ -104,7 +106,6 @@ async def serve_until(app, url, scopes, finished):
     return result
 
 
-@pytest.mark.slow
 async def test_a_worker_with_only_the_work_scope_reads_children_and_upstream_results(url):
     app = App()
 
@@ -131,7 +132,6 @@ async def test_a_worker_with_only_the_work_scope_reads_children_and_upstream_res
         assert (parent.result, (await client.jobs.get(flow.tasks["double"].job_id)).result) == (7, 10)
 
 
-@pytest.mark.slow
 async def test_the_work_scope_is_enough_for_steps_acknowledgements_and_logs(url):
     app = App(job_logs="always")
 
@@ -147,7 +147,6 @@ async def test_the_work_scope_is_enough_for_steps_acknowledgements_and_logs(url)
         assert "paying" in str(await client.jobs.logs(job.job_id))
 
 
-@pytest.mark.slow
 async def test_an_on_dead_hook_runs_without_the_operate_scope(url):
     app, dead, loop = App(), asyncio.Queue(), asyncio.get_running_loop()
 
@@ -164,7 +163,6 @@ async def test_an_on_dead_hook_runs_without_the_operate_scope(url):
         assert await serve_until(app, url, ["work", "produce", "read"], dead.get()) == job.job_id
 
 
-@pytest.mark.slow
 async def test_the_deployment_guides_worker_token_runs_schedules_fan_outs_and_hooks(url):
     (line,) = re.findall(r"tokens create mailer .*", (ROOT / "docs/deploying.md").read_text())
     app, dead, loop = App(), asyncio.Queue(), asyncio.get_running_loop()

@@ -10,6 +10,8 @@ import pytest_asyncio
 
 from tests.harness.serving import serving
 
+pytestmark = pytest.mark.slow
+
 TENANT = "--weight 2 --max-concurrency 0 --creates-per-s 5 --max-pending 7 --max-stored-bytes 900"
 TENANT += " --max-due-per-minute 20000 --reject-credentials"
 QUEUE = "--max-concurrency 3 --rate 1/h --lease 7s --weights 5,3,1 --retry 24h,2s,9s --retry-on 404 --private --late-after 5m"
@@ -55,7 +57,6 @@ async def changed_by(run, noun, name, options):
     return {key: after.get(key) for key in {*before, *after} - derived if before.get(key) != after.get(key)}
 
 
-@pytest.mark.slow
 async def test_tenants_set_changes_only_what_it_is_given_and_put_names_what_it_resets(run):
     assert "warning" not in await run(f"tenants put acme {TENANT}", as_json=False)
     assert await changed_by(run, "tenants", "acme", "--weight 3") == {"settings.weight": 3}
@@ -73,7 +74,6 @@ async def test_queues_set_changes_only_what_it_is_given(run):
     assert await changed_by(run, "queues", "q", "--retry 5") == {"settings.retry.max_attempts": 5, "settings.retry.for_s": None}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("noun", ["jobs", "schedules"])
 async def test_jobs_and_schedules_set_change_only_what_they_are_given(run, noun, kind):

@@ -24,7 +24,7 @@ from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 from wheelsched.store.views import ViewFailed
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 FILES = replace(SMALL, keep_entries=8, file_snapshot_bytes_min=0, file_row_bytes=600)
 JOBS = set(range(40))
@@ -110,7 +110,6 @@ async def test_other_groups_travel_as_rows(options):
         assert [tags(attempt)[0] for attempt in cluster.attempts] == ["h"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("victim", "keep"), [("receiver", 0.0), ("receiver", 1.0), ("sender", 0.0)])
 async def test_a_crash_at_any_point_leaves_the_old_rows_or_the_new_ones(victim, keep):
     """Crash after the first step of the copy, then after the second in a new cluster, and so on until the copy ends first."""
@@ -132,7 +131,6 @@ async def test_a_crash_at_any_point_leaves_the_old_rows_or_the_new_ones(victim, 
     assert phases >= {(False, False), (False, True), (True, True)} and point > 10
 
 
-@pytest.mark.slow
 async def test_a_copy_resumes_after_the_receiver_restarts_even_if_the_log_moves_on():
     async with behind() as (cluster, away):
         cluster._restart(away)
@@ -146,7 +144,6 @@ async def test_a_copy_resumes_after_the_receiver_restarts_even_if_the_log_moves_
         assert len(cluster.attempts) == 2 and len(skipped) >= 15 - CHUNKS_IN_TRANSIT_MAX // 2 - 1
 
 
-@pytest.mark.slow
 async def test_a_copy_starts_again_if_the_receiver_has_lost_its_files():
     async with behind() as (cluster, away):
         cluster._restart(away)
@@ -183,7 +180,6 @@ async def test_rows_are_sent_if_no_view_can_be_opened():
         assert [tags(attempt)[:1] for attempt in cluster.attempts] == ["", "h"]
 
 
-@pytest.mark.slow
 async def test_a_node_with_a_nearly_full_disk_stores_no_files():
     async with behind() as (cluster, away):
         away.store.writable = False
@@ -194,7 +190,6 @@ async def test_a_node_with_a_nearly_full_disk_stores_no_files():
         await catch_up(cluster, away)
 
 
-@pytest.mark.slow
 async def test_both_sides_give_up_a_copy_that_does_not_resume(monkeypatch):
     for module in (file_snapshot_sources, snapshot_transfer):
         monkeypatch.setattr(module, "RESUME_MS", 3_000)

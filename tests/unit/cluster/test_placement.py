@@ -19,6 +19,8 @@ from wheelsched.cluster.membership.rpcs import GroupStatusReport, NodeStatusRepo
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow, MemberState, PendingReplicaChange
 from wheelsched.model.keys import META_GROUP
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("founders", [9, 3])
@@ -51,7 +53,6 @@ def test_every_group_is_spread_as_well_as_any_choice_of_nodes_allows(seed: int) 
         assert shared_pairs(row.voters) == min(map(shared_pairs, combinations(table.members, len(row.voters))))
 
 
-@pytest.mark.slow
 def test_processes_of_one_machine_never_share_a_group_if_there_are_three_machines() -> None:
     table = PlacementTable([f"/{machine}" for machine in "xxxxyyyyzzzz"])
     assert table.risks() == {FailureDomain.MACHINE: 33}
@@ -110,7 +111,6 @@ def test_warnings_name_the_cause() -> None:
     ]
 
 
-@pytest.mark.slow
 def test_a_settled_cluster_with_unequal_zones_is_planned_without_trying_every_move(monkeypatch: pytest.MonkeyPatch) -> None:
     table = PlacementTable(list("abc" * 4 + "ab" * 4 + "a" * 12), group_count=128)
     table.settle()
@@ -130,7 +130,6 @@ def with_standby(places: str, *, active: str = "abc") -> PlacementTable:
     return table
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("places", "copies"), [("x", "x"), ("xy", "xy"), ("xyz", "xyz"), ("xxyyzz", "xyz")])
 def test_standby_nodes_get_learners_by_the_rule_for_voters_and_no_votes(places: str, copies: str) -> None:
     table = with_standby(places)
@@ -148,7 +147,6 @@ def test_copies_for_the_standby_leave_room_for_a_repair() -> None:
     assert sum(row.change is not None for row in table.groups.values()) == OPTIONAL_CHANGES_MAX < CHANGES_MAX
 
 
-@pytest.mark.slow
 def test_a_lost_standby_node_is_replaced_or_dropped() -> None:
     table = with_standby("xyzz")
     table.settle()
@@ -160,7 +158,6 @@ def test_a_lost_standby_node_is_replaced_or_dropped() -> None:
     assert {row.learners for row in table.groups.values()} == {(4, 5)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("active", "standby"), [("abc", "xyz"), ("aabbcc", "xyz"), ("abc", "xxyyzz")])
 def test_after_a_swap_of_sides_each_copy_becomes_a_voter_and_each_voter_a_copy(active: str, standby: str) -> None:
     table = with_standby(standby, active=active)
@@ -198,7 +195,6 @@ def random_input(rng: random.Random) -> MembershipPlanInput:
     return MembershipPlanInput(members, groups, factor, reports)
 
 
-@pytest.mark.slow
 def test_without_zones_the_plans_are_those_of_the_planner_that_knew_no_zones(monkeypatch: pytest.MonkeyPatch) -> None:
     """The figures were recorded with the planner of commit 489d8e74, which matched that of 697a4b2. It let any move take any slot.
 

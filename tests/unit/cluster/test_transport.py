@@ -420,6 +420,7 @@ async def test_an_address_in_use_is_named() -> None:
             await two.transport.listen()
 
 
+@pytest.mark.slow
 async def test_a_garbled_frame_ends_the_connection_and_nothing_of_it_is_handed_on() -> None:
     one, two = Node(1), Node(2)
     async with running(one, two, meet=False), Proxy(two.transport.port) as proxy:

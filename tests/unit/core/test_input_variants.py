@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.input_kinds import KINDS, Kind
 
+pytestmark = pytest.mark.slow
+
 Save = Callable[[str, str | None], bytes]
 
 

@@ -18,6 +18,8 @@ from wheelsched.cron.importers import ScheduleToImport, read_airflow, read_cront
 from wheelsched.cron.importers.dst_differences import DIALECTS, YEAR_MS, divergence
 from wheelsched.cron.importers.plan import timing_of
 
+pytestmark = pytest.mark.slow
+
 BERLIN = "Europe/Berlin"
 
 

@@ -36,6 +36,8 @@ from wheelsched.cron import (
 )
 from wheelsched.cron.zones import build_zone
 
+pytestmark = pytest.mark.slow
+
 ZONES = ZoneData.of_package()
 ZONE_NAMES = sorted(ZONES.names)
 MINUTE_MS, DAY_MS = 60_000, 86_400_000
@@ -149,7 +151,6 @@ def check_backwards(
     assert count_between(expression, zone, probe_ms, end_ms) == len(expected) - index
 
 
-@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=share(120))
 def test_no_run_is_skipped_or_invented_around_a_clock_change(data: st.DataObject) -> None:
@@ -166,7 +167,6 @@ def test_no_run_is_skipped_or_invented_around_a_clock_change(data: st.DataObject
     event("runs" if runs else "no runs")
 
 
-@pytest.mark.slow
 def test_no_run_is_skipped_or_invented_in_any_zone() -> None:
     """A sweep over a third of the zones there are (`WHEELSCHED_TEST_ZONES`), drawn anew each run, one clock change each; aliases of one
     file count once."""
@@ -196,7 +196,6 @@ def check_random(zone: TimeZoneOffsets, wall: Wall, rng: random.Random) -> int:
     return runs
 
 
-@pytest.mark.slow
 def test_no_run_is_skipped_or_invented_at_any_kind_of_clock_change() -> None:
     """One of each size that any clock has moved by, forwards and back: 15 minutes to a lost day, half an hour, two, three, seven."""
     rng = random.Random(SEED)
@@ -231,7 +230,6 @@ def test_no_run_is_skipped_or_invented_in_the_nights_that_others_get_wrong(name:
         check_window(zone, nights, text, [])
 
 
-@pytest.mark.slow
 def test_no_run_is_skipped_or_invented_where_the_clock_changes_several_times_in_a_day() -> None:
     """No zone has done it yet: back and forth, twice in one direction, minutes or hours apart; but never back into what was left out."""
     rng = random.Random(SEED)
@@ -250,7 +248,6 @@ def test_no_run_is_skipped_or_invented_where_the_clock_changes_several_times_in_
         checked += 1
 
 
-@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=share(40))
 def test_years_of_dates_are_those_of_the_calendar(data: st.DataObject) -> None:
@@ -334,7 +331,6 @@ def test_where_the_tuples_of_a_zone_end_the_search_goes_on_at_their_beginning(zo
     assert counts[0] == counts[1] == counts[2]
 
 
-@pytest.mark.slow
 @given(zone=st.sampled_from(["Asia/Almaty", "Africa/Casablanca", *ZONE_NAMES]), text=st.sampled_from(RARE), data=st.data())
 @settings(max_examples=share(150))
 def test_at_the_end_of_a_turn_a_search_stays_within_the_rule_that_holds_for_ever(zone: str, text: str, data: st.DataObject) -> None:
@@ -352,7 +348,6 @@ def test_at_the_end_of_a_turn_a_search_stays_within_the_rule_that_holds_for_ever
 # -- forwards, backwards and counted are one set --------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=share(200))
 def test_what_comes_next_is_what_came_last_and_nothing_lies_between(data: st.DataObject) -> None:
@@ -374,7 +369,6 @@ def test_what_comes_next_is_what_came_last_and_nothing_lies_between(data: st.Dat
     assert count_between(expression, zone, after_ms + 1, next_ms + 1) == 1
 
 
-@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=share(100))
 def test_as_many_are_counted_as_there_are(data: st.DataObject) -> None:
@@ -539,7 +533,6 @@ def test_the_rarest_runs_are_found_in_bounded_steps(text: str) -> None:
             assert 0 < lines_of(lambda: last_before(expression, zone, utc_ms(after) + DAY_MS)) <= LINES_MAX  # noqa: B023
 
 
-@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=share(60))
 def test_random_expressions_are_found_in_bounded_steps(data: st.DataObject) -> None:

@@ -8,6 +8,8 @@ import pytest
 
 from tests.sim.raft_mutants import MUTANTS, Mutant, caught_by_plan, caught_by_vectors, caught_by_walk
 
+pytestmark = pytest.mark.slow
+
 VECTORS = Path(__file__).parents[2] / "vectors" / "raft"
 
 
@@ -16,13 +18,11 @@ def test_the_vectors_catch(mutant: Mutant) -> None:
     assert caught_by_vectors(mutant, VECTORS, mutant.topics)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("mutant", [m for m in MUTANTS if m.walk_seeds], ids=lambda mutant: mutant.name.replace(" ", "-"))
 def test_the_walk_catches(mutant: Mutant) -> None:
     assert caught_by_walk(mutant, mutant.walk_seeds)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("mutant", [m for m in MUTANTS if m.plan], ids=lambda mutant: mutant.name.replace(" ", "-"))
 def test_the_plan_catches(mutant: Mutant) -> None:
     assert caught_by_plan(mutant, mutant.plan, mutant.plan_seeds)
@@ -32,7 +32,6 @@ def test_every_mutant_is_asked_after() -> None:
     assert all(mutant.topics or mutant.walk_seeds or mutant.plan_seeds for mutant in MUTANTS)
 
 
-@pytest.mark.slow
 def test_without_a_mutant_nothing_is_caught() -> None:
     nothing = Mutant("nothing", (Mutant, "unused", None))
     Mutant.unused = None  # type: ignore[attr-defined]

@@ -15,6 +15,8 @@ from wheelsched.store.data_directory import DB_NAME
 from wheelsched.store.rocks import RocksStore
 from wheelsched.store.wal_sync_marker import MARK_NAME
 
+pytestmark = pytest.mark.slow
+
 SMALL = StoreSettings(block_cache_mib=8, write_buffer_mib=16, free_bytes_min=0, free_bytes_stop=0)
 ROWS_PER_FILE = 5
 
@@ -77,7 +79,6 @@ DAMAGES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("position", range(3))
 def test_a_lost_wal_file_is_refused_and_can_be_put_back(three_files, position, damage):
@@ -124,7 +125,6 @@ def test_the_empty_wal_file_of_a_clean_stop_is_not_needed(tmp_path):
     assert keys_in(tmp_path) == list(range(ROWS_PER_FILE))
 
 
-@pytest.mark.slow
 def test_a_gap_in_the_unsynced_tail_ends_the_wal(tmp_path):
     """A power cut can shorten one file at the end of a batch and keep the next file. RocksDB alone would replay across the gap."""
     live, crashed = tmp_path / "live", tmp_path / "crashed"
@@ -142,7 +142,6 @@ def test_a_gap_in_the_unsynced_tail_ends_the_wal(tmp_path):
     assert keys_in(crashed, JOBS) == list(range(ROWS_PER_FILE))
 
 
-@pytest.mark.slow
 def test_an_intact_directory_opens_after_any_mix_of_writes_flushes_and_restarts(tmp_path):
     rng, count, path = random.Random(1), 0, tmp_path / "first"
     for restart in range(25):

@@ -33,7 +33,7 @@ from wheelsched.worker.host import system
 from wheelsched.worker.host.default_executor import DefaultExecutor
 from wheelsched.worker.running import attempts, runner
 
-pytestmark = pytest.mark.blocking_allowed
+pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
 
 
 @pytest.fixture
@@ -58,7 +58,6 @@ def cancel(server: FakeServer, job: FakeJob) -> dict[str, Any]:
     return server.wait_report(job)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("handler", "processes"),
     [
@@ -92,7 +91,6 @@ def test_a_coroutine_behind_a_plain_wrapper_is_cancelled_at_its_timeout(server: 
     assert app.statistics().abandoned == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("handler", "processes"),
     [
@@ -126,7 +124,6 @@ def test_stopping_a_handler_stops_its_programs(
     until(lambda: is_gone(pid.read_text()))
 
 
-@pytest.mark.slow
 def test_a_crashed_pool_process_takes_its_programs_along(server: FakeServer, tmp_path: Path) -> None:
     app = app_of(server)
     app.task("mail", processes=True)(unruly_tasks.crash_beside_program)
@@ -135,7 +132,6 @@ def test_a_crashed_pool_process_takes_its_programs_along(server: FakeServer, tmp
         until(lambda: is_gone((tmp_path / "pid").read_text()))
 
 
-@pytest.mark.slow
 def test_stopping_a_handler_spares_a_shared_executor(server: FakeServer) -> None:
     app = app_of(server, lease_s=3)
     app.task("mail")(unruly_tasks.use_shared_executor)
@@ -147,7 +143,6 @@ def test_stopping_a_handler_spares_a_shared_executor(server: FakeServer) -> None
         assert server.wait_report(server.add("mail")).get("result") == job.progress[0]
 
 
-@pytest.mark.slow
 def test_an_attempt_cancels_the_tasks_that_it_owns_and_no_others(server: FakeServer) -> None:
     app, tasks = app_of(server), dict[str, asyncio.Task[None]]()
 
@@ -235,7 +230,6 @@ def test_an_exit_in_a_child_task_fails_only_its_job(server: FakeServer) -> None:
         assert "SystemExit(3)" in server.wait_report(server.add("mail"))["error"]["message"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["thread", "to_thread", "own thread", "deaf coroutine"])
 def test_a_handler_that_does_not_stop_gives_up_its_slot(server: FakeServer, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     monkeypatch.setattr(attempts, "ABANDON_S", 0.1)
@@ -270,7 +264,6 @@ def test_a_handler_that_does_not_stop_gives_up_its_slot(server: FakeServer, monk
     assert line["job_id"] == hanging.job_id and "in stuck_here" in line["stack"]
 
 
-@pytest.mark.slow
 def test_too_many_abandoned_handlers_end_the_worker(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts, "ABANDON_S", 0.05)
     app, end = app_of(server, max_abandoned=1), threading.Event()
@@ -284,7 +277,6 @@ def test_too_many_abandoned_handlers_end_the_worker(server: FakeServer, monkeypa
     assert [job.reports[0]["error"]["type"] for job in jobs] == ["TimedOut"] * 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "leaks_mb"), [({"max_jobs_per_process": 2}, [0, 0, 0]), ({"max_memory_mb_per_process": 150}, [0, 150, 0])]
 )
@@ -297,7 +289,6 @@ def test_a_pool_process_is_replaced_at_its_limit(server: FakeServer, limit: dict
         until(lambda: is_gone(first))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"max_jobs": 1}, {"max_memory_mb": 1}])
 def test_a_worker_at_its_limit_finishes_its_jobs_without_a_grace_period(server: FakeServer, limit: dict[str, int]) -> None:
     app, gate = app_of(server, grace_s=0, **limit), threading.Event()
@@ -321,7 +312,6 @@ def test_an_unusable_limit_is_rejected(limit: dict[str, Any]) -> None:
         App(**limit)
 
 
-@pytest.mark.slow
 def test_a_burst_of_short_jobs_does_not_start_a_process_for_each(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "_STARTING_MAX", 1)
     app = app_of(server, slots=12)
@@ -331,7 +321,6 @@ def test_a_burst_of_short_jobs_does_not_start_a_process_for_each(server: FakeSer
         assert len({server.wait_report(job)["result"]["pid"] for job in jobs}) < 12
 
 
-@pytest.mark.slow
 def test_a_pool_process_reports_progress(server: FakeServer) -> None:
     app = app_of(server, grace_s=0)
     app.task("mail", processes=True)(unruly_tasks.show_progress)
@@ -358,7 +347,6 @@ def tick(job):
 """
 
 
-@pytest.mark.slow
 def test_children_of_handlers_behave_as_under_plain_python(server: FakeServer, tmp_path: Path) -> None:
     source = """
 app = App(slots=1)
@@ -372,7 +360,6 @@ for processes in (False, True):
             assert server.wait_report(server.add(f"fork-{processes}"))["result"] == 7
 
 
-@pytest.mark.slow
 def test_a_shutdown_ends_running_threads_and_then_releases_their_jobs(server: FakeServer, tmp_path: Path) -> None:
     source = """
 app = App(grace_s=0.1)
@@ -395,7 +382,6 @@ async def work(job):
     assert [(job.status, job.attempt, job.reports) for job in jobs] == [("QUEUED", 0, [])] * 2
 
 
-@pytest.mark.slow
 def test_a_worker_inside_another_program_releases_a_threads_job_when_that_exits(server: FakeServer, tmp_path: Path) -> None:
     source = f"""
 app = App({server.url!r}, grace_s=0)
@@ -409,7 +395,6 @@ sys.exit(3)
     server.wait(lambda: server.released == [job.job_id], "the release")
 
 
-@pytest.mark.slow
 def test_a_coroutine_that_blocks_the_loop_is_interrupted(server: FakeServer, tmp_path: Path) -> None:
     source = """
 app = App(grace_s=0)
@@ -427,7 +412,6 @@ async def block(job):
     assert server.released == [job.job_id]
 
 
-@pytest.mark.slow
 def test_the_command_restarts_in_place_and_leaves_no_program_behind(server: FakeServer, tmp_path: Path) -> None:
     source = """
 import subprocess
@@ -445,7 +429,6 @@ app.task("mail")(lambda job: [os.getpid(), LIFE, subprocess.Popen(["sleep", "600
     until(lambda: is_gone(programs[2]))
 
 
-@pytest.mark.slow
 def test_pool_processes_and_their_programs_do_not_outlive_a_killed_worker(server: FakeServer, tmp_path: Path) -> None:
     server.add("mail", "pid")
     with worker_command(server, tmp_path, HEADER + 'app = App(processes=True)\napp.task("mail")(unruly_tasks.run_in_new_session)'):
