@@ -1,6 +1,7 @@
 """Run a release's tests on today's code: python -m tests.previous [--release COMMIT] [--all] [PYTEST OPTIONS]"""
 
 import argparse
+import gc
 import json
 import os
 import shutil
@@ -12,11 +13,18 @@ from pathlib import Path
 from tests.harness.pages import blocks_of
 from tests.harness.releases import RELEASES, ROOT, release_tree
 from tests.previous.repeats import has_unchanged_helpers, unchanged_tests
-from tests.previous.selection import Module, Selection
+from tests.previous.selection import Module, Selection, read_module
 
 TEST_FOLDERS = ("tests/e2e", "tests/integration", *(f"tests/unit/{name}" for name in ("cli", "client", "webhooks", "worker")), "examples")
-# These run the release's manual or its example, which may differ from today's although the tests do not.
-EXAMPLE_TESTS = ("tests/e2e/test_pages.py", "tests/e2e/test_examples.py", "examples/")
+# These run the release's manual or its examples, which may differ from today's although the tests do not.
+# The first key that begins a test's name applies.
+FILES_OF_TESTS = {
+    "tests/e2e/test_pages.py::test_a_broken_block": (),
+    "tests/e2e/test_pages.py": ("README.md", "docs"),
+    "tests/e2e/test_examples.py::test_the_django": ("docs/examples/django_shop", "tests/e2e/programs/django_checks.py"),
+    "tests/e2e/test_examples.py": ("docs",),
+    "examples/": ("examples",),
+}
 # These test the repository's tools and deployment files, which belong to one release.
 REPOSITORY_TESTS = ("tests/integration/benchmarks/", "tests/e2e/test_chart.py", "tests/e2e/test_earlier_programs.py")
 GENERATED = shutil.ignore_patterns("__pycache__", "node_modules", "build", "dist")
@@ -39,22 +47,33 @@ def assemble(release: Path, tree: Path) -> None:
         if path.name.startswith("test_") or "programs" in relative.parts:
             continue
         is_harness = relative.parts[1] in ("harness", "previous") or not (release / relative).exists()
-        if is_harness or not selection.are_public(Module(release / relative).statements):
+        if is_harness or not selection.are_public(read_module(release / relative).statements):
             (tree / relative).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(path, tree / relative)
 
 
-def select_tests(release: Path, tree: Path) -> tuple[list[str], list[str]]:
-    """Remove the tests of internal code from `tree`. Return the files with other tests, and the tests that today's suite has too."""
-    selection, files, unchanged = Selection(release), [], []
+def runs_changed_files(commit: str, test: str) -> bool:
+    paths = next((paths for prefix, paths in FILES_OF_TESTS.items() if test.startswith(prefix)), ())
+    return bool(paths) and subprocess.run(["git", "diff", "--quiet", commit, "--", *paths], cwd=ROOT, check=False).returncode != 0
+
+
+def select_tests(release: Path, tree: Path) -> dict[str, list[str]]:
+    """Remove the tests of internal code from `tree`, and return the other tests by file."""
+    selection, found = Selection(release), {}
     for path in sorted(path for folder in TEST_FOLDERS for path in (release / folder).rglob("test_*.py")):
         name = str(path.relative_to(release))
         (tree / name).write_text(selection.public_source(path))
-        if not name.startswith(REPOSITORY_TESTS) and Module(tree / name).tests:
-            files.append(name)
-            if not name.startswith(EXAMPLE_TESTS) and (ROOT / name).exists():
-                unchanged += [f"{name}::{test}" for test in unchanged_tests(release, name)]
-    return files, unchanged
+        if not name.startswith(REPOSITORY_TESTS) and (tests := Module(tree / name).tests):
+            found[name] = tests
+    return found
+
+
+def find_repeats(commit: str, release: Path, tests: dict[str, list[str]]) -> tuple[list[str], list[str]]:
+    """Return the tests that today's suite has too, and those of them whose helpers in other files are also unchanged."""
+    names = [name for name in tests if (ROOT / name).exists()]
+    unchanged = [f"{name}::{test}" for name in names for test in unchanged_tests(release, name) if test in tests[name]]
+    unchanged = [test for test in unchanged if not runs_changed_files(commit, test)]
+    return unchanged + unchanged_pages(release), [test for test in unchanged if has_unchanged_helpers(release, *test.split("::"))]
 
 
 def unchanged_pages(release: Path) -> list[str]:
@@ -72,18 +91,18 @@ def main() -> int:
     parser.add_argument("--release", default=RELEASES[-1], help="The release's commit.")
     parser.add_argument("--all", action="store_true", help="Also run the tests that today's suite still has unchanged.")
     options, pytest_options = parser.parse_known_args()
+    gc.disable()  # The syntax trees are needed to the end, and the collector would examine them again and again.
     release = release_tree(options.release)
     with tempfile.TemporaryDirectory(prefix="previous-") as folder:
         tree = Path(folder) / "tree"
         os.chmod(folder, 0o755)  # Some tests run a server as another user.
         assemble(release, tree)
-        files, unchanged = select_tests(release, tree)
-        plan = {
-            "release": options.release,
-            "source": str(release),
-            "unchanged": [] if options.all else unchanged + unchanged_pages(release),
-            "identical": [] if options.all else [test for test in unchanged if has_unchanged_helpers(release, *test.split("::"))],
-        }
+        tests = select_tests(release, tree)
+        unchanged, identical = ([], []) if options.all else find_repeats(options.release, release, tests)
+        # The plugin would leave these out, so a file that has no others need not be collected. End-to-end tests are slow by default.
+        repeats = {*identical, *(test for test in unchanged if test.startswith("tests/e2e/"))}
+        files = [name for name in tests if any(f"{name}::{test}" not in repeats for test in tests[name])]
+        plan = {"release": options.release, "source": str(release), "unchanged": unchanged, "identical": identical}
         (tree / "previous.json").write_text(json.dumps(plan))
         command = [sys.executable, "-m", "pytest", "-p", "tests.previous.plugin", *pytest_options, "tests/previous/checks.py", *files]
         return subprocess.run(command, cwd=tree, check=False).returncode

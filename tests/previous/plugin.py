@@ -20,7 +20,7 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         names = item.name, item.originalname
         repeats = unchanged if item.get_closest_marker("slow") else identical
-        is_repeat = any(f"{item.parent.nodeid}::{name}" in repeats for name in names)
+        is_repeat = item.parent.nodeid in repeats or any(f"{item.parent.nodeid}::{name}" in repeats for name in names)
         is_corrected = any(f"{item.path.name}::{name}" in CORRECTED + RACES for name in names)
         (left_out if is_repeat or is_corrected else kept).append(item)
     config.hook.pytest_deselected(items=left_out)

@@ -36,36 +36,37 @@ class Module:
     def tests(self):
         return [name for name in self._definitions if name.startswith(("test_", "Test")) and not imports_of(self._definitions[name][0])]
 
-    def needed_by(self, *roots):
-        """Return the statements or names in `roots`, and all the statements that those refer to. An argument may name a fixture."""
+    def needed_by(self, *roots, without=()):
+        """Return the statements or names in `roots`, and all the statements that those refer to. An argument may name a fixture.
+
+        The names in `without` are not followed.
+        """
         found, pending = [], list(roots)
         while pending:
             each = pending.pop()
             if isinstance(each, str):
-                pending += self._definitions.get(each, ())
+                pending += () if each in without else self._definitions.get(each, ())
             elif each not in found:
                 found.append(each)
                 pending += _names_in(each)
         return found
 
-    def needed_by_test(self, name):
-        return self.needed_by(name, "pytestmark", *self._automatic_fixtures)
+    def needed_by_test(self, name, without=()):
+        return self.needed_by(name, "pytestmark", *self._automatic_fixtures, without=without)
 
     @functools.cached_property
     def _automatic_fixtures(self):
-        return [each for each in self.statements if "autouse" in "".join(map(ast.dump, getattr(each, "decorator_list", ())))]
+        return [each.name for each in self.statements if "autouse" in "".join(map(ast.dump, getattr(each, "decorator_list", ())))]
+
+
+read_module = functools.cache(Module)
 
 
 class Selection:
     """Judges the test files of the release in `tree`."""
 
     def __init__(self, tree: Path):
-        self._tree, self._modules, self._verdicts = tree, {}, {}
-
-    def module(self, path):
-        if path not in self._modules:
-            self._modules[path] = Module(path)
-        return self._modules[path]
+        self._tree, self._verdicts = tree, {}
 
     def are_public(self, statements):
         for statement in statements:
@@ -75,7 +76,7 @@ class Selection:
 
     def public_source(self, path):
         """Return a test file without the tests and helpers that use internal code. All other lines keep their text and their numbers."""
-        module, lines = self.module(path), path.read_text().split("\n")
+        module, lines = read_module(path), path.read_text().split("\n")
         kept, tests = [""] * len(lines), module.tests
         for statement in module.statements:
             name = getattr(statement, "name", None)
@@ -106,7 +107,7 @@ class Selection:
         module, _, name = dotted.rpartition(".")
         path = self._tree / f"{module.replace('.', '/')}.py"
         if path.name.startswith("test_") and path.exists():
-            return not self.are_public(self.module(path).needed_by(name))
+            return not self.are_public(read_module(path).needed_by(name))
         return dotted not in PUBLIC and not dotted.startswith(PUBLIC_PACKAGES) and bool(INTERNAL_MODULES.match(dotted))
 
 
