@@ -96,7 +96,7 @@ test-slow: $(VENV)/.extra-test $(NODE_STAMP)
 
 # The previous release's tests and examples, on today's code. RELEASE=7bbb9fb4 chooses another release.
 test-previous: $(VENV)/.extra-test $(NODE_STAMP)
-	$(PYTHON) -m tests.previous $(if $(RELEASE),--release $(RELEASE)) -q --durations=5 $(LANES)
+	$(PYTHON) -m tests.previous $(if $(RELEASE),--release $(RELEASE)) -q --durations=5 -n 2 --dist loadgroup
 
 # Everything that CI omits, in named parts. PARTS=list shows them, and PARTS="plain mutants" runs only those.
 release-check soak: $(VENV)/.extra-test $(NODE_STAMP)

@@ -22,7 +22,8 @@ def native_modules() -> list[Extension]:
         Extension(f"wheelsched._native.{name}", [f"native/{name}.pyx"], extra_compile_args=OPTIMISATION)
         for name in ("wheel", "ready", "batches", "rows", "heads")
     ]
-    modules = cythonize(sources, include_path=["native"], build_dir="build/cython", language_level=3)
+    cache = "CYTHON_CACHE_DIR" in os.environ  # CI builds the same sources several times.
+    modules = cythonize(sources, include_path=["native"], build_dir="build/cython", language_level=3, cache=cache)
     for module in modules:
         module.optional = True  # only now: cythonize makes new extensions and drops this
     return modules

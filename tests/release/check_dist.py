@@ -1,4 +1,4 @@
-"""`make dist`: what lies in `dist/`, installed into empty environments. Not a part of `make test`: it asks the package index."""
+"""`make dist`: what lies in `dist/`, installed into an empty environment. Not a part of `make test`: it asks the package index."""
 
 from __future__ import annotations
 
@@ -45,10 +45,20 @@ def test_a_tag_is_the_version_and_has_its_date_in_the_changelog() -> None:
         assert re.search(rf"^## {re.escape(__version__)}, \d{{4}}-\d\d-\d\d$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
 
 
+@pytest.fixture(scope="module")
+def venv(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An environment that starts empty. The wheel is built from the sdist, so they have the same dependencies and can share them."""
+    folder = tmp_path_factory.mktemp("venv")
+    run(sys.executable, "-m", "venv", "--without-pip", folder)
+    return folder
+
+
 @pytest.mark.parametrize(("package", "said"), [(WHEEL, "native wheel"), (SDIST, "pure Python")], ids=["wheel", "sdist"])
-def test_the_readme_works_after_an_install_without_a_compiler(package: Path, said: str, tmp_path: Path) -> None:
-    run(sys.executable, "-m", "venv", "--without-pip", tmp_path)
-    run(sys.executable, "-m", "pip", "--python", tmp_path, "install", "--no-cache-dir", "--no-compile", package, CC="no-compiler")
-    assert said in run(tmp_path / "bin/wheelsched", "version")
+def test_the_readme_works_after_an_install_without_a_compiler(package: Path, said: str, venv: Path, tmp_path: Path) -> None:
+    pip = (sys.executable, "-m", "pip", "--python", venv)
+    if (venv / "bin/wheelsched").exists():
+        run(*pip, "uninstall", "--yes", "wheelsched")
+    run(*pip, "install", "--no-cache-dir", "--no-compile", package, CC="no-compiler")
+    assert said in run(venv / "bin/wheelsched", "version")
     # pytest empties its folder, and one inherited by PYTEST_ADDOPTS would hold this installation.
-    run(sys.executable, "-m", "pytest", "tests/e2e/test_pages.py", "-k", "readme", f"--basetemp={tmp_path}/tour", PAGES_VENV=str(tmp_path))
+    run(sys.executable, "-m", "pytest", "tests/e2e/test_pages.py", "-k", "readme", f"--basetemp={tmp_path}/tour", PAGES_VENV=str(venv))
