@@ -172,10 +172,10 @@ release-record: $(VENV)/.extra-test
 # These checks install packages and pull images.
 dist image-test: export TESTS_USE_NETWORK := 1
 
-# The sdist, and from it the wheel for this machine; then both are tried.
+# The sdist, and from it the wheel for this machine; then both are tried. Installing the sdist tests an isolated build.
 dist: $(VENV)/.extra-test $(VENV)/.extra-release
 	rm -rf dist
-	@$(LOCKED) $(PYTHON) -m build --quiet $(WITHOUT_HOSTS)
+	@$(LOCKED) $(PYTHON) -m build --quiet --no-isolation $(WITHOUT_HOSTS)
 	@$(LOCKED) $(PYTHON) -m pytest -q --durations=2 tests/release/check_dist.py
 
 # One executable for the node and the command line, which runs without Python.
