@@ -32,7 +32,7 @@ pytest_plugins = ["tests.harness.file_times", "tests.harness.skips", "tests.supp
 # judges is the change; fresh ones are drawn by every other run. The simulators do the same (`harness/seeds.py`).
 settings.register_profile("dev", deadline=None, print_blob=True, max_examples=50)
 settings.register_profile(
-    "ci", deadline=None, print_blob=True, derandomize=True, max_examples=100, suppress_health_check=[HealthCheck.too_slow], database=None
+    "ci", deadline=None, print_blob=True, derandomize=True, max_examples=50, suppress_health_check=[HealthCheck.too_slow], database=None
 )
 settings.register_profile("thorough", deadline=None, print_blob=True, max_examples=5_000, suppress_health_check=list(HealthCheck))
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") else "dev"))

@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from tests.harness.process import share
 from tests.harness.skips import compiled_or_skip
 from wheelsched.api.codec import responses
 from wheelsched.api.codec.batch_items import results_json
@@ -37,7 +38,7 @@ NOW_MS = 1_800_000_000_000
 SPECS = (JobSpec(), JobSpec(60_000, 3, 1, 2, 3, 4, {"a": "é"}, "", "00-x"), JobSpec(max_attempts=1), JobSpec(payload_ref="blob"))
 TIMES = st.sampled_from([NOW_MS - 1, NOW_MS, NOW_MS + 1, NOW_MS + 5, NOW_MS + 86_400_000])
 PAYLOADS = st.sampled_from([b"null", b'{"a":1}', b'"' + b"x" * 70_000 + b'"', b'"' + b"y" * 300 + b'"'])
-SETTINGS = settings(max_examples=80, deadline=None)
+SETTINGS = settings(max_examples=share(120), deadline=None)
 
 
 @st.composite

@@ -15,6 +15,7 @@ from msgspec.structs import astuple, replace
 
 from tests.harness.checks import check_audit
 from tests.harness.node import open_test_node
+from tests.harness.process import share
 from tests.harness.skips import compiled_or_skip
 from wheelsched.cluster.replication.apply import AppliedGroupState, LogEntryApplier, UnappliedEntry
 from wheelsched.cluster.replication.fast_path import by_group
@@ -78,7 +79,7 @@ SPECS = (
 NAMES = st.sampled_from([("acme", "mail"), ("acme", "mail2"), ("b", "x" * 128)])
 TIMES = st.sampled_from([NOW_MS - 1, NOW_MS, NOW_MS + 1, NOW_MS + 5, NOW_MS + 86_400_000])
 PAYLOADS = st.sampled_from([b"null", b'{"a":1}', b'"' + b"x" * 70_000 + b'"', b'"' + b"y" * 300 + b'"'])
-SETTINGS = settings(max_examples=100, deadline=None)
+SETTINGS = settings(max_examples=share(120), deadline=None)
 
 
 @st.composite

@@ -13,6 +13,7 @@ from zlib import crc32
 import pytest
 
 from tests.contract.test_store import SMALL, everything, make_store, store  # noqa: F401
+from tests.harness.process import share
 from tests.harness.stores import copy_as_if_crashed
 from tests.support.view_calls import die, divide_by_zero, process_id, read_rows, sleep, write_file
 from wheelsched.core.invariants import InvariantBroken
@@ -253,7 +254,7 @@ async def test_views_are_exact_while_flushes_and_compactions_replace_the_files(t
         rows |= changes
         store._columns[rng.choice([JOBS, STATE])].flush(wait=False)
         view = store.open_view()
-        if number % 20:
+        if number % (240 // share(12)):
             view.close()
         else:
             views.append((view, dict(rows)))

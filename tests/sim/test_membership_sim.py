@@ -5,6 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
+from tests.harness.process import share
 from tests.harness.seeds import fresh_seeds
 from tests.sim import membership_sim
 from wheelsched.cluster.membership.planner import MembershipPlanInput
@@ -19,7 +20,7 @@ async def test_a_cluster_serves_and_repairs_itself(seed):
     assert len(await membership_sim.run_life(seed)) == membership_sim.STEP_COUNT
 
 
-@pytest.mark.parametrize("index", range(3))
+@pytest.mark.parametrize("index", range(share(3)))
 async def test_a_cluster_with_drained_nodes_and_slow_copies_obeys_every_change(index):
     assert len(await membership_sim.run_life(membership_sim.FIRST_WIDE_SEED + index)) == membership_sim.STEP_COUNT
 
@@ -41,7 +42,7 @@ async def test_a_cluster_serves_and_repairs_itself_with_new_seeds(index):
         (MembershipPlanInput, "lacks_space", "fill n4, add n4, replace n1", "repair_finishes"),
     ],
 )
-@pytest.mark.parametrize("has_rule", [True, False])
+@pytest.mark.parametrize("has_rule", [True, pytest.param(False, marks=pytest.mark.soak)])
 async def test_the_invariants_fail_only_without_a_rule(monkeypatch, owner, rule, steps, invariant, has_rule):
     async def live():
         await cluster.start(*cluster.founders)

@@ -17,7 +17,7 @@ from tests.harness.seeds import fresh_seeds
 from tests.sim.simulate_node import SeedFailed, Simulation, quiet_logs, run_seed
 
 STEPS = 30
-FIXED = [range(1), *(range(max(first, 1), first + 25) for first in range(0, share(300), 25))]
+FIXED = [range(1), range(1, 25), *(pytest.param(range(first, first + 25), marks=pytest.mark.soak) for first in range(25, 300, 25))]
 FRESH_COUNT = share(50)
 
 

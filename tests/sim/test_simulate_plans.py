@@ -23,13 +23,19 @@ def _quiet() -> None:
 
 @pytest.mark.parametrize("plan", PLANS)
 def test_a_cluster_keeps_its_promises_where_it_is_hard(plan: str) -> None:
-    """Also with a new seed in every run; it is printed, so that a run that found nothing can be told apart from one that did not look."""
-    fresh = fresh_seed()
-    print("fresh seed:", fresh)
-    for seed in (*FIXED, fresh):
+    for seed in FIXED:
         run_plan(plan, seed)
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("plan", PLANS)
+def test_a_plan_holds_with_a_new_seed(plan: str) -> None:
+    seed = fresh_seed()
+    print("fresh seed:", seed)
+    run_plan(plan, seed)
+
+
+@pytest.mark.soak
 def test_the_same_seed_gives_the_same_history_in_another_process() -> None:
     script = "from tests.sim.simulate_plans import *; quiet_logs(); print(run_plan('held', 1).trace_hash())"
     runs = [
@@ -43,12 +49,12 @@ def test_the_same_seed_gives_the_same_history_in_another_process() -> None:
 # (planted bug, who finds it)
 FOUND_AT_ONCE = [
     ("lease unknown until its row is read", "plan new_leader"),
-    ("cap before all leases are read", "plan new_leader"),
+    pytest.param("cap before all leases are read", "plan new_leader", marks=pytest.mark.soak),
     ("groups fire together or not at all", "plan two_quorums"),
-    ("missed occurrence over a backfilled one", "schedules"),
+    pytest.param("missed occurrence over a backfilled one", "schedules", marks=pytest.mark.soak),
     ("redriven run counts before it begins", "schedules"),
-    ("pause loses what waits for its start", "schedules"),
-    ("schedule that cannot be computed", "schedules"),
+    pytest.param("pause loses what waits for its start", "schedules", marks=pytest.mark.soak),
+    pytest.param("schedule that cannot be computed", "schedules", marks=pytest.mark.soak),
     ("change sent again without its number", "plan lost_answers"),
     ("draining node offers nothing", "plan drain"),
     ("lost entries told one by one", "plan lost_entries"),

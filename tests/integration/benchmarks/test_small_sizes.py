@@ -17,11 +17,13 @@ from benchmarks.harness import client, common  # noqa: E402  # they lie beside t
 from benchmarks.run import names  # noqa: E402
 
 FIELDS = {"name", "n", "value", "unit", "baseline", "baseline_value", "ratio"}
+# `test_cron.py` runs the first in this process, and the second mostly measures other servers.
+SOAK = ("cron", "alternatives")
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("name", names())
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.soak] if name in SOAK else []) for name in names()])
 @pytest.mark.linux
 def test_small_size_runs_and_writes_its_rows(name: str, tmp_path: Path) -> None:
     """What the benchmarks check of their own work (counts, checksums, order) fails the run."""

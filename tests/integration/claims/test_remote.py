@@ -17,6 +17,7 @@ from tests.harness.checks import check_audit
 from tests.harness.cluster import open_test_cluster
 from tests.harness.http import end
 from tests.harness.node import START_MS, DirectNode, open_test_node
+from tests.harness.process import share
 from wheelsched.cluster.replication.proposals import ProposalReplyCollector
 from wheelsched.cluster.routing.paging import ANSWER_BYTES_MAX
 from wheelsched.cluster.routing.rpc import split_to_fit
@@ -358,7 +359,7 @@ async def test_a_rate_holds_back_what_is_offered_to_others(world: World) -> None
     assert [task.done() for task in waiting] == [True, False, False]
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(share(40)))
 async def test_no_wake_up_is_lost_in_any_interleaving(seed: int) -> None:
     """Workers arrive and hang up anywhere, jobs are made, end and are given back, and calls take their time. When it is quiet, no job is
     ready anywhere while a worker waits anywhere; no job has two leases; and nothing was claimed for nobody who stayed."""

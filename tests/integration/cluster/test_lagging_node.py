@@ -86,8 +86,14 @@ async def test_making_a_queue_private_invalidates_cached_responses(monkeypatch, 
         assert n2.queues.privacy_epochs["default"] > epoch
 
 
-@each_update
-@pytest.mark.parametrize("recreated", ["during the lag", "after the lag", "never"])
+@pytest.mark.parametrize(
+    ("update", "recreated"),
+    [
+        pytest.param(update, when, marks=[] if when == "during the lag" or update == "one batch" else [pytest.mark.soak])
+        for update in UPDATES
+        for when in ("during the lag", "after the lag", "never")
+    ],
+)
 async def test_a_tenant_sees_its_own_workers_and_broadcasts_but_not_those_of_a_namesake(monkeypatch, update, recreated):
     async with three_nodes(monkeypatch, update) as (cluster, n1, n2):
         as_acme = partial(call, n2, Wheelsched_Tenant="acme")

@@ -15,7 +15,7 @@ from msgspec.structs import astuple
 
 from tests.harness.flows import ENDS_A_KILL, check_one_job_a_task, flows_for
 from tests.harness.http import call
-from tests.harness.process import size
+from tests.harness.process import share, size
 from tests.harness.socket_cluster import cluster_of, in_memory, is_settled
 from tests.support.builders import EngineGroup, a_completion, a_create, must
 from wheelsched.core.errors import WheelschedError
@@ -35,7 +35,7 @@ from wheelsched.model.flows import (
 from wheelsched.model.rows import JobSpec, encode_spec, status_of
 from wheelsched.model.states import FLOW_MOVES, MOVES, Outcome, Status
 
-STORIES, KILLS = size("FLOW_STORIES", 100), size("FLOW_KILLS", 4)
+STORIES, KILLS = size("FLOW_STORIES", share(100)), size("FLOW_KILLS", 4)
 SPEC = encode_spec(JobSpec())
 LEGAL = {*MOVES, *FLOW_MOVES}
 

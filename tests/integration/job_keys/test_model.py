@@ -12,6 +12,7 @@ import pytest
 
 from tests.harness.callers import Callers
 from tests.harness.node import DirectNode, make_settings, open_test_node
+from tests.harness.process import share
 from tests.integration.job_keys.test_concurrency import check
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED, Status
@@ -149,7 +150,7 @@ class Story:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(int(os.environ.get("KEY_MODEL_SEEDS", "9"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("KEY_MODEL_SEEDS", share(9)))))
 async def test_random_requests_keep_the_limit_and_the_order_and_lose_no_job(seed, monkeypatch):
     monkeypatch.setattr(job_key_concurrency, "LARGE_KEY_JOBS", (256, 4)[seed % 2])
     monkeypatch.setattr(job_key_concurrency, "UNPARKED_MAX", 3)

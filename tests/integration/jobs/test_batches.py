@@ -18,6 +18,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.harness.node import DirectNode
+from tests.harness.process import share
 from tests.harness.serving import NOW_MS
 from tests.harness.skips import compiled_or_skip
 from wheelsched.api.app import Api
@@ -282,7 +283,7 @@ def check(scanned: Way, decoded: Way, path: str, body: bytes, traceparent: str =
 
 
 @pytest.mark.slow
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=share(300), deadline=None)
 @given(body=bodies("jobs", JOB), traceparent=st.sampled_from(["", "", TRACEPARENT]))
 @example(body=b'{"jobs":[{"queue":"a","payload":' + deep(125).encode() + b'}],"spread_s":1}', traceparent="")
 def test_jobs_read_in_one_pass_are_those_read_item_by_item(body: bytes, traceparent: str) -> None:
@@ -290,7 +291,7 @@ def test_jobs_read_in_one_pass_are_those_read_item_by_item(body: bytes, tracepar
 
 
 @pytest.mark.slow
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=share(300), deadline=None)
 @given(body=bodies("completions", END))
 def test_completions_read_in_one_pass_are_those_read_item_by_item(body: bytes) -> None:
     check(ends_scanned, uncompiled(ends_scanned), "/v1/attempts:complete", body)
@@ -330,7 +331,7 @@ JSON = st.recursive(
 
 
 @pytest.mark.slow
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=share(300), deadline=None)
 @given(payload=JSON, ascii_only=st.booleans(), indent=st.sampled_from([None, 2]))
 def test_any_payload_is_kept_byte_for_byte(payload: Any, ascii_only: bool, indent: int | None) -> None:
     text = json.dumps(payload, ensure_ascii=ascii_only, indent=indent)

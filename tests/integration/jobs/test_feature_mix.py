@@ -39,7 +39,7 @@ def test_one_node_and_three_keep_every_promise_and_tell_the_same_story(seed: int
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("node_count", [1, 3])
+@pytest.mark.parametrize("node_count", [1, pytest.param(3, marks=pytest.mark.soak)])
 def test_the_compiled_and_the_python_code_tell_the_same_story(node_count: int) -> None:
     command = [
         sys.executable,
@@ -62,6 +62,7 @@ def test_the_compiled_and_the_python_code_tell_the_same_story(node_count: int) -
     assert compiled == pure
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_the_model_finds_the_faults_of_format_2() -> None:
     left = {

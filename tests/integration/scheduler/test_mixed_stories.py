@@ -19,6 +19,7 @@ import pytest
 from tests.harness.callers import Callers
 from tests.harness.checks import all_rows, check_audit, check_depth, check_listing, check_rows, check_schedules
 from tests.harness.node import DirectNode, open_test_node
+from tests.harness.process import share
 from tests.support.feeds import as_history, history_of
 from wheelsched.core.instants import format_instant
 from wheelsched.model import keys
@@ -26,7 +27,7 @@ from wheelsched.model.blobs import named_by, naming_key
 from wheelsched.model.commands import WipeTenant
 from wheelsched.model.rows import decode_definition, decode_done, split_job
 
-STORIES = int(os.environ.get("MIXED_STORIES", "2"))
+STORIES = int(os.environ.get("MIXED_STORIES", share(2)))
 QUEUES = ("a", "b", "c")
 UNFINISHED = {"SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED"}
 ERRORS = ["\ud800", "\udc00\0", {"message": 1}, {"message": "\udfff", "type": "é"}, {}, "é" * 650]

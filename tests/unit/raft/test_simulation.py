@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.process import share
 from tests.harness.raft_world import Image, Invariants, Node, Timeouts, World, WorldBroken
 from tests.sim.raft_plans import PLANS, run_plan
 from tests.sim.raft_scenarios import DEFAULT_CONFIG
@@ -22,7 +23,7 @@ ROOT = Path(__file__).parents[3]
 # (seed, steps) of failures once seen: a newcomer above its leader's term with neither pre-vote nor check-quorum; and, the check's own,
 # `match` that fell after an old refusal and rose in the same turn.
 REGRESSIONS = ((8_200_396, 400), (8_102_273, 400))
-SEEDS = 160
+SEEDS = share(180)
 BATCH = 20
 PLAN_SEEDS = 16
 
