@@ -28,6 +28,7 @@ CONTRIBUTING.md says which cluster harness to choose.
 | `hosts.py`, `regions.py` | Linked network namespaces; a cluster that spans them. |
 | `releases.py` | The source trees of earlier releases. |
 | `celery_workers.py`, `celery_proxy.py` | Celery workers; a proxy that loses or delays their requests. |
+| `forks.py` | Quick starts of a Python program, from a process that has imported its libraries. |
 | `relay.py` | An outbox relay that a test can kill. |
 
 | checkers | what it provides |

@@ -1,5 +1,6 @@
 """Runs real Celery workers of the application in `tests/support/celery_app.py`."""
 
+import functools
 import json
 import os
 import re
@@ -17,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.forks import ForkServer
 from tests.harness.links import free_ports
 from tests.harness.process import size
 from tests.harness.releases import release_tree
@@ -24,14 +26,26 @@ from tests.support.celery_app import make_app
 
 ROOT = Path(__file__).parents[2]
 WAIT_S = size("E2E_CELERY_WAIT_S", 90)
+# The application and `wheelsched.celery` are left to each worker, which imports them in the usual order.
+PRELOADED = (
+    *("celery.bin.celery", "celery.apps.worker", "celery.app.amqp", "celery.app.control", "celery.backends.filesystem"),
+    *("celery.concurrency.prefork", "celery.events.state", "celery.worker.components", "celery.worker.consumer", "celery.worker.strategy"),
+    *("kombu.transport.virtual", "wheelsched.client"),
+)
+
+
+@functools.cache
+def _fork_server():
+    return ForkServer(PRELOADED, C_FORCE_ROOT="1")
 
 
 def wait_for(condition, what="the condition"):
-    """Return the first true value of `condition()`."""
-    give_up = time.monotonic() + WAIT_S
+    """Return the first true value of `condition()`. A long wait polls less often."""
+    began_s = time.monotonic()
     while not (value := condition()):
-        assert time.monotonic() < give_up, f"timed out while waiting for {what}"
-        time.sleep(0.05)
+        waited_s = time.monotonic() - began_s
+        assert waited_s < WAIT_S, f"timed out while waiting for {what}"
+        time.sleep(min(0.05 + waited_s / 20, 0.3))
     return value
 
 
@@ -40,7 +54,7 @@ def broker_url(*urls):
 
 
 def get(result):
-    return result.get(timeout=WAIT_S, interval=0.02)
+    return result.get(timeout=WAIT_S, interval=0.05)
 
 
 @contextmanager
@@ -157,16 +171,21 @@ class Shop:
         print(self.log()[-20_000:])  # pytest shows this if the test fails
 
     def spawn(self, *arguments, pool="", url=None):
-        environment = {
+        environment = os.environ | {
             "TEST_CELERY_URL": url or self.url,
             "TEST_CELERY_FOLDER": str(self.folder),
             "TEST_CELERY_SETTINGS": json.dumps(self.settings),
             "TEST_CELERY_POOL": pool,
             "C_FORCE_ROOT": "1",
         }
-        command = [sys.executable, "-m", "celery", "-A", "tests.support.celery_app", *arguments]
-        with open(self.folder / "celery.log", "a") as log:
-            process = subprocess.Popen(command, cwd=self._cwd, env=os.environ | environment, stdout=log, stderr=log, start_new_session=True)
+        command = ["celery", "-A", "tests.support.celery_app", *arguments]
+        # The green pools must patch the standard library before anything imports it.
+        if self._cwd == ROOT and pool in ("prefork", "threads", "solo"):
+            process = _fork_server().start(command, environment, self.folder / "celery.log")
+        else:
+            with open(self.folder / "celery.log", "a") as log:
+                command = [sys.executable, "-m", *command]
+                process = subprocess.Popen(command, cwd=self._cwd, env=environment, stdout=log, stderr=log, start_new_session=True)
         self.processes.append(process)
         return process
 
