@@ -1,6 +1,7 @@
 """Runs the same stories on Redis and on wheelsched, and compares what the tasks did.
 
 A story has one expected outcome for both brokers, unless it calls `differs` with a topic from the guide's table of differences.
+Redis's outcomes do not depend on our code, so CI leaves most of them to `make release-check`.
 """
 
 import re
@@ -43,7 +44,7 @@ class Broker:
         return redis if self.is_redis else wheelsched
 
 
-@pytest.fixture(params=["redis", "node"])
+@pytest.fixture(params=[pytest.param("redis", marks=pytest.mark.soak), "node"])
 def broker(request, tmp_path):
     if request.param == "redis":
         with running_redis() as (url, process):
@@ -196,15 +197,20 @@ def test_large_messages_arrive(broker, tmp_path):
 
 
 @in_ci_only_on("cluster")
-@pytest.mark.parametrize("width", [100, pytest.param(1_400, marks=soak)])
+@pytest.mark.parametrize(("length", "padding", "width"), [(40, 2_500, 40), pytest.param(300, 0, 1_400, marks=soak)])
 @pytest.mark.timeout(1_200)
-def test_long_chains_and_wide_chords_finish(broker, tmp_path, width):
+def test_long_chains_and_wide_chords_finish(broker, tmp_path, length, padding, width):
+    """A message carries the rest of its chain. Padding makes a shorter chain too large for a job's payload, as a long one is."""
     with Shop(broker.url, tmp_path, broker_transport_options={}) as shop:
         add = shop.app.tasks["add"]
         shop.start_worker("-l", "warning")
-        long = chain(add.s(0, 1), *(add.s(1) for _ in range(299)), app=shop.app).delay()
+        links = [add.s(1).set(headers={"padding": "x" * padding}) for _ in range(length - 1)]
+        long = chain(add.s(0, 1), *links, app=shop.app).delay()
         wide = chord([add.s(0, 1) for _ in range(width)], shop.app.tasks["total"].s(), app=shop.app).delay()
-        assert [shop.app.AsyncResult(result.id).get(timeout=5 * WAIT_S) for result in (long, wide)] == [300, width]
+        assert [shop.app.AsyncResult(result.id).get(timeout=5 * WAIT_S) for result in (long, wide)] == [length, width]
+    if not broker.is_redis:
+        with Client(broker.url.replace("wheelsched", "http").split(";")) as client:
+            assert any(job.payload_ref for job in client.jobs.iterate(queue="celery", labels={"task": "add"}))
 
 
 @soak
