@@ -59,11 +59,14 @@ def url(request, tmp_path):
 
 @pytest.fixture
 def engine(url):
-    engine = sa.create_engine(url.replace("postgresql:", "postgresql+psycopg:"), poolclass=sa.NullPool)
+    # PostgreSQL starts a process for each direct connection, so those are reused.
+    pool = sa.QueuePool if url.endswith("port=5432") else sa.NullPool
+    engine = sa.create_engine(url.replace("postgresql:", "postgresql+psycopg:"), poolclass=pool)
     if engine.name == "sqlite":  # SQLAlchemy's recipe for real transactions
         sa.event.listen(engine, "connect", lambda connection, _: setattr(connection, "isolation_level", None))
         sa.event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
-    return engine
+    yield engine
+    engine.dispose()
 
 
 @pytest.fixture
@@ -115,9 +118,9 @@ def relay_with_pause(outbox, client, action, **options):
     return relay
 
 
-def program(command, url, node):
+def program(command, url, node, *arguments):
     libraries = ["django"] if command == "migrate" else ["sqlalchemy", "django", *["psycopg"] * url.startswith("postgresql")]
-    return [sys.executable, PROGRAM, command, url, node.url, *libraries]
+    return [sys.executable, PROGRAM, command, url, node.url, *arguments, *libraries]
 
 
 @pytest.mark.parametrize(
@@ -125,10 +128,11 @@ def program(command, url, node):
     [("postgresql", True), ("pgbouncer", True), ("mariadb", True), ("sqlite", True), ("sqlite", False)],
     indirect=["url"],
 )
-def test_with_four_relays_killed_at_random_each_committed_row_makes_exactly_one_job(url, engine, node, client, migrated):
+@pytest.mark.parametrize("order_count", [70, pytest.param(200, marks=pytest.mark.soak)])
+def test_with_four_relays_killed_at_random_each_committed_row_makes_exactly_one_job(url, engine, node, client, migrated, order_count):
     outbox, rng, committed, last_of_key = create_outbox(engine, migrated=migrated), random.Random(3), [], {}
     with subprocess.Popen(program("kill", url, node), stdin=subprocess.PIPE, stdout=subprocess.PIPE) as relays:
-        for order in range(130):
+        for order in range(order_count):
             key = rng.choice([None, None, "a", "b", f"own-{order}"])
             with engine.connect() as connection:
                 outbox.add(connection, NewJob("ship", order, job_key=key, on_conflict=key and "replace"))
@@ -137,7 +141,7 @@ def test_with_four_relays_killed_at_random_each_committed_row_makes_exactly_one_
                 connection.commit()
             committed.append(order)
             last_of_key[key] = order
-            if order % 40 == 0:  # the relays keep pace, and SQLite starts to reuse ids
+            if order % 20 == 0:  # the relays keep pace, and SQLite starts to reuse ids
                 wait_until(lambda: count_rows(engine) == 0, timeout_s=120, every_s=0.1)
             time.sleep(0.01)
         wait_until(lambda: count_rows(engine) == 0, timeout_s=120, every_s=0.1)
@@ -151,8 +155,9 @@ def test_with_four_relays_killed_at_random_each_committed_row_makes_exactly_one_
 
 
 @on_each_database
-def test_the_cost_of_a_batch_is_the_same_with_1000_and_100000_waiting_rows(url, node):
-    costs = json.loads(subprocess.run(program("cost", url, node), stdout=subprocess.PIPE, check=True).stdout)
+@pytest.mark.parametrize("row_count", [20_000, pytest.param(100_000, marks=pytest.mark.soak)])
+def test_the_cost_of_a_batch_is_the_same_with_1000_and_many_more_waiting_rows(url, node, row_count):
+    costs = json.loads(subprocess.run(program("cost", url, node, str(row_count)), stdout=subprocess.PIPE, check=True).stdout)
     print(*(f"{case}: {pair}" for case, pair in costs.items()), sep="\n")
     assert {case: (small, large) for case, (small, large) in costs.items() if not 0 < large <= small * 1.5} == {}
 

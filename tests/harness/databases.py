@@ -62,13 +62,14 @@ def mariadb_server() -> Iterator[Callable[[], str]]:
         subprocess.run(setup, cwd=directory, check=True, capture_output=True, **unprivileged(directory))
 
         def connect() -> pymysql.Connection:
-            return pymysql.connect(unix_socket=socket, user="root")
+            return pymysql.connect(unix_socket=socket, user="root", ssl_disabled=True)
 
         def create_database() -> str:
             database = f"db{next(numbers)}"
             with connect() as connection:
                 connection.query(f"CREATE DATABASE {database} CHARACTER SET utf8mb4")
-            return f"mysql+pymysql://root@localhost/{database}?unix_socket={socket}"
+            # Otherwise PyMySQL would load the system's certificates for every connection.
+            return f"mysql+pymysql://root@localhost/{database}?unix_socket={socket}&ssl_disabled=true"
 
         with _serving([server, *options, "--skip-networking", f"--socket={socket}"], directory, connect):
             yield create_database

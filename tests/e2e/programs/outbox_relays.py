@@ -47,6 +47,8 @@ def set_up_django():
     pymysql.install_as_MySQLdb()
     database = {"ENGINE": f"django.db.backends.{dialect.replace('sqlite', 'sqlite3')}", "NAME": parts.database, "USER": parts.username}
     database |= {"HOST": parts.query.get("host") or parts.query.get("unix_socket", ""), "PORT": parts.query.get("port", "")}
+    if dialect == "mysql":
+        database["OPTIONS"] = {"ssl_disabled": True}
     settings.configure(DATABASES={"default": database}, INSTALLED_APPS=["wheelsched.django"], USE_TZ=True)
     django.setup()
     connection_created.connect(lambda connection, **_: count_steps(connection.connection), weak=False)
@@ -67,7 +69,8 @@ def kill_relays(*libraries):
     rng, after_send = random.Random(5), 0
 
     def start():
-        library, sends = rng.choice(libraries), rng.randint(1, 10)
+        library = rng.choice(libraries)
+        sends = rng.randint(1, 10) if after_send else 1  # so that even a short run has a crash after a send
         if pid := os.fork():
             return pid
         try:
@@ -86,6 +89,8 @@ def kill_relays(*libraries):
         finally:
             os._exit(1)
 
+    for library in libraries:
+        open_outbox(library)  # imports its modules once, instead of in every relay
     gc.freeze()  # makes a fork cheaper
     relays, killed, next_kill = [start() for _ in range(4)], 0, 0.0
     try:
@@ -146,15 +151,15 @@ def cost_of_one_batch(outbox):
     return work_so_far() - before
 
 
-def measure_costs(*libraries):
-    """Return the work of one batch with 1,000 and with 100,000 waiting rows, for each library and kind of backlog."""
+def measure_costs(row_count, *libraries):
+    """Return the work of one batch with 1,000 and with `row_count` waiting rows, for each library and kind of backlog."""
     costs, outboxes = {}, {library: open_outbox(library) for library in libraries}
     for backlog, key in {
         "no key": "NULL",
         "one key": "'k'",
         "many keys, then none": "CASE WHEN seq <= {count} / 2 THEN seq + 1000000 END",
     }.items():
-        for count in (1_000, 100_000):
+        for count in (1_000, int(row_count)):
             fill(count, key.format(count=count))
             for statistics in ("stale", "fresh"):
                 if statistics == "fresh":
