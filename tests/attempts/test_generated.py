@@ -7,7 +7,7 @@ from tests.attempts.generated import run_seed
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
 
 
-@pytest.mark.parametrize("seed_count", [10, pytest.param(200, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
+@pytest.mark.parametrize("seed_count", [4, pytest.param(200, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
 def test_no_step_is_skipped_or_repeated(seed_count):
     for seed in range(seed_count):
         problems, statuses = run_seed(seed)

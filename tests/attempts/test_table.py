@@ -36,6 +36,14 @@ def cells_of(runtime, ending):
     return {(reaction, bool(index)): outcome for reaction, cell in row.items() for index, outcome in enumerate(cell)}
 
 
+def half_of(cells, ending):
+    """Keep one cell of each reaction, alternating between acknowledged and other attempts along both the row and the column."""
+    row = list(TABLE["endings"]).index(ending)
+    reactions = dict.fromkeys(reaction for reaction, _ in cells)
+    omitted = {(reaction, bool(index % 2)) for index, reaction in enumerate(reactions, row)}
+    return {cell: outcome for cell, outcome in cells.items() if cell not in omitted}
+
+
 def status_of(job):
     """Return a job's status, counting a retry whose random backoff has passed as RETRYING."""
     return "RETRYING" if job.status == "QUEUED" and job.attempt else job.status
@@ -96,7 +104,10 @@ class Trial:
         return (await self.node.client.jobs.create(queue, payload, retry=RETRY, timeout_s=timeout_s)).job_id, path
 
     async def play(self, ending):
-        jobs = [(*await self.create(ending, *cell), expected) for cell, expected in cells_of(self.runtime, ending).items()]
+        cells = cells_of(self.runtime, ending)
+        if self.runtime == "pool" and ending not in handlers.SINGLE_STEPS and not os.environ.get("WHEELSCHED_TEST_ALL"):
+            cells = half_of(cells, ending)  # Most of these cells cost a new process. Threads play them all, with the same handler.
+        jobs = [(*await self.create(ending, *cell), expected) for cell, expected in cells.items()]
         if not jobs:
             return
         async with asyncio.timeout(WAIT_S), asyncio.TaskGroup() as working:
