@@ -158,7 +158,7 @@ def wait_until(condition):
     deadline_s = time.monotonic() + 120
     while not condition():
         assert time.monotonic() < deadline_s
-        time.sleep(0.05)
+        time.sleep(0.25)
 
 
 def wait_dead(client, job):

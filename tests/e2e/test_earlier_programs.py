@@ -74,6 +74,10 @@ def test_a_program_written_for_a_release_works_with_todays_node(release, sdk, tm
         node.kill()
 
 
+def wait_for_result(client, is_wanted):
+    wait_until(lambda: any(is_wanted(job.result) for job in client.jobs.iterate(queue="mail")), timeout_s=120, every_s=0.5)
+
+
 def guide_of_release(name):
     return pages.ROOT / f"docs/{name}.md"
 
@@ -97,7 +101,7 @@ def test_the_first_readme_gets_its_jobs_done(reader, capsys):
     assert "SCHEDULED" in capsys.readouterr().out  # printed by its producer
     with Client(reader.url) as client:
         client.queues.resume("mail")
-        wait_until(lambda: any(str(job.result).startswith("sent to bob") for job in client.jobs.iterate(queue="mail")), timeout_s=120)
+        wait_for_result(client, lambda result: str(result).startswith("sent to bob"))
 
 
 @pytest.mark.parametrize("release", ["84557fa"])
@@ -113,7 +117,7 @@ def test_a_guide_of_the_first_release_runs(reader, guide, shown):
 def test_a_later_readme_gets_its_jobs_done(reader):
     reader.follow(pages.ROOT / "README.md")
     with Client(reader.url) as client:
-        wait_until(lambda: any(job.result == "sent to eve" for job in client.jobs.iterate(queue="mail")), timeout_s=120)
+        wait_for_result(client, lambda result: result == "sent to eve")
 
 
 @pytest.mark.parametrize("release", ["9f19729"])

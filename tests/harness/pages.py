@@ -220,7 +220,7 @@ class Terminal:
         give_up = time.monotonic() + _PATIENCE_S
         while not re.search(pattern, self.shown):
             assert self._shell.poll() is None and time.monotonic() < give_up, self.shown[-3000:]
-            time.sleep(0.02)
+            time.sleep(0.1)
 
     def close(self) -> None:
         """Kill the shell and everything that runs in it."""
