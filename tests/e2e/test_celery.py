@@ -633,7 +633,7 @@ def test_delayed_tasks_take_no_memory_in_a_worker_and_survive_kills(make_node, t
     count = size("E2E_CELERY_DELAYED", 500)
     node = make_node(command=("dev", "--data-dir", str(tmp_path / "n1"), "--port", str(free_ports(1)[0]), "--clock", "virtual"))
     with Shop(broker_url(node.start()), tmp_path, broker_transport_options={}) as shop, Client(node.url) as client:
-        worker = shop.start_worker("-l", "warning")
+        worker = shop.start_worker("-l", "warning", may_fork=False)  # A fork's resident memory grows as it first uses shared libraries.
         assert get(shop.send("add", 1, 2)) == 3
         before_kib, due = resident_kib(worker), client.clock() + timedelta(days=7)
         with ThreadPoolExecutor(8) as threads:

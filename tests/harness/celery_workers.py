@@ -170,7 +170,7 @@ class Shop:
         self.app.close()
         print(self.log()[-20_000:])  # pytest shows this if the test fails
 
-    def spawn(self, *arguments, pool="", url=None):
+    def spawn(self, *arguments, pool="", url=None, may_fork=True):
         environment = os.environ | {
             "TEST_CELERY_URL": url or self.url,
             "TEST_CELERY_FOLDER": str(self.folder),
@@ -180,7 +180,7 @@ class Shop:
         }
         command = ["celery", "-A", "tests.support.celery_app", *arguments]
         # The green pools must patch the standard library before anything imports it.
-        if self._cwd == ROOT and pool in ("prefork", "threads", "solo"):
+        if may_fork and self._cwd == ROOT and pool in ("prefork", "threads", "solo"):
             process = _fork_server().start(command, environment, self.folder / "celery.log")
         else:
             with open(self.folder / "celery.log", "a") as log:
@@ -189,10 +189,10 @@ class Shop:
         self.processes.append(process)
         return process
 
-    def start_worker(self, *arguments, pool="prefork", concurrency=2, mingle=False, url=None):
+    def start_worker(self, *arguments, pool="prefork", concurrency=2, mingle=False, url=None, may_fork=True):
         name = f"w{len(self.processes)}@test"
         options = ["-P", pool, "-c", str(concurrency), "-n", name, "-l", "info", *(() if mingle else ["--without-mingle"])]
-        process = self.spawn("worker", *options, *arguments, pool=pool, url=url)
+        process = self.spawn("worker", *options, *arguments, pool=pool, url=url, may_fork=may_fork)
         process.name = name
         wait_for(lambda: self.runs()[f"ready {process.pid}"] or process.poll() is not None, "the worker")
         assert process.poll() is None, self.log()
