@@ -5,6 +5,7 @@ asserted. `python -m tests.previous.repeats FILE NAME...` prints an entry. Its d
 """
 
 EQUIVALENTS = {
+    "tests/e2e/test_celery.py": {"test_delayed_tasks_take_no_memory_in_a_worker_and_survive_kills": "fb83c1ac"},
     "tests/e2e/test_checkpoints_and_logs.py": {"wait_until": "874b030f"},  # It polls less often.
     "tests/e2e/test_outbox_databases.py": {
         "engine": "0d5b02c0",  # It reuses connections. The other three take their size as a parameter.
