@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import subprocess
-import sys
 import time
 
 import pytest
@@ -19,6 +17,8 @@ from wheelsched.core.instants import format_instant
 from wheelsched.model.formats import NEWEST_FORMAT
 
 SOURCES = [(version, source) for version in RECORDED for source in ("directory", "backup", "continuous")[: 3 if version >= 3 else 2]]
+# CI opens every directory and backup, and runs each later stage once for each format. `make release-check` runs more combinations.
+IS_THOROUGH = bool(os.environ.get("WHEELSCHED_TEST_ALL"))
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 # These are computed from the clock, from memory or from today's time zone data, or they are prose.
 NOT_STORED = {
@@ -199,22 +199,22 @@ def check_formats(api):
     wait_until(lambda: formats() == {NEWEST_FORMAT}, timeout_s=60, every_s=0.1)
 
 
-def restore(backup, config, *arguments):
+def restore(call, backup, config):
     location = backup.as_uri() if backup.name == "continuous" else str(backup)
-    for command in (("verify", location), ("restore", location, "-c", str(config), *arguments)):
-        done = subprocess.run([sys.executable, "-m", "wheelsched.cli", *command], capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
+    for command in (("verify", location), ("restore", location, "-c", config)):
+        code, out, error = call(*command)
+        assert code == 0, out + error
 
 
 @pytest.mark.parametrize(("format_version", "source"), SOURCES)
-def test_a_single_node(format_version, source, tmp_path):
+def test_a_single_node(format_version, source, tmp_path, call):
     story = unpack(format_version, "single", tmp_path / "recorded")
     folder, held = tmp_path / ("recorded" if source == "directory" else "restored"), story["held"]
     node = single_node(folder, arguments=("--clock", "virtual", "--clock-start", format_instant(story["ended_ms"])))
     if source != "directory":
         config = tmp_path / "node.yaml"
         config.write_text(yaml.safe_dump({"cluster": {"group_count": 8}, "node": {"data_dir": str(node.data_dir)}}))
-        restore(tmp_path / "recorded" / source, config)
+        restore(call, tmp_path / "recorded" / source, config)
     if source == "backup" and format_version >= 4:  # A one-off backup lacks a single node's blobs, so the manual says to copy them.
         shutil.copytree(tmp_path / "recorded/n1/blobs", node.data_dir / "blobs")
     try:
@@ -227,8 +227,8 @@ def test_a_single_node(format_version, source, tmp_path):
         check_work_goes_on(api, held)
         api.ok("POST", "/v1/clock:advance", {"by_s": 7_200})
         check_timers_fired_once(api, held)
-        # A restore copies the applications' payloads as it does any other, so an older format runs them only on its directory.
-        if source == "directory" or format_version == RECORDED[-1]:
+        # A restore copies the applications' payloads as it does any other, and the test of a split runs them after one.
+        if source == "directory" or (IS_THOROUGH and format_version == RECORDED[-1]):
             check_applications_finish(api, held)
         api.ok("POST", "/v1/clock:advance", {"by_s": 3 * 86_400})
         check_purged(api, held)
@@ -238,12 +238,12 @@ def test_a_single_node(format_version, source, tmp_path):
 
 
 @pytest.mark.parametrize(("format_version", "source"), SOURCES)
-def test_three_nodes(format_version, source, tmp_path):
+def test_three_nodes(format_version, source, tmp_path, call):
     """In the recorded directories, n1 is far behind the others."""
     story = unpack(format_version, "cluster", tmp_path / "recorded")
     cluster, held = three_nodes(tmp_path / ("recorded" if source == "directory" else "restored")), story["held"]
     if source != "directory":
-        restore(tmp_path / "recorded" / source, cluster.file)
+        restore(call, tmp_path / "recorded" / source, cluster.file)
     api = Caller(cluster.nodes["n1"].url)
 
     def start_at(now_ms):
@@ -259,9 +259,11 @@ def test_three_nodes(format_version, source, tmp_path):
         check_work_goes_on(api, held)
         if source == "directory":
             wait_until(lambda: {replica["lag"] for group in api.ok("GET", "/v1/cluster")["groups"] for replica in group["replicas"]} == {0})
+        # Moving a cluster's clock takes a restart. Format 0 is included because its directories have just been converted.
+        if source == "directory" and (IS_THOROUGH or format_version in (0, RECORDED[-1])):
             start_at(story["ended_ms"] + 2 * HOUR_MS)
             check_timers_fired_once(api, held)
-            if format_version == RECORDED[-1]:
+            if IS_THOROUGH and format_version == RECORDED[-1]:
                 check_applications_finish(api, held)
             start_at(story["ended_ms"] + 3 * DAY_MS)
             check_purged(api, held)
@@ -271,8 +273,8 @@ def test_three_nodes(format_version, source, tmp_path):
     assert [fault for node in cluster.nodes.values() for fault in node.log_faults()] == []
 
 
-@pytest.mark.parametrize("source", ["directory", "backup"])
-def test_the_data_of_dev_is_split_into_32_groups_on_three_nodes(source, tmp_path):
+@pytest.mark.parametrize("source", [pytest.param("directory", marks=pytest.mark.soak), "backup"])
+def test_the_data_of_dev_is_split_into_32_groups_on_three_nodes(source, tmp_path, call, monkeypatch):
     """The backup is either the recorded one, or a new one of the recorded directory."""
     story = unpack(RECORDED[-1], "single", tmp_path / "recorded")
     backup, held = tmp_path / "recorded/backup", story["held"]
@@ -284,13 +286,13 @@ def test_the_data_of_dev_is_split_into_32_groups_on_three_nodes(source, tmp_path
         node = single_node(tmp_path / "recorded", arguments=("--clock", "virtual", "--clock-start", format_instant(story["ended_ms"])))
         try:
             check_formats(Caller(node.start()))
-            command = [sys.executable, "-m", "wheelsched.cli", "backup", str(backup), "--url", node.url]
-            done = subprocess.run(command, env=os.environ | {"WHEELSCHED_TOKEN": ADMIN}, capture_output=True, text=True, check=False)
-            assert done.returncode == 0, done.stdout + done.stderr
+            monkeypatch.setenv("WHEELSCHED_TOKEN", ADMIN)
+            code, out, error = call("backup", backup, "--url", node.url)
+            assert code == 0, out + error
         finally:
             node.kill()
     cluster = three_nodes(tmp_path / "restored", group_count=32)
-    restore(backup, cluster.file)
+    restore(call, backup, cluster.file)
     for node in cluster.nodes.values():
         node.settings["blobs.url"] = (tmp_path / "recorded/n1/blobs").as_uri()
     api = Caller(cluster.nodes["n1"].url)
@@ -313,9 +315,9 @@ def test_the_data_of_dev_is_split_into_32_groups_on_three_nodes(source, tmp_path
     assert [fault for node in cluster.nodes.values() for fault in node.log_faults()] == []
 
 
-def test_a_format_0_backup_is_not_split(tmp_path):
+def test_a_format_0_backup_is_not_split(tmp_path, call):
     unpack(0, "single", tmp_path / "recorded")
     cluster = three_nodes(tmp_path / "restored", group_count=32)
     with pytest.raises(AssertionError, match=r"cannot be split into more groups; restore it with cluster\.group_count: 8"):
-        restore(tmp_path / "recorded/backup", cluster.file)
+        restore(call, tmp_path / "recorded/backup", cluster.file)
     assert not (tmp_path / "restored/n1").exists()
