@@ -17,12 +17,12 @@ import yaml
 from http_calls import Http
 
 from tests.harness.cluster_process import ClusterProcesses
-from tests.harness.process import NodeProcess, size
+from tests.harness.process import NodeProcess, share, size
 from tests.harness.seaweed import SECRET, run_seaweed
 from wheelsched.core.instants import format_instant, parse_instant
 
 GROUP_COUNT = 4
-FAULTS = size("E2E_BACKUP_FAULTS", 6)
+FAULTS = size("E2E_BACKUP_FAULTS", share(9))  # There are three kinds, which take turns.
 
 
 def now_ms():

@@ -13,7 +13,7 @@ import pytest
 
 from tests.formats.story import Caller
 from tests.harness.cluster_process import ClusterProcesses
-from tests.harness.releases import ROOT, release_tree
+from tests.harness.releases import release_tree
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.model.formats import NEWEST_FORMAT
@@ -21,35 +21,33 @@ from wheelsched.store.rocks import RocksStore
 from wheelsched.store.sorted_loader import SortedLoader
 
 # Short logs and small files. `KILL_AT=method:n` kills the node just before the nth call of that method.
-SITE = """
-import dataclasses, functools, itertools, os, sys
-if "wheelsched.cli" in sys.orig_argv:
-    from wheelsched.node import build
-    wanted = dict(compact_entries=8, keep_entries=8, file_snapshot_bytes_min=0, file_row_bytes=30_000)
-    known = {field.name for field in dataclasses.fields(build.RaftReplicaSettings)}
-    build.RaftReplicaSettings = functools.partial(build.RaftReplicaSettings, **{key: wanted[key] for key in known & wanted.keys()})
-    if point := os.environ.get("KILL_AT"):
-        from wheelsched.store.raftlog import RaftLog
-        from wheelsched.store.rocks_files import RocksFileArea
-        from wheelsched.store.rocks_views import RocksView
-        name, number = point.split(":")
-        owner = next(each for each in (RaftLog, RocksFileArea, RocksView) if hasattr(each, name))
-        method, calls = getattr(owner, name), itertools.count(1)
-        def killing(*args):
-            if next(calls) == int(number):
-                os.kill(os.getpid(), 9)
-            return method(*args)
-        setattr(owner, name, killing)
+PATCH = """
+import dataclasses, functools, itertools, os
+from wheelsched.node import build
+wanted = dict(compact_entries=8, keep_entries=8, file_snapshot_bytes_min=0, file_row_bytes=30_000)
+known = {field.name for field in dataclasses.fields(build.RaftReplicaSettings)}
+build.RaftReplicaSettings = functools.partial(build.RaftReplicaSettings, **{key: wanted[key] for key in known & wanted.keys()})
+if point := os.environ.get("KILL_AT"):
+    from wheelsched.store.raftlog import RaftLog
+    from wheelsched.store.rocks_files import RocksFileArea
+    from wheelsched.store.rocks_views import RocksView
+    name, number = point.split(":")
+    owner = next(each for each in (RaftLog, RocksFileArea, RocksView) if hasattr(each, name))
+    method, calls = getattr(owner, name), itertools.count(1)
+    def killing(*args):
+        if next(calls) == int(number):
+            os.kill(os.getpid(), 9)
+        return method(*args)
+    setattr(owner, name, killing)
 """
+SITE = f"import sys\nif 'wheelsched.cli' in sys.orig_argv: exec({PATCH!r})"
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    (tmp_path / "site").mkdir()
-    (tmp_path / "site/sitecustomize.py").write_text(SITE)
     cluster = ClusterProcesses(tmp_path / "cluster", group_count=1)
     for node in cluster.nodes.values():
-        node.release, node.environment = ROOT, {"PYTHONPATH": str(tmp_path / "site")}
+        node.environment = {"FORKED_NODE_PATCH": PATCH}
     yield cluster
     cluster.kill()
 
@@ -125,9 +123,12 @@ def test_a_copy_survives_kills_of_the_receiver_and_the_sender_at_each_stage(clus
 
 
 @pytest.mark.parametrize("old_nodes", [("n3",), ("n1", "n2")], ids=["to the old release", "from the old release"])
-def test_groups_are_copied_between_releases(cluster, old_nodes):
+def test_groups_are_copied_between_releases(cluster, old_nodes, tmp_path):
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/sitecustomize.py").write_text(SITE)
     for name in old_nodes:
         cluster.nodes[name].release = release_tree("489d8e74")
+        cluster.nodes[name].environment = {"PYTHONPATH": str(tmp_path / "site")}
     cluster.start()
     cluster.nodes["n3"].kill()
     create_jobs(cluster, "n1", range(1_200))

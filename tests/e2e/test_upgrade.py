@@ -29,11 +29,12 @@ from wheelsched.store.rocks import RocksStore
 
 # The same for both releases, so that checksums are compared many times within a short test.
 WINDOW = 50
-SITE = f"""
+PATCH = f"""
 from functools import partial
 from wheelsched.node import build
 build.RaftReplicaSettings = partial(build.RaftReplicaSettings, digest_window={WINDOW})
 """
+SITE = f"import sys\nif 'wheelsched.cli' in sys.orig_argv: exec({PATCH!r})"
 
 
 class Load(threading.Thread):
@@ -42,6 +43,7 @@ class Load(threading.Thread):
     def __init__(self, cluster):
         super().__init__()
         self._apis = [Caller(node.url) for node in cluster.nodes.values()]
+        self._needs_entries = cluster.needs_entries
         self.created, self.completed = [], Counter()
         self.is_over = threading.Event()
 
@@ -49,6 +51,7 @@ class Load(threading.Thread):
         for number in itertools.count():
             if self.is_over.is_set():
                 return
+            self._needs_entries.wait(0.1)
             with suppress(OSError):  # that node is being replaced
                 self._step(self._apis[number % len(self._apis)], number)
 
@@ -98,6 +101,7 @@ def previous(request, tmp_path):
     (tmp_path / "site/sitecustomize.py").write_text(SITE)
     cluster = ClusterProcesses(tmp_path / "cluster", group_count=2)
     cluster.site, cluster.previous, cluster.previous_format = tmp_path / "site", tree, FORMAT_OF_RELEASE[request.param]
+    cluster.needs_entries = threading.Event()  # While this is set, the load runs without pauses.
     for name in cluster.names:
         run_as(cluster, name, tree)
     try:
@@ -109,8 +113,10 @@ def previous(request, tmp_path):
 
 def run_as(cluster, name, tree, **settings):
     node = cluster.nodes[name]
-    node.release = tree
-    node.environment = {"PYTHONPATH": str(cluster.site)}
+    if tree == ROOT:
+        node.release, node.environment = None, {"FORKED_NODE_PATCH": PATCH}
+    else:
+        node.release, node.environment = tree, {"PYTHONPATH": str(cluster.site)}
     node.settings = {key: value for key, value in node.settings.items() if key != "cluster.format_max"} | settings
 
 
@@ -160,7 +166,9 @@ def pass_a_checksum_led_by(cluster, name):
                 led_from[group["group"]] = -1
         return list(led_from.values()) == [-1, -1]
 
-    cluster.wait(f"{name} has led past a checksum", is_past)
+    cluster.needs_entries.set()
+    cluster.wait(f"{name} has led past a checksum", is_past, pause_s=0.1)
+    cluster.needs_entries.clear()
 
 
 def open_store(data_dir, cluster="processes", group_count=2):

@@ -244,6 +244,7 @@ def _be_node(
         os.execve(python, [python, "-m", "wheelsched.cli", *arguments], variables)
     from wheelsched.node import build
 
+    exec(environment.get("FORKED_NODE_PATCH", ""), {})  # A forked node does not import `sitecustomize` again.
     if watched is not None:
         vars(build)["RocksStore"] = functools.partial(NotedStore, notes=watched[0], sync_delay_s=watched[1])
     elif slow_disk is not None:
