@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any
@@ -11,6 +12,9 @@ from schemathesis.core.failures import AcceptedNegativeData
 
 WAIT_S_MAX = 0.05
 BACKFILL_MAX = timedelta(minutes=1)
+
+# Schemathesis keeps millions of objects, and the collector would examine them again and again.
+gc.set_threshold(100_000, 50, 100)
 
 
 @schemathesis.hook
