@@ -1,6 +1,6 @@
 """The web console in a real browser, against a node on a still clock. The wrong batch, larger:
 
-E2E_BATCH_JOBS=40000 E2E_OTHER_JOBS=60000 pytest tests/e2e/test_browser.py -k "batch and mouse"
+WHEELSCHED_TEST_ALL=1 E2E_BATCH_JOBS=40000 E2E_OTHER_JOBS=60000 pytest tests/e2e/test_browser.py -k "batch and mouse"
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ async def node() -> AsyncIterator[TestNode]:
         yield node
 
 
-@pytest_asyncio.fixture(loop_scope="module", params=["mouse", "keyboard"])
+@pytest_asyncio.fixture(loop_scope="module", params=[pytest.param("mouse", marks=pytest.mark.soak), "keyboard"])
 async def user(request: pytest.FixtureRequest, node: TestNode, page: Page) -> AsyncIterator[User]:
     """Starts at /ui/, and has four clicks."""
     await page.goto(f"{node.url}/ui/")
@@ -198,7 +198,7 @@ async def test_learn_why_a_schedule_did_not_run_and_when_it_does_next(user: User
     await user.sees("Made 1 run", "QUEUED")
 
 
-@pytest.mark.parametrize("by", ["mouse", "keyboard"])
+@pytest.mark.parametrize("by", [pytest.param("mouse", marks=pytest.mark.soak), "keyboard"])
 async def test_drain_a_node_and_see_when_it_may_be_stopped(page: Page, cluster: SocketCluster, by: str) -> None:
     user = User(page, by_keyboard=by == "keyboard")
     await user.follow("Cluster")

@@ -35,7 +35,8 @@ BLOCKS = list(all_blocks_of(ROOT / "docs/other-languages.md"))
 # Everything here runs only briefly, so optimising it or collecting its garbage would cost more than it saves.
 QUICK_JVM = ("env", "JAVA_TOOL_OPTIONS=-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xms512m")
 GO_SETTINGS = (f"GOCACHE={ROOT}/build/go-cache", "GOPROXY=off", "CGO_ENABLED=0", "GOGC=800", "GOMAXPROCS=1")
-GO_BUILD = ("env", *GO_SETTINGS, "go", "build", "-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w")
+# Compiler flags for all packages would make Go rebuild a standard library that came compiled.
+GO_BUILD = ("env", *GO_SETTINGS, "go", "build", "-gcflags=./...=-N -l -dwarf=false", "-ldflags=-s -w")
 ONLY_CODE = "--global-property=apiDocs=false,modelDocs=false,apiTests=false,modelTests=false"
 ANNOTATIONS = Path("/usr/share/java/geronimo-annotation-1.3-spec.jar")
 

@@ -13,7 +13,17 @@ from playwright.async_api import Browser, Locator, Page, async_playwright, expec
 
 from wheelsched.testing import TestNode
 
-CHROMIUM: Final = os.environ.get("WHEELSCHED_CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
+# The headless shell has the same engine, but does not draw a browser's window around each page.
+_PROGRAMS: Final = ("chromium-headless-shell", "chromium", "google-chrome")
+CHROMIUM: Final = os.environ.get("WHEELSCHED_CHROMIUM") or next(filter(None, map(shutil.which, _PROGRAMS)), None)
+# These save processes and frames.
+_FLAGS: Final = (
+    "--disable-gpu",
+    "--disable-software-rasterizer",
+    "--in-process-gpu",
+    "--disable-site-isolation-trials",
+    "--disable-smooth-scrolling",
+)
 # Everything that a test waits for happens at once or never. The deadline is long only because the machine may be busy.
 PATIENCE_MS: Final = 90_000
 _TABS_MAX: Final = 300
@@ -38,10 +48,7 @@ NINE_O_ONE: Final = "2027-03-24T08:01:05Z"
 @asynccontextmanager
 async def open_browser() -> AsyncIterator[Browser]:
     expect.set_options(timeout=PATIENCE_MS)
-    async with (
-        async_playwright() as playwright,
-        await playwright.chromium.launch(executable_path=CHROMIUM, args=["--disable-gpu"]) as browser,
-    ):
+    async with async_playwright() as playwright, await playwright.chromium.launch(executable_path=CHROMIUM, args=list(_FLAGS)) as browser:
         yield browser
 
 
