@@ -76,15 +76,15 @@ def create_jobs(url: str, numbers: range) -> set[str]:
 class Producer(threading.Thread):
     """Creates jobs through the machines in turn until it is stopped, and notes those that were acknowledged."""
 
-    def __init__(self, urls: list[str], *, pause_s: float = 0.01) -> None:
+    def __init__(self, urls: list[str]) -> None:
         super().__init__(daemon=True)
-        self._urls, self._pause_s = urls, pause_s
+        self._urls = urls
         self.stopping = threading.Event()
         self.acknowledged: list[str] = []
 
     def run(self) -> None:
         for number in count():
-            if self.stopping.wait(self._pause_s):
+            if self.stopping.wait(0.01):
                 return
             try:
                 with Http(self._urls[number % len(self._urls)]) as http:

@@ -72,7 +72,7 @@ def jobs_at(cluster, name, queue="mail"):
 @contextmanager
 def under_load(cluster, *, read_at):
     """Create jobs at all nodes during the block, and check afterwards that every acknowledged job exists."""
-    producer = Producer([node.url for node in cluster.nodes.values()], pause_s=0.05)
+    producer = Producer([node.url for node in cluster.nodes.values()])
     producer.start()
     try:
         wait_until(lambda: producer.acknowledged, timeout_s=WAIT_S)
