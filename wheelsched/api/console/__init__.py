@@ -11,7 +11,7 @@ and polling), `parts.js`, and any of `pages/`. `tests/release/vendor_web.py` wri
 The assets are ES modules on Preact and htm, and load nothing from other hosts. Restart the node to see an edit. Format them with `npx
 prettier --print-width 140 --embedded-language-formatting off`, except for `vendor/` and the style sheet.
 
-`pytest tests/e2e/test_browser*.py` drives the console by mouse and keyboard and checks every page with axe-core. It uses the Chromium on
+`pytest tests/e2e/test_browser*.py` drives the console and checks every page with axe-core. It uses the Chromium on
 `PATH` or in `WHEELSCHED_CHROMIUM`, and is skipped without one. `python -m docs.draw_console` retakes the screenshot in the manual. Given
 a folder, it saves every page there: empty and full, light and dark, wide and narrow.
 """
