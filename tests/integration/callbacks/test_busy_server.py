@@ -68,6 +68,23 @@ async def test_a_server_gets_a_limited_number_of_new_connections(tmp_path, monke
     assert sum(isinstance(result, ServerBusy) for result in results) == 12 - connection_count
 
 
+@pytest.mark.parametrize("is_backlog_full", [False, True])
+async def test_a_call_whose_spare_turn_hangs_too_is_requeued(tmp_path, monkeypatch, is_backlog_full):
+    """Both names lead to one slow server, so the second call would use up its `timeout_s` in the backlog."""
+    monkeypatch.setattr(dialer, "TLS_TURNS", 1)
+    monkeypatch.setattr(dialer, "CONNECT_S", 60)
+    monkeypatch.setattr(server_turns, "STALLED_S", 0)
+    monkeypatch.setattr(sender_module, "WAIT_S_MAX", 0.1)
+    with socket.create_server(("127.0.0.1", 0), backlog=0 if is_backlog_full else 8) as listener:
+        port, progress = listener.getsockname()[1], HttpRequestProgress("default")
+        async with Shop(tmp_path).sender() as sender:
+            first = asyncio.create_task(sender.call(a_callback(f"https://t1.example:{port}", timeout_s=60), progress))
+            await until(lambda: progress.is_in_handshake)
+            with pytest.raises(ServerBusy):
+                await sender.call(a_callback(f"https://t2.example:{port}", timeout_s=10))
+            assert first.cancel()
+
+
 @pytest.mark.parametrize("is_long", [False, True])
 async def test_a_turn_without_tls_ends_with_the_response_or_after_a_while(tmp_path, monkeypatch, is_long):
     monkeypatch.setattr(dialer, "PLAIN_TURNS", 1)

@@ -6,7 +6,7 @@ import asyncio
 import socket
 import time
 from collections.abc import AsyncIterator, Hashable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import lru_cache, partial
 from typing import Any, Final
 
@@ -18,7 +18,15 @@ from wheelsched.executor.connections.connection_limits import HEADER_BYTES_MAX, 
 from wheelsched.executor.connections.dns import DnsResolver
 from wheelsched.executor.connections.idle_close import IdleCloseDetector
 from wheelsched.executor.connections.progress import PROGRESS, HttpRequestProgress
-from wheelsched.executor.connections.server_turns import PLAIN_TURN_S, PLAIN_TURNS, TLS_SPARE_TURNS, TLS_TURNS, ServerTurn, ServerTurns
+from wheelsched.executor.connections.server_turns import (
+    PLAIN_TURN_S,
+    PLAIN_TURNS,
+    TLS_SPARE_TURNS,
+    TLS_TURNS,
+    ServerTurn,
+    ServerTurns,
+    limit_spare_turn,
+)
 from wheelsched.executor.host_secrets import system_tls
 
 # The time limit for the DNS lookup, the TCP connection and a proxy's tunnel together. Waiting for a turn does not count. Nor does the TLS
@@ -82,13 +90,17 @@ class CallbackDialer:
         async with asyncio.timeout_at(ends_at_s) as limit:
             turn = ServerTurn(await self._server_of(request, progress), progress.tenant, request.host, progress.yields_turn)
             has_turn = turns.try_acquire(turn)
+            spare_limit: AbstractAsyncContextManager[None] = nullcontext()
             if not has_turn and (is_tls or progress.yields_turn):
                 left_s = ends_at_s - loop.time()
                 limit.reschedule(None)
                 progress.is_waiting_for_turn = True
                 await turns.acquire(turn, wait_s=progress.turn_wait_s)
                 progress.is_waiting_for_turn, has_turn = False, True
-                limit.reschedule(loop.time() + left_s)
+                if turn.is_spare and progress.turn_wait_s is not None:
+                    spare_limit = limit_spare_turn(progress.turn_wait_s)
+                else:
+                    limit.reschedule(loop.time() + left_s)
             if has_turn:
                 progress.release_turn = partial(turns.release, turn)
             if not is_tls:
@@ -97,7 +109,8 @@ class CallbackDialer:
                 return
             progress.connect_limit, progress.hops_left = limit, 2 if progress.is_proxied else 1
             try:
-                yield
+                async with spare_limit:
+                    yield
                 turn.has_succeeded, progress.is_in_handshake = True, False
             finally:
                 progress.connect_limit = None

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import Hashable
+from collections.abc import AsyncIterator, Hashable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
@@ -35,6 +36,16 @@ WAIT_SHARE: Final = 1 / 3
 
 class ServerBusy(Exception):
     """The call got no turn in time. Nothing was sent."""
+
+
+@asynccontextmanager
+async def limit_spare_turn(wait_s: float) -> AsyncIterator[None]:
+    """Raise `ServerBusy` if a spare turn has not connected after `wait_s`. It shares the stalled backlog, and might time out there."""
+    try:
+        async with asyncio.timeout(wait_s):
+            yield
+    except TimeoutError:
+        raise ServerBusy from None
 
 
 @dataclass(slots=True, eq=False)
