@@ -74,7 +74,7 @@ def states(draw: st.DrawFn, *statuses: int) -> JobState:
 
 async def written_one_by_one(drafts: list[ValidatedJobCreate], replies: list[Reply]) -> list[bytes]:
     nobody: Any = None  # neither node nor request is asked about a job just made
-    return [encode(await create_jobs._result(nobody, nobody, draft, reply, nobody)) for draft, reply in zip(drafts, replies, strict=True)]
+    return [encode(await create_jobs._result(nobody, nobody, draft, reply)) for draft, reply in zip(drafts, replies, strict=True)]
 
 
 @SETTINGS

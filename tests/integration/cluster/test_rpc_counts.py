@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Any
 
@@ -75,3 +76,29 @@ async def test_dead_letters_that_are_named_are_one_question_to_each_node() -> No
         answer, asked = await post(cluster, "/v1/queues/q/dead-letters:redrive", names, methods=["request", "propose"])
         assert answer == {"redriven": COUNT}
         assert asked <= len(cluster.others(1)) + 1, "and one for the record"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("key_field", "changes", "status"),
+    [("idempotency_key", {"payload": 2}, 422), ("idempotency_key", {}, 200), ("job_key", {"on_conflict": "keep"}, 200)],
+    ids=("reused", "repeated", "kept"),
+)
+async def test_a_batch_reads_its_existing_jobs_concurrently(key_field: str, changes: dict[str, Any], status: int) -> None:
+    async with open_test_cluster() as cluster:
+        jobs = [{"queue": "q", "payload": 1, key_field: f"k{number}"} for number in range(COUNT)]
+        created = (await cluster.call(1, "POST", "/v1/jobs:batch", {"jobs": jobs}))["results"]
+        request, loop, round_trip_s = cluster.face(1).leaders._request, asyncio.get_running_loop(), 0.1
+
+        async def request_from_afar(node: int, method: str, body: bytes, timeout_ms: int) -> bytes:
+            await asyncio.sleep(round_trip_s)
+            return await request(node, method, body, timeout_ms)
+
+        cluster.face(1).leaders._request = request_from_afar
+        began_s = loop.time()
+        again = [{"queue": "q"}, {"queue": ""}, *(job | changes for job in jobs)]
+        new, invalid, *results = (await cluster.call(1, "POST", "/v1/jobs:batch", {"jobs": again}))["results"]
+        assert loop.time() - began_s < 15 * round_trip_s  # in virtual time
+        assert (new["status"], "problem" in invalid) == (201, True)
+        assert [result["status"] for result in results] == [status] * COUNT
+        assert [(result.get("job") or result["problem"])["job_id"] for result in results] == [each["job"]["job_id"] for each in created]

@@ -47,6 +47,8 @@ from wheelsched.model.rows import status_of
 from wheelsched.node import Node
 
 _ARE_PLAIN: Final = frozenset({Create})
+# A batch reads this many existing jobs concurrently. Even the largest ones then fit in the buffer of a connection between nodes.
+_READS_AT_ONCE: Final = 16
 _queue_of: Final = attrgetter("queue")
 _decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -92,14 +94,14 @@ async def create_batch(node: Node, request: Request) -> Response:
     given = iter(replied)
     replies = [next(given) if type(draft) is ValidatedJobCreate else None for draft in drafts]
     results: list[bytes | None] = []
-    budget = _ExistingJobBudget()
+    existing = await _read_existing(node, request, drafts, replies)
     for index, (draft, reply, is_deferred) in enumerate(zip(drafts, replies, fast_path.deferred_results(drafts, replies), strict=True)):
         if is_deferred:
             results.append(None)
             continue
         if index % ITEMS_AT_ONCE == ITEMS_AT_ONCE - 1:
             await asyncio.sleep(0)
-        results.append(encode(await _result(node, request, draft, reply, budget)))
+        results.append(existing.get(index) or encode(await _result(node, request, draft, reply)))
     return Response(200, fast_path.mixed_batch_json(drafts, replies, results), headers=node.place_headers(request.tenant, len(good)))
 
 
@@ -167,16 +169,16 @@ async def _create_in_chunks(
     node: Node, request: Request, drafts: list[ValidatedJobCreate | WheelschedError], creates: list[Create]
 ) -> Response:
     """Create a batch that contains flows, job keys, parents or children, and return the response."""
-    replies = iter(await _propose(node, request, creates, in_chunks=True))
-    results, budget = [], _ExistingJobBudget()
-    for index, draft in enumerate(drafts, 1):
-        reply = next(replies) if type(draft) is ValidatedJobCreate else None
+    given = iter(await _propose(node, request, creates, in_chunks=True))
+    replies = [next(given) if type(draft) is ValidatedJobCreate else None for draft in drafts]
+    results, existing = [], await _read_existing(node, request, drafts, replies)
+    for index, (draft, reply) in enumerate(zip(drafts, replies, strict=True)):
         if reply is not None and type(draft) is ValidatedJobCreate and (job := fast_path.created_job_json(draft, [reply])) is not None:
             results.append(b'{"status":201,"job":%b}' % job)
         else:
-            results.append(encode(await _result(node, request, draft, reply, budget)))
-        # Only a flow or an existing job is slow to render. On a busy node, yielding after every child would take longer than running it.
-        if index % ITEMS_AT_ONCE == 0 or (reply is not None and (reply.states or reply.others or reply.replayed)):
+            results.append(existing.get(index) or encode(await _result(node, request, draft, reply)))
+        # Only flows and replaced jobs are slow to render. On a busy node, yielding after every child would take longer than running it.
+        if len(results) % ITEMS_AT_ONCE == 0 or (reply is not None and index not in existing and (reply.states or reply.others)):
             await asyncio.sleep(0)
     return Response(200, results_json(results), headers=node.place_headers(request.tenant, len(creates) + _task_count(creates)))
 
@@ -208,9 +210,38 @@ async def _is_key_used(node: Node, request: Request, job_id: bytes) -> bool:
         return await job_exists(request, job_id)  # this waits for a leader and works with any release, but misses a key that kept a job
 
 
-async def _result(
-    node: Node, request: Request, draft: ValidatedJobCreate | WheelschedError, reply: Reply | None, budget: _ExistingJobBudget
-) -> JobResult:
+async def _read_existing(
+    node: Node, request: Request, drafts: Sequence[ValidatedJobCreate | WheelschedError], replies: Sequence[Reply | None]
+) -> dict[int, bytes]:
+    """Return the encoded results, by index, of the items whose keys already refer to a job.
+
+    Each needs a read at that job's leader. One at a time, the round trips of a full batch could outlast the client's timeout.
+    """
+    indexes = [index for index, reply in enumerate(replies) if reply is not None and _refers_to_existing(reply)]
+    results: dict[int, bytes] = {}
+    budget = _ExistingJobBudget()
+    for start in range(0, len(indexes), _READS_AT_ONCE):
+        reads: dict[int, asyncio.Task[JobResult]] = {}
+        async with asyncio.TaskGroup() as tasks:
+            for index in indexes[start : start + _READS_AT_ONCE]:
+                draft = drafts[index]
+                reads[index] = tasks.create_task(_result(node, request, draft, replies[index]), name="existing job")
+                if isinstance(draft, ValidatedJobCreate) and draft.spec.spec.graph:
+                    await asyncio.sleep(0)  # a flow is slow to render
+        for index, read in reads.items():
+            if (result := read.result()).status == 200:
+                result = replace(result, job=msgspec.Raw(budget.fit(encode(result.job))))
+            results[index] = encode(result)
+    return results
+
+
+def _refers_to_existing(reply: Reply) -> bool:
+    if reply.refusal:
+        return reply.refusal == IdempotencyKeyReused.code
+    return reply.replayed or reply.state is None
+
+
+async def _result(node: Node, request: Request, draft: ValidatedJobCreate | WheelschedError, reply: Reply | None) -> JobResult:
     """Return the result of one batch item: its error, the new job, or the job that its key already refers to."""
     if isinstance(draft, WheelschedError):
         return error_result(JobResult, draft, request.request_id)
@@ -222,7 +253,7 @@ async def _result(
         return error_result(JobResult, error, request.request_id)
     is_existing = response.status == 200
     body = _without(response.body, "tasks") if draft.spec.spec.graph or (is_existing and b'"tasks":' in response.body) else response.body
-    return JobResult(status=response.status, job=cast(Any, msgspec.Raw(budget.fit(body) if is_existing else body)))
+    return JobResult(status=response.status, job=cast(Any, msgspec.Raw(body)))
 
 
 class _ExistingJobBudget:
