@@ -24,7 +24,7 @@ from wheelsched.engine.context import ApplyContext, placed
 from wheelsched.engine.stable_keys import is_repeatable, with_key_of
 from wheelsched.model import keys
 from wheelsched.model.commands import CreateInOrder, RedriveInOrder
-from wheelsched.model.job_keys import FRESH, UNFINISHED, JobKeySummary, KeySpread, KeyTail, section_prefix
+from wheelsched.model.job_keys import FRESH, UNFINISHED, JobKeySummary, KeySpread, KeyTail, OnConflict, section_prefix
 from wheelsched.model.rows import JobState
 
 # If the clock has gone back further than this, no job waits for it to catch up, because a wrong clock could block a key for years.
@@ -51,9 +51,12 @@ def place_new(context: ApplyContext, command: CreateInOrder, job: JobState, *, r
     `job` is the state that it would have in another queue. If it `replaces` the key's waiting jobs, it does not wait for them.
     """
     digest, given = _digest_of(job), _given_time(context, command)
-    spread_ms = _spread_ms(digest, command.spread_ms)
+    # With the key's fixed offset, a job that is replaced at shorter intervals than that offset would never come due.
+    restarts_wait = replaces and command.on_conflict == OnConflict.REPLACE and command.max_delay_ms < 0
+    hashed = job.job_id if restarts_wait else digest
+    spread_ms = _spread_ms(hashed, command.spread_ms)
     run_at_ms = (command.run_at_ms if command.run_at_ms != -1 else context.stamp_ms + command.delay_ms) + spread_ms
-    own_ms = placed(digest, run_at_ms, command.window_ms)[1]
+    own_ms = placed(hashed, run_at_ms, command.window_ms)[1]
     # Another machine's clock decided `requested_at`, so a backdated job may seem to lie in the future.
     skew_ms = max(run_at_ms - spread_ms - given.at_ms(context.stamp_ms), 0)
     ordered = replace(_behind_earlier(context, digest, job, given, own_ms - skew_ms, replaces=replaces), run_at_ms=run_at_ms - skew_ms)
@@ -80,6 +83,8 @@ def note_new(context: ApplyContext, command: CreateInOrder, job: JobState, *, ha
         job, given, period_ms = replace(job, fire_at_ms=0), GivenTime(), 0  # nothing waits for a parent until `place_released`
     elif has_inherited_time:
         inherited_ms = job.run_at_ms - _spread_ms(_digest_of(job), command.spread_ms)
+        if job.run_at_ms < (given_ms := given.at_ms(context.stamp_ms)) + command.spread_ms:
+            inherited_ms = min(inherited_ms, given_ms)  # the replaced job may have been spread by its id
         given = GivenTime(inherited_ms if inherited_ms > context.time_ms else 0)
     _note(context, job, given, period_ms)
 

@@ -156,6 +156,27 @@ async def test_a_job_does_not_wait_for_the_jobs_that_it_replaces(node):
     assert await run_due(node) == [1, 2]
 
 
+@pytest.mark.parametrize("period", [{"spread_s": 600}, {"window_s": 600}], ids=["spread", "window"])
+async def test_a_key_that_is_replaced_more_often_than_its_offset_still_runs(node, period):
+    (first,) = await create(node, [0], **period)
+    for number in range(1, 200):
+        await create(node, [number], on_conflict="replace", **period)
+        await node.advance(s=(first.fire_at - first.created_at).total_seconds() - 1)
+        if ran := await run_due(node):
+            break
+    assert ran == [number]
+
+
+@pytest.mark.parametrize("period", [{"spread_s": 600}, {"window_s": 600}], ids=["spread", "window"])
+@pytest.mark.parametrize("on_conflict", ["replace", "replace_payload"])
+async def test_a_later_job_waits_for_a_replacement_with_another_offset(node, period, on_conflict):
+    for _ in range(12):
+        await create(node, [0], on_conflict="replace", **period)
+        (replacement,) = await create(node, [1], on_conflict=on_conflict, **period)
+        (later,) = await create(node, [2], **period)
+        assert later.fire_at >= replacement.fire_at
+
+
 async def test_keys_are_spread_over_the_period(node):
     jobs = await node.client.jobs.create_many([NewJob("q", job_key=str(key)) for key in range(40)], spread_s=400)
     assert {(job.fire_at - job.created_at) // timedelta(seconds=100) for job in jobs} == {0, 1, 2, 3}
