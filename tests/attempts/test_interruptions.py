@@ -59,15 +59,23 @@ async def test_the_soft_timeout_reaches_a_handler_whose_tasks_keep_starting_step
 
 
 @in_virtual_time
-@pytest.mark.parametrize(("timeout_s", "raised_at_s"), [(None, 31), (99, 50)])
-async def test_a_hung_step_delays_the_soft_timeout_by_30_seconds_unless_a_timeout_was_chosen(timeout_s, raised_at_s):
-    @App().task("q", soft_timeout_s=1, timeout_s=timeout_s)
+async def test_a_hung_step_delays_the_soft_timeout_until_halfway_to_the_timeout():
+    @App().task("q", soft_timeout_s=1, timeout_s=99)
     async def handle(job):
         with suppress(SoftTimeout):
             await job.step("rate", hang)
         return round(asyncio.get_running_loop().time())
 
-    assert (await perform(handle, timeout_s=3_600)).result == raised_at_s
+    assert (await perform(handle, timeout_s=3_600)).result == 50
+
+
+@in_virtual_time
+async def test_a_long_step_outlasts_the_soft_timeout_under_the_default_timeout():
+    @App().task("q", soft_timeout_s=1)
+    async def handle(job):
+        await job.step("export", lambda: asyncio.sleep(45, "done"))
+
+    assert (await perform(handle, timeout_s=3_600)).job.checkpoint == {"steps": {"export": "done"}}
 
 
 @in_virtual_time

@@ -24,7 +24,7 @@ from wheelsched.worker.attempt.links import LocalLink
 from wheelsched.worker.attempt.phases import Phase
 from wheelsched.worker.execution.handlers import Coroutines, Starter
 from wheelsched.worker.outcomes import Postponement, StopReason
-from wheelsched.worker.running.attempts import ABANDON_S, has_default_timeout, timeout_of
+from wheelsched.worker.running.attempts import ABANDON_S, timeout_of
 from wheelsched.worker.tasks.function import Function
 from wheelsched.worker.tasks.task import Kind, Task, kind_of
 
@@ -140,7 +140,6 @@ async def run_attempt(
     signs.cancel_requested = cancel_requested
     if task.soft_timeout_s is not None:
         signs.soft_deadline_ms = mono_ms() + round(task.soft_timeout_s * 1000)
-        signs.has_default_timeout = has_default_timeout(claimed, task)
     job = Job(claimed, signs)
     # One that would have a process to itself gets a thread: what a test has patched holds there, too.
     starter: Starter = Coroutines(hooks) if task.kind is Kind.COROUTINE else TestThreads(hooks)

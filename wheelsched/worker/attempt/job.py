@@ -112,7 +112,6 @@ class Signs:
     lost_programs = False
     soft_deadline_ms: int | None = None
     had_soft_timeout = False
-    has_default_timeout = False
     # Whether `soft_timeout.py` raises the soft timeout in the handler, so that no step has to.
     is_interruptible = False
     has_warned_of_transaction = False
@@ -223,7 +222,7 @@ class Job(Generic[P_co]):
         self._state: SimpleNamespace | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return (_copy, (self._claimed, self._signs.deadline_ms, self._signs.soft_deadline_ms, self._signs.has_default_timeout))
+        return (_copy, (self._claimed, self._signs.deadline_ms, self._signs.soft_deadline_ms))
 
     def __repr__(self) -> str:
         return f"<Job {self.job_id} of {self.queue}, attempt {self.attempt}>"
@@ -807,8 +806,7 @@ async def _wait(future: concurrent.futures.Future[None]) -> None:
     await asyncio.wrap_future(future)
 
 
-def _copy(claimed: ClaimedJob, deadline_ms: int | None, soft_deadline_ms: int | None = None, has_default_timeout: bool = False) -> Job:
+def _copy(claimed: ClaimedJob, deadline_ms: int | None, soft_deadline_ms: int | None = None) -> Job:
     signs = Signs(deadline_ms)
     signs.soft_deadline_ms = soft_deadline_ms
-    signs.has_default_timeout = has_default_timeout
     return Job(claimed, signs)

@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from wheelsched.worker.attempt.job import Signs, mono_ms
-from wheelsched.worker.attempt.steps import PATIENCE_S_MAX
 from wheelsched.worker.outcomes import SoftTimeout
 
 _SIGNAL: Final = signal.SIGUSR1
@@ -31,8 +30,6 @@ def _left_s(signs: Signs) -> float:
 def _waits_for_steps(signs: Signs) -> bool:
     """Return whether running steps hold the soft timeout back. They get half the time until the hard one, and the cleanup gets the rest."""
     if (soft_ms := signs.soft_deadline_ms) is None or signs.steps is None or not signs.steps.can_progress():
-        return False
-    if signs.has_default_timeout and mono_ms() >= soft_ms + PATIENCE_S_MAX * 1000:
         return False
     return signs.deadline_ms is not None and mono_ms() < (soft_ms + signs.deadline_ms) / 2
 

@@ -73,11 +73,6 @@ def timeout_of(claimed: ClaimedJob, of_task_s: float | None) -> float | None:
     return min(claimed.timeout_s, of_task_s) if claimed.timeout_s == SERVER_TIMEOUT_S else claimed.timeout_s
 
 
-def has_default_timeout(claimed: ClaimedJob, task: Task[Any]) -> bool:
-    """Return whether neither the job nor its task has chosen the attempt's time limit."""
-    return task.timeout_s is None and claimed.timeout_s == SERVER_TIMEOUT_S
-
-
 class _Attempt:
     """One attempt. `future` is done when its handler is, and `context` has its log fields and its span."""
 
@@ -107,8 +102,6 @@ class _Attempt:
         self.timeout_s = timeout_s = timeout_of(self.claimed, task.timeout_s)
         self.signs.deadline_ms = None if timeout_s is None else self.began_ms + round(timeout_s * 1000)
         self.signs.soft_deadline_ms = None if task.soft_timeout_s is None else self.began_ms + round(task.soft_timeout_s * 1000)
-        if task.soft_timeout_s is not None:
-            self.signs.has_default_timeout = has_default_timeout(self.claimed, task)
 
     def timeout_error(self) -> dict[str, str] | None:
         """Return the error of a timeout if that can explain why the server has ended this attempt. The server's clock starts earlier."""
