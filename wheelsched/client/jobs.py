@@ -717,7 +717,7 @@ class Jobs:
     async def task_result(self, flow_run: str, task: str) -> Any:
         """Return the result of a flow's task, or None if it has none.
 
-        Raises `NotFound` for an unknown flow or task, and if the task succeeded but its result was not stored or has been deleted.
+        Raises `NotFound` for an unknown flow or task, and if the task succeeded but its job has since been deleted.
 
         Args:
             flow_run: The id of the flow's job.
@@ -729,14 +729,11 @@ class Jobs:
         if found.job_id is None or found.finished_at is None:
             return None
         try:
-            job = await self.get(found.job_id, fetch_blob=False)
+            return (await self.get(found.job_id, fetch_blob=False)).result
         except NotFound:
             if found.status == "SUCCEEDED":
                 raise NotFound(f"task {task} of {flow_run} succeeded, but its job and result have been deleted") from None
             return None
-        if job.status == "SUCCEEDED" and isinstance(error := job.last_error, dict) and error.get("type") == "ResultRefused":
-            raise NotFound(f"task {task} of {flow_run} succeeded, but its result was not stored: {error.get('message')}")
-        return job.result
 
     async def discard(self, job_id: str, *, finished: bool = False) -> None:
         """Permanently delete a DEAD job, with its payload, result and history. Raises `JobFinished` if it has any other status.

@@ -14,7 +14,7 @@ export function storedResult<Result>(job: Job<unknown, Result>): Result | undefi
   });
 }
 
-/** Makes a job's values throw when a handler reads them, if they were not stored or its worker has no codec for them. */
+/** Makes a job's values throw when a handler reads them, if its worker has no codec for them. */
 export function guardValues(job: Job): Job {
   // These are not enumerable, so that a handler which only copies or logs the job is not affected.
   const guard = (name: string, get: () => unknown) => Object.defineProperty(job, name, { get, enumerable: false, configurable: true });
@@ -22,7 +22,6 @@ export function guardValues(job: Job): Job {
     const value = Object.getOwnPropertyDescriptor(job, name)?.value;
     if (isEnvelope(value)) guard(name, () => unseal(undefined, value));
   }
-  if (hasLostResult(job)) guard("result", () => storedResult(job));
   return job;
 }
 

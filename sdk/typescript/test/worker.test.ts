@@ -514,21 +514,28 @@ test("a step whose result could not be saved can call the same function for anot
   assert.match(String(logged.mock.calls[0]?.arguments[1]), /repeats step "read"/);
 });
 
-for (const [expected, stored] of Object.entries({
-  "is encoded": { result: ["wheelsched.codec", "AAAA"] },
-  "was not stored": { status: "SUCCEEDED", last_error: { type: "ResultRefused", message: "too large" } },
-})) {
-  test(`a handler cannot read a result that ${expected}`, async (t) => {
-    const body = { tasks: { a: { job_id: "a", status: "SUCCEEDED" } }, ...stored, jobs: [stored], next_cursor: null };
-    const intercept = ({ method }: Received) => (method === "GET" ? { body } : undefined);
-    const handler: Handler = async (job) => {
-      if (job.children) for await (const child of job.iterateChildren()) return child.result;
-      return job.upstream("a");
-    };
-    const { outcomes } = await work(t, [{ flow_run: "f" }, { job_id: "j", children: {} }], handler, { intercept });
-    for (const { error } of await outcomes()) assert.match(error?.message ?? "", new RegExp(expected));
-  });
+/** Returns the outcomes of a flow's task and of a parent, each of which reads the result of the job `stored`. */
+async function readResult(t: TestContext, stored: object) {
+  const body = { tasks: { a: { job_id: "a", status: "SUCCEEDED" } }, ...stored, jobs: [stored], next_cursor: null };
+  const intercept = ({ method }: Received) => (method === "GET" ? { body } : undefined);
+  const handler: Handler = async (job) => {
+    if (job.children) for await (const { result, lastError } of job.iterateChildren()) return result ?? lastError;
+    return job.upstream("a");
+  };
+  const { outcomes } = await work(t, [{ flow_run: "f" }, { job_id: "j", children: {} }], handler, { intercept });
+  return outcomes();
 }
+
+test("a handler cannot read a result that is encoded", async (t) => {
+  for (const { error } of await readResult(t, { result: ["wheelsched.codec", "AAAA"] })) assert.match(error?.message ?? "", /is encoded/);
+});
+
+test("a result that was not stored makes upstream throw, whereas a parent gets the child's error", async (t) => {
+  const refusal = { type: "ResultRefused", message: "too large" };
+  const [task, parent] = await readResult(t, { status: "SUCCEEDED", last_error: refusal });
+  assert.match(task?.error?.message ?? "", /was not stored/);
+  assert.deepEqual(parent?.result, refusal);
+});
 
 test("a job that cannot be decoded says why it was snoozed, as far as its node allows", async (t) => {
   const intercept = ({ body }: Received) => (body?.reason ? problem(400, "invalid-request") : undefined);

@@ -10,7 +10,7 @@ from tests.integration.sdk.test_codec import ROTATED, WRONG, recording_proxy
 from tests.integration.sdk.test_tasks import served, working
 from tests.support.sealed import CODEC
 from wheelsched.client import AsyncClient, NewJob
-from wheelsched.core.errors import IdempotencyKeyReused, NotFound
+from wheelsched.core.errors import IdempotencyKeyReused
 from wheelsched.testing import open_test_node
 from wheelsched.testing.direct import DirectTransport
 from wheelsched.worker import ResultUnavailable
@@ -100,18 +100,24 @@ async def test_an_older_cluster_snoozes_the_job_without_its_reason(field):
         assert [(each.outcome, each.error) for each in await node.client.jobs.attempts(job.job_id)] == [("released", None)]
 
 
-async def test_a_result_that_was_not_stored_does_not_read_as_none():
+async def test_a_result_that_was_not_stored_reads_as_none_unless_it_is_typed():
     async with served() as (node, client, app):
         app.task("large")(lambda job: list(range(20_000)))
-        app.task("parents")(lambda job: [child.result for child in job.iterate_children_blocking()])
+
+        @app.task("parents")
+        def report(job):
+            with pytest.raises(ResultUnavailable):
+                _ = next(job.iterate_children_blocking(list[int])).result
+            return [(child.result, child.last_error["type"]) for child in job.iterate_children_blocking()]
+
         flow = await client.jobs.create("flows", tasks={"large": {}})
         async with client.jobs.fan_out("parents", retry={"max_attempts": 1}) as parent:
             await parent.add(NewJob("large"))
-        ended = await node.work_off(app)
+        await node.work_off(app)
         await node.advance(s=1)
-        assert [type(end.exception) for end in ended + await node.work_off(app) if end.job.queue == "parents"] == [ResultUnavailable]
-        with pytest.raises(NotFound, match="not stored"):
-            await client.jobs.task_result(flow.job_id, "large")
+        await node.work_off(app)
+        assert (await client.jobs.get(parent.job_id)).result == [[None, "ResultRefused"]]
+        assert await client.jobs.task_result(flow.job_id, "large") is None
 
 
 async def test_a_parent_can_encode_a_child_whose_result_was_not_stored():

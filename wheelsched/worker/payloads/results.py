@@ -41,18 +41,8 @@ class Child(Job, Generic[T], frozen=True, kw_only=True):
         return result
 
 
-class _ChildWithoutResult(Job, frozen=True, kw_only=True):
-    """An untyped child whose result was not stored. It adds no field, so that it can be encoded like any other job."""
-
-    @property
-    def result(self) -> Any:
-        return result_of(self, Schema(Any))
-
-
 def as_child(job: Job, schema: Schema | None) -> Job:
-    """Return `job` with a result of the given type, or unchanged if there is no `schema` and its result was stored."""
-    if schema is None and job.status == "SUCCEEDED" and lost_result_reason(job.last_error) is not None:
-        return _ChildWithoutResult(**asdict(job))
+    """Return `job` with a result of the given type, or unchanged if there is no `schema`."""
     return job if schema is None else Child(**asdict(job), _schema=schema)
 
 
