@@ -21,6 +21,7 @@ import structlog
 from wheelsched.core.limits import NAME_PATTERN
 from wheelsched.core.text_files import STRAY_BYTE, TextFileReadError, decode
 from wheelsched.executor.oauth_clients import CLIENT_FILE_BYTES_MAX, OAuthClient, parse_client
+from wheelsched.runtime.allocator import RecordSizedSslObject
 
 log = structlog.get_logger("wheelsched.executor")
 
@@ -157,6 +158,7 @@ def _new_context(ca_file: str | None) -> ssl.SSLContext:
     # Python 3.13 changed both defaults. Trust the same authorities on every version, also one made by a plain `openssl req -x509`.
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     context.set_alpn_protocols(("http/1.1",))
+    context.sslobject_class = RecordSizedSslObject
     return context
 
 

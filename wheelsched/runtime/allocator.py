@@ -1,10 +1,12 @@
-"""Tunes the C library's memory allocator for a node."""
+"""Adapts a node to the C library's memory allocator."""
 
 from __future__ import annotations
 
-from typing import Final
+import ssl
+from typing import Any, Final
 
 _BUFFER_BYTES_MAX: Final = 4 * 1024 * 1024
+_TLS_RECORD_BYTES_MAX: Final = 16 * 1024  # RFC 8446, 5.1
 
 
 def reuse_large_buffers() -> None:
@@ -15,3 +17,14 @@ def reuse_large_buffers() -> None:
     `mallopt`, this leaves the operator's `MALLOC_*` variables in force, and is harmless with other allocators.
     """
     bytes(_BUFFER_BYTES_MAX)  # allocates such a block, and frees it at once
+
+
+class RecordSizedSslObject(ssl.SSLObject):
+    """A TLS connection that allocates only one record for each read, which is the most that OpenSSL returns.
+
+    Event loops ask for 256 KiB, which Python allocates and then shrinks to fit. That leaves holes in glibc's heap that are just too small
+    for the next read, so a busy node would grow by several MiB a minute.
+    """
+
+    def read(self, len: int = 1024, buffer: Any = None) -> bytes:
+        return super().read(min(len, _TLS_RECORD_BYTES_MAX), buffer)

@@ -21,6 +21,7 @@ import structlog
 
 from wheelsched.core.settings import HttpTlsSettings
 from wheelsched.core.text_files import TextFileReadError, read_bytes
+from wheelsched.runtime.allocator import RecordSizedSslObject
 
 log = structlog.get_logger(__name__)
 
@@ -30,6 +31,7 @@ NO_AUTHORITY_REMEDY: Final = "for HTTPS callbacks, install the system's CA certi
 class ExpiringTlsContext(ssl.SSLContext):
     """A TLS context that knows the earliest expiry of the certificates loaded into it: `end_s`, in Unix seconds, or 0 if it has none."""
 
+    sslobject_class = RecordSizedSslObject
     end_s = 0
 
     def note_expiry(self, file: str) -> None:

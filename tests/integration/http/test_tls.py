@@ -10,8 +10,9 @@ import shutil
 import socket
 import ssl
 import subprocess
+import tracemalloc
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from tests.harness.serving import ServedNode, Serving, on_both_loops, serving
 from wheelsched.cluster.transport.setup import read_tls
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import HttpTlsSettings, PeerTlsSettings
+from wheelsched.executor.host_secrets import _new_context
 from wheelsched.runtime.tls import HANDSHAKES_PER_ITERATION, TlsAcceptor, certificate_end_s, client_port_context
 from wheelsched.worker import App
 
@@ -367,3 +369,26 @@ async def test_after_a_stall_the_newest_clients_go_first(authority: Authority, t
     acceptor.close()
     listeners[0].close()
     assert order.index(19) < order.index(10) < order.index(2)
+
+
+@pytest.mark.parametrize("link", ["http", "peers"])
+def test_a_read_allocates_only_one_record_however_much_the_event_loop_asks_for(authority, tls, link):
+    peers = read_tls(PeerTlsSettings(**tls, ca_file=authority.ca_file))
+    http = _new_context(authority.ca_file), client_port_context(HttpTlsSettings(**tls))
+    calling, listening = http if link == "http" else (peers.caller, peers.listener)
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, server = calling.wrap_bio(down, up, server_hostname="127.0.0.1"), listening.wrap_bio(up, down, server_side=True)
+    for side in (client, server) * 2:
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    message = os.urandom(40_000)
+    for writer, reader in ((client, server), (server, client)):
+        writer.write(message)
+        tracemalloc.start()
+        try:
+            records = [reader.read(256 * 1024) for _ in range(3)]
+            peak_bytes = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+        assert b"".join(records) == message
+        assert peak_bytes < 200_000
