@@ -1,12 +1,14 @@
-"""`make image-test`: the image, built and run without a container engine or a registry. As root, with buildah and debootstrap.
+"""`make image-test` builds and runs the image without a container engine or a registry. It needs root, Buildah, debootstrap and micromamba.
 
-The base is made of Debian packages. A container is played by chroot in a mount namespace: read-only, as the image's user.
+The base is Debian with conda-forge's build of the Containerfile's Python version. A container is a read-only chroot in a mount namespace,
+which runs as the image's user.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import ssl
 import subprocess
@@ -27,10 +29,11 @@ from wheelsched.core.tokens import new_token
 pytestmark = pytest.mark.timeout(120, func_only=True)
 
 CONTAINERFILE = ROOT / "conf/container/Containerfile"
+(PYTHON_VERSION,) = re.findall(r"ARG BASE=.*python:([\d.]+)", CONTAINERFILE.read_text())
 TOKEN = new_token()
 # As in Debian's own slim images.
 SLIM = """
-rm -rf /var/cache/apt/archives/*.deb /usr/share/doc/* /usr/share/locale/* /usr/lib/python3*/config-*/*.a
+rm -rf /var/cache/apt/archives/*.deb /usr/share/doc/* /usr/share/locale/*
 echo 'Acquire::Languages "none";' >/etc/apt/apt.conf.d/no-languages
 """
 ENTER = """
@@ -53,11 +56,11 @@ class Image(NamedTuple):
 
 @pytest.fixture(scope="module")
 def image() -> Iterator[Image]:
-    if os.geteuid() or not (shutil.which("buildah") and shutil.which("debootstrap")):
-        pytest.fail("run this as root, after: apt-get install buildah debootstrap", pytrace=False)
+    if os.geteuid() or not all(map(shutil.which, ("buildah", "debootstrap", "micromamba"))):
+        pytest.fail("run this as root, with buildah, debootstrap and micromamba installed", pytrace=False)
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        # In memory, about 2 GB: dpkg syncs every file, and vfs copies the whole tree for each layer and container.
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4g,mode=700", "tmpfs", folder], check=True)
+        # In memory, a few GB: dpkg syncs every file, and vfs copies the whole tree for each layer and container.
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=6g,mode=700", "tmpfs", folder], check=True)
         stack.callback(subprocess.run, ["umount", "--lazy", folder])
 
         def buildah(*arguments: str | Path) -> str:
@@ -66,7 +69,10 @@ def image() -> Iterator[Image]:
 
         base = buildah("from", "scratch")
         files = buildah("mount", base)
-        subprocess.run(["debootstrap", "--variant=minbase", "--include=python3-venv,libpython3-dev", "bookworm", files], check=True)
+        subprocess.run(["debootstrap", "--variant=minbase", "--include=ca-certificates", "bookworm", files], check=True)
+        shutil.rmtree(prefix := f"{files}/usr/local")
+        python = ("--relocate-prefix=/usr/local", "-c", "conda-forge", f"python={PYTHON_VERSION}")
+        subprocess.run(["micromamba", "create", "-q", "-y", "--always-copy", "-p", prefix, *python], check=True)
         subprocess.run(["chroot", files, "sh", "-ec", SLIM], check=True)
         # Whom this machine believes, in case a proxy stands before the package index.
         shutil.copy(ssl.get_default_verify_paths().cafile, f"{files}/etc/ssl/host.pem")
@@ -118,6 +124,7 @@ def test_hadolint_has_no_complaint() -> None:
 
 def test_a_node_works_read_only_and_without_capabilities(image: Image, tmp_path: Path) -> None:
     assert not os.path.lexists(f"{image.root}/usr/bin/gcc")
+    assert os.path.isdir(f"{image.root}/opt/wheelsched/lib/python{PYTHON_VERSION}")
     with container(image, tmp_path, http__port=0) as node, client_of(node) as client:
         assert json.loads(client.request("GET", "/readyz"))["ready"]
         run_a_job(client, client)
