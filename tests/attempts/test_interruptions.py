@@ -79,6 +79,46 @@ async def test_a_long_step_outlasts_the_soft_timeout_under_the_default_timeout()
 
 
 @in_virtual_time
+@pytest.mark.parametrize("together", [in_group, asyncio.gather, partial(asyncio.gather, return_exceptions=True)])
+async def test_a_step_that_needs_later_steps_finishes_after_the_soft_timeout(together):
+    pages, fetched = asyncio.Queue(), []
+
+    @App().task("q", soft_timeout_s=1)
+    async def handle(job):
+        async def upload():
+            return [await pages.get() for _ in range(10)]
+
+        async def fetch():
+            for number in range(50):
+                pages.put_nowait(await job.step(str(number), partial(asyncio.sleep, 0.3, number)))
+                fetched.append(number)
+
+        try:
+            await together(job.step("upload", upload), fetch())
+        except SoftTimeout:
+            return asyncio.get_running_loop().time()
+
+    end = await perform(handle, timeout_s=3_600)
+    assert 31 < end.result < 35 and len(fetched) <= 11
+    assert end.job.checkpoint["steps"]["upload"] == list(range(10))
+
+
+@in_virtual_time
+async def test_a_pool_of_long_steps_does_not_keep_delaying_the_soft_timeout():
+    @App().task("q", soft_timeout_s=1)
+    async def handle(job):
+        async def export(seconds):
+            for number in range(50):
+                await job.step(f"{seconds}-{number}", partial(asyncio.sleep, seconds))
+
+        with suppress(SoftTimeout):
+            await asyncio.gather(export(47), export(61))
+        return round(asyncio.get_running_loop().time())
+
+    assert (await perform(handle, timeout_s=3_600)).result <= 2 * 47
+
+
+@in_virtual_time
 async def test_a_loop_that_swallows_its_soft_timeout_gets_a_warning(logged):
     @App().task("q", soft_timeout_s=1, timeout_s=60)
     async def handle(job):

@@ -28,7 +28,7 @@ from wheelsched.leasing.retries import send_patiently
 from wheelsched.worker.attempt import hazards
 from wheelsched.worker.attempt.checkpoints import Checkpoints
 from wheelsched.worker.attempt.phases import NEXT_PHASES, Phase, ShutdownStage
-from wheelsched.worker.attempt.steps import ENCLOSING, RunningStep, Steps
+from wheelsched.worker.attempt.steps import ENCLOSING, PATIENCE_S_MAX, RunningStep, Steps
 from wheelsched.worker.host.waits import PROGRAMS
 from wheelsched.worker.outcomes import SoftTimeout, Stopped, StopReason
 from wheelsched.worker.payloads.checkpoint_codec import CheckpointCodec, encoded_part
@@ -645,10 +645,15 @@ class Job(Generic[P_co]):
 
     def _hold_back(self, step: RunningStep) -> Iterator[float]:
         """Yield pauses while the soft timeout is on its way to the handler or its hooks."""
-        step.is_waiting = True
-        while self._signs.soft_deadline_ms is not None and not (self._signs.is_stopping() or self._signs.has_handler_ended()):
+        signs, steps = self._signs, self._signs.steps
+        assert steps is not None
+        step.is_waiting = step.is_late = True
+        while (soft_ms := signs.soft_deadline_ms) is not None and not (signs.is_stopping() or signs.has_handler_ended()):
+            if mono_ms() > soft_ms + PATIENCE_S_MAX * 1000 and any(not other.is_late for other in steps.progressing()):
+                break  # The step that delays the soft timeout may be waiting for this one.
             yield _LOOK_AGAIN_S
-        yield _LOOK_AGAIN_S  # They need a moment to end, or to cancel their tasks.
+        else:
+            yield _LOOK_AGAIN_S  # They need a moment to end, or to cancel their tasks.
         step.is_waiting = False
 
     def _refuse(self, step: RunningStep, link: Link, *, may_wait: bool) -> Iterator[float]:
@@ -659,7 +664,7 @@ class Job(Generic[P_co]):
         step.is_waiting = True
         # A running step may be waiting for the handler's clean-up, and then needs some of the grace period after that.
         last_stage = ShutdownStage.LAST_QUARTER if link.is_handler() else ShutdownStage.GRACE_OVER
-        while may_wait and steps.can_progress() and signs.shutdown < last_stage and not signs.is_stopping():
+        while may_wait and steps.progressing() and signs.shutdown < last_stage and not signs.is_stopping():
             yield _LOOK_AGAIN_S
             link.refresh(self)
         step.is_refused = True

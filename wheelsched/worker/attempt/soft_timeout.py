@@ -29,7 +29,7 @@ def _left_s(signs: Signs) -> float:
 
 def _waits_for_steps(signs: Signs) -> bool:
     """Return whether running steps hold the soft timeout back. They get half the time until the hard one, and the cleanup gets the rest."""
-    if (soft_ms := signs.soft_deadline_ms) is None or signs.steps is None or not signs.steps.can_progress():
+    if (soft_ms := signs.soft_deadline_ms) is None or signs.steps is None or not signs.steps.progressing():
         return False
     return signs.deadline_ms is not None and mono_ms() < (soft_ms + signs.deadline_ms) / 2
 

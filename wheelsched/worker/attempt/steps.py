@@ -35,6 +35,7 @@ class RunningStep:
     task: asyncio.Task[Any] | None = None  # None for a blocking step
     is_saving = False
     is_waiting = False  # It has not started, because of the soft timeout or a shutdown.
+    is_late = False  # It was called after the soft timeout had passed.
     is_refused = False
     has_context = True  # False in a thread that has not inherited the job's context variables
     outer_steps: Sequence[RunningStep] = ()
@@ -165,8 +166,8 @@ class Steps:
         """Return the running steps, except those that were given up or whose event loop has stopped."""
         return [step for step in self.running[:] if not step.is_given_up and (step.task is None or step.task.get_loop().is_running())]
 
-    def can_progress(self) -> bool:
-        """Return whether any step could still finish while the waiting ones are held back."""
+    def progressing(self) -> set[RunningStep]:
+        """Return the steps that could still finish while the waiting ones are held back."""
         live = self.live()
         held_back = {each for step in live if step.is_waiting for each in (step, *step.outer_steps)}
-        return not held_back.issuperset(live)
+        return set(live) - held_back
