@@ -164,7 +164,7 @@ def test_a_task_that_holds_the_gil_runs_once(broker, tmp_path, pool):
         assert started(shop) == ["native"]
 
 
-@in_ci_only_on("node")
+@pytest.mark.parametrize("broker", ["node"], indirect=True)  # On Redis, kombu can crash the worker while it closes the lost connection.
 def test_a_late_task_is_cancelled_when_its_worker_is_cut_off(broker, tmp_path):
     with Shop(broker.url, tmp_path, worker_cancel_long_running_tasks_on_connection_loss=True) as shop, closing(Link(broker.url)) as link:
         shop.start_worker(url=link.url)
