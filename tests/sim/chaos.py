@@ -1024,6 +1024,8 @@ async def _judge(
     await clients.delete_patched()
     tell("draining")
     await clients.drain()
+    # This precedes the long checks, which stall the proxies between the nodes, so that the leaders step down and drop their state.
+    leftovers = await _leftovers(cluster, clients)
     tell(f"looking at {len(clients.history.creations):,} jobs")
     told = await clients.look()
     clients.finish_beats(told)
@@ -1037,7 +1039,7 @@ async def _judge(
     report.counts, report.answers = clients.history.counts(), clients.answers
     report.reads = sum(map(len, clients.seen.values()))
     report.late_refused, report.late_accepted = clients.late_refused, clients.late_accepted
-    report.faults = chaos.faults + clients.surprises
+    report.faults = chaos.faults + clients.surprises + leftovers
     # Leases are told by the leader's clock, and the next leader has another one.
     report.faults += check(clients.history, told, lossy=True, timed=False)
     report.undelivered = sum(
@@ -1051,12 +1053,6 @@ async def _judge(
         report.faults.append(f"cap: {report.capped_most} jobs of {CAPPED} ran at once, and its max_concurrency is {CAP}")
     if report.keyed_most > 1:
         report.faults.append(f"key: {report.keyed_most} live leases shared a key in {KEYED}, and its max_concurrency_per_key is 1")
-    for name in cluster.names:
-        status = await asyncio.to_thread(cluster.ask, name, "/status")
-        if status is None or status["in_flight"] or status["ready_jobs"]["count"]:
-            report.faults.append(f"depth_adds_up: after the drain {name} tells {status}")
-        elif status["audit"]["repairs"]:
-            report.faults.append(f"audit: {status['audit']['repairs']} repairs on {name}")
     members = await asyncio.to_thread(cluster.ask, cluster.names[0], "/v1/cluster")
     tell("stopping all nodes and comparing what they hold")
     await asyncio.to_thread(cluster.wait_applied)
@@ -1069,6 +1065,22 @@ async def _judge(
     report.faults += await asyncio.to_thread(lambda: list(_compare(cluster, members, report)))
     for name, node in cluster.nodes.items():
         report.faults += [f"log of {name}: {line[:500]}" for line in node.log_faults() if "disk_nearly_full" not in line]
+
+
+async def _leftovers(cluster: ClusterProcesses, clients: ChaosClients) -> list[str]:
+    """Report leases, ready jobs and repairs after the drain. A stale record stays ready until a claim takes it, so keep claiming."""
+    give_up = time.monotonic() + 15
+    while True:
+        faults = []
+        for name in cluster.names:
+            status = await asyncio.to_thread(cluster.ask, name, "/status")
+            if status is None or status["in_flight"] or status["ready_jobs"]["count"]:
+                faults.append(f"depth_adds_up: after the drain {name} reports {status}")
+            elif status["audit"]["repairs"]:
+                faults.append(f"audit: {status['audit']['repairs']} repairs on {name}")
+        if not faults or time.monotonic() > give_up:
+            return faults
+        await clients.drain()
 
 
 def _compare(cluster: ClusterProcesses, members: Mapping[str, Any], report: Report) -> Iterator[str]:

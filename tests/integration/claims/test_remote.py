@@ -509,6 +509,24 @@ async def test_an_offer_that_is_lost_goes_elsewhere_after_a_quarter_of_a_second(
     assert world.claims[2].statistics().offers_unanswered == 1 and await world.release_count() == 0
 
 
+async def test_a_job_whose_group_is_lost_during_its_offer_is_leased_once_and_leaves_no_record(world: World) -> None:
+    poll = world.poll(1)
+    await world.settle()
+    world.fault = lambda _sender, _node, method: "lose" if method == "offer" else ""
+    job, dispatcher = await world.nodes[2].create(), world.nodes[2].node.dispatcher
+    await world.settle()
+    dispatcher.unlead(group_of(job.job_id, 4))
+    poll.cancel()
+    await world.advance(ms=2 * OFFER_MS)
+    queue = dispatcher.queues.get("default", "default")
+    assert queue.sums() == (0, 0, 0, 0, 0)
+    world.fault = lambda _sender, _node, _method: ""
+    dispatcher.lead(group_of(job.job_id, 4))
+    await world.advance(ms=OFFER_MS)
+    assert [each.state.job_id for each in await world.claim(1, jobs_max=10)] == [job.job_id]
+    assert await world.claim(3) == [] and queue.ready_count == queue.reserved == 0
+
+
 @pytest.mark.parametrize("withdrawn", [True, False])
 async def test_grants_that_are_lost_leave_their_waiter_waiting(world: World, withdrawn: bool) -> None:
     """Told that the offer is withdrawn, or after two seconds at the latest, it stands in its queue again."""
