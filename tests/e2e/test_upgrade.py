@@ -32,7 +32,8 @@ WINDOW = 50
 PATCH = f"""
 from functools import partial
 from wheelsched.node import build
-build.RaftReplicaSettings = partial(build.RaftReplicaSettings, digest_window={WINDOW})
+name = "RaftReplicaSettings" if hasattr(build, "RaftReplicaSettings") else "ReplicaSettings"
+setattr(build, name, partial(getattr(build, name), digest_window={WINDOW}))
 """
 SITE = f"import sys\nif 'wheelsched.cli' in sys.orig_argv: exec({PATCH!r})"
 
@@ -221,6 +222,8 @@ def test_a_rolling_upgrade_a_rollback_and_the_switch(previous, tmp_path):
             assert repeated == [(200, placed_id, None)] * 2 + [(400, None, None)]
         else:
             assert [response[:2] for response in repeated] == [(200, placed_id)] * 3
+        # Python only prints an error in the patch, and the old release would then have compared no checksums.
+        assert "Error in sitecustomize" not in (tmp_path / "cluster/n3.log").read_text()
         replace(cluster, "n3", ROOT)
         cluster.wait("the format has risen", lambda: formats(cluster, "n3") == {NEWEST_FORMAT})
         pass_a_checksum_led_by(cluster, "n3")
