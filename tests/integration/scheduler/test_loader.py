@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -228,6 +229,24 @@ async def test_a_new_leader_reads_backlogs_and_timers_of_all_groups_in_turns(mon
             await asyncio.sleep(0)
         assert all(dispatcher.loader.is_rebuilding(group) for group in groups)
         assert 8 * len(groups) <= dispatcher.statistics().ready <= 16 * len(groups)
+
+
+async def test_the_audit_leaves_an_overdue_held_job_whose_fire_is_in_the_log(monkeypatch) -> None:
+    async with open_test_node(settings=small()) as node:
+        await node.create()
+        await drain(node)
+        await node.step_wall_clock(s=-3_600)
+        job = await node.create(delay_s=5)
+        assert job.held
+        dispatcher, pending = node.node.dispatcher, asyncio.get_running_loop().create_future()
+        with monkeypatch.context() as patch:
+            patch.setattr(dispatcher.firing._inflight, "_replicas", Mock(**{"propose_many.return_value.future": pending}))
+            node.clock.advance(ms=60_000)
+            await dispatcher.firing.run_once(patience_s=0)
+            assert await dispatcher.audit.sweep() == 0
+        pending.set_result([])
+        await node.advance(s=1)
+        assert await drain(node) == [job.job_id]
 
 
 @pytest.mark.parametrize("is_swept", [False, True])

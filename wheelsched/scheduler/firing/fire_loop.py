@@ -155,6 +155,10 @@ class FireLoop:
         start = TIMER_KEY.pack(state.fire_at_ms, state.serial, state.version)
         return any(start in batch.records for batch in self._pending.get(group, ()))
 
+    def is_firing(self, group: int) -> bool:
+        """Return whether held jobs of a group may have left the timing wheel without their `Fire` having been applied."""
+        return group in self._unnamed or group in self._inflight
+
     def background_share(self) -> Share:
         """Return how much of the event loop the pacer may use, given the precise jobs that are starting."""
         if isinstance(self._clock, VirtualClock):

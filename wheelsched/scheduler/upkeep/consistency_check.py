@@ -138,7 +138,7 @@ class MemoryConsistencyCheck:
         is_buffered = state.run is not None and state.run.phase == ScheduleRunPhase.BUFFERED
         if state.held and (is_buffered or is_running_flow(state) or state.job_id in self._occurrences):
             return False  # it needs no timer, or `OccurrenceLoop` is already handling it
-        if self._settled_ms(group) <= due_at_ms(state) <= self._timers.hand_ms:
+        if due_at_ms(state) <= self._timers.hand_ms and (self._settled_ms(group) <= due_at_ms(state) or self._firing.is_firing(group)):
             return False  # swept, and its `Fire` is in flight
         return self._timers.details_of(group, state.serial) is None
 
