@@ -247,11 +247,11 @@ def _check_attempts(
 def is_undelivered(job_id: str, row: Mapping[str, Any], claims: Mapping[str, ClaimCall]) -> bool:
     """Return whether an attempt was leased to a claim whose response did not include it, and then expired or was released.
 
-    A node that is cut off rejects a claim for which another node may be leasing jobs. Those must be released, so that no attempt counts.
+    A node that is cut off rejects a waiting claim. A lease for it may already be in a log, and the next leader may commit that.
     """
     call = claims.get(row["worker"])
     if call is not None and call.known is Known.REFUSED:
-        return row["outcome"] == "released"
+        return bool(call.answered_at) and row["outcome"] in ("lease_expired", "released")
     if call is None or call.known is not Known.DONE:
         return False
     # The same claim may have got a later attempt of this job while it was still waiting.

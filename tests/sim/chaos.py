@@ -735,7 +735,7 @@ class Chaos:
         filler = self.disk / "filler"
         stat = os.statvfs(self.disk)
         with filler.open("wb") as file:
-            os.posix_fallocate(file.fileno(), 0, max(1, stat.f_bavail * stat.f_frsize - DISK_LEFT_BYTES))
+            await asyncio.to_thread(os.posix_fallocate, file.fileno(), 0, max(1, stat.f_bavail * stat.f_frsize - DISK_LEFT_BYTES))
         try:
             give_up = time.monotonic() + SETTLE_S_MAX
             while process.is_alive:
