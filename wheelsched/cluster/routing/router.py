@@ -31,6 +31,7 @@ from wheelsched.core.tracebacks import without_frames
 from wheelsched.model.command_traits import FORMAT_GATED, NEW_WORK, format_error, is_safe_to_repeat
 from wheelsched.model.commands import AnyCommand, BackfillSchedule, DiscardJob, PutSchedule, Reply, StartManualRun
 from wheelsched.model.keys import META_GROUP
+from wheelsched.runtime.shield import shield
 
 Result = TypeVar("Result")
 
@@ -376,12 +377,12 @@ class LeaderRouter(RpcServer):
             # No shield is needed: a caller that disconnects cancels only its future, and the commands stay queued.
             return await replicas.propose_many(pairs, urgent=_is_urgent(pairs)).future
         if (batch := self._propose_if_all_led(pairs)) is None:
-            answers = await asyncio.shield(self._propose_all(pairs))
+            answers = await shield(self._propose_all(pairs))
         else:
             outcomes: Sequence[Reply | Exception] = await batch.future
             if _ONLY_REPLIES.issuperset(map(type, outcomes)):
                 return batch.future.result()
-            answers = await asyncio.shield(self._propose_lost_again(pairs, outcomes))
+            answers = await shield(self._propose_lost_again(pairs, outcomes))
         if len(answers) == 1 and answers[0].reply is None:
             answer = _public_result(answers[0])
             raise BY_CODE.get(answer.code, WheelschedError)(answer.detail)
@@ -459,7 +460,7 @@ class LeaderRouter(RpcServer):
     async def propose_led(self, group: int, command: AnyCommand) -> Reply:
         """Propose a command to a group that this node leads, without forwarding or retries, and return its reply."""
         urgent = not isinstance(command, (PutSchedule, StartManualRun, BackfillSchedule))
-        return (await asyncio.shield(self._replicas.propose(group, command, urgent=urgent).future))[0]
+        return (await shield(self._replicas.propose(group, command, urgent=urgent).future))[0]
 
     def propose_later(self, group: int, command: AnyCommand) -> None:
         """Propose a command in the background, retrying until it is applied. The command must be safe to apply twice."""

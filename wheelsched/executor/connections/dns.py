@@ -20,6 +20,8 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final
 
+from wheelsched.runtime.shield import shield
+
 Addresses = tuple[tuple[int, str], ...]  # family and numeric address, in the order to try them
 Lookup = Callable[[str], Addresses]
 
@@ -68,7 +70,7 @@ class DnsResolver:
             # A name that has resolved before will probably resolve again, so it goes ahead of names that may hang.
             line.appendleft(host) if found else line.append(host)
             self._begin()
-        return await asyncio.shield(self._asked[key])
+        return await shield(self._asked[key])
 
     def close(self) -> None:
         """Drop the queued lookups. Running ones are left to finish on their threads."""
