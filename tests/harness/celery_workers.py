@@ -17,7 +17,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from kombu.exceptions import DecodeError
 
 from tests.harness.forks import ForkServer
 from tests.harness.links import free_ports
@@ -55,10 +54,6 @@ def broker_url(*urls):
 
 
 def get(result):
-    for _ in range(20):
-        with suppress(DecodeError):  # Celery's file backend lets a reader see half of a large result.
-            return result.get(timeout=WAIT_S, interval=0.05)
-        time.sleep(0.1)
     return result.get(timeout=WAIT_S, interval=0.05)
 
 

@@ -34,10 +34,15 @@ def wait_for_file(path):
 
 
 class ResultFiles(FilesystemBackend):
-    """A file backend in which a success is final.
+    """A file backend in which writes are atomic and a success is final.
 
     Celery's own checks for a success and then writes, so a slow attempt's RETRY can overwrite the next attempt's SUCCESS.
     """
+
+    def set(self, key, value):
+        draft = b"draft-" + os.urandom(8).hex().encode()
+        super().set(draft, value)
+        os.replace(self._filename(draft), self._filename(key))
 
     def _set_with_state(self, key, value, state):
         self.set(key + b".success" if state == states.SUCCESS else key, value)
