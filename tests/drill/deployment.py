@@ -29,8 +29,8 @@ from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.proxies import PROXIES, Proxy
 from tests.harness.releases import ROOT
-from wheelsched.client import Client, RetryPolicy
-from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, Unavailable
+from wheelsched.client import BatchFailed, Client, RetryPolicy
+from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 
 T = TypeVar("T")
 
@@ -269,7 +269,13 @@ class Deployment:
         while True:
             try:
                 return call()
-            except (Unavailable, OutcomeUnknown, QuotaExceeded):
-                if time.monotonic() > give_up:
+            except WheelschedError as error:
+                if not _is_temporary(error) or time.monotonic() > give_up:
                     raise
                 self.pause(0.5)
+
+
+def _is_temporary(error: WheelschedError) -> bool:
+    if isinstance(error, BatchFailed):
+        return all(_is_temporary(result) for result in error.results if isinstance(result, WheelschedError))
+    return isinstance(error, Unavailable | OutcomeUnknown | QuotaExceeded)
