@@ -95,8 +95,9 @@ def main() -> int:
     release = release_tree(options.release)
     with tempfile.TemporaryDirectory(prefix="previous-") as folder:
         tree = Path(folder) / "tree"
-        os.chmod(folder, 0o755)  # Some tests run a server as another user.
         assemble(release, tree)
+        for private in (folder, tree):
+            os.chmod(private, 0o755)  # Some tests run a server as another user.
         tests = select_tests(release, tree)
         unchanged, identical = ([], []) if options.all else find_repeats(options.release, release, tests)
         # The plugin would leave these out, so a file that has no others need not be collected. End-to-end tests are slow by default.
