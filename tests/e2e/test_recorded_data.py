@@ -135,14 +135,17 @@ def check_work_goes_on(api, held):
         check_key_runs_in_order(api, held["ledger"]["bob"][1:])  # Ada's retry still holds her key.
         turns = [api.claim("fair")[0]["job_key"] for _ in range(22)]
         assert {"small", "tiny"} <= set(turns[:-2]), turns  # Without fair turns, these would be the last two.
+    if "spread" in held:
+        held["spread"].append(api.create("spread", job_key="ada"))
+        assert api.ok("POST", "/v1/queues/spread:claim", {})["jobs"] == []  # The new job waits behind the spread too.
 
 
-def check_key_runs_in_order(api, job_ids):
+def check_key_runs_in_order(api, job_ids, queue="ledger"):
     for job_id in job_ids:
-        (job,) = api.ok("POST", "/v1/queues/ledger:claim", {"max": 5, "wait_s": 30})["jobs"]
+        (job,) = api.ok("POST", f"/v1/queues/{queue}:claim", {"max": 5, "wait_s": 30})["jobs"]
         assert job["job_id"] == job_id
         api.end(job, "succeeded")
-    assert api.ok("POST", "/v1/queues/ledger:claim", {})["jobs"] == []
+    assert api.ok("POST", f"/v1/queues/{queue}:claim", {})["jobs"] == []
 
 
 def check_fan_outs_go_on(api, parents):
@@ -173,6 +176,8 @@ def check_timers_fired_once(api, held):
         assert api.claim("debounced")[0]["payload"] == "kept"
     if "ledger" in held:
         check_key_runs_in_order(api, held["ledger"]["ada"])
+    if "spread" in held:
+        check_key_runs_in_order(api, held["spread"], "spread")
     assert api.claim("hourly")[0]["payload"] == {"n": 1}
     runs = [run["scheduled_for"] for run in api.ok("GET", "/v1/schedules/hourly/runs")["jobs"]]
     assert len(runs) == len(set(runs)) >= 2
@@ -181,7 +186,8 @@ def check_timers_fired_once(api, held):
 
 
 def check_applications_finish(api, held):
-    for added_with_it, program in (("parents", "application.py"), ("numbered", "application_4.py"), ("ledger", "application_5.py")):
+    programs = {"parents": "application.py", "numbered": "application_4.py", "ledger": "application_5.py", "spread": "application_6.py"}
+    for added_with_it, program in programs.items():
         if added_with_it in held:
             api.run_application("finish", program=program)
 

@@ -116,6 +116,9 @@ def write_story(api: Caller, format_version: int, tree: Path | None, *, halfway:
     if format_version >= 5:
         _write_format_5(api, held)
         api.run_application("start", tree, "application_5.py")
+    if format_version >= 6:
+        _write_format_6(api, held)
+        api.run_application("start", tree, "application_6.py")
     return held
 
 
@@ -243,6 +246,21 @@ def _write_format_5(api: Caller, held: dict[str, Any]) -> None:
     api.ok("PUT", "/v1/queues/fragile", {"connect_when_due": True, "count_every_response": True})
 
 
+def _write_format_6(api: Caller, held: dict[str, Any]) -> None:
+    """Leave a callback in a queue with rewrites, and an ordered key whose last job waits behind a spread batch."""
+    rules = [
+        {"from": "http://127.0.0.2:9/v1", "to": "http://127.0.0.3:9/v2"},
+        {"from": "https://127.0.0.4:9", "to": "https://127.0.0.5:9", "secret_headers": {"Authorization": "api"}},
+    ]
+    api.ok("PUT", "/v1/queues/moved", {"callback_rewrites": rules})
+    api.create("moved", delay_s=30_000_000, target={"type": "http", "url": "http://127.0.0.2:9/v1/paid"})
+    api.ok("PUT", "/v1/queues/spread", {"ordered_keys": True})
+    items = [{"queue": "spread", "job_key": "ada", "payload": number} for number in range(4)]
+    created = api.ok("POST", "/v1/jobs:batch", {"jobs": items, "spread_s": 3_600})["results"]
+    held["spread"] = [*(item["job"]["job_id"] for item in created), api.create("spread", job_key="ada", payload=4)]
+    assert api.ok("GET", f"/v1/jobs/{held['spread'][-1]}")["fire_at"] > "2027-01-05T09:20", "the key would be due while a test reads it"
+
+
 def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[str, Any]:
     """Return the responses to every read that shows stored data, by path."""
     paths = ["/v1/jobs?limit=1000", "/v1/queues", "/v1/queues/dead/dead-letters", "/v1/schedules", "/v1/jobs?label=k:v"]
@@ -259,4 +277,9 @@ def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[s
     if format_version >= 3:
         paths += [f"/v1/jobs?parent={parent}" for parent in held["parents"].values()]
         paths += [f"/v1/jobs/{job_id}/logs" for job_id in (held["resumed"], held["acknowledged"]["job_id"])]
+    if format_version >= 6:
+        paths += [
+            "/v1/queues/moved",
+            *(f"/v1/schedules/{each['name']}" for each in api.ok("GET", "/v1/schedules?queue=crontab")["schedules"]),
+        ]
     return {path: api.ok("GET", path) for path in paths}
