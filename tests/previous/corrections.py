@@ -4,6 +4,7 @@ A better default or a new name is no reason for an entry. A Python test is writt
 """
 
 CORRECTIONS = {
+    "66ac82d8": {},
     "0e3c9c55": {
         "An optional field that was null got 400, so a Go worker's success with a nil error was lost.": [
             'test_api.py::test_a_bad_completion_is_told_its_fault[{"outcome":"succeeded","error":null}-400-/error]',

@@ -10,7 +10,8 @@ same entry. A rule or an encoder that differs between formats must ask the group
 3   Version 0.3.0, commit 7bbb9fb4.
 4   Version 0.4.0, commit 7d1717f1.
 5   Version 0.5.0, commit 0e3c9c55.
-6   Version 0.6.0. `docs/upgrading.md` lists what each format changes.
+6   Version 0.6.0, commit 66ac82d8.
+7   Version 0.7.0. `docs/upgrading.md` lists what each format changes.
 
 The newest format can still change until it is released. `docs/contributing/formats.md` says how to tell.
 """
@@ -22,7 +23,7 @@ from wheelsched.core.settings import Settings
 
 # A release serves every format in this range, so that nodes can be replaced one at a time.
 OLDEST_SERVED: Final = 1
-NEWEST_FORMAT: Final = 6
+NEWEST_FORMAT: Final = 7
 
 
 def offered_format(settings: Settings) -> int:
