@@ -1,4 +1,4 @@
-"""Like `application.py`, for what release 0.6.0 added: a crontab's schedules with a pause and a manual timeout, and a rewritten callback."""
+"""Like `application.py`, for what release 0.6.0 added: a crontab's paused and edited schedules, and a rewritten callback."""
 
 import subprocess
 import sys
