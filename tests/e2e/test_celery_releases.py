@@ -77,6 +77,23 @@ def test_the_scenarios_have_the_right_results(node, tmp_path, release):
         assert [name for name in NAMES if getattr(scenarios, name)()] == RIGHT_IN[release]
 
 
+@pytest.mark.parametrize("pool", ["threads", *(pytest.param(each, marks=pytest.mark.soak) for each in ("gevent", "prefork", "solo"))])
+def test_a_late_task_that_calls_a_click_command_runs_once(node, tmp_path, pool):
+    with Client(node.url) as client, Shop(broker_url(node.url), tmp_path, imports=["tests.support.celery_scenarios"]) as shop:
+        shop.start_worker(pool=pool)
+        result = shop.app.send_task("click_command")
+        wait_for(lambda: jobs_of(client, result)[0].last_error, "the exit")
+        assert (jobs_of(client, result)[0].status, shop.runs()["report"]) == ("DEAD", 1)
+
+
+def test_a_late_task_runs_again_only_if_its_exit_status_is_a_failure(node, tmp_path):
+    with Client(node.url) as client, Shop(broker_url(node.url), tmp_path, imports=["tests.support.celery_scenarios"]) as shop:
+        shop.start_worker(pool="threads")
+        results = [shop.app.send_task("late_exit", [status]) for status in (None, 0, 1, "no such file")]
+        wait_for(lambda: all(jobs_of(client, result)[0].finished_at for result in results), "the tasks")
+        assert [jobs_of(client, result)[0].attempt for result in results] == [1, 1, 2, 2]
+
+
 def test_150_tasks_succeed_through_a_restart_of_their_result_backend(node, tmp_path):
     (port,), settings = free_ports(1), {"task_track_started": True, "broker_transport_options": {}}
     exec(guide_block("With a Redis result backend"), {}, settings)

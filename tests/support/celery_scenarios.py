@@ -4,6 +4,7 @@ import time
 from contextlib import nullcontext, suppress
 from unittest.mock import patch
 
+import click
 from celery import Task, group, signals
 from celery.exceptions import SoftTimeLimitExceeded, WorkerShutdown
 from celery.worker.request import Request
@@ -107,6 +108,17 @@ def stop_worker():
 @app.task(name="exit")
 def exit_():
     raise SystemExit(1)
+
+
+@app.task(name="click_command", acks_late=True)
+def click_command():
+    click.Command("report", callback=lambda: app.tasks["mark"]("report")).main([])
+
+
+@app.task(name="late_exit", acks_late=True, bind=True)
+def late_exit(self, status):
+    if not self.request.delivery_info["redelivered"]:
+        raise SystemExit(status)
 
 
 @app.task(name="last")
