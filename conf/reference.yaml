@@ -83,7 +83,7 @@ http:
   idle_s: 0.0
 
 limits:
-  # Maximum size of a payload or result, in bytes. (1 to 262,144)
+  # Maximum size of a payload, result or checkpoint, in bytes. The last two may be twice as large if a codec has encoded them, up to 256 KiB. (1 to 262,144)
   payload_bytes: 65536
 
 scheduler:

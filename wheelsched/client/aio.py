@@ -18,7 +18,7 @@ from wheelsched.client.broadcasts import Broadcasts
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error
 from wheelsched.client.cluster import Promotion
-from wheelsched.client.codec import Codec, checked_codec, is_envelope, seal, unseal, unseal_or_keep
+from wheelsched.client.codec import Codec, checked_codec, seal, unseal, unseal_or_keep
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.earlier import EarlierAsyncClient, also_dataclass
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
@@ -43,6 +43,7 @@ from wheelsched.client.types import (
 )
 from wheelsched.client.workers import Workers
 from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
+from wheelsched.core.envelopes import is_envelope
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX, WORKER_SLOTS_HEADER
 from wheelsched.core.masking import hides_frames

@@ -7,7 +7,6 @@ release would take an object for a checkpoint without steps, and run them again.
 from __future__ import annotations
 
 import logging
-import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -16,15 +15,12 @@ import msgspec
 from msgspec import Raw
 
 from wheelsched.client.encoding import decode, decode_json, encode_json
+from wheelsched.core.envelopes import ENVELOPE, MARK, is_envelope
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.masking import hides_frames
 
 log = logging.getLogger("wheelsched.client")
 
-_NAME: Final = "wheelsched.codec"
-# A document without these bytes holds no envelope.
-MARK: Final = b'"%b"' % _NAME.encode()
-_ENVELOPE: Final = re.compile(rb'\s*\[\s*%b\s*,\s*"([A-Za-z0-9+/=]*)"\s*\]\s*' % re.escape(MARK))
 _VALUE_FIELDS: Final = frozenset({"payload", "result", "checkpoint"})
 _NESTED_FIELDS: Final = frozenset({"job", "jobs", "results", "schedule", "schedules", "job_template"})
 
@@ -59,10 +55,6 @@ def checked_codec(codec: object) -> Codec | None:
     raise TypeError(f"codec is a {type(codec).__name__}; pass wheelsched.client.Codec(encode, decode)")
 
 
-def is_envelope(raw: bytes | Raw) -> bool:
-    return _ENVELOPE.fullmatch(raw) is not None
-
-
 def seal(codec: Codec | None, data: bytes) -> bytes:
     """Return the envelope of `data`. Null stays as it is, because it means that there is no value, and nothing is encoded twice."""
     if codec is None or data in (b"null", b"") or is_envelope(data):
@@ -72,7 +64,7 @@ def seal(codec: Codec | None, data: bytes) -> bytes:
 
 def unseal(codec: Codec | None, stored: bytes) -> bytes:
     """Return the content of an envelope, and anything else unchanged. Raise `CodecError` if it cannot be decoded."""
-    if (envelope := _ENVELOPE.fullmatch(stored)) is None:
+    if (envelope := ENVELOPE.fullmatch(stored)) is None:
         return stored
     if codec is None:
         raise CodecError("the value is encoded; pass the application's codec to this client")

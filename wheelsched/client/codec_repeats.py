@@ -19,12 +19,13 @@ from msgspec.structs import replace
 
 from wheelsched.client.blobs import download
 from wheelsched.client.calls import Calls, decoded, paging
-from wheelsched.client.codec import MARK, Codec, CodecError, fields_of, is_envelope, seal_work, unseal
+from wheelsched.client.codec import Codec, CodecError, fields_of, seal_work, unseal
 from wheelsched.client.creating import create_in_batches
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.client.error_facts import existing_job_id
 from wheelsched.client.insight import JobMatches
 from wheelsched.client.types import Job
+from wheelsched.core.envelopes import MARK, is_envelope
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound, WheelschedError
 from wheelsched.core.limits import PAGE_MAX
 

@@ -186,9 +186,15 @@ class HttpSettings(_Section, frozen=True):
 class LimitSettings(_Section, frozen=True):
     """Configurable limits on requests."""
 
-    payload_bytes: Annotated[int, Meta(ge=1, le=limits.PAYLOAD_BYTES_MAX, description="Maximum size of a payload or result, in bytes.")] = (
-        limits.PAYLOAD_BYTES_DEFAULT
-    )
+    payload_bytes: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=limits.PAYLOAD_BYTES_MAX,
+            description="Maximum size of a payload, result or checkpoint, in bytes. "
+            "The last two may be twice as large if a codec has encoded them, up to 256 KiB.",
+        ),
+    ] = limits.PAYLOAD_BYTES_DEFAULT
 
 
 class SchedulerSettings(_Section, frozen=True):

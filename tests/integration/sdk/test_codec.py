@@ -298,7 +298,7 @@ async def test_a_result_that_cannot_be_encoded_or_is_then_too_large_costs_only_t
     async with served() as (node, client, _):
         app = App(node.url, wait_s=0.1, codec=Codec(lambda data: 1 / 0 if data == b'"bad"' else KEY.encrypt(data), KEY.decrypt))
         task = app.task("q")(lambda job: job.payload)
-        bad, large, good = await client.jobs.create_many(NewJob("q", payload) for payload in ("bad", LARGE, CARD))
+        bad, large, good = await client.jobs.create_many(NewJob("q", payload) for payload in ("bad", 2 * LARGE, CARD))
         async with working(app), asyncio.timeout(60):
             assert await task.wait(good) == CARD
             for job in (bad, large):

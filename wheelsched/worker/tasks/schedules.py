@@ -18,10 +18,11 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, Backoff, NewSchedule, Schedule
-from wheelsched.client.codec import MARK, fields_of
+from wheelsched.client.codec import fields_of
 from wheelsched.client.codec_repeats import is_same_json
 from wheelsched.client.encoding import encode_json, encode_object
 from wheelsched.client.schedules import ScheduleOptions
+from wheelsched.core.envelopes import MARK
 from wheelsched.core.errors import Forbidden, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.limits import LABELS_MAX
 from wheelsched.worker.tasks.router import members_of

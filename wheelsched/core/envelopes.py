@@ -1,0 +1,16 @@
+"""The stored form of a value that an application's codec has encoded: the JSON list `["wheelsched.codec", BASE64]`."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from msgspec import Raw
+
+# A document without these bytes holds no envelope.
+MARK: Final = b'"wheelsched.codec"'
+ENVELOPE: Final = re.compile(rb'\s*\[\s*%b\s*,\s*"([A-Za-z0-9+/=]*)"\s*\]\s*' % re.escape(MARK))
+
+
+def is_envelope(raw: bytes | Raw) -> bool:
+    return ENVELOPE.fullmatch(raw) is not None
