@@ -20,6 +20,7 @@ from django.utils.module_loading import import_string, module_has_submodule
 from wheelsched.django.conf import get_app, get_outbox_databases, read_settings
 from wheelsched.django.connections import allowing_queries, manage_connections
 from wheelsched.django.outbox import get_outbox
+from wheelsched.django.pools import watch_pools
 from wheelsched.worker import App, load_app
 from wheelsched.worker.tasks.router import members_of
 
@@ -43,6 +44,7 @@ def load_project() -> App:
     """Return the project's `App`, with the handlers of all applications and of the Tasks API."""
     if not apps.ready:
         django.setup()
+    watch_pools()
     app = _choose_app(_import_tasks())
     app._hooks.around.insert(0, manage_connections)  # outermost, because other hooks may use the database
     app._hooks.lifecycle_context = allowing_queries
