@@ -101,6 +101,17 @@ test("a queue is configured, paused and resumed, and any other endpoint can be c
   assert.equal((await client.request<sdk.api.BulkResult>("POST", "/v1/jobs:cancel", { body })).isExact, true);
 });
 
+test("set changes only the given settings of a queue", async () => {
+  const callbackRewrites = [{ from: "https://127.0.0.2", to: "https://127.0.0.3", secretHeaders: { "X_api-Key": "api" } }];
+  const first = { private: true, orderedKeys: true, ratePerS: 5, maxConcurrency: 3, retry: { maxAttempts: 2 }, callbackRewrites };
+  const { settings } = await client.queues.set("tuned", first);
+  assert.deepEqual(settings, (await client.queues.put("tuned", first)).settings);
+  const changed = await client.queues.set("tuned", { ratePerKeyPerS: 1, private: undefined });
+  assert.deepEqual(changed.settings, { ...settings, ratePerKeyPerS: 1 });
+  const reset = await client.queues.set("tuned", { ratePerKeyPerS: null, private: null });
+  assert.deepEqual(reset.settings, { ...settings, private: false });
+});
+
 test("a flow passes results on, and a failed task can be rerun", async (t) => {
   let isBroken = true;
   start(t, {

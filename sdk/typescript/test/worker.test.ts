@@ -138,6 +138,23 @@ test("a listener that throws does not disturb the worker, and logged text is esc
   assert.match(logged.mock.calls[1]?.arguments[1], /threw: .*done\\u001b\[2J\n {2}forged/);
 });
 
+test("an async listener's error is logged, and the other jobs finish", async (t) => {
+  const logged = t.mock.method(console, "error", () => {});
+  let claims = 0;
+  const intercept = ({ path }: Received) => (path === "/v1/claims" && ++claims === 1 ? problem(500, "internal") : undefined);
+  const handler: Handler = (job) => (job.payload ? sleep(20) : Promise.reject(new FatalError("declined")));
+  const { worker, outcomes } = await work(t, [{}, { payload: 1 }], handler, { intercept });
+  const alert = () => Promise.reject(new Error("the alert failed"));
+  worker.on("error", alert).once("failed", alert).on("completed", alert);
+  assert.deepEqual(
+    (await outcomes()).map(({ outcome }) => outcome),
+    ["fatal_failure", "succeeded"],
+  );
+  await until(() => logged.mock.callCount() >= 3);
+  const events = logged.mock.calls.map((call) => /for "(\w+)" threw: Error: the alert failed/.exec(call.arguments[1])?.[1]);
+  assert.deepEqual(new Set(events), new Set(["error", "failed", "completed"]));
+});
+
 test("a handler that ignores its signal is abandoned at shutdown, and its job is not released", async (t) => {
   let signal: AbortSignal | undefined;
   const handler: Handler = (_job, given) => {
@@ -429,6 +446,19 @@ for (const [source, checkOf] of Object.entries(ABORT_CHECKS)) {
     assert.deepEqual(end, { saved: sent, isReleased: true });
   });
 }
+
+test("on Deno, a shutdown skips no item of a loop that follows its signal without a trace", async (t) => {
+  Reflect.set(process.versions, "deno", "2.9.0");
+  t.after(() => Reflect.deleteProperty(process.versions, "deno"));
+  let sent = 0;
+  const end = await afterGrace(t, async (job, signal) => {
+    for (let item = 1; item <= 9; item++) {
+      if (!Reflect.get(AbortSignal.prototype, "aborted", signal)) sent++;
+      await job.saveCheckpoint(item);
+    }
+  });
+  assert.deepEqual(end, { saved: sent, isReleased: true });
+});
 
 test("a listener that earlier work has left on the signal does not make a loop repeat items", async (t) => {
   const end = await afterGrace(t, async (job, signal) => {
