@@ -7,6 +7,7 @@ import pytest
 
 from wheelsched.api.server import _tls_required
 from wheelsched.client import error_facts
+from wheelsched.cluster.routing.meta_gate import STALE
 from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, from_problem
 from wheelsched.core.schemas.problem import problem_of
 from wheelsched.model.formats import format_unavailable
@@ -39,3 +40,7 @@ async def test_a_reused_key_and_a_rejected_field():
             await node.client.jobs.create("q", timeout_s=10**9)
     check(reused.value, f"^{job.job_id}", lambda error: error_facts.existing_job_id(error) == job.job_id)
     check(invalid.value, "timeout_s", lambda error: error_facts.rejects_field(error, "timeout_s"))
+
+
+def test_a_stale_node_gives_the_reason_that_the_planners_of_other_releases_look_for():
+    assert STALE == "this node lacks the cluster's latest settings and tokens"

@@ -173,3 +173,10 @@ class InUnittest(unittest.TestCase):
         node = self.enterContext(SyncTestNode())
         thank.create_blocking()
         self.assertEqual([end.status for end in node.work_off(app)], ["SUCCEEDED"])
+
+
+def test_a_task_finds_its_unfinished_jobs_by_key_in_synchronous_code():
+    remind = App().task("mail")(lambda job: None)
+    with SyncTestNode(settings={"cluster": {"group_count": 1}}):
+        late, early, _ = (remind.create_blocking(job_key=key, delay_s=delay_s) for key, delay_s in (("a", 9), ("a", 5), ("b", 1)))
+        assert [job.job_id for job in remind.find_blocking(job_key="a")] == [early.job_id, late.job_id]
