@@ -48,7 +48,7 @@ def put(session: CommandContext, name: str, **settings: Any) -> None:
     \b
     Example:
       wheelsched tenants put acme
-      wheelsched tenants put acme --weight 3 --creates-per-s 500 --max-pending 1000000
+      wheelsched tenants put globex --weight 3 --creates-per-s 500 --max-pending 1000000
     """
     before = _settings_if_known(session, name)
     answer = session.remote.call_json(session.client.tenants.put, name, **settings)
