@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from itertools import islice
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Generic, Literal, Protocol, TypeVar
 
 from wheelsched.core.clock import Clock
 from wheelsched.model.rows import QueueSettings
@@ -47,6 +47,10 @@ Queue = TypeVar("Queue", bound=LimitedQueue)
 
 class LimitSharingHook(Protocol):
     """The interface through which limits notify the component that obtains this node's share of them."""
+
+    def is_waiting(self, limits: StartLimits) -> bool:
+        """Return whether this node is asking for a larger share of the limits than it has been granted."""
+        ...
 
     def on_settings(self, limits: StartLimits) -> None:
         """Handle a change of the limits."""
@@ -134,6 +138,14 @@ class StartLimits(ABC):
             if not capacity and running > 0:
                 self.no_capacity_at_ms = self._clock.wall_ms()
         return capacity if self.rate is None else max(min(capacity, self.rate.available(self.reserved)), 0)
+
+    def awaited_share(self) -> Literal["max_concurrency", "rate_per_s"] | None:
+        """Return the limit of which this node needs a share before it can start a job that is in demand, or None."""
+        if self.sharing is None or not self.sharing.is_waiting(self):
+            return None
+        if self.max_concurrency >= 0 and self.allowance <= self.running + self.reserved:
+            return "max_concurrency"
+        return "rate_per_s" if self.rate is not None and self.rate.available(self.reserved) < 1 else None
 
     def share(self, sharing: LimitSharingHook) -> None:
         """Switch to cluster-wide limits, of which this node may use only the part that `sharing` obtains for it."""

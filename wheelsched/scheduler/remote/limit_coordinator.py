@@ -17,6 +17,9 @@ change. It needs no timeout:
 - A new coordinator grants nothing new until every group's leader has reported to it, and only while no other node can be the coordinator.
   Anything that an earlier coordinator granted is then either in those reports or unusable. Existing allowances stay valid meanwhile.
 
+The last two rules make jobs wait for reports, which an idle node has no reason to send: it cannot tell that the same leader has started a
+new coordinator. So a node with waiting jobs reports every second, and each time the coordinator asks for the reports that it still lacks.
+
 A rate is shared as whole tokens from one bucket. The bucket and the outstanding tokens together never exceed one second's worth. A node
 drops its unused tokens one second after it asked for them, and a new coordinator starts with an empty bucket. A strict rate relies on no
 timeout: see `_StrictRateLedger`.
@@ -202,6 +205,7 @@ class _QueueLimitLedger:
         self.allotments: dict[int, _NodeLimitShare] = {}
         self.residues: list[_UnreportedJobs] = []
         self.heard: dict[int, int] = {}  # group -> the latest term that was reported
+        self._missing_asked_at_ms = -ASK_AGAIN_MS
         self._rate = rate
         self._bucket = 0.0
         self._filled_at_ms = began_at_ms + TOKENS_GONE_MS  # by then an earlier coordinator's tokens have expired
@@ -398,6 +402,14 @@ class _QueueLimitLedger:
                 asked.append(node)
         return asked
 
+    def groups_to_ask(self, now_ms: int) -> set[int]:
+        """Return the groups whose leaders must report before the whole limit can be granted, unless they have just been asked."""
+        if not (self.is_blind or self.residues) or now_ms - self._missing_asked_at_ms < ASK_AGAIN_MS:
+            return set()
+        self._missing_asked_at_ms = now_ms
+        unheard = set(range(self._group_count)) - self.heard.keys()
+        return unheard.union(*(residue.open for residue in self.residues))
+
     # The rate.
 
     def set_rate(self, rate: float, now_ms: int) -> None:
@@ -568,11 +580,19 @@ class LimitCoordinator:
         token: Uniquely identifies this instance.
         limits: Given (tenant, queue), returns the queue's `max_concurrency` and `rate_per_s`.
         strict_burst: Given (tenant, queue), returns the burst of the queue's strict rate limit, or 0 if it has none.
+        leader_of: Returns the node that seems to lead a group, or None. This only decides who is asked to report, so it may be wrong.
     """
 
     def __init__(
-        self, token: int, group_count: int, limits: Limits, now_ms: int, strict_burst: Callable[[str, str], float] = lambda *_: 0
+        self,
+        token: int,
+        group_count: int,
+        limits: Limits,
+        now_ms: int,
+        strict_burst: Callable[[str, str], float] = lambda *_: 0,
+        leader_of: Callable[[int], int | None] = lambda _group: None,
     ) -> None:
+        self._leader_of = leader_of
         self._strict_burst = strict_burst
         self.token = token
         self._group_count = group_count
@@ -652,7 +672,15 @@ class LimitCoordinator:
             allotment.is_recalled = is_wanted
             given = QueueLimitShareGrant(allowance, is_wanted, *ledger.deal(allotment, entry.tokens, allowance, now_ms))
         self._ask(name, ledger, cap, now_ms)
+        if entry.ready and (cap >= 0 or burst):  # a rate that is not strict waits for no report
+            self._ask_missing_leaders(name, ledger, now_ms)
         return given
+
+    def _ask_missing_leaders(self, name: Name, ledger: _QueueLimitLedger, now_ms: int) -> None:
+        """Ask for the reports that a queue's jobs are waiting for. A node that this coordinator does not know then reports all queues."""
+        for group in sorted(ledger.groups_to_ask(now_ms)):
+            if (node := self._leader_of(group)) is not None:
+                self._asks.setdefault(node, {})[name] = None
 
     def _ask(self, name: Name, ledger: _QueueLimitLedger, cap: int, now_ms: int) -> None:
         if ledger.is_blind:

@@ -4,7 +4,7 @@ The coordinator is the leader of the meta group, because every node knows that l
 a cap or rate, a node reports its running jobs, ready jobs and current allowance:
 
 - immediately, if a job is blocked by the limit or the coordinator asks;
-- within a second of any other change;
+- every second while jobs are blocked, and within a second of any other change;
 - for all such queues at once, if the node gains or loses a group or the coordinator changes.
 
 Queues without limits are ignored here. A tenant's cap is reported under an empty queue name.
@@ -126,6 +126,10 @@ class LimitShareClient:
     def statistics(self) -> LimitShareStatistics:
         return LimitShareStatistics(len(self._uses), self._reports, self._unanswered, self._coordinator is not None)
 
+    def is_waiting(self, limits: StartLimits) -> bool:
+        use = self._uses.get(limits)
+        return use is not None and (use.unmet > 0 or use.was_blocked)
+
     # Callbacks from the queues and groups.
 
     def on_settings(self, limits: StartLimits) -> None:
@@ -183,14 +187,15 @@ class LimitShareClient:
         if is_coordinator and self._coordinator is None:
             self._begin_coordinating()  # even with no limited queue, so that a later rate need not wait for old tokens to expire
             for node in self._leaders.peers() if self._uses else ():
-                self._spawn(self._ask(node, ()))  # prompts a full report
+                self._spawn(self._ask(node, ()))  # prompts a full report, if the node sees that the leader has changed
         elif not is_coordinator:
             self._coordinator = None
         self._wake.set()
 
     def _begin_coordinating(self) -> LimitCoordinator:
+        token, leaders = self._rng.getrandbits(62) | 1, self._leaders
         self._coordinator = LimitCoordinator(
-            self._rng.getrandbits(62) | 1, self._leaders.group_count, self._limits, self._clock.mono_ms(), self._burst
+            token, leaders.group_count, self._limits, self._clock.mono_ms(), self._burst, leaders.leader_of
         )
         return self._coordinator
 
@@ -230,7 +235,7 @@ class LimitShareClient:
         return 0 if limits is None else limits.strict_burst
 
     async def _ask(self, node: int, names: Sequence[Name]) -> None:
-        with suppress(*RPC_ERRORS):  # the node reports within a second anyway, or is asked again
+        with suppress(*RPC_ERRORS):  # the node is asked again for as long as jobs wait for its report
             await self._request(node, ASK_REPORT.name, ASK_REPORT.encode((list(names),)), REQUEST_TIMEOUT_MS)
 
     def on_ask(self, names: Sequence[Name]) -> None:

@@ -117,6 +117,7 @@ class WaitExplainer:
             return None  # the queue was deleted with its tenant
         ahead = min(sum(ahead for ahead, _ in counts.values()), AHEAD_MAX)
         reasons += self._limit_reasons(record, view, sum(running for _, running in counts.values()))
+        reasons = reasons or list(self._share_reasons(state))
         return _wait(state, status, reasons or list(_backlog_reasons(state, view, ahead)), ahead)
 
     async def _ahead_here(self, state: JobState) -> tuple[int, int]:
@@ -177,6 +178,22 @@ class WaitExplainer:
         cap = self._dispatcher.queues.limits(state.tenant)
         if cap is not None and tenant_running >= (limit := cap.max_concurrency):
             yield "quota", f"the tenant is at its concurrency limit, with {tenant_running:,} of {limit:,} jobs running (max_concurrency)"
+
+    def _share_reasons(self, state: JobState) -> Iterator[_Reason]:
+        """Yield the limits that the cluster has not reached, but of which this node is waiting for a share.
+
+        They use the codes of those limits, because nodes and clients of earlier releases could not decode a new one.
+        """
+        if (queue := self._dispatcher.queues.get(state.tenant, state.queue)) is None:
+            return
+        waiting = f"node {self._node_name} is waiting for its share of"
+        awaited = queue.limits.awaited_share()
+        if awaited == "max_concurrency":
+            yield "queue-cap", f"{waiting} the queue's concurrency limit (max_concurrency)"
+        elif awaited == "rate_per_s":
+            yield "queue-rate", f"{waiting} the queue's rate limit (rate_per_s)"
+        if (cap := queue.tenant_cap) is not None and queue in cap.held_back and cap.awaited_share():
+            yield "quota", f"{waiting} the tenant's concurrency limit (max_concurrency)"
 
     def _holder_reasons(self, job: JobState) -> Iterator[_Reason]:
         """Name the other job that holds this one's key under `ordered_keys`, if there is one."""
