@@ -6,6 +6,7 @@ import pytest
 
 from tests.harness.cluster_process import key_in_group
 from tests.harness.virtual_zones import open_zones
+from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.model.keys import META_GROUP
 from wheelsched.scheduler.remote.limit_coordinator import ASK_AGAIN_MS
 
@@ -77,6 +78,32 @@ async def test_a_new_coordinator_counts_the_job_that_runs_on_an_idle_node():
         assert "share" not in str(await why(cluster, second))
         await cluster.call("n01", "POST", f"/v1/attempts/{first['lease_token']}:complete", {"outcome": "succeeded"})
         assert [job["job_id"] for job in await claim(cluster, 1)] == [second]
+
+
+@pytest.mark.parametrize("mishap", ["lost response", "long pause"])
+async def test_a_daily_job_starts_although_its_token_was_lost_and_no_second_job_follows(mishap, monkeypatch):
+    async with open_zones(3, GROUP_COUNT) as cluster:
+        await cluster.call("n01", "PUT", "/v1/queues/q", {"rate_per_s": 1 / 86_400})
+        group = next(group for group in range(GROUP_COUNT) if leader_of(cluster, group) not in ("n01", leader_of(cluster, META_GROUP)))
+        job_id, name = await create(cluster, group), leader_of(cluster, group)
+        shares = cluster.nodes[name].allowances
+        send_report = shares._send_report
+
+        async def lose_the_grant(*arguments):
+            response = await send_report(*arguments)
+            if any(grant.tokens for grant in response.given):
+                monkeypatch.undo()
+                if mishap == "lost response":
+                    raise OutcomeUnknown("no response")
+                cluster.loop.pause(cluster.number[name])
+            return response
+
+        monkeypatch.setattr(shares, "_send_report", lose_the_grant)
+        assert [job["job_id"] for job in await claim(cluster, 5)] == [job_id]
+        assert shares._send_report == send_report, "the mishap has happened"
+        cluster.loop.resume(cluster.number[name])
+        await create(cluster, (group + 1) % GROUP_COUNT)
+        assert await claim(cluster, 8) == []
 
 
 @pytest.mark.parametrize("queue_count", [30, pytest.param(3_000, marks=pytest.mark.soak)])

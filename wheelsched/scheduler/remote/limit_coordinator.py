@@ -54,6 +54,8 @@ TOKENS_USED_MS: Final = 50
 TOKENS_MS: Final = 1_000
 # The tokens' lifetime by the coordinator's clock, with a margin because the two clocks' rates may differ by 10 %.
 TOKENS_GONE_MS: Final = TOKENS_MS * 12 // 10
+# A start that seems to precede a token's grant by less than this may still have used the token, because the nodes' clocks differ.
+START_DOUBT_MS: Final = 5_000
 
 DONE: Final = 0
 REPORT_ALL: Final = 1  # the coordinator is new or lacks the node's state, and needs a full report
@@ -483,7 +485,7 @@ class _StrictRateLedger(_QueueLimitLedger):
     until its node reports it as used or returned, or until other nodes lead all of that node's groups.
 
     A new ledger grants no tokens until every group's leader has reported. Its token bucket then starts as if it had been empty when the
-    most recent job started.
+    most recent job started. The same rule replaces tokens that were lost with a message or a leadership, and so started no job.
     """
 
     def __init__(self, group_count: int, rate: float, burst: float, *, is_capped: bool) -> None:
@@ -491,6 +493,9 @@ class _StrictRateLedger(_QueueLimitLedger):
         self._burst = burst
         self._strict: StrictTokenBucket | None = None
         self._last_start_ms: int | None = None  # monotonic, from the reports so far
+        self._inherited_until_ms: int | None = None  # when a node last held tokens of an earlier coordinator
+        self._out_since_ms: int | None = None  # since when tokens have been out, unless it is known what became of all of them
+        self._may_return: set[int] | None = None  # the nodes that were granted tokens since lost ones were replaced; None for all
 
     def set_strict_rate(self, rate: float, burst: float, now_ms: int) -> None:
         """Change the rate and burst of the token bucket. The tokens that accrued until `now_ms` are first added at the old rate."""
@@ -505,23 +510,49 @@ class _StrictRateLedger(_QueueLimitLedger):
 
     def _note_tokens(self, allotment: _NodeLimitShare, entry: QueueLimitUsage, now_ms: int) -> None:
         allotment.tokens = entry.tokens + entry.reserved
-        if self._strict is not None:
-            self._strict.tokens += entry.returned
-            return
         if entry.idle_ms is not None and entry.idle_ms != NEVER_STARTED:
             at_ms = now_ms - entry.idle_ms
             self._last_start_ms = at_ms if self._last_start_ms is None else max(self._last_start_ms, at_ms)
-        self._fill(now_ms)
-        if not self.is_blind:
-            idle_ms = NEVER_STARTED if self._last_start_ms is None else now_ms - self._last_start_ms
-            self._strict = StrictTokenBucket(self._rate, self._burst, now_ms, idle_ms)
+        if self._strict is None:
+            self._fill(now_ms)
+            if not self.is_blind:
+                self._strict = self._bucket_emptied_at((self._last_start_ms, self._inherited_until_ms), now_ms)
+            return
+        if self._may_return is None or allotment.node in self._may_return:
+            self._strict.tokens += entry.returned
+        self._replace_lost_tokens(self._strict, now_ms)
+
+    def _bucket_emptied_at(self, times_ms: Iterable[int | None], now_ms: int) -> StrictTokenBucket:
+        """Return a bucket that was empty at the latest of these times, or a full one if all are None."""
+        idle_ms = min((now_ms - at_ms for at_ms in times_ms if at_ms is not None), default=NEVER_STARTED)
+        return StrictTokenBucket(self._rate, self._burst, now_ms, idle_ms)
+
+    def _replace_lost_tokens(self, bucket: StrictTokenBucket, now_ms: int) -> None:
+        """Refill the bucket if the reports prove that the tokens which were out are gone, and have started no job.
+
+        Otherwise one lost response would delay a job by a whole interval, which may be a day.
+        """
+        shares = self.allotments.values()
+        if self._out_since_ms is None or any(share.tokens for share in shares):
+            return
+        if len({group for share in shares for group in share.open}) < self._group_count:
+            return  # a group is changing hands, and only its next leader can tell whether a job has started there
+        out_since_ms, self._out_since_ms = self._out_since_ms, None
+        if self._last_start_ms is not None and self._last_start_ms > out_since_ms - START_DOUBT_MS:
+            return
+        accrued = self._bucket_emptied_at((self._last_start_ms,), now_ms).tokens
+        if accrued > bucket.tokens:
+            bucket.tokens = accrued
+            self._may_return = set()  # a former leader may come back with a token that has now been replaced
 
     def _fill(self, now_ms: int) -> None:
         out = sum(allotment.tokens for allotment in self.allotments.values())
+        if out and self._out_since_ms is None:
+            self._out_since_ms = now_ms
         if self._strict is not None:
             self._strict.fill(now_ms, out)
         elif out:
-            self._last_start_ms = now_ms  # tokens of an earlier coordinator may be used at any moment
+            self._inherited_until_ms = now_ms  # they may be used at any moment
 
     def deal(self, allotment: _NodeLimitShare, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
         wanted, bucket = allotment.ready - unused, self._strict
@@ -532,6 +563,10 @@ class _StrictRateLedger(_QueueLimitLedger):
         self._fill(now_ms)
         tokens = min(self._share(allotment, unused, allowance, bucket.whole_tokens, bucket.burst, now_ms), wanted)
         if tokens:
+            if self._out_since_ms is None:
+                self._out_since_ms = now_ms
+            if self._may_return is not None:
+                self._may_return.add(allotment.node)
             bucket.tokens -= tokens
             allotment.tokens += tokens
             allotment.dealt_at_ms = now_ms
