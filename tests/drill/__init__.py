@@ -11,6 +11,7 @@ docs/contributing/correctness.md says how to run it.
 | `load_balancer.py`, `receivers.py` | What lies between the application and the nodes, and the customers' servers. |
 | `name_servers.py` | The mock name servers, and the mount namespace in which they are used. |
 | `operators.py` | The operator's calls, such as starting a month and redriving dead letters. |
+| `quiet.py` | The last phase, in which single jobs must start without any other traffic. |
 | `run.py`, `report.py` | One run from start to end, and its table. |
 | `programs/` | The application's processes, which also run on the SDK of an earlier release. |
 """

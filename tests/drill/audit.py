@@ -125,6 +125,8 @@ def accepted_work_happened(evidence: Evidence) -> Iterator[Finding]:
             yield Finding("a ledger was not applied in order", event.account, f"started {numbers}, applied {list(applied)}")
     for event in evidence.of_kind["unfinished"]:
         yield Finding("never finished", event.job, f"still {event.error} in {event.queue}")
+    for event in evidence.of_kind["stalled"]:
+        yield Finding("never started in a quiet cluster", event.job, f"in {event.queue}")
 
 
 def nothing_ran_early_or_cancelled(evidence: Evidence) -> Iterator[Finding]:

@@ -22,6 +22,7 @@ It is identified by `job` and `token`, its fencing token. A Celery task has its 
 | `reported`, `released` | run, `outcome` | The load balancer saw a node confirm the run's outcome, or saw its worker give the job back. |
 | `dead` | `job`, `queue`, `error`, `max_attempts`, `timeouts` | The operator found it dead, after that many attempts ran out of time. |
 | `redriven`, `unfinished` | `job`, `queue`, `error` | The operator redrove it, or gave up. |
+| `stalled` | `job`, `queue` | It did not start in the quiet phase, although a worker was waiting. |
 | `rewound` | | A restore or a forced promotion took the cluster back in time. |
 | `log` | `job`, `text` | The operator read this in a job's log. |
 | `resources` | `pid`, `used` | The first node used this much memory, disk space and open files. |

@@ -1,4 +1,4 @@
-"""One run of the drill: start everything, play the actions, let the jobs finish, and audit."""
+"""One run of the drill: start everything, play the actions, let the jobs finish, go quiet, and audit."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from tests.drill.audit import Evidence
 from tests.drill.deployment import TENANTS, Deployment
 from tests.drill.disasters import DISASTERS
 from tests.drill.operators import Operator
+from tests.drill.quiet import limit_idle_queue, run_quiet_phase
 from tests.drill.resources import tree_with_retention
 from tests.harness.releases import RELEASES, ROOT, release_tree
 from wheelsched.core.errors import NotFound
@@ -43,6 +44,7 @@ def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], r
         # Until the upgrade, avoid the known faults of the last release: it leaks into job logs, and cancels a fan-out that it interrupts.
         deployment.start(*deployment.processes, **({"grace_s": 120, "job_logs": "never"} if is_upgraded else {}))
         deployment.wait("the monthly schedule is stored", lambda: _has_schedule(deployment))
+        limit_idle_queue(deployment)
 
         def play(action: Action, rng: random.Random) -> None:
             deployment.record.add("action", name=name_of(action))
@@ -86,6 +88,7 @@ def run_drill(folder: Path, seed: int, minutes: float, names: Collection[str], r
             if name in names:
                 play(disaster, random.Random(f"{seed} {name}"))
                 operator.settle()
+        run_quiet_phase(deployment)
         return operator.evidence()
 
 

@@ -57,6 +57,7 @@ VIOLATIONS = [
     (1, "done twice", [], [("mail", INVOICE, 900)]),
     (1, "wrong summary", [], [("charges", "invoice-2027-03-2", 100)]),
     (2, "never happened", [event("expected", reference=INVOICE, any_of=[["charges", "documents"]])], []),
+    (2, "never started in a quiet cluster", [event("stalled", queue="nightly")], []),
     (2, "never finished", [event("unfinished", queue="summaries", error="SCHEDULED")], []),
     (3, "ran early", [started(30, 3, at=99.99)], []),
     (3, "ran early", [event("due", job=None, reference=INVOICE, due_at=101)], []),
