@@ -55,6 +55,8 @@ def main() -> int:
             print(f"{result.plan}: {result.problem or f'waited {result.waited_s:.2f} s'}", *result.trace, sep="\n", flush=True)
         if result.problem and options.fail_fast:
             break
+        if len(results) % 100 == 0:
+            print(f"Done up to seed {result.plan.seed}.", file=sys.stderr)
     failed = [result.plan.seed for result in results if result.problem]
     slowest = max(results, key=lambda result: result.waited_s)
     print(f"wheelsched {wheelsched.__version__}: {len(results)} seeds, {len(failed)} failed")

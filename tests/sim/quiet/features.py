@@ -76,12 +76,10 @@ async def schedule(scenario: Scenario, **options: Any) -> None:
     """Create a schedule with two occurrences. The first run is still going when the second is due."""
     scenario.work_s = 1 + WORK_S
     times = {"every_s": 1, "anchor_at": scenario.instant(), "start_at": scenario.instant(), "end_at": scenario.instant(1.5)}
-    if options["overlap"] == "allow":
-        scenario.expected_count = 2
-    elif options["overlap"] == "forbid":
+    if options["overlap"] == "forbid":
         scenario.expected_count = 2
         del times["end_at"]  # it skips occurrences until the first run has finished
-    else:  # a first run that has not started may be replaced
+    else:  # a first run that has not started may be replaced, or superseded after an outage
         second = scenario.instant(1)
         scenario.counts = lambda job: job["scheduled_for"] == second
     body = times | options | {"job_template": {"queue": "q", "retry": RETRY}}

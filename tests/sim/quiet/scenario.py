@@ -60,7 +60,12 @@ class Scenario:
 
     async def run(self, fault: Callable[[Scenario], Awaitable[None]]) -> float | None:
         """Return how long the last job waited in the silence, or None if it did not start."""
-        await fault(self)
+        injecting = asyncio.ensure_future(fault(self))
+        await asyncio.wait((injecting, asyncio.create_task(self._has_passed.wait())), return_when=asyncio.FIRST_COMPLETED)
+        if not injecting.done():  # the job has started despite the fault
+            self.cluster.check_failures()
+            return 0
+        injecting.result()
         self.note("the fault has ended")
         quiet_from_s = max(self.now_s, self.due_s) + self._feature.span_s
         with suppress(TimeoutError):
