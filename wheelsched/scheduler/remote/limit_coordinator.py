@@ -17,6 +17,9 @@ change. It needs no timeout:
 - A new coordinator grants nothing new until every group's leader has reported to it, and only while no other node can be the coordinator.
   Anything that an earlier coordinator granted is then either in those reports or unusable. Existing allowances stay valid meanwhile.
 
+The last two rules make jobs wait for reports, which an idle node has no reason to send: it cannot tell that the same leader has started a
+new coordinator. So a node with waiting jobs reports every second, and each time the coordinator asks for the reports that it still lacks.
+
 A rate is shared as whole tokens from one bucket. The bucket and the outstanding tokens together never exceed one second's worth. A node
 drops its unused tokens one second after it asked for them, and a new coordinator starts with an empty bucket. A strict rate relies on no
 timeout: see `_StrictRateLedger`.
@@ -51,6 +54,8 @@ TOKENS_USED_MS: Final = 50
 TOKENS_MS: Final = 1_000
 # The tokens' lifetime by the coordinator's clock, with a margin because the two clocks' rates may differ by 10 %.
 TOKENS_GONE_MS: Final = TOKENS_MS * 12 // 10
+# A start that seems to precede a token's grant by less than this may still have used the token, because the nodes' clocks differ.
+START_DOUBT_MS: Final = 5_000
 
 DONE: Final = 0
 REPORT_ALL: Final = 1  # the coordinator is new or lacks the node's state, and needs a full report
@@ -202,6 +207,7 @@ class _QueueLimitLedger:
         self.allotments: dict[int, _NodeLimitShare] = {}
         self.residues: list[_UnreportedJobs] = []
         self.heard: dict[int, int] = {}  # group -> the latest term that was reported
+        self._missing_asked_at_ms = -ASK_AGAIN_MS
         self._rate = rate
         self._bucket = 0.0
         self._filled_at_ms = began_at_ms + TOKENS_GONE_MS  # by then an earlier coordinator's tokens have expired
@@ -398,6 +404,14 @@ class _QueueLimitLedger:
                 asked.append(node)
         return asked
 
+    def groups_to_ask(self, now_ms: int) -> set[int]:
+        """Return the groups whose leaders must report before the whole limit can be granted, unless they have just been asked."""
+        if not (self.is_blind or self.residues) or now_ms - self._missing_asked_at_ms < ASK_AGAIN_MS:
+            return set()
+        self._missing_asked_at_ms = now_ms
+        unheard = set(range(self._group_count)) - self.heard.keys()
+        return unheard.union(*(residue.open for residue in self.residues))
+
     # The rate.
 
     def set_rate(self, rate: float, now_ms: int) -> None:
@@ -471,7 +485,7 @@ class _StrictRateLedger(_QueueLimitLedger):
     until its node reports it as used or returned, or until other nodes lead all of that node's groups.
 
     A new ledger grants no tokens until every group's leader has reported. Its token bucket then starts as if it had been empty when the
-    most recent job started.
+    most recent job started. The same rule replaces tokens that were lost with a message or a leadership, and so started no job.
     """
 
     def __init__(self, group_count: int, rate: float, burst: float, *, is_capped: bool) -> None:
@@ -479,6 +493,9 @@ class _StrictRateLedger(_QueueLimitLedger):
         self._burst = burst
         self._strict: StrictTokenBucket | None = None
         self._last_start_ms: int | None = None  # monotonic, from the reports so far
+        self._inherited_until_ms: int | None = None  # when a node last held tokens of an earlier coordinator
+        self._out_since_ms: int | None = None  # since when tokens have been out, unless it is known what became of all of them
+        self._may_return: set[int] | None = None  # the nodes that were granted tokens since lost ones were replaced; None for all
 
     def set_strict_rate(self, rate: float, burst: float, now_ms: int) -> None:
         """Change the rate and burst of the token bucket. The tokens that accrued until `now_ms` are first added at the old rate."""
@@ -493,23 +510,49 @@ class _StrictRateLedger(_QueueLimitLedger):
 
     def _note_tokens(self, allotment: _NodeLimitShare, entry: QueueLimitUsage, now_ms: int) -> None:
         allotment.tokens = entry.tokens + entry.reserved
-        if self._strict is not None:
-            self._strict.tokens += entry.returned
-            return
         if entry.idle_ms is not None and entry.idle_ms != NEVER_STARTED:
             at_ms = now_ms - entry.idle_ms
             self._last_start_ms = at_ms if self._last_start_ms is None else max(self._last_start_ms, at_ms)
-        self._fill(now_ms)
-        if not self.is_blind:
-            idle_ms = NEVER_STARTED if self._last_start_ms is None else now_ms - self._last_start_ms
-            self._strict = StrictTokenBucket(self._rate, self._burst, now_ms, idle_ms)
+        if self._strict is None:
+            self._fill(now_ms)
+            if not self.is_blind:
+                self._strict = self._bucket_emptied_at((self._last_start_ms, self._inherited_until_ms), now_ms)
+            return
+        if self._may_return is None or allotment.node in self._may_return:
+            self._strict.tokens += entry.returned
+        self._replace_lost_tokens(self._strict, now_ms)
+
+    def _bucket_emptied_at(self, times_ms: Iterable[int | None], now_ms: int) -> StrictTokenBucket:
+        """Return a bucket that was empty at the latest of these times, or a full one if all are None."""
+        idle_ms = min((now_ms - at_ms for at_ms in times_ms if at_ms is not None), default=NEVER_STARTED)
+        return StrictTokenBucket(self._rate, self._burst, now_ms, idle_ms)
+
+    def _replace_lost_tokens(self, bucket: StrictTokenBucket, now_ms: int) -> None:
+        """Refill the bucket if the reports prove that the tokens which were out are gone, and have started no job.
+
+        Otherwise one lost response would delay a job by a whole interval, which may be a day.
+        """
+        shares = self.allotments.values()
+        if self._out_since_ms is None or any(share.tokens for share in shares):
+            return
+        if len({group for share in shares for group in share.open}) < self._group_count:
+            return  # a group is changing hands, and only its next leader can tell whether a job has started there
+        out_since_ms, self._out_since_ms = self._out_since_ms, None
+        if self._last_start_ms is not None and self._last_start_ms > out_since_ms - START_DOUBT_MS:
+            return
+        accrued = self._bucket_emptied_at((self._last_start_ms,), now_ms).tokens
+        if accrued > bucket.tokens:
+            bucket.tokens = accrued
+            self._may_return = set()  # a former leader may come back with a token that has now been replaced
 
     def _fill(self, now_ms: int) -> None:
         out = sum(allotment.tokens for allotment in self.allotments.values())
+        if out and self._out_since_ms is None:
+            self._out_since_ms = now_ms
         if self._strict is not None:
             self._strict.fill(now_ms, out)
         elif out:
-            self._last_start_ms = now_ms  # tokens of an earlier coordinator may be used at any moment
+            self._inherited_until_ms = now_ms  # they may be used at any moment
 
     def deal(self, allotment: _NodeLimitShare, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
         wanted, bucket = allotment.ready - unused, self._strict
@@ -520,6 +563,10 @@ class _StrictRateLedger(_QueueLimitLedger):
         self._fill(now_ms)
         tokens = min(self._share(allotment, unused, allowance, bucket.whole_tokens, bucket.burst, now_ms), wanted)
         if tokens:
+            if self._out_since_ms is None:
+                self._out_since_ms = now_ms
+            if self._may_return is not None:
+                self._may_return.add(allotment.node)
             bucket.tokens -= tokens
             allotment.tokens += tokens
             allotment.dealt_at_ms = now_ms
@@ -568,11 +615,19 @@ class LimitCoordinator:
         token: Uniquely identifies this instance.
         limits: Given (tenant, queue), returns the queue's `max_concurrency` and `rate_per_s`.
         strict_burst: Given (tenant, queue), returns the burst of the queue's strict rate limit, or 0 if it has none.
+        leader_of: Returns the node that seems to lead a group, or None. This only decides who is asked to report, so it may be wrong.
     """
 
     def __init__(
-        self, token: int, group_count: int, limits: Limits, now_ms: int, strict_burst: Callable[[str, str], float] = lambda *_: 0
+        self,
+        token: int,
+        group_count: int,
+        limits: Limits,
+        now_ms: int,
+        strict_burst: Callable[[str, str], float] = lambda *_: 0,
+        leader_of: Callable[[int], int | None] = lambda _group: None,
     ) -> None:
+        self._leader_of = leader_of
         self._strict_burst = strict_burst
         self.token = token
         self._group_count = group_count
@@ -652,7 +707,15 @@ class LimitCoordinator:
             allotment.is_recalled = is_wanted
             given = QueueLimitShareGrant(allowance, is_wanted, *ledger.deal(allotment, entry.tokens, allowance, now_ms))
         self._ask(name, ledger, cap, now_ms)
+        if entry.ready and (cap >= 0 or burst):  # a rate that is not strict waits for no report
+            self._ask_missing_leaders(name, ledger, now_ms)
         return given
+
+    def _ask_missing_leaders(self, name: Name, ledger: _QueueLimitLedger, now_ms: int) -> None:
+        """Ask for the reports that a queue's jobs are waiting for. A node that this coordinator does not know then reports all queues."""
+        for group in sorted(ledger.groups_to_ask(now_ms)):
+            if (node := self._leader_of(group)) is not None:
+                self._asks.setdefault(node, {})[name] = None
 
     def _ask(self, name: Name, ledger: _QueueLimitLedger, cap: int, now_ms: int) -> None:
         if ledger.is_blind:
