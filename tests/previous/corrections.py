@@ -4,7 +4,12 @@ A better default or a new name is no reason for an entry. A Python test is writt
 """
 
 CORRECTIONS = {
-    "66ac82d8": {},
+    "66ac82d8": {
+        "The overview gave a queue's latest error as the cause of all its recent deaths.": [
+            "test_trouble.py::test_deaths_are_trouble_for_a_quarter_of_an_hour_and_history_for_a_whole_one",
+            "test_task_view.py::test_dead_letters_are_grouped_and_redriven_by_task",
+        ],
+    },
     "0e3c9c55": {
         "An optional field that was null got 400, so a Go worker's success with a nil error was lost.": [
             'test_api.py::test_a_bad_completion_is_told_its_fault[{"outcome":"succeeded","error":null}-400-/error]',

@@ -84,6 +84,10 @@ from wheelsched.core.schemas.cluster import (
 )
 from wheelsched.core.schemas.declarations import DeclaredField, declared_fields
 from wheelsched.core.schemas.diagnostics import (
+    ERROR_FILTER,
+    PAYLOAD_FILTER,
+    SEARCH_TEXT_LENGTHS,
+    UPCOMING_RUNS_FILTER,
     BulkDiscard,
     BulkRedrive,
     BulkRequest,
@@ -316,6 +320,12 @@ _JOB_FILTER: Final = (
         "`basic` omits payload, result, progress and last_error, and adds `error_summary`. `preview` also adds `payload_preview`.",
     ),
 )
+_CONTENT_FILTER: Final = (
+    RouteParameter("payload", {"type": "string", **SEARCH_TEXT_LENGTHS}, PAYLOAD_FILTER),
+    RouteParameter("error", {"type": "string", **SEARCH_TEXT_LENGTHS}, ERROR_FILTER),
+    RouteParameter("error_group", {"type": "string", **SEARCH_TEXT_LENGTHS}, "Only jobs in this group from `GET /v1/dead-letters`."),
+    RouteParameter("upcoming_runs", {"type": "boolean"}, UPCOMING_RUNS_FILTER),
+)
 _SEARCH: Final = (
     RouteParameter("text", _JOB_KEY, "The last 8 or more digits of a job id, or a job key.", required=True),
     _JOB_FILTER[0],
@@ -425,7 +435,8 @@ _CLUSTER: Final = RouteAccessLevel.CLUSTER
 # Sentences that end the descriptions of several routes.
 _BULK_NOTE: Final = (
     " Select jobs with `job_ids` or `filter`. With `dry_run`, they are only counted. If the response has a `next_cursor`, send the request"
-    " again with that `cursor`. It is safe to repeat a request."
+    " again with that `cursor`. A request without a cursor selects the jobs anew. That includes each schedule's next run, unless"
+    " `filter.upcoming_runs` is false."
 )
 _DEAD_LETTERS_NOTE: Final = (
     " Select them with `job_ids`, or with `all` and optionally `error_contains`. With an `Idempotency-Key`, a repeated request returns the"
@@ -447,7 +458,7 @@ ROUTES: Final = (
                       " and a different body gets 422."),
     Route(method="GET", path="/v1/jobs", scope=_READ, check_queue_scope=token_queue_scope.check_queue_parameter,
           handler=jobs.list_jobs, tag="jobs", operation_id="jobs_list_jobs", summary="List jobs by fire_at.",
-          responses={200: JobPage}, errors=(409,), query=_JOB_FILTER + _PAGING, is_long=True,
+          responses={200: JobPage}, errors=(409,), query=_JOB_FILTER + _PAGING + _CONTENT_FILTER, is_long=True,
           lesser_scope=_WORK, check_lease=lease_scope.check_children, headers=(_LEASE,),
           description="Jobs are listed oldest first, unless `order` is set. Filters that are not indexed can leave a page short or empty,"
                       " so continue until `next_cursor` is null."),
@@ -555,7 +566,7 @@ ROUTES: Final = (
           handler=diagnostics.dead_letter_groups, tag="queues", operation_id="queues_dead_letter_groups",
           summary="Group the newest 20,000 DEAD jobs by error; cached for up to 10 s.",
           responses={200: DeadLetterSummary}, query=_JOB_FILTER[:1], is_long=True,
-          description="Jobs are grouped by queue, task and the first line of their error, ignoring numbers and ids. The largest group "
+          description="Jobs are grouped by queue, task, source and their error's first line, ignoring ids. The largest group "
                       "comes first. To redrive or discard a group, use its `error_group` in a bulk action's filter."),
     Route(method="GET", path="/v1/overview", scope=_READ,
           handler=diagnostics.overview, tag="queues", operation_id="queues_overview",

@@ -2,22 +2,35 @@
 
 from __future__ import annotations
 
+import sys
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, get_args
 
 import click
 import msgspec
 
+from wheelsched.cli.bulk_preview import count_selected, job_count, show_preview, upcoming_text
 from wheelsched.cli.errors import FAILURE, OK
-from wheelsched.cli.options import TIME, CommandContext, labels_of, require_confirmation
+from wheelsched.cli.options import DURATION, TIME, CommandContext, labels_of, require_confirmation
+from wheelsched.cli.output import print_notice
 from wheelsched.client.insight import BulkResult
 from wheelsched.core.schemas.enums import BulkVerb, StatusName
 
 
 def filter_options(command: Any) -> Any:
-    """Add the job filter options. Their names match the SDK's parameters."""
+    """Add the job filter options. `filter_of` turns their values into the SDK's parameters."""
     statuses = click.Choice(get_args(StatusName), case_sensitive=False)
     for option in (
+        click.option(
+            "--upcoming-runs/--no-upcoming-runs",
+            default=None,
+            help="Whether to include the next run of each schedule. It is included unless you decline at a prompt.",
+        ),
+        click.option("--error-group", metavar="GROUP", help="Only jobs in this group from `dead-letters errors`."),
+        click.option("--error", metavar="TEXT", help="Only jobs whose error line contains this text, ignoring case."),
+        click.option("--payload", metavar="TEXT", help="Only jobs whose payload has this text as whole words, ignoring case."),
+        click.option("--since", "since_s", type=DURATION, help="Like --from, but this long ago, such as 2h."),
         click.option("--to", "to_at", type=TIME, help="Only jobs due before this time."),
         click.option("--from", "from_at", type=TIME, help="Only jobs due at or after this time."),
         click.option("--parent", metavar="JOB_ID", help="Only the children of this job."),
@@ -26,6 +39,7 @@ def filter_options(command: Any) -> Any:
         click.option(
             "--label", "labels", multiple=True, metavar="KEY=VALUE", callback=labels_of, help="Only with this label; may be repeated."
         ),
+        click.option("--task", help="Only jobs of this task. It is short for --label task=NAME."),
         click.option("--status", multiple=True, type=statuses, help="Only this status; may be repeated."),
         click.option("--queue", help="Only this queue."),
     ):
@@ -33,12 +47,25 @@ def filter_options(command: Any) -> Any:
     return command
 
 
+def filter_of(*, task: str | None, since_s: float | None, **options: Any) -> dict[str, Any]:
+    """Return the filter options that were given. An empty string counts, so that an unset variable in a script cannot widen the filter."""
+    if task is not None:
+        if options["labels"].get("task", task) != task:
+            raise click.UsageError("--task and --label task=… name different tasks; give only one")
+        options["labels"] = options["labels"] | {"task": task}
+    if since_s is not None:
+        if options["from_at"] is not None:
+            raise click.UsageError("give --since or --from, not both")
+        now = datetime.now(UTC)
+        options["from_at"] = now - timedelta(seconds=min(since_s, int(now.timestamp())))
+    return {name: value for name, value in options.items() if value not in (None, (), {})}
+
+
 def choice_options(command: Any) -> Any:
     """Add the options that select jobs by id or by filter, and those that confirm a bulk change."""
     for option in (
         click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
         click.option("--dry-run", is_flag=True, help="Count the matching jobs without changing them."),
-        click.option("--error-group", metavar="GROUP", help="Only jobs in this group from `dead-letters errors`."),
         filter_options,
         click.argument("job_ids", nargs=-1, metavar="[JOB_ID]..."),
     ):
@@ -48,13 +75,25 @@ def choice_options(command: Any) -> Any:
 
 def change_many(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], *, dry_run: bool, yes: bool, **options: Any) -> int:
     rate_per_s, finished = options.pop("rate_per_s", None), options.pop("finished", False)
-    # An empty string counts as a given value, so that an unset variable in a script cannot widen the filter.
-    chosen = {name: value for name, value in options.items() if value not in (None, (), {})}
+    chosen = filter_of(**options)
     if bool(job_ids) == bool(chosen):
         raise click.UsageError("give either job ids or a filter, such as --queue or --label")
     change = partial(session.client.jobs.change_many, finished=finished)
-    result = counted = session.remote.call_sdk(change, verb, job_ids or None, dry_run=True, **chosen)
-    count = f"{'' if counted.is_exact else 'at least '}{counted.matched:,} job{'s' * (counted.matched != 1)}"
+    counted, preview = count_selected(session, verb, job_ids, chosen, finished=finished)
+    asks = not (yes or dry_run or job_ids) and sys.stdin.isatty()
+    if counted.matched and _may_take_upcoming_runs(verb, chosen):
+        if preview is None:
+            print_notice("warning: this may include the next run of each schedule; --no-upcoming-runs leaves those out, from data format 7")
+        elif preview["upcoming_runs"] and not asks:
+            print_notice(f"warning: this includes {upcoming_text(preview)}; choose with --no-upcoming-runs or --upcoming-runs")
+        elif preview["upcoming_runs"] and not click.confirm(f"also {verb} {upcoming_text(preview)}?", err=True):
+            chosen["upcoming_runs"] = False
+            counted, preview = count_selected(session, verb, job_ids, chosen, finished=finished)
+    if preview is not None and (asks or (dry_run and not session.output.as_json)):
+        show_preview(preview, counted.matched)
+    if "payload" in chosen:
+        print_notice("Blobs and encoded payloads were not searched.")
+    result, count = counted, job_count(counted)
     if dry_run:
         session.output.say(f"would {verb} {count}")
     elif counted.matched or not counted.is_exact:
@@ -73,3 +112,10 @@ def change_many(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...
     for code, refused in result.refused.items():
         session.output.say(f"{refused:,} rejected: {code}")
     return FAILURE if result.refused else OK
+
+
+def _may_take_upcoming_runs(verb: BulkVerb, chosen: dict[str, Any]) -> bool:
+    """Return whether the filter can match a schedule's next run, although the user has not said whether it should."""
+    if verb not in ("cancel", "run") or not chosen or chosen.keys() & {"upcoming_runs", "job_key", "parent"}:
+        return False
+    return "SCHEDULED" in chosen.get("status", ["SCHEDULED"])

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import sys
 import uuid
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
 import click
 
+from wheelsched.cli.bulk_preview import count_selected, job_count, show_preview
 from wheelsched.cli.errors import NOT_FOUND, OK, CommandFailed, exit_code_of
 from wheelsched.cli.jobs import COLUMNS, job_cells
 from wheelsched.cli.options import DURATION, KEY, CommandContext, remote_options, require_confirmation
+from wheelsched.client.insight import BulkResult
 from wheelsched.client.sync import BlockingDeadLetters
-from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.core import exact_json
+from wheelsched.core.error_line import whole_error_text
+from wheelsched.core.errors import Forbidden, NotFound, OutcomeUnknown, Unavailable
 
 # The node responds only when it has processed all dead letters, and a million of them take a while.
 _CHANGE_S: Final = 3_600.0
+_COUNTS_SHOWN, _EXAMPLES_SHOWN = 20, 5
 
 
 @click.group("dead-letters")
@@ -25,7 +32,7 @@ def dead_letters() -> None:
     \b
     Example:
       wheelsched dead-letters list mail
-      wheelsched dead-letters redrive mail --all --error-contains timeout --spread 10m
+      wheelsched jobs redrive --queue mail --error timeout --rate 5
     """
 
 
@@ -57,10 +64,15 @@ def errors(session: CommandContext, queue: str | None) -> None:
     """
     answer = session.remote.call_json(session.client.dead_letters.errors, queue)
     session.output.result(answer)
-    rows = ([group.get(name) for name in ("error_group", "queue", "task", "jobs", "last_at", "error")] for group in answer["groups"])
+    rows = ([*map(group.get, ("error_group", "queue", "task", "jobs", "last_at")), _cause_of(group)] for group in answer["groups"])
     session.output.table(("GROUP", "QUEUE", "TASK", ">JOBS", "LAST", "~ERROR"), rows)
     if not answer["is_exact"]:
         session.output.say(f"only the newest {answer['jobs']:,} dead jobs were counted")
+
+
+def _cause_of(group: dict[str, Any]) -> object:
+    """Return a group's error and source in one cell, so that scripts find the same columns as before."""
+    return f"{group['error'] or '-'} ({group['source']})" if "source" in group else group["error"]
 
 
 def _choice_options(command: Any) -> Any:
@@ -69,7 +81,11 @@ def _choice_options(command: Any) -> Any:
             click.argument("queue"),
             click.argument("job_ids", nargs=-1, metavar="[JOB_ID]..."),
             click.option("--all", "everything", is_flag=True, help="Select all matching dead jobs."),
-            click.option("--error-contains", help="Only jobs whose last error contains this text."),
+            click.option(
+                "--error-contains",
+                help="Only jobs whose whole last error, with the source lines of its traceback, contains this case-sensitive text. "
+                "To match the line that lists show, use --error with `jobs redrive` or `jobs discard`.",
+            ),
             click.option("--limit", type=click.IntRange(min=1), help="The maximum number of jobs to change."),
             click.option("--idempotency-key", "--key", "key", type=KEY, help="An idempotency key, which makes the command safe to repeat."),
         )
@@ -88,7 +104,7 @@ def redrive(session: CommandContext, queue: str, job_ids: tuple[str, ...], every
     \b
     Example:
       wheelsched dead-letters redrive mail job_01j9x2m4r8t6v0c3e5g7k9n1p4
-      wheelsched dead-letters redrive mail --all --error-contains timeout --spread 10m
+      wheelsched dead-letters redrive mail --all --spread 10m
     """
     return _change(session, _patient(session).redrive, queue, "redriven", job_ids, everything, choice)
 
@@ -105,8 +121,33 @@ def discard(session: CommandContext, queue: str, job_ids: tuple[str, ...], every
       wheelsched dead-letters discard mail job_01j9x2m4r8t6v0c3e5g7k9n1p4
       wheelsched dead-letters discard mail --all --yes
     """
-    require_confirmation(yes or not everything, f"permanently delete the dead letters of {queue}")
+    what = f"the dead letters of {queue}"
+    if everything and not yes and sys.stdin.isatty():
+        most = f"at most {choice['limit']:,} of " if choice["limit"] else ""
+        what = f"{most}{_show_matches(session, queue, choice['error_contains'])} among {what}"
+    require_confirmation(yes or not everything, f"permanently delete {what}")
     return _change(session, _patient(session).discard, queue, "discarded", job_ids, everything, choice)
+
+
+def _show_matches(session: CommandContext, queue: str, text: str | None) -> str:
+    """Describe the dead letters that `--all` and `--error-contains` select, and return their number in words."""
+    if not text:
+        counted, preview = count_selected(session, "discard", (), {"queue": queue})
+        if preview is not None:
+            show_preview(preview, counted.matched)
+        return job_count(counted)
+    counts, examples = Counter[tuple[str | None, str | None]](), list[dict[str, Any]]()
+    try:
+        # The node has no dry run for this filter.
+        for job in session.remote.listed(session.client.dead_letters.list, queue, key="jobs", limit=None):
+            if "last_error" in job and text in whole_error_text(exact_json.encode(job["last_error"])):
+                counts[job["labels"].get("task"), job.get("schedule")] += 1
+                examples = [*examples, job][:_EXAMPLES_SHOWN]
+    except (Forbidden, NotFound):
+        return "all matching jobs"
+    largest = [{"task": task, "schedule": schedule, "jobs": jobs} for (task, schedule), jobs in counts.most_common(_COUNTS_SHOWN)]
+    show_preview({"counts": largest, "jobs": examples}, counts.total())
+    return job_count(BulkResult(matched=counts.total()))
 
 
 def _patient(session: CommandContext) -> BlockingDeadLetters:

@@ -9,24 +9,32 @@ from typing import IO, Any, Final, get_args
 
 import click
 
-from wheelsched.cli import flows, job_logs
+from wheelsched.cli import flows, job_copy, job_logs
 from wheelsched.cli.batch_requests import each, lines_of, once, report_lines, send
-from wheelsched.cli.bulk import change_many, choice_options, filter_options
+from wheelsched.cli.bulk import change_many, choice_options, filter_of, filter_options
 from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
+from wheelsched.cli.job_rows import arguments_of, error_of
 from wheelsched.cli.options import DURATION, KEY, TIME, CommandContext, given_options, remote_options, work_options
-from wheelsched.cli.output import short, short_error
+from wheelsched.cli.output import print_notice, short, short_error
 from wheelsched.cli.short_ids import full_id, in_any_tenant
 from wheelsched.client import JobFailed
 from wheelsched.core.errors import Forbidden
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName
 
 COLUMNS: Final = ("JOB", "QUEUE", "STATUS", "FIRE AT", ">ATTEMPT", "PRIORITY", "~LAST ERROR")
+_WIDE_COLUMNS: Final = (*COLUMNS[:-1], "TASK", "~ARGUMENTS", "~LAST ERROR")
+# These count as a filter even if they are empty, zero or false. Beside job ids, earlier releases ignored their other empty options.
+_STRICT_FILTERS: Final = ("task", "since_s", "payload", "error", "upcoming_runs")
 
 
 def job_cells(job: dict[str, Any]) -> tuple[object, ...]:
     return (job["job_id"], job["queue"], job["status"], job["fire_at"], job["attempt"], job["priority"], short_error(job.get("last_error")))
+
+
+def _wide_cells(job: dict[str, Any]) -> tuple[object, ...]:
+    return (*job_cells(job)[:-1], job["labels"].get("task"), arguments_of(job), error_of(job))
 
 
 @click.group(cls=GroupWithAliases)
@@ -41,6 +49,7 @@ def jobs() -> None:
 
 
 jobs.add_command(flows.clear)
+jobs.add_command(job_copy.copy)
 jobs.add_command(job_logs.logs)
 
 
@@ -211,21 +220,26 @@ def why(session: CommandContext, job_id: str) -> None:
 @click.option("--recent", is_flag=True, help="List the jobs that changed most recently first.")
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
 @click.option("--all", "everything", is_flag=True, help="Show all, ignoring --limit.")
+@click.option("--wide", is_flag=True, help="Also show each job's task and arguments.")
 @remote_options
-def list_(session: CommandContext, newest_first: bool, recent: bool, limit: int, everything: bool, **chosen: Any) -> None:
+def list_(session: CommandContext, newest_first: bool, recent: bool, limit: int, everything: bool, wide: bool, **chosen: Any) -> None:
     """List jobs by due time, oldest first.
 
     \b
     Example:
       wheelsched jobs list --queue mail --status DEAD
       wheelsched jobs list --label order=4711 --all --json
+      wheelsched jobs list --task send_invoice --since 2d --payload 4711 --wide
     """
     if recent and newest_first:
         raise click.UsageError("--recent and --newest-first are different orders; give only one")
-    chosen = _with_full_parent(session, chosen)
+    chosen = filter_of(**_with_full_parent(session, chosen))
     order = "activity" if recent else "desc" if newest_first else None
-    found = list(session.remote.listed(session.client.jobs.list, key="jobs", limit=None if everything else limit, order=order, **chosen))
-    session.output.listing("jobs", found, COLUMNS, map(job_cells, found))
+    pages = list(session.remote.pages(session.client.jobs.list, key="jobs", limit=None if everything else limit, order=order, **chosen))
+    found = [job for page in pages for job in page["jobs"]]
+    session.output.listing("jobs", found, _WIDE_COLUMNS if wide else COLUMNS, map(_wide_cells if wide else job_cells, found))
+    if "search" in pages[-1]:
+        print_notice(pages[-1]["search"]["detail"])
     if len(found) == limit and not everything:
         session.output.say(f"showing the first {limit}; use --all for the rest")
 
@@ -259,8 +273,11 @@ def search(session: CommandContext, text: str, queue: str | None) -> None:
 def _change(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any]) -> int:
     """Apply a change. Jobs given only by id are changed one by one, so that each gets a line of output; anything else is a bulk request."""
     job_ids = tuple(full_id(session, job_id) for job_id in job_ids)
-    if not job_ids or any(value for name, value in options.items() if name not in ("yes", "finished")):
+    has_filter = any(options[name] is not None for name in _STRICT_FILTERS)
+    if not job_ids or has_filter or any(value for name, value in options.items() if name not in ("yes", "finished")):
         return change_many(session, verb, job_ids, **_with_full_parent(session, options))
+    if len(job_ids) > 1:
+        job_ids = tuple(session.remote.in_key_order(verb, job_ids))
     act = partial(session.client.jobs.discard, finished=True) if options.get("finished") else getattr(session.client.jobs, verb)
     return each(session, job_ids, act, describe=lambda job: str((job or {}).get("status", "gone")), key="jobs", member="job_id")
 
@@ -274,7 +291,7 @@ def cancel(session: CommandContext, job_ids: tuple[str, ...], **options: Any) ->
     \b
     Example:
       wheelsched jobs cancel job_01j9x2m4r8t6v0c3e5g7k9n1p4
-      wheelsched jobs cancel --queue mail --label campaign=autumn --dry-run
+      wheelsched jobs cancel --queue mail --label campaign=autumn --no-upcoming-runs --dry-run
       wheelsched jobs cancel --queue reminders --job-key invoice-7 --yes
     """
     return _change(session, "cancel", job_ids, options)
@@ -289,7 +306,7 @@ def run(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -> in
     \b
     Example:
       wheelsched jobs run job_01j9x2m4r8t6v0c3e5g7k9n1p4
-      wheelsched jobs run --queue mail --status RETRYING
+      wheelsched jobs run --queue mail --status RETRYING --no-upcoming-runs
     """
     return _change(session, "run", job_ids, options)
 
@@ -306,7 +323,7 @@ def redrive(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -
     \b
     Example:
       wheelsched jobs redrive job_01j9x2m4r8t6v0c3e5g7k9n1p4
-      wheelsched jobs redrive --queue mail --rate 5
+      wheelsched jobs redrive --queue mail --error timeout --rate 5
     """
     return _change(session, "redrive", job_ids, options)
 

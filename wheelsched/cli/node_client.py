@@ -16,10 +16,11 @@ from wheelsched.cli.errors import UNREACHABLE, USAGE, CommandFailed
 from wheelsched.client import Backoff, Client, Unreachable
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.blocking_transport import BlockingTransport, finished
+from wheelsched.client.bulk_order import in_key_order
 from wheelsched.client.calls import Calls, item_error
 from wheelsched.client.transport import Headers, Request
 from wheelsched.core import exact_json
-from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
+from wheelsched.core.errors import Forbidden, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.limits import PAGE_MAX
 from wheelsched.core.urls import NodeEndpoint, split_addresses
 
@@ -181,6 +182,13 @@ class NodeConnection:
         Raise if the whole request fails.
         """
         return finished(self._calls.send_batch(path, member, items, BatchItemResult))
+
+    def in_key_order(self, verb: str, job_ids: Sequence[str]) -> Sequence[str]:
+        """Sort the ids of jobs that are changed one by one, so that no ordered key is reordered."""
+        try:
+            return finished(in_key_order(self._calls, verb, job_ids))
+        except (Forbidden, NotFound):  # The token, or a very old node, allows only single changes.
+            return job_ids
 
     def _read(self, answer: bytes) -> Any:
         try:

@@ -143,6 +143,11 @@ class Output:
         )
 
 
+def print_notice(text: str) -> None:
+    """Print a warning or a remark on stderr, where it does not disturb a script that reads stdout."""
+    click.echo(printable(text), err=True)
+
+
 def advancer(bar: Progress | None, what: str, total: int | None) -> Callable[[int], None]:
     """Add a line to a progress bar, if there is one. Return a function that advances it."""
     if bar is None:

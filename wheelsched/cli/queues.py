@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
+from difflib import get_close_matches
 from functools import partial
 from typing import Any, Final
 
 import click
 
+from wheelsched.cli.batch_requests import each
 from wheelsched.cli.callback_options import parse_statuses
 from wheelsched.cli.errors import OK
 from wheelsched.cli.options import DURATION, CommandContext, JsonValue, ParamType, remote_options
+from wheelsched.cli.output import print_notice
 from wheelsched.cli.setting_options import setting_options
-from wheelsched.core.errors import NotFound
+from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.core.instants import format_instant, parse_instant
+from wheelsched.core.limits import PAGE_MAX
 from wheelsched.core.schemas.declarations import DeclaredField
 from wheelsched.core.schemas.queues import QueuePut
 
@@ -228,6 +233,7 @@ def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
     session.output.result(answer, f"{queue}: " + ", ".join(f"{name} {_told(value)}" for name, value in answer.get("settings", {}).items()))
     for warning in answer.get("warnings", ()):
         session.output.say(f"warning: {warning}")
+    _warn_if_unused(session, answer)
     return OK
 
 
@@ -248,32 +254,48 @@ def _told(value: Any) -> str:
 
 
 @queues.command()
-@click.argument("queue")
+@click.argument("queue", required=False)
+@click.option("--all", "everything", is_flag=True, help="Pause every queue that is not paused yet. Needs --note.")
 @click.option("--note", help="The reason for the pause, shown with the queue.")
 @click.option("--for", "for_s", type=DURATION, help="Resume the queue after this long, such as 90 or 10m.")
 @remote_options
-def pause(session: CommandContext, queue: str, note: str | None, for_s: float | None) -> None:
+def pause(session: CommandContext, queue: str | None, everything: bool, note: str | None, for_s: float | None) -> int:
     """Pause a queue, so that workers get none of its jobs.
 
     \b
     Example:
       wheelsched queues pause mail --note "the relay is moving"
       wheelsched queues pause mail --for 10m
+      wheelsched queues pause --all --note "database upgrade"
     """
-    _switch(session, queue, partial(session.client.queues.pause, note=note, for_s=for_s), "paused")
+    _check_choice(queue, everything, note)
+    call = partial(session.client.queues.pause, note=note, for_s=for_s)
+    if queue is not None:
+        return _switch(session, queue, call, "paused")
+    code = _switch_all(session, lambda found: not found["paused"], call, "paused")
+    print_notice("A queue that is created later is not paused.")
+    return code
 
 
 @queues.command()
-@click.argument("queue")
+@click.argument("queue", required=False)
+@click.option("--all", "everything", is_flag=True, help="Resume every queue that was paused with --note.")
+@click.option("--note", help="With --all, the note that the queues were paused with.")
 @remote_options
-def resume(session: CommandContext, queue: str) -> None:
+def resume(session: CommandContext, queue: str | None, everything: bool, note: str | None) -> int:
     """Resume a paused queue.
 
     \b
     Example:
       wheelsched queues resume mail
+      wheelsched queues resume --all --note "database upgrade"
     """
-    _switch(session, queue, session.client.queues.resume, "resumed")
+    _check_choice(queue, everything, note)
+    if queue is None:
+        return _switch_all(session, lambda found: (found.get("pause") or {}).get("note") == note, session.client.queues.resume, "resumed")
+    if note is not None:
+        raise click.UsageError("--note applies only with --all")
+    return _switch(session, queue, session.client.queues.resume, "resumed")
 
 
 @queues.command()
@@ -290,7 +312,48 @@ def delete(session: CommandContext, queue: str) -> None:
     session.output.result({"deleted": queue}, f"deleted queue {queue}")
 
 
-def _switch(session: CommandContext, queue: str, call: Callable[[str], object], message: str) -> None:
+def _switch(session: CommandContext, queue: str, call: Callable[[str], object], message: str) -> int:
     answer = session.remote.call_json(call, queue)
     until = (answer.get("pause") or {}).get("until")
     session.output.result(answer, f"{queue}: {message}" + (f" until {until}" if until else ""))
+    _warn_if_unused(session, answer)
+    return OK
+
+
+def _check_choice(queue: str | None, everything: bool, note: str | None) -> None:
+    if everything == (queue is not None):
+        raise click.UsageError("give either QUEUE or --all")
+    if everything and not note:
+        raise click.UsageError("--all needs --note, which tells these queues from those that are paused for another reason")
+
+
+def _switch_all(session: CommandContext, is_chosen: Callable[[dict[str, Any]], bool], call: Callable[[str], object], done: str) -> int:
+    """Pause or resume the chosen queues, and name the others that are paused."""
+    found = list(session.remote.listed(session.client.queues.list, key="queues", limit=None))
+    names = [queue["name"] for queue in found if is_chosen(queue)]
+    code = each(session, names, call, describe=lambda _: done, key="queues", member="name")
+    for queue in found:
+        if queue["paused"] and not is_chosen(queue):
+            pause = queue.get("pause") or {}
+            until = f" until {pause['until']}" if pause.get("until") else ""
+            print_notice(f"{queue['name']} stays paused{until}: {pause.get('note') or 'no note'}")
+    if not names:
+        print_notice(f"warning: no queue was {done}")
+    return code
+
+
+def _is_used(queue: dict[str, Any]) -> bool:
+    has_jobs = any(any(by_priority.values()) for by_priority in queue["depth"].values())
+    return bool(has_jobs or queue.get("waiting_workers") or queue.get("last_claim_at"))
+
+
+def _warn_if_unused(session: CommandContext, queue: dict[str, Any]) -> None:
+    """Warn of a name that may be misspelt. It is no error, because a script may set up a queue before its first job."""
+    if "depth" not in queue or _is_used(queue):
+        return
+    advice = "check its name and the tenant"
+    with suppress(WheelschedError):  # the change has been made, and the token may not list queues
+        others = session.remote.listed(session.client.queues.list, key="queues", limit=PAGE_MAX)
+        for name in get_close_matches(queue["name"], [other["name"] for other in others if _is_used(other)], n=1):
+            advice = f"did you mean {name}?"
+    print_notice(f"warning: {queue['name']} has no jobs and no workers; {advice}")

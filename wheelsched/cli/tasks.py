@@ -8,6 +8,7 @@ from typing import Any, Final
 import click
 
 from wheelsched.cli.options import CommandContext, remote_options
+from wheelsched.cli.output import print_notice
 
 _COLUMNS: Final = ("QUEUE", "~TASK", ">RUNNING", ">SUCCEEDED", ">FAILED", ">DEAD", ">MEDIAN", ">P95", ">LONGEST")
 # The sort is stable, and the server lists tasks by queue and name.
@@ -31,10 +32,15 @@ def tasks(session: CommandContext, queue: str | None, order: str) -> None:
     \b
     Example:
       wheelsched tasks --order duration
-      wheelsched jobs list --label task=send_invoice --status DEAD
+      wheelsched jobs list --task send_invoice --status DEAD
     """
     found = sorted(session.remote.listed(session.client.tasks.list, key="tasks", limit=None, queue=queue), key=_ORDERS[order])
     session.output.listing("tasks", found, _COLUMNS, map(_cells, found))
+    for task in found:
+        if task.get("retried") and not session.output.as_json:
+            print_notice(
+                f"Celery retried {task['retried']:,} of the {task['succeeded']:,} succeeded jobs of {task['task'] or 'other tasks'}"
+            )
 
 
 def _cells(task: dict[str, Any]) -> tuple[object, ...]:

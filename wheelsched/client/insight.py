@@ -103,6 +103,7 @@ class DeadLetterGroup(Struct, frozen=True, kw_only=True):
     """A group of DEAD jobs of one queue and task that failed with similar errors.
 
     `job_id` is one of those jobs. `error` is None if the queue is private and your token lacks the `operate` scope.
+    `source` is a callback's endpoint, or the schedule or flow task of jobs that have no task.
     """
 
     error_group: str
@@ -113,6 +114,7 @@ class DeadLetterGroup(Struct, frozen=True, kw_only=True):
     last_at: datetime
     job_id: str
     task: str | None = None
+    source: str | None = None
 
 
 class DeadLetterSummary(Struct, frozen=True, kw_only=True):

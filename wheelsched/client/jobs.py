@@ -18,6 +18,7 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client import quotas
 from wheelsched.client.blobs import as_sent, by_reference, holding
+from wheelsched.client.bulk_order import in_key_order
 from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, paging
 from wheelsched.client.codec import Codec, seal_request, unseal, unseal_or_keep
@@ -28,7 +29,7 @@ from wheelsched.client.encoding import encode_json, encode_object, encode_plain_
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
 from wheelsched.client.key_conflicts import KeyConflicts, task_in
 from wheelsched.client.transport import Repeat
-from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page
+from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page, SearchProgress
 from wheelsched.core.attempt_headers import LEASE_HEADER
 from wheelsched.core.error_line import error_line
 from wheelsched.core.errors import (
@@ -178,6 +179,10 @@ class _Filter(TypedDict, total=False):
         parent: Only the children of the job with this id. They are listed in order of creation.
         from_at: Only jobs whose `fire_at` is at or after this time.
         to_at: Only jobs whose `fire_at` is before this time.
+        payload: Only jobs whose payload has this text as whole words, ignoring case. Blobs and encoded payloads are not searched.
+        error: Only jobs whose error, in the one line that lists show, contains this text, ignoring case.
+        error_group: Only jobs in this group, as returned by `dead_letters.errors`.
+        upcoming_runs: False leaves out the runs of schedules whose time has not come. By default they are included.
     """
 
     queue: str | None
@@ -188,6 +193,10 @@ class _Filter(TypedDict, total=False):
     parent: str | None
     from_at: datetime | str | None
     to_at: datetime | str | None
+    payload: str | None
+    error: str | None
+    error_group: str | None
+    upcoming_runs: bool | None
 
 
 class Listed(_Filter, total=False):
@@ -206,11 +215,9 @@ class Chosen(_Filter, total=False):
     """Filters that select jobs for `jobs.change_many`.
 
     Attributes:
-        error_group: Only dead jobs in this group, as returned by `dead_letters.errors`.
         job_keys: For a cancellation, only jobs with one of these keys, of which there can be 1,000.
     """
 
-    error_group: str | None
     job_keys: Sequence[str] | None
 
 
@@ -346,6 +353,7 @@ def _task(task: Mapping[str, Any]) -> msgspec.Raw:
 class _JobPage(msgspec.Struct):
     jobs: tuple[Job, ...]
     next_cursor: str | None = None
+    search: SearchProgress | None = None
 
 
 class _Logs(msgspec.Struct):
@@ -362,7 +370,7 @@ class _Events(msgspec.Struct):
 
 async def job_page(calls: Calls, path: str, query: Sequence[tuple[str, str]], lease_token: str | None = None) -> Page[Job]:
     page = await calls.ask("GET", path, _JobPage, query=query, headers=_lease_headers(lease_token))
-    return Page(items=page.jobs, next_cursor=page.next_cursor)
+    return Page(items=page.jobs, next_cursor=page.next_cursor, search=page.search)
 
 
 def _lease_headers(lease_token: str | None) -> dict[str, str] | None:
@@ -772,7 +780,10 @@ class Jobs:
             if verb != "discard":
                 raise ValueError("finished applies only to a discard")
             options["finished"] = True
-        for choice in _choices(job_ids, chosen):
+        choices = bulk_selections(job_ids, chosen)
+        if job_ids and len(choices) > 1 and not dry_run:
+            choices = bulk_selections(await in_key_order(self._calls, verb, job_ids), chosen)
+        for choice in choices:
             while True:
                 if (wait_s := next_s - time.monotonic()) > 0:
                     await self._calls.transport.pause(wait_s)
@@ -858,7 +869,8 @@ def _paced(verb: BulkVerb, rate_per_s: float | None) -> dict[str, Any]:
     return {"limit": limit, "spread_s": limit / rate_per_s}
 
 
-def _choices(job_ids: Sequence[str] | None, chosen: Chosen) -> list[dict[str, Any]]:
+def bulk_selections(job_ids: Sequence[str] | None, chosen: Chosen) -> list[dict[str, Any]]:
+    """Return the `job_ids` or the `filter` of each request that a bulk action needs."""
     members = given(**chosen)
     if (job_ids is None) != bool(members) or isinstance(job_ids, str):
         raise ValueError("pass either a list of job_ids or a filter, such as queue=")
@@ -874,7 +886,9 @@ def _query(**listed: Unpack[Listed]) -> list[tuple[str, str]]:
     status, labels = listed.get("status") or (), listed.get("labels") or {}
     query = [("status", name) for name in ([status] if isinstance(status, str) else status)]
     query += [("label", f"{key}:{value}") for key, value in labels.items()]
-    names = ("queue", "schedule", "job_key", "parent", "order", "view")
+    names = ("queue", "schedule", "job_key", "parent", "order", "view", "payload", "error", "error_group")
     query += [(name, str(value)) for name in names if (value := listed.get(name)) is not None]
+    if (upcoming_runs := listed.get("upcoming_runs")) is not None:
+        query.append(("upcoming_runs", str(upcoming_runs).lower()))
     bounds = (("from", listed.get("from_at")), ("to", listed.get("to_at")))
     return query + [(name, format_instant(at)) for name, at in bounds if at is not None]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, TypedDict, Unpack
 
 import msgspec
 
+from wheelsched.client.bulk_order import in_key_order
 from wheelsched.client.calls import Calls, given, paging
 from wheelsched.client.durations import Seconds
 from wheelsched.client.earlier_calls import CallableDeadLetters, CallableQueues
@@ -70,7 +72,8 @@ class Choice(TypedDict, total=False):
     """Options for redriving or discarding dead letters.
 
     Attributes:
-        error_contains: With `"all"`, select only jobs whose last error contains this text.
+        error_contains: With `"all"`, select only jobs whose whole last error, including its traceback, contains this
+            case-sensitive text. To match the line that lists show, pass `error` to `jobs.change_many`.
         limit: With `"all"`, select at most this many jobs.
         idempotency_key: Repeating an interrupted request with the same key continues it instead of selecting jobs again.
     """
@@ -214,6 +217,9 @@ class DeadLetters(CallableDeadLetters):
         parts: list[dict[str, Any]] = [{"all": True}]
         if job_ids != "all":
             named = [job_ids] if isinstance(job_ids, str) else [*job_ids]
+            if verb == "redrive" and len({*named}) > BATCH_ITEMS_MAX and (ordered := await in_key_order(self._calls, verb, named)) != named:
+                # A repeated call sorts the remaining jobs into other requests, which the first call's keys would not fit.
+                named, key = ordered, key and hashlib.sha256(repr((key, ordered)).encode()).hexdigest()
             parts = [{"job_ids": named[at : at + BATCH_ITEMS_MAX]} for at in range(0, len(named), BATCH_ITEMS_MAX)]
         count = 0
         for number, part in enumerate(parts):

@@ -28,6 +28,7 @@ class TaskSummary(msgspec.Struct, frozen=True, kw_only=True):
         succeeded: How many attempts succeeded.
         failed: How many attempts failed, timed out or lost their lease.
         dead: How many of those failures made their job DEAD.
+        retried: How many of the successes were tries of a Celery task that Celery then retried.
         duration: None if no attempt has ended.
         last_ended_at: When the latest attempt ended.
     """
@@ -40,6 +41,7 @@ class TaskSummary(msgspec.Struct, frozen=True, kw_only=True):
     dead: int
     duration: TaskDuration | None
     last_ended_at: datetime | None
+    retried: int = 0
 
 
 class _TaskPage(msgspec.Struct):

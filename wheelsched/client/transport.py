@@ -15,6 +15,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import re
 import socket
 import struct
 import sys
@@ -353,7 +354,8 @@ def is_silence(error: BaseException | None) -> bool:
 
 def unanswered(address: NodeEndpoint, request: Request, error: Exception) -> OutcomeUnknown:
     """Return the error for a request that got no response."""
-    return OutcomeUnknown(f"{request.method} {request.target} got no response from {address.url}: {reason_of(error, request.timeout_s)}")
+    target = _without_search_text(request.target)
+    return OutcomeUnknown(f"{request.method} {target} got no response from {address.url}: {reason_of(error, request.timeout_s)}")
 
 
 def reason_of(error: Exception, timeout_s: float) -> str:
@@ -395,7 +397,7 @@ def _error_of(request: Request, status: int, headers: Headers, content: bytes) -
         problem = {**problem, "code": Unavailable.code if is_refused_read else _CODE_BY_STATUS[status]}
     if not problem.get("detail") and not problem.get("title"):
         shown = content[:200].decode(errors="replace")
-        problem["detail"] = f"{request.method} {request.target} returned {status}: {shown}"
+        problem["detail"] = f"{request.method} {_without_search_text(request.target)} returned {status}: {shown}"
     error = from_problem(problem, retry_after_s=parse_retry_after(headers.get("Retry-After")))
     # An error code from a later release has no class here, so keep its status on the instance.
     if type(error) is WheelschedError:
@@ -418,3 +420,8 @@ def parse_retry_after(text: str | None) -> float | None:
             return None
         seconds = (at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp() - datetime.now(UTC).timestamp()
     return max(0.0, seconds) if math.isfinite(seconds) else None
+
+
+def _without_search_text(target: str) -> str:
+    """Hide the text of a search in a request's target. It is often personal data, and error messages end up in logs."""
+    return re.sub(r"([?&](?:payload|error)=)[^&]*", r"\1hidden", target)

@@ -82,6 +82,8 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
         version: Increases with every change. Pass it to `jobs.set` as `if_version`.
         attempt: The number of the current or last attempt, or 0 before the first.
         error_summary: A short form of the last error, in listings with `view="basic"`.
+        retry_reason: Why Celery retries this task in another job, in listings with `view="basic"`.
+        worker: The worker that is running the job, in listings with `view="preview"`.
         payload_preview: The start of the payload's JSON text, in listings with `view="preview"`.
         trigger: Why a schedule created this run: `on_time`, `catch_up`, `manual` or `backfill`.
         flow_run: For a flow's task, the id of the flow's job.
@@ -134,6 +136,8 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
     parent: str | None = None
     children: Children | None = None
     close_by: datetime | None = None
+    retry_reason: str | None = None
+    worker: str | None = None
 
     @property
     def payload(self) -> Any:
@@ -680,14 +684,28 @@ class Runs(_Record, frozen=True, kw_only=True):
         return len(self.items)
 
 
+class SearchProgress(_Record, frozen=True, kw_only=True):
+    """How far a search by payload or error has looked.
+
+    Attributes:
+        reached: The due time at which the page stopped, if the search goes on by due time.
+        detail: The same in words, and what is never searched.
+    """
+
+    reached: datetime | None
+    detail: str
+
+
 class Page(_Record, Generic[T], frozen=True, kw_only=True):
     """One page of a listing. Iterate over it to get the items.
 
     Pass `next_cursor` as `cursor` to get the next page. Even an empty page can have one; the listing ends when it is None.
+    `search` is set for a search by payload or error.
     """
 
     items: tuple[T, ...]
     next_cursor: str | None = None
+    search: SearchProgress | None = None
 
     def __iter__(self) -> Iterator[T]:
         return iter(self.items)

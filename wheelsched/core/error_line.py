@@ -20,3 +20,15 @@ def error_line(error: bytes) -> str:
         value = ": ".join(str(value[name]) for name in ("type", "message") if value.get(name)) or None
     text = value if isinstance(value, str) else error.decode(errors="replace")
     return next(_LINE.finditer(text.lstrip()))[0].rstrip()
+
+
+def whole_error_text(error: bytes) -> str:
+    """Return the string that `error_contains` searches: the error itself if it is a string, or else its JSON."""
+    try:
+        value = msgspec.json.decode(error)
+    except msgspec.DecodeError:
+        value = None
+    if value is None:
+        return error.decode()
+    # Encode an object again, so that escapes in the stored JSON cannot hide a match.
+    return value if isinstance(value, str) else msgspec.json.encode(value).decode()

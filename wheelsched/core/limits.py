@@ -41,6 +41,7 @@ TOKENS_MAX = 1_000  # per tenant
 TOKEN_QUEUES_MAX = 100
 OVERLAP_S_DEFAULT, OVERLAP_S_MAX = 86_400, 2_592_000  # how long a rotated token or signing secret stays valid
 NOTE_LENGTH_MAX = 200
+SEARCH_TEXT_LENGTH_MAX = 200
 RECENT_RUNS_MAX = 20
 NEXT_RUNS, PREVIEW_MAX = 5, 100  # upcoming runs shown with a schedule, and the most that a preview may request
 SKIP_DATES_MAX = 1_000

@@ -92,7 +92,7 @@ class BulkJobEffectHandler(JobChangeHandler):
             self._leases.grant_many(change.afters)
             return
         self._leases.end_many(change.befores)
-        self._recorder.on_succeeded(change.afters)
+        self._recorder.on_succeeded(change.befores, change.afters)
         for ran_ms, count in counted([after.finished_at_ms - after.started_at_ms for after in change.afters if after.tenant != SYSTEM]):
             self._metrics.attempts[_SUCCEEDED] += count
             self._metrics.run_duration.observe_many(max(ran_ms, 0) / 1000, count)

@@ -44,9 +44,11 @@ from wheelsched.model.rows import (
     QueueSettings,
     decode_counts,
     decode_definition,
+    decode_done,
     decode_queue,
     decode_spec,
     decode_state,
+    done_key_of,
     job_key_of,
     ready_index_of,
     ready_index_of_flags,
@@ -206,7 +208,7 @@ class Dispatcher:
         )
         self.tasks = TaskStatistics()
         metrics.sources.append(partial(task_samples, self.tasks, clock))
-        recorder = JobMetrics(metrics, clock, self.queues, self.tasks, self.leases, self._has_dead_step)
+        recorder = JobMetrics(metrics, clock, self.queues, self.tasks, self.leases, self._has_dead_step, self._result_of)
         self.callbacks = CallbackJobDispatcher(
             lambda: self.claims, self.budget, self.beat, self._has_fired, callback_slots, weight_of, is_contended, recorder.on_sent
         )
@@ -681,6 +683,10 @@ class Dispatcher:
         row = self._store.get(keys.JOBS, job_key_of(group, state))
         if row is not None and (task := task_of(decode_spec(split_job(row)[0]))):
             self.tasks.on_leased(state, task)
+
+    def _result_of(self, job: JobState) -> bytes:
+        row = self._store.get(keys.DONE, done_key_of(group_of(job.job_id, self._group_count), job))
+        return b"" if row is None else decode_done(row).result
 
     def _has_dead_step(self, flow: JobState) -> bool:
         row = self._store.get(keys.SCHEDULES, flow_key(group_of(flow.job_id, self._group_count), flow.job_id))

@@ -6,21 +6,23 @@ forever. A timestamp would not work, because the nodes' clocks differ and a virt
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import AsyncIterator, Sequence
+from typing import Final, NamedTuple
 
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.paging import merged
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
-from wheelsched.core.ids import group_of, occurrence_id, order_of
+from wheelsched.core.ids import group_of, key_digest, occurrence_id, order_of
 from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_attempt, due_at_ms, place_of
 from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import FINAL, Status
 from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
+from wheelsched.services.bulk_preview import SelectionSummary
 from wheelsched.services.job_listing import SortKeyRange
+from wheelsched.services.job_matching import is_regular_run
 from wheelsched.services.jobs import JobService
 from wheelsched.services.result_types import JobFilter
 from wheelsched.store import Store
@@ -35,10 +37,28 @@ Mark = tuple[int, int, int, int]  # `order`, `event_count`, `watermark_ms` and `
 _Page = tuple[list[bytes], bytes | None]  # (sort keys, cursor of the next page)
 _Named = dict[bytes, tuple[str, Status]]
 
+
+class KeyPlace(NamedTuple):
+    """Where a job stands in its key's order. `key` is the digest of its queue and job key."""
+
+    queue: str
+    key: bytes
+    sort_key: bytes
+    status: Status
+
+
+KeyPlaces = dict[bytes, KeyPlace]  # by job id
+
 MARKS: Final[Rpc[dict[int, Mark]]] = Rpc("bulk_marks", tuple[list[int]], dict[int, Mark], is_safe=True)
 CHOOSE: Final[Rpc[_Page]] = Rpc("bulk_choose", tuple[JobFilter, list[int], list[Mark], bytes | None, int], _Page, is_safe=True)
 COUNT: Final[Rpc[tuple[int, bool]]] = Rpc("bulk_count", tuple[JobFilter, int, Mark, bytes | None, int], tuple[int, bool], is_safe=True)
 LOOK_UP: Final[Rpc[_Named]] = Rpc("bulk_look_up", tuple[str, list[int], list[bytes]], _Named, is_safe=True)
+# These need format 7.
+SUMMARISE: Final[Rpc[SelectionSummary]] = Rpc(
+    "bulk_summarise", tuple[JobFilter, int, Mark, bytes | None, int], SelectionSummary, is_safe=True
+)
+SUMMARISE_IDS: Final[Rpc[SelectionSummary]] = Rpc("bulk_summarise_ids", tuple[str, list[int], list[bytes]], SelectionSummary, is_safe=True)
+KEY_PLACES: Final[Rpc[KeyPlaces]] = Rpc("bulk_key_places", tuple[str, list[int], list[bytes]], KeyPlaces, is_safe=True)
 
 
 class BulkJobSelector:
@@ -55,6 +75,9 @@ class BulkJobSelector:
         leaders.serve(CHOOSE, self._choose_here)
         leaders.serve(COUNT, self._count_here)
         leaders.serve(LOOK_UP, self._look_up_here)
+        leaders.serve(SUMMARISE, self._summarise_here)
+        leaders.serve(SUMMARISE_IDS, self._summarise_ids_here)
+        leaders.serve(KEY_PLACES, self._key_places_here)
 
     async def marks(self) -> list[Mark]:
         """Return the current log position (`Mark`) of every group, indexed by group. A bulk change records these when it begins."""
@@ -92,6 +115,27 @@ class BulkJobSelector:
                 return COUNT_MAX, False
         return total, is_exact
 
+    async def summarise(self, wanted: JobFilter, marks: list[Mark], cursor: bytes | None) -> SelectionSummary:
+        """Describe the jobs that `count` counts."""
+        total = SelectionSummary()
+        for group, mark in enumerate(marks):
+            total.add(await self._leaders.ask(group, SUMMARISE, wanted, group, mark, cursor, COUNT_MAX - total.count))
+            if total.count > COUNT_MAX:
+                total.count = COUNT_MAX
+                break
+        return total
+
+    async def summarise_ids(self, tenant: str, job_ids: list[bytes]) -> SelectionSummary:
+        total = SelectionSummary()
+        for part in await self._leaders.ask_all(SUMMARISE_IDS, lambda groups: (tenant, groups, job_ids)):
+            total.add(part)
+        return total
+
+    async def key_places(self, tenant: str, job_ids: list[bytes]) -> KeyPlaces:
+        """Return the place of each of these jobs that has a key."""
+        parts = await self._leaders.ask_all(KEY_PLACES, lambda groups: (tenant, groups, job_ids))
+        return {job_id: place for part in parts for job_id, place in part.items()}
+
     async def look_up(self, tenant: str, job_ids: list[bytes]) -> _Named:
         """Return the queue and status of each of these jobs, omitting those that do not exist."""
         parts = await self._leaders.ask_all(LOOK_UP, lambda groups: (tenant, groups, job_ids))
@@ -113,15 +157,21 @@ class BulkJobSelector:
         ], page.cursor
 
     async def _count_here(self, wanted: JobFilter, group: int, mark: Mark, cursor: bytes | None, most: int) -> tuple[int, bool]:
-        count = scanned = 0
+        summary = await self._summarise_here(wanted, group, mark, cursor, most)
+        return summary.count, summary.is_exact
+
+    async def _summarise_here(self, wanted: JobFilter, group: int, mark: Mark, cursor: bytes | None, most: int) -> SelectionSummary:
+        summary, scanned = SelectionSummary(), 0
         async for record in self._jobs.each(wanted, [group], SortKeyRange.of(wanted, cursor)):
-            count += record is not None and (
+            if record is not None and (
                 not self._was_created_ahead(mark, record.state) if cursor is None else self._matched_at(mark, record.state, wanted)
-            )
+            ):
+                summary.add_job(record)
             scanned += 1
-            if count > most or scanned > _SCANNED_MAX:
-                return count, False
-        return count, True
+            if summary.count > most or scanned > _SCANNED_MAX:
+                summary.is_exact = False
+                break
+        return summary
 
     def _matched_at(self, mark: Mark, state: JobState, wanted: JobFilter) -> bool:
         """Return whether a job that matches the filter now also matched at `mark`, the log position at which the bulk change began.
@@ -133,6 +183,8 @@ class BulkJobSelector:
             return False
         if self._was_created_ahead(mark, state):
             return False
+        if not wanted.upcoming_runs and state.fire_at_ms > watermark_ms and is_regular_run(state):
+            return False  # it has become due since
         if state.version == 1:
             return True
         prefix = keys.state_key(group_of(state.job_id, self._group_count), state.job_id)
@@ -165,13 +217,30 @@ class BulkJobSelector:
         return row is not None and decode_attempt(row).event_count >= event_count
 
     async def _look_up_here(self, tenant: str, groups: Sequence[int], job_ids: list[bytes]) -> _Named:
-        found = {}
+        return {state.job_id: (state.queue, self._jobs.status_here(state)) async for state in self._states_here(tenant, groups, job_ids)}
+
+    async def _key_places_here(self, tenant: str, groups: Sequence[int], job_ids: list[bytes]) -> KeyPlaces:
+        return {
+            state.job_id: KeyPlace(
+                state.queue, key_digest(tenant, state.queue, state.job_key), place_of(state), self._jobs.status_here(state)
+            )
+            async for state in self._states_here(tenant, groups, job_ids)
+            if state.job_key
+        }
+
+    async def _summarise_ids_here(self, tenant: str, groups: Sequence[int], job_ids: list[bytes]) -> SelectionSummary:
+        summary, wanted = SelectionSummary(), JobFilter(tenant, is_basic=True)
+        async for state in self._states_here(tenant, groups, job_ids):
+            if (record := self._jobs.matching(wanted, place_of(state), None)) is not None:
+                summary.add_job(record)
+        return summary
+
+    async def _states_here(self, tenant: str, groups: Sequence[int], job_ids: list[bytes]) -> AsyncIterator[JobState]:
         async for job_id in paced(job_ids, tenant):
             if (group := group_of(job_id, self._group_count)) in groups:
                 self._leaders.require(group)
                 if (state := self._jobs.state_here(tenant, job_id)) is not None:
-                    found[job_id] = state.queue, self._jobs.status_here(state)
-        return found
+                    yield state
 
 
 def _could_be(statuses: frozenset[Status], state: JobState, watermark_ms: int, fencing: int) -> bool:

@@ -7,16 +7,29 @@ import re
 from functools import lru_cache
 from typing import Final
 
+from wheelsched.core.celery_jobs import retry_reason
 from wheelsched.core.error_line import error_line
 
 _SUMMARY_LENGTH_MAX: Final = 200
 _HEXADECIMAL: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{8,}", re.IGNORECASE)
 _NUMBER: Final = re.compile(r"[0-9]+(?:\.[0-9]+)?")
+# An HTTP status, an exit status or a signal, in the words of callbacks, commands and the common HTTP clients.
+_CODE: Final = re.compile(
+    r"(\b(?:(?:server|proxy) returned|HTTP(?: Error)?|status(?:[ _]code)?|(?:exit|error) code|signal)[\":= ]{1,3}[0-9]{1,3}\b)",
+    re.IGNORECASE,
+)
+_TYPE: Final = re.compile(r"[\w.#<>-]+:(?= )")
 
 
 def error_summary(error: bytes) -> str:
     """Return the first line of a JSON-encoded error, truncated. An error object is rendered as `type: message`."""
     return error_line(error)[:_SUMMARY_LENGTH_MAX]
+
+
+def retry_summary(result: bytes) -> str | None:
+    """Return the first line of the reason why Celery retries the task of a job with this result, or None if it does not."""
+    reason = retry_reason(result)
+    return reason and reason.splitlines()[0][:_SUMMARY_LENGTH_MAX]
 
 
 def error_pattern(error: bytes) -> str:
@@ -25,12 +38,29 @@ def error_pattern(error: bytes) -> str:
     The line is cut to its final length after the replacement. Numbers vary in length, so cutting first would end similar errors at
     different words.
     """
-    line = _HEXADECIMAL.sub(lambda run: run[0] if run[0].isalpha() else "#", error_line(error)[: 2 * _SUMMARY_LENGTH_MAX])
-    return _NUMBER.sub("#", line)[:_SUMMARY_LENGTH_MAX]
+    return mask_ids(error_line(error)[: 2 * _SUMMARY_LENGTH_MAX])[:_SUMMARY_LENGTH_MAX]
+
+
+def cause_pattern(error: bytes) -> str:
+    """Return `error_pattern`, but keep the first code that names the cause, such as an HTTP status."""
+    parts = _CODE.split(error_line(error)[: 2 * _SUMMARY_LENGTH_MAX], maxsplit=1)
+    parts[::2] = map(mask_ids, parts[::2])
+    return "".join(parts)[:_SUMMARY_LENGTH_MAX]
+
+
+def type_pattern(pattern: str) -> str:
+    """Return the pattern that stands for every message with the same type and code as this `cause_pattern`."""
+    kept = [found[0] for found in (_TYPE.match(pattern), _CODE.search(pattern)) if found]
+    return " ".join([*kept, "…"])
+
+
+def mask_ids(text: str) -> str:
+    """Replace the numbers and hexadecimal ids in a text with `#`."""
+    return _NUMBER.sub("#", _HEXADECIMAL.sub(lambda run: run[0] if run[0].isalpha() else "#", text))
 
 
 @lru_cache(maxsize=1_024)
 def error_group(queue: str, task: str, pattern: str) -> str:
-    """Return the id of a group of dead letters. Jobs without a task have the same id in every release."""
+    """Return the id of a group of dead letters before format 7, from its `error_pattern`. Such an id selects the same jobs for ever."""
     source = f"{queue} {task!a}" if task else queue
     return hashlib.blake2b(f"{source}\0{pattern}".encode(), digest_size=8).hexdigest()

@@ -24,6 +24,8 @@ from wheelsched.model.states import FINAL, Status, TimingLane
 from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.services.payload_search import PayloadSearch, payload_search
+from wheelsched.services.privacy import ContentPrivacy
 from wheelsched.services.result_types import JobFilter
 from wheelsched.store import Rows, Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
@@ -68,11 +70,18 @@ class JobScanner:
     """Scans for jobs that may match a filter, yielding to the event loop regularly. The caller must check each candidate."""
 
     def __init__(
-        self, store: Store, heads: FirstLiveKeyCache, dispatcher: Dispatcher, watermark_ms: Callable[[int], int], group_count: int
+        self,
+        store: Store,
+        heads: FirstLiveKeyCache,
+        dispatcher: Dispatcher,
+        privacy: ContentPrivacy,
+        watermark_ms: Callable[[int], int],
+        group_count: int,
     ) -> None:
         self._group_count = group_count
         self._store = store
         self._heads = heads
+        self._privacy = privacy
         self._dispatcher = dispatcher
         self._active_jobs = dispatcher.active_jobs
         self._watermark_ms = watermark_ms
@@ -107,7 +116,7 @@ class JobScanner:
 
         Each item is (sort key, row), and the row is None unless the job is finished. The caller may narrow `span` between batches.
 
-        If the filter has labels, most jobs that lack them are skipped, but about one in `one_in` is yielded anyway. This lets a caller
+        Most jobs that lack the filter's labels or payload text are skipped, but about one in `one_in` is yielded anyway. This lets a caller
         limit the scan by counting items: otherwise a rare label could cause any number of rows to be read between two items.
         """
         if wanted.job_key or wanted.job_keys:
@@ -129,11 +138,12 @@ class JobScanner:
         sources = [self._finished(wanted, groups, span, sorted(statuses & FINAL))]
         if reads_fired or Status.SCHEDULED in unfinished:
             sources.insert(0, self._unfinished(wanted, groups, span, fired=reads_fired, unfired=Status.SCHEDULED in unfinished))
+        search = self._row_search(wanted)
         for source in sources:
             async for where in self._prepared(source, span) if self._may_be_cold() else source:
                 for rows in self._scan_batches(where, span, wanted.descending):
                     if rows:
-                        yield self._candidates(wanted, where[0], rows, one_in)
+                        yield self._candidates(wanted, search, where[0], rows, one_in)
                     if len(rows) >= _BATCH_ROWS_MAX // 2 and self._may_be_cold():
                         await self._store.read_ahead(where[0], keys_beyond(rows, _BATCH_ROWS_MAX))
                     await pace(wanted.tenant)
@@ -174,12 +184,20 @@ class JobScanner:
             prefix = job_keys.section_prefix(group, digest, job_keys.UNFINISHED)
             yield from self._scan_batches((keys.SCHEDULES, prefix, row.firsts[job_keys.UNFINISHED], span.end), span, wanted.descending)
 
-    def _candidates(self, wanted: JobFilter, family: str, rows: Rows, one_in: int) -> list[Row]:
+    def _row_search(self, wanted: JobFilter) -> PayloadSearch | None:
+        """Return the search by which rows may be skipped. Skipping moves a page's cursor, so it must not depend on hidden content."""
+        if not wanted.payload or (wanted.hides_private and self._privacy.has_private_queue(wanted.tenant)):
+            return None
+        return payload_search(wanted.payload)
+
+    def _candidates(self, wanted: JobFilter, search: PayloadSearch | None, family: str, rows: Rows, one_in: int) -> list[Row]:
         if wanted.labels and family != keys.INDEX:
             # Skip rows that lack the label's bytes, but let one in `one_in` through, chosen by a byte of its id. That way a caller that
             # limits the candidates also limits the rows read.
             label = label_bytes(*wanted.labels[0])
             rows = [row for row in rows if row[0][-3] % one_in == 0 or label in row[1]]
+        if search is not None and family != keys.INDEX:
+            rows = [row for row in rows if row[0][-3] % one_in == 0 or search.may_be_in(row[1])]
         if family == keys.JOBS:
             tenant, queue = wanted.tenant.encode(), wanted.queue.encode()
             rows = [row for row in rows if is_job_of(row[1], tenant, queue)]
@@ -234,10 +252,11 @@ class JobScanner:
         family) reads only two key ranges per group, and gets the jobs' labels with no extra read. But it must skip the jobs of all other
         queues and tenants.
         """
-        if len(queues) <= len(TimingLane) and not wanted.labels:
+        needs_rows = bool(wanted.labels or wanted.payload)
+        if len(queues) <= len(TimingLane) and not needs_rows:
             return False
         own = await _count_unfinished(queues)
-        seeks = len(queues) * len(self._dispatcher.led) + (own if wanted.labels else 0)
+        seeks = len(queues) * len(self._dispatcher.led) + (own if needs_rows else 0)
         return await _count_unfinished(list(self._dispatcher.queues)) - own < seeks * _SEEK_ROWS
 
     async def _finished(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, finals: list[Status]) -> AsyncIterator[_Range]:

@@ -12,6 +12,7 @@ from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.paging import PageByteBudget, merged
 from wheelsched.cluster.routing.router import NO_LEADER, LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
+from wheelsched.core.celery_jobs import retry_reason
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, NotLeader, Unavailable
 from wheelsched.core.ids import format_job_id, group_of, key_digest
@@ -44,7 +45,10 @@ from wheelsched.model.states import FINAL, LEASED, Status
 from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_group, error_pattern
+from wheelsched.services.failure_causes import FailureCause
 from wheelsched.services.job_listing import JobScanner, SortKeyRange
+from wheelsched.services.job_matching import has_wanted_origin, has_wanted_text, is_upcoming_run
+from wheelsched.services.privacy import ContentPrivacy
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
@@ -75,7 +79,8 @@ class JobService:
         self._leaders = leaders
         self._clock = clock
         self._group_count = leaders.group_count
-        self.listing = JobScanner(store, heads, dispatcher, replicas.watermark_ms, leaders.group_count)
+        self.privacy = ContentPrivacy(dispatcher.queues, self.flow_spec_here)
+        self.listing = JobScanner(store, heads, dispatcher, self.privacy, replicas.watermark_ms, leaders.group_count)
         self._listing_counts = Counter[str]()  # by tenant
         leaders.serve(LIST_JOBS, self.page_here)
         leaders.serve(HOLDS_KEY, self._holds_key_here)
@@ -335,9 +340,10 @@ class JobService:
     async def _scan_page(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, limit: int) -> JobPage:
         jobs: list[JobRecord] = []
         budget = PageByteBudget()
-        # First fetch slightly more than `limit`, to learn whether this is the last page. If too few of those match, fetch far more.
-        count = limit + limit // 8 + 1
-        for _ in range(2):
+        # First fetch slightly more than `limit`, to learn whether this is the last page. If too few of those match, fetch as many
+        # as their share of matches suggests, and then all that one page may scan.
+        count, is_last = limit + limit // 8 + 1, False
+        for is_first in (True, False, False):
             sort_keys = await self.listing.first(wanted, groups, cursor, count)
             self._leaders.require(*groups)
             for index, place in enumerate(sort_keys):
@@ -355,7 +361,12 @@ class JobService:
                 cursor = place
             if len(sort_keys) < count:
                 return JobPage(jobs, None)
-            count = max(count, SCANNED_MAX // self._listing_counts[wanted.tenant])
+            if is_last:
+                break
+            most = max(count, SCANNED_MAX // self._listing_counts[wanted.tenant])
+            likely = count * (limit - len(jobs)) // len(jobs) if is_first and jobs else most
+            count = min(likely + likely // 2 + _JOBS_AT_ONCE, most)
+            is_last = count == most
         return JobPage(jobs, cursor)
 
     async def each(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange) -> AsyncIterator[JobRecord | None]:
@@ -376,16 +387,33 @@ class JobService:
         its row, pass that as `done_row`.
         """
         record = self._at(wanted, place) if done_row is None else self._finished_record(decode_done(done_row))
-        if record is None or not _has_wanted_origin(wanted, record.state):
+        if record is None or not has_wanted_origin(wanted, record.state):
             return None
         if wanted.labels and any(record.spec.labels.get(name) != value for name, value in wanted.labels):
             return None
-        if wanted.error_group and wanted.error_group != error_group(record.state.queue, *self.grouping_of(record)):
+        if not wanted.upcoming_runs and is_upcoming_run(record):
             return None
-        return replace(record, payload=record.payload[: PAYLOAD_PREVIEW_BYTES + 1], result=b"", progress=b"") if wanted.is_basic else record
+        if (wanted.payload or wanted.error) and not has_wanted_text(wanted, record, self.privacy):
+            return None
+        if wanted.error_group and not self._is_in_group(wanted, record):
+            return None
+        if not wanted.is_basic:
+            return record
+        result = b"" if retry_reason(record.result) is None else record.result
+        return replace(record, payload=record.payload[: PAYLOAD_PREVIEW_BYTES + 1], result=result, progress=b"")
+
+    def _is_in_group(self, wanted: JobFilter, record: JobRecord) -> bool:
+        """Return whether a job is in the filter's group of dead letters, whose id may also come from an earlier release."""
+        state, group_id = record.state, wanted.error_group
+        if self.privacy.is_private(state.tenant, state.queue, record.spec):
+            if FailureCause.of(record, is_hidden=True).is_in(group_id):
+                return True
+            if wanted.hides_private:
+                return False
+        return FailureCause.of(record, is_hidden=False).is_in(group_id) or group_id == error_group(state.queue, *self.grouping_of(record))
 
     def grouping_of(self, record: JobRecord) -> tuple[str, str]:
-        """Return the task and the error pattern by which a dead job is grouped.
+        """Return the task and the error pattern by which a dead job is grouped before format 7.
 
         The task counts only from format 3, because a node of an earlier release would compute another id for the same group.
         """
@@ -409,19 +437,12 @@ class JobService:
             return None
         if (wanted.job_key or wanted.job_keys) and state.status in FINAL:
             return None
-        return self.record_of(state) if _has_wanted_origin(wanted, state) else None
+        return self.record_of(state) if has_wanted_origin(wanted, state) else None
 
 
 def schedule_busy() -> Unavailable:
     """Return the error to raise if a schedule keeps changing concurrently, so that all `TRIES_MAX` tries of a command were rejected."""
     return Unavailable("the schedule is being changed concurrently; retry shortly", retry_after_s=1)
-
-
-def _has_wanted_origin(wanted: JobFilter, state: JobState) -> bool:
-    """Return whether a job belongs to the filter's parent and schedule."""
-    if wanted.parent and wanted.parent != format_job_id(link_of(state).parent):
-        return False
-    return not wanted.schedule or (state.run is not None and state.run.schedule == wanted.schedule)
 
 
 def _without_old_errors(rows: list[tuple[int, AttemptRow]]) -> list[tuple[int, AttemptRow]]:

@@ -16,7 +16,7 @@ from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, Create, CreateFlow, PauseQueue, PutQueue
 from wheelsched.model.effects import Effect, QueueChanged, QueueDropped
-from wheelsched.model.flows import decode_graph, is_flow, task_queues
+from wheelsched.model.flows import is_flow, task_queues
 from wheelsched.model.rows import JobSpec, QueueSettings, decode_queue, encode_row, task_of
 from wheelsched.model.states import Status
 from wheelsched.runtime.pacer import paced
@@ -24,7 +24,7 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queue_stats import Quantiles
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.reporting.blocked_keys import find_blocked_keys
-from wheelsched.services.error_summary import error_pattern
+from wheelsched.services.error_summary import cause_pattern
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queue_problems import LIMIT_GRACE_MS, DetectedProblem, QueueBacklogReport, trouble_of
 from wheelsched.services.result_types import QueueView
@@ -132,13 +132,8 @@ class QueueService:
         return QueueSettings() if queue is None else queue.settings
 
     def is_private(self, tenant: str, name: str, spec: JobSpec | None = None) -> bool:
-        """Return whether a job in the queue `name` is private, so that its data must be hidden from tokens without the `operate` scope.
-
-        A job is private if its queue is. A flow (a job made of several tasks, which `spec` lists) is also private if the queue of any task
-        is, because the flow passes its payload to its tasks and quotes their errors.
-        """
-        tasks = decode_graph(spec.graph).tasks if spec is not None and spec.graph else ()
-        return self.settings(tenant, name).private or any(self.settings(tenant, task.queue).private for task in tasks)
+        """Return whether a job in the queue `name` is private, and so hidden from tokens without the `operate` scope."""
+        return self._jobs.privacy.is_private(tenant, name, spec)
 
     # Trouble.
 
@@ -205,7 +200,7 @@ class QueueService:
         job_id, activity.last_dead_id = activity.last_dead_id, b""
         if group_of(job_id, self._group_count) in self._dispatcher.led:
             record = self._jobs.read_here(queue.tenant, job_id)
-            parts = () if record is None or is_flow(record.state) else (task_of(record.spec), error_pattern(record.error))
+            parts = () if record is None or is_flow(record.state) else (task_of(record.spec), cause_pattern(record.error))
             activity.last_error = ": ".join(filter(None, parts))
         return activity.last_error
 

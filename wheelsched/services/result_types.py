@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -45,6 +45,11 @@ class JobFilter:
     job_key: str = ""  # only unfinished jobs with this key; needs `queue`
     parent: str = ""  # only the children of the job with this id
     job_keys: tuple[str, ...] = ()  # like `job_key`, for a bulk cancellation (format 6, because an earlier release would ignore it)
+    # An earlier release would ignore the remaining fields too, so they need format 7.
+    payload: str = field(default="", repr=False)  # only jobs whose payload has these whole words
+    error: str = field(default="", repr=False)  # only jobs whose error line contains this text
+    upcoming_runs: bool = True  # whether a schedule's upcoming run can match
+    hides_private: bool = False  # the caller may not see private content, so that content matches nothing
 
 
 @dataclass(frozen=True, slots=True)

@@ -86,7 +86,7 @@ export class Connections {
         const why = cause.message || cause.code;
         abandon(
           isConnected
-            ? new OutcomeUnknownError(`${method} ${target} got no response from ${address.url}: ${why}`, { cause })
+            ? new OutcomeUnknownError(`${method} ${withoutSearchText(target)} got no response from ${address.url}: ${why}`, { cause })
             : new UnreachableError(`cannot connect to ${address.url}: ${why}`, { cause }),
         );
       };
@@ -137,4 +137,9 @@ export class Connections {
     }
     return probe;
   }
+}
+
+/** Hides the text of a search in a request's target. It is often personal data, and error messages end up in logs. */
+export function withoutSearchText(target: string): string {
+  return target.replaceAll(/([?&](?:payload|error)=)[^&]*/g, "$1hidden");
 }

@@ -34,7 +34,7 @@ export interface FanOutOptions extends JobOptions {
   signal?: AbortSignal | undefined;
 }
 
-export interface JobFilter extends Omit<api.BulkFilter, "status" | "errorGroup"> {
+export interface JobFilter extends Omit<api.BulkFilter, "status"> {
   status?: JobStatus | readonly JobStatus[] | undefined;
   /** `asc`, the default, lists the earliest `fireAt` first. */
   order?: "asc" | "desc" | undefined;
@@ -349,7 +349,7 @@ export class Jobs<Payloads = AnyPayloads> {
     return this.#transport.json("GET", `${pathOf(job)}/waiting`);
   }
 
-  /** Returns one page of jobs, ordered by `fireAt`. */
+  /** Returns one page of jobs, ordered by `fireAt`. With `payload` or `error`, its `search` says how far the node has looked. */
   async list({ labels = {}, leaseToken, ...query }: JobFilter & PageOptions & LeaseOptions = {}): Promise<api.JobPage> {
     const label = Object.entries(labels).map(([key, value]) => `${key}:${value}`);
     return this.#transport.json("GET", "/v1/jobs", { query: { ...query, label }, headers: leaseHeaders(leaseToken) });

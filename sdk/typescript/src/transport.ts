@@ -9,7 +9,7 @@ import { randomUUID } from "node:crypto";
 import { Access, type AccessOptions, type Address, checkHeaderValue } from "./access.js";
 import { type Backoff, backoffMs, pause, RETRY_AFTER_S_MAX } from "./backoff.js";
 import { checkFields, decode, snakeCase } from "./codec.js";
-import { Connections, type HttpRequest, type HttpResponse } from "./connections.js";
+import { Connections, type HttpRequest, type HttpResponse, withoutSearchText } from "./connections.js";
 import { type Codec, checkCodec, unsealResponse } from "./envelopes.js";
 import { WheelschedError } from "./error.js";
 import { errorOf, type PartialProblem, UnreachableError } from "./errors.js";
@@ -282,7 +282,7 @@ function errorOfResponse({ method, target }: HttpRequest, { status, headers, bod
   if (!ERROR_BY_CODE.has(problem.code ?? "")) {
     problem.code = status === 503 && method === "GET" ? "unavailable" : (CODE_BY_STATUS[status] ?? problem.code);
   }
-  problem.detail ||= problem.title || `${method} ${target} returned ${status}: ${JSON.stringify(body.subarray(0, 200).toString())}`;
+  problem.detail ||= problem.title || `${method} ${withoutSearchText(target)} returned ${status}: ${JSON.stringify(body.subarray(0, 200).toString())}`;
   return errorOf(status, problem, parseRetryAfter(headers["retry-after"]));
 }
 

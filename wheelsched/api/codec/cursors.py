@@ -37,6 +37,8 @@ class CursorCodec:
             self._scope = (
                 repr((*scope, wanted.error_group, wanted.descending, *wanted.job_keys)) + wanted.job_key + wanted.parent
             ).encode()
+            if wanted.payload or wanted.error or not wanted.upcoming_runs:  # other cursors stay valid across releases
+                self._scope += ascii((wanted.payload, wanted.error, wanted.upcoming_runs)).encode()
         else:
             self._scope = repr((listing, wanted)).encode()
 

@@ -16,9 +16,10 @@ from wheelsched.core.schemas.jobs import Job
 from wheelsched.core.schemas.schedules import Schedule
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobSpec, decode_spec
+from wheelsched.model.states import LEASED
 from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
-from wheelsched.services.error_summary import error_summary
+from wheelsched.services.error_summary import error_summary, retry_summary
 from wheelsched.services.events.cloudevents import FeedEvent
 from wheelsched.services.result_types import JobRecord, ScheduleRecord
 
@@ -50,13 +51,7 @@ async def cached(node: Node, request: Request, key: Hashable, ttl_s: float, make
 
 def hides_inherited_payload(node: Node, request: Request, record: JobRecord) -> bool:
     """Return whether to hide a flow task's payload because it was inherited from a flow whose content the caller may not see."""
-    run = record.state.run
-    if run is None or not isinstance(run.payload_queue, str) or not run.payload_queue or sees_all(request):
-        return False
-    spec = node.jobs.flow_spec_here(record.state)
-    if spec is None:  # the flow is unavailable, so assume that any private queue may belong to one of its tasks
-        return any(queue.settings.private for queue in node.dispatcher.queues.of_tenant(request.tenant))
-    return hides(node, request, run.payload_queue, spec)
+    return not sees_all(request) and node.jobs.privacy.inherits_private_payload(record.state)
 
 
 def error_visibility(node: Node, request: Request) -> Callable[[FeedEvent], bool]:
@@ -88,6 +83,10 @@ def job(node: Node, request: Request, record: JobRecord, *, view: str = "full") 
             rendered.payload_ref = UNSET
         elif record.error:
             rendered.error_summary = error_summary(record.error)
+        elif (reason := retry_summary(record.result)) is not None:
+            rendered.retry_reason = reason
+    if view == "preview" and record.state.status in LEASED and record.state.worker:
+        rendered.worker = record.state.worker
     if hides_inherited_payload(node, request, record):
         rendered.payload = rendered.payload_ref = UNSET
     elif view == "preview" and not is_hidden and record.payload not in (b"", b"null"):

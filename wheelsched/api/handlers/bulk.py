@@ -2,35 +2,38 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections import Counter
-from itertools import islice
-from typing import Final, NamedTuple, TypeVar
+from collections.abc import Hashable
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import cursors, fan_out, job_keys
+from wheelsched.api.codec import bulk_order, cursors, job_filters, job_keys, redaction
 from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.cluster.routing.list_order import ListProposer
-from wheelsched.core import ids, instants
+from wheelsched.cluster.routing.list_order import ListProposer, order_key
+from wheelsched.core import ids
 from wheelsched.core.errors import Forbidden, InvalidRequest, JobFinished, NotFound, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX
+from wheelsched.core.partial_sort import partially_sorted
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.base import check_name, given, ms_of
-from wheelsched.core.schemas.diagnostics import BulkDiscard, BulkFilter, BulkRedrive, BulkRequest, BulkResult
+from wheelsched.core.schemas.base import given, ms_of
+from wheelsched.core.schemas.diagnostics import BulkDiscard, BulkFilter, BulkPreview, BulkRedrive, BulkRequest, BulkResult, WorkCount
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model.audit import AuditAuthor
-from wheelsched.model.commands import Cancel, DiscardJob, Redrive, Reply, RunNow
+from wheelsched.model.commands import Cancel, Command, DiscardJob, Redrive, Reply, RunNow
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import is_final
 from wheelsched.model.states import FINAL, Status
 from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
 from wheelsched.runtime.pacer import paced_writes
-from wheelsched.services.bulk_selection import Mark
+from wheelsched.services.bulk_preview import NAMES_SHOWN, SelectionSummary
+from wheelsched.services.bulk_selection import KeyPlaces, Mark
 from wheelsched.services.result_types import JobFilter
 from wheelsched.services.tenants.auth import check_scope
 
@@ -40,6 +43,8 @@ T = TypeVar("T")
 _COMMANDS_AT_ONCE: Final = 50
 
 _Command = Cancel | RunNow | Redrive | DiscardJob
+# How many of a request's ids are done, and the order of all if they were sorted. Changed jobs cannot be sorted in the same way again.
+_IdPosition: Any = int | tuple[int, list[int]]
 
 
 class _BulkAction(NamedTuple):
@@ -81,7 +86,8 @@ def _selects_by_key(model: BulkRequest) -> bool:
     Cancelling such a selection needs only the `produce` scope, instead of `operate`, and so is not written to the audit log.
     """
     chosen = given(model.filter, BulkFilter())
-    return model.job_ids is UNSET and _has_keys(chosen) and replace(chosen, queue=UNSET, job_key=UNSET, job_keys=UNSET) == BulkFilter()
+    others = replace(chosen, queue=UNSET, job_key=UNSET, job_keys=UNSET, upcoming_runs=UNSET)
+    return model.job_ids is UNSET and _has_keys(chosen) and others == BulkFilter()
 
 
 def _has_keys(model: BulkFilter) -> bool:
@@ -110,6 +116,8 @@ async def _run_action(
     """Select one page of jobs, apply the action to them unless this is a dry run, and return the counts."""
     if (model.job_ids is UNSET) == (model.filter is UNSET):
         raise invalid("/filter", "send exactly one of job_ids and filter")
+    if model.preview is True and model.dry_run is not True:
+        raise invalid("/preview", "preview applies only to a dry run; add dry_run, or remove preview to change the jobs")
     job_ids, result = await (_select_by_ids if model.filter is UNSET else _select_by_filter)(node, request, action, model)
     if job_ids and model.dry_run is not True:
         if is_audited:
@@ -118,12 +126,17 @@ async def _run_action(
         commands = [_command(request, action, job_id, spread_ms * index // len(job_ids)) for index, job_id in enumerate(job_ids)]
         if action is _REDRIVE:
             commands = await _in_key_order(node, request.tenant, commands)
-        replies = await _apply(node, request, commands)
+        replies = await _apply(node, request, commands, await _key_places(node, request, action, job_ids))
         if action is _REDRIVE:
             replies = [Reply() if _runs_with_its_flow(reply) else reply for reply in replies]
         result.changed = sum(not reply.refusal and not reply.replayed for reply in replies)
         result.refused = dict(Counter(result.refused) + Counter(reply.refusal for reply in replies if reply.refusal))
     return ok(result)
+
+
+async def _key_places(node: Node, request: Request, action: _BulkAction, job_ids: list[bytes]) -> KeyPlaces:
+    """Return the places of the jobs whose keys the action could reorder."""
+    return await bulk_order.key_places(node, request, job_ids) if action in (_RUN, _REDRIVE) else {}
 
 
 async def _in_key_order(node: Node, tenant: str, commands: list[_Command]) -> list[_Command]:
@@ -160,15 +173,20 @@ def _command(request: Request, action: _BulkAction, job_id: bytes, delay_ms: int
     return DiscardJob(job_id, tenant, AuditAuthor(actor), finished=action is _DISCARD_FINISHED)
 
 
-async def _apply(node: Node, request: Request, commands: list[_Command]) -> list[Reply]:
+async def _apply(node: Node, request: Request, commands: list[_Command], places: KeyPlaces) -> list[Reply]:
     """Propose the commands a slice at a time, and return their replies, which are not in the order of `commands`.
 
     The commands are sorted by Raft group first, so that each slice needs few log entries. An entry costs as much as several commands.
     """
     replies: list[Reply] = []
-    proposer = ListProposer(node.propose_many)
-    remaining = iter(sorted(commands, key=lambda command: ids.partition_of(command.job_id)))
-    while some := list(islice(remaining, _COMMANDS_AT_ONCE)):
+
+    def key_of(command: Command) -> Hashable | None:
+        return places[command.job_id].key if isinstance(command, RunNow) and command.job_id in places else order_key(command)
+
+    proposer = ListProposer(node.propose_many, key_of)
+    by_id = {command.job_id: command for command in commands}
+    async for job_ids in bulk_order.slices(sorted(by_id, key=ids.partition_of), places, _COMMANDS_AT_ONCE):
+        some = [by_id[job_id] for job_id in job_ids]
         try:
             async with paced_writes(request.tenant):
                 slice_replies = await proposer.propose(some)
@@ -201,15 +219,32 @@ async def _select_by_ids(node: Node, request: Request, action: _BulkAction, mode
     """
     names = list(dict.fromkeys(given(model.job_ids, ())))
     codec = cursors.CursorCodec(node.settings.cluster.name, action.name, repr((request.tenant, names)))
-    start = _position(codec, model, int) or 0
+    sort_keys: dict[str, str] = {}
+    if (position := _position(codec, model, _IdPosition)) is None:
+        named = {job_id: name for name in names if (job_id := ids.parse_job_id(name))}
+        places = await _key_places(node, request, action, list(named))
+        sort_keys = {named[job_id]: place.sort_key.hex() for job_id, place in places.items() if place.status in action.changes}
+        index_of = {name: index for index, name in enumerate(names)}
+        position = (0, [index_of[name] for name in partially_sorted(names, sort_keys)]) if sort_keys else 0
+    start, order = (position, []) if isinstance(position, int) else position
+    if order:
+        if sorted(order) != list(range(len(names))):
+            raise _invalid_cursor()
+        names = [names[index] for index in order]
     end = len(names) if model.dry_run is True else start + given(model.limit, BATCH_ITEMS_MAX)
     known = await node.selections.look_up(request.tenant, list(filter(None, map(ids.parse_job_id, names[start:end]))))
     statuses = {job_id: status for job_id, (queue, status) in known.items() if request.may_name(queue)}
     job_ids = [job_id for job_id, status in statuses.items() if status in action.changes]
     refused = Counter(JobFinished.code for status in statuses.values() if status not in action.changes and status not in action.leaves)
     refused[NotFound.code] = len(names[start:end]) - len(statuses)
-    next_cursor = codec.cursor(msgspec.msgpack.encode(end) if end < len(names) else None)
-    return job_ids, BulkResult(matched=len(job_ids), is_exact=True, changed=0, refused=dict(+refused), next_cursor=next_cursor)
+    next_position = msgspec.msgpack.encode((end, order) if order else end)
+    next_cursor = codec.cursor(next_position if end < len(names) else None)
+    result = BulkResult(matched=len(job_ids), is_exact=True, changed=0, refused=dict(+refused), next_cursor=next_cursor)
+    if model.dry_run is True and sort_keys:
+        result.sort_keys = sort_keys
+    if _gets_preview(node, request, model):
+        result.preview = _preview(node, request, await node.selections.summarise_ids(request.tenant, job_ids))
+    return job_ids, result
 
 
 async def _select_by_filter(node: Node, request: Request, action: _BulkAction, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
@@ -227,6 +262,12 @@ async def _select_by_filter(node: Node, request: Request, action: _BulkAction, m
     if model.dry_run is True:
         if is_restricted:
             raise Forbidden("the token is restricted to some queues, so a dry run needs filter.queue")
+        if _gets_preview(node, request, model):
+            summary = await node.selections.summarise(wanted, marks, after)
+            preview = _preview(node, request, summary)
+            return [], BulkResult(
+                matched=summary.count, is_exact=summary.is_exact, changed=0, refused={}, next_cursor=None, preview=preview
+            )
         count, is_exact = await node.selections.count(wanted, marks, after)
         return [], BulkResult(matched=count, is_exact=is_exact, changed=0, refused={}, next_cursor=None)
     job_ids, after = await node.selections.choose(wanted, marks, after, given(model.limit, BATCH_ITEMS_MAX))
@@ -235,6 +276,21 @@ async def _select_by_filter(node: Node, request: Request, action: _BulkAction, m
         job_ids = [job_id for job_id, (queue, _) in known.items() if request.may_name(queue)]
     next_cursor = codec.cursor(None if after is None else msgspec.msgpack.encode((marks, after)))
     return job_ids, BulkResult(matched=len(job_ids), is_exact=True, changed=0, refused={}, next_cursor=next_cursor)
+
+
+def _gets_preview(node: Node, request: Request, model: BulkRequest) -> bool:
+    return model.preview is True and node.upgrade.format >= job_filters.SEARCH_FORMAT and bool(request.caller.scopes & Scope.READ)
+
+
+def _preview(node: Node, request: Request, summary: SelectionSummary) -> BulkPreview:
+    return BulkPreview(
+        counts=[
+            WorkCount(task=task or None, schedule=schedule or None, jobs=jobs) for (task, schedule), jobs in summary.largest(NAMES_SHOWN)
+        ],
+        upcoming_runs=summary.upcoming_runs,
+        upcoming_schedules=summary.upcoming_schedules,
+        jobs=[redaction.job(node, request, record, view="preview") for record in summary.examples],
+    )
 
 
 def _position(codec: cursors.CursorCodec, model: BulkRequest, kind: type[T]) -> T | None:
@@ -249,36 +305,21 @@ def _invalid_cursor() -> InvalidRequest:
 
 
 def _filter(node: Node, request: Request, action: _BulkAction, model: BulkFilter) -> JobFilter:
-    if replace(model, labels=model.labels or UNSET) == BulkFilter():
+    if replace(model, labels=model.labels or UNSET, upcoming_runs=UNSET) == BulkFilter():
         raise invalid("/filter", "filter is empty and would match every job; set at least one field, such as queue, status or labels")
-    for field, name in (("queue", model.queue), ("schedule", model.schedule)):
-        if isinstance(name, str):
-            check_name(name, f"/filter/{field}", field)
     is_key_in_any_queue = action is _CANCEL and model.queue is UNSET and _has_keys(model)
     if is_key_in_any_queue:
         node.upgrade.require(3, "cancelling by job key in all queues")  # An earlier release would find no jobs.
+    wanted = job_filters.from_body(node, request, model, action.changes, key_needs_queue=not is_key_in_any_queue)
+    if is_search := bool(wanted.payload or wanted.error):
+        check_scope(request.caller, Scope.READ)  # a count would reveal the content
     if isinstance(model.queue, str):
         request.check_queue(model.queue)
-    elif request.caller.queues is not None and not is_key_in_any_queue:
+    elif request.caller.queues is not None and (is_search or not is_key_in_any_queue):
         raise Forbidden(f"the token is restricted to some queues ({', '.join(request.caller.queues)}); select one with filter.queue")
     if model.job_key is not UNSET and action not in (_CANCEL, _RUN):
         raise invalid("/filter/job_key", f"job_key selects unfinished jobs, so it does not apply to {action.name}; use job_ids")
-    return JobFilter(
-        request.tenant,
-        given(model.queue, ""),
-        frozenset(Status[name] for name in given(model.status, ())) or action.changes,
-        tuple(model.labels.items()) if isinstance(model.labels, dict) else (),
-        _bound(model.from_, "from", 0),
-        _bound(model.to, "to", 2**62),
-        given(model.schedule, ""),
-        given(model.error_group, ""),
-        is_basic=True,
-        job_key=job_keys.checked(node, given(model.job_key, ""), "/filter/job_key")
-        if is_key_in_any_queue and model.job_key is not UNSET
-        else job_keys.checked_filter(node, model.job_key, given(model.queue, ""), "/filter/job_key"),
-        parent=fan_out.checked_filter(node, model.parent, "/filter/parent"),
-        job_keys=_checked_keys(node, action, model),
-    )
+    return dataclasses.replace(wanted, job_keys=_checked_keys(node, action, model))
 
 
 def _checked_keys(node: Node, action: _BulkAction, model: BulkFilter) -> tuple[str, ...]:
@@ -288,10 +329,3 @@ def _checked_keys(node: Node, action: _BulkAction, model: BulkFilter) -> tuple[s
         raise invalid("/filter/job_keys", "job_keys applies only to a cancellation, and cannot be combined with job_key or parent")
     node.upgrade.require(6, "job_keys")
     return tuple(dict.fromkeys(job_keys.checked(node, key, f"/filter/job_keys/{index}") for index, key in enumerate(model.job_keys)))
-
-
-def _bound(text: str | UnsetType, name: str, default: int) -> int:
-    try:
-        return default if isinstance(text, UnsetType) else instants.parse_instant(text)
-    except ValueError as error:
-        raise invalid(f"/filter/{name}", f"{name} {strict_json.shown(str(text))} {error}") from None

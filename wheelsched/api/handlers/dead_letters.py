@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import cursors
+from wheelsched.api.codec import bulk_order, cursors
 from wheelsched.api.codec.idempotency import fingerprint, header_key
 from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.context.request import Request, Response
@@ -19,7 +19,10 @@ from wheelsched.api.handlers.jobs import page_of
 from wheelsched.api.handlers.queues import queue_in_path, queue_not_found
 from wheelsched.cluster.routing.list_order import ListProposer
 from wheelsched.core import ids
+from wheelsched.core.error_line import whole_error_text
 from wheelsched.core.errors import OutcomeUnknown
+from wheelsched.core.limits import BATCH_ITEMS_MAX
+from wheelsched.core.partial_sort import partially_sorted
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import given, ms_of
 from wheelsched.core.schemas.problem import invalid, refusal
@@ -30,7 +33,7 @@ from wheelsched.model.commands import DiscardJob, PutIdempotentBulkResponse, Red
 from wheelsched.model.states import Status
 from wheelsched.node import Node
 from wheelsched.runtime.pacer import paced_writes
-from wheelsched.services.result_types import JobFilter, JobRecord
+from wheelsched.services.result_types import JobFilter
 
 _DEAD: Final = frozenset({Status.DEAD})
 # Dead letters are read and proposed in slices of this size. Each slice costs one wait for the disk, and the work can be cancelled between
@@ -110,7 +113,7 @@ async def _change_selected(
     is_noted = False
     proposer = ListProposer(node.propose_many)
     with ExitStack() as stack:
-        async for selected in _selected_ids(node, request, queue, model, until_ms):
+        async for selected in _ordered_slices(node, request, queue, model, until_ms):
             if not is_noted:
                 is_noted = True
                 await node.audit.note(request.author, request.tenant, queue)
@@ -137,6 +140,17 @@ def _check_selection(model: DeadSelection) -> None:
             raise invalid(f"/{name}", f'{name} applies only with "all": true; remove it when you send job_ids')
 
 
+async def _ordered_slices(node: Node, request: Request, queue: str, model: DeadSelection, until_ms: int) -> AsyncIterator[list[bytes]]:
+    """Yield the selected ids in slices, so that a redrive keeps the order of each ordered key."""
+    async for job_ids in _selected_ids(node, request, queue, model, until_ms):
+        if isinstance(model, DeadRedrive) and (places := await bulk_order.key_places(node, request, job_ids)):
+            ordered = partially_sorted(job_ids, {job_id: place.sort_key for job_id, place in places.items()})
+            async for some in bulk_order.slices(ordered, places, BATCH_ITEMS_MAX):
+                yield some
+        else:
+            yield job_ids
+
+
 async def _selected_ids(node: Node, request: Request, queue: str, model: DeadSelection, until_ms: int) -> AsyncIterator[list[bytes]]:
     """Yield the ids of the selected dead letters in slices. With `all`, include only jobs that died by `until_ms`."""
     if not isinstance(model.job_ids, UnsetType):
@@ -150,7 +164,11 @@ async def _selected_ids(node: Node, request: Request, queue: str, model: DeadSel
     position: bytes | None = None
     while left > 0:
         found = await node.jobs.page(wanted, cursor=position, limit=_SLICE)
-        fitting = [record for record in found.jobs if record.state.finished_at_ms <= until_ms and (not text or text in _error_text(record))]
+        fitting = [
+            record
+            for record in found.jobs
+            if record.state.finished_at_ms <= until_ms and (not text or text in whole_error_text(record.error))
+        ]
         selected = [record.state.job_id for record in fitting[:left]]
         left -= len(selected)
         if selected:
@@ -158,15 +176,3 @@ async def _selected_ids(node: Node, request: Request, queue: str, model: DeadSel
         if found.cursor is None:
             return
         position = found.cursor
-
-
-def _error_text(record: JobRecord) -> str:
-    """Return the string that `error_contains` searches: the error itself if it is a string, or else its JSON."""
-    if not record.error:
-        return ""
-    try:
-        value = msgspec.json.decode(record.error)
-    except msgspec.DecodeError:
-        value = None
-    # Encode an object again, so that escapes in the stored JSON cannot hide a match.
-    return value if isinstance(value, str) else record.error.decode() if value is None else encode(value).decode()

@@ -12,6 +12,7 @@ from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors, redaction, responses
+from wheelsched.api.codec.job_filters import SEARCH_FORMAT
 from wheelsched.api.codec.query_params import bound_of, name_in, wants_all_tenants
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers import jobs
@@ -114,20 +115,22 @@ async def waiting(node: Node, request: Request) -> Response:
 
 async def dead_letter_groups(node: Node, request: Request) -> Response:
     queue, sees_all = name_in(request, "queue"), redaction.sees_all(request)
+    by_cause = node.upgrade.format >= SEARCH_FORMAT
 
     async def make() -> bytes:
-        groups, is_exact = await node.dead_letters.read(request.tenant, queue)
-        rendered = [_group(group, sees_all) async for group in paced(groups, request.tenant)]
+        groups, is_exact = await node.dead_letters.read(request.tenant, queue, by_cause=by_cause, hides_private=not sees_all)
+        rendered = [_group(group, sees_all, by_cause) async for group in paced(groups, request.tenant)]
         return encode(diagnostics.DeadLetterSummary(groups=rendered, jobs=sum(group.jobs for group in groups), is_exact=is_exact))
 
     return await redaction.cached(node, request, ("dead letters", queue, sees_all), _DEAD_LETTERS_TTL_S, make)
 
 
-def _group(group: DeadLetterErrorGroup, sees_all: bool) -> diagnostics.DeadLetterGroup:
+def _group(group: DeadLetterErrorGroup, sees_all: bool, by_cause: bool) -> diagnostics.DeadLetterGroup:
     return diagnostics.DeadLetterGroup(
-        error_group=error_group(group.queue, group.task, group.pattern),
+        error_group=group.cause.group_id if by_cause else error_group(group.queue, group.task, group.pattern or ""),
         queue=group.queue,
         task=group.task or None,
+        source=group.source + group.path or UNSET,
         error=group.pattern if sees_all or not group.is_private else None,
         jobs=group.jobs,
         first_at=format_instant(group.first_at_ms),
@@ -283,6 +286,7 @@ def _task(activity: TaskActivity) -> diagnostics.TaskSummary:
         succeeded=totals.succeeded,
         failed=totals.failed,
         dead=totals.dead,
+        retried=totals.retried or UNSET,
         duration=duration,
         last_ended_at=format_instant(totals.last_at_ms) if ended else None,
     )

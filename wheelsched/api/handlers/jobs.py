@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, get_args
+from typing import Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -15,16 +15,15 @@ from wheelsched.api.codec import (
     blob_ref_checks,
     credential_detection,
     cursors,
-    fan_out,
+    job_filters,
     job_history,
-    job_keys,
     preconditions,
     redaction,
     responses,
 )
 from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of
-from wheelsched.api.codec.query_params import bound_of, choice_in, name_in
+from wheelsched.api.codec.query_params import choice_in
 from wheelsched.api.context.long_polls import TIMER_SLACK_S, wait_at_leader
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import ids, instants
@@ -35,12 +34,13 @@ from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import given
 from wheelsched.core.schemas.callbacks import check_payload_allowed
 from wheelsched.core.schemas.diagnostics import DiscardRequest
-from wheelsched.core.schemas.enums import FINAL, StatusName
+from wheelsched.core.schemas.enums import FINAL
 from wheelsched.core.schemas.flows import FlowClear
 from wheelsched.core.schemas.jobs import Flexible
 from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
 from wheelsched.core.schemas.queues import Discarded
 from wheelsched.core.schemas.strict_json import encode
+from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, ClearTasks, CloseParent, DiscardJob, Redrive, Reply, RunNow, UpdateJob
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.flows import decode_graph
@@ -113,14 +113,15 @@ async def _history(node: Node, request: Request) -> tuple[JobRecord, list[tuple[
 
 async def list_jobs(node: Node, request: Request) -> Response:
     query = request.query
-    wanted = _filter(node, request)
+    wanted = job_filters.from_query(node, request, descending=_order(request) == "desc", is_basic=_view(request) != "full")
     limit = cursors.limit_of(query)
     by_activity = _order(request) == "activity"
     codec = cursors.CursorCodec(node.settings.cluster.name, "activity" if by_activity else "jobs", wanted)
     position = cursors.position_of(query, codec)
     lister = node.recent_jobs if by_activity else node.children if wanted.parent else node.jobs
     found = await lister.page(wanted, cursor=position, limit=limit)
-    return await page_of(node, request, found, codec, view=_view(request))
+    search = _search_progress(wanted, found.cursor, by_activity) if wanted.payload or wanted.error else UNSET
+    return await page_of(node, request, found, codec, view=_view(request), search=search)
 
 
 def _order(request: Request) -> str:
@@ -131,40 +132,35 @@ def _view(request: Request) -> str:
     return choice_in(request, "view", "full", "basic", "preview")
 
 
-async def page_of(node: Node, request: Request, page: JobPage, codec: cursors.CursorCodec, *, view: str = "full") -> Response:
+async def page_of(
+    node: Node,
+    request: Request,
+    page: JobPage,
+    codec: cursors.CursorCodec,
+    *,
+    view: str = "full",
+    search: job_schemas.SearchProgress | UnsetType = UNSET,
+) -> Response:
     """Return the response for one page of a job listing."""
     rendered = [redaction.job(node, request, job, view=view) async for job in paced(page.jobs, request.tenant)]
-    return ok(job_schemas.JobPage(jobs=rendered, next_cursor=codec.cursor(page.cursor)))
+    return ok(job_schemas.JobPage(jobs=rendered, next_cursor=codec.cursor(page.cursor), search=search))
 
 
-def _filter(node: Node, request: Request) -> JobFilter:
-    query = request.query
-    statuses = []
-    for text in query.get("status", ()):
-        status = Status.__members__.get(text)
-        if status is None or status is Status.DISCARDED:
-            raise invalid("?status", f"unknown status {strict_json.shown(text)}; expected one of {', '.join(get_args(StatusName))}")
-        statuses.append(status)
-    labels = []
-    for text in query.get("label", ()):
-        key, colon, value = text.partition(":")
-        if not colon or not key:
-            raise invalid("?label", f"label {strict_json.shown(text)} must have the form name:value")
-        labels.append((key, value))
-    from_ms, to_ms = bound_of(query, "from", 0), bound_of(query, "to", 2**62)
-    return JobFilter(
-        request.tenant,
-        name_in(request, "queue"),
-        frozenset(statuses),
-        tuple(labels),
-        from_ms,
-        to_ms,
-        name_in(request, "schedule"),
-        descending=_order(request) == "desc",
-        is_basic=_view(request) != "full",
-        job_key=job_keys.checked_filter(node, query["job_key"][0] if "job_key" in query else UNSET, name_in(request, "queue"), "?job_key"),
-        parent=fan_out.checked_filter(node, query["parent"][0] if "parent" in query else UNSET, "?parent"),
-    )
+def _search_progress(wanted: JobFilter, cursor: bytes | None, by_activity: bool) -> job_schemas.SearchProgress:
+    """Say how far a search has looked, so that nobody takes an empty page for proof that no job matches."""
+    reached = None
+    if cursor is None:
+        detail = "Searched all jobs that match the other filters" + " and still have events" * by_activity + "."
+    elif by_activity or wanted.parent:
+        detail = "Searched only some of the jobs so far."
+    else:
+        reached = instants.format_instant(keys.parse_place(cursor)[0])
+        detail = f"Searched {'back' if wanted.descending else 'up'} to the jobs that are due at {reached}."
+    if wanted.payload:
+        detail += " Blobs and encoded payloads were not searched."
+    if wanted.hides_private:
+        detail += " Private queues are searched only with the operate scope."
+    return job_schemas.SearchProgress(reached=reached, detail=detail)
 
 
 # --- change ---------------------------------------------------------------------------------------------------------------------

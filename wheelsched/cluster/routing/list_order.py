@@ -30,7 +30,10 @@ TEMPORARY_CODES: Final = frozenset({Unavailable.code, OutcomeUnknown.code})
 class ListProposer:
     """Proposes the consecutive parts of one list through `propose_many`, without the commands that would pass a failed one."""
 
-    def __init__(self, propose_many: Callable[[Sequence[Command]], Awaitable[list[Reply]]]) -> None:
+    def __init__(
+        self, propose_many: Callable[[Sequence[Command]], Awaitable[list[Reply]]], key_of: Callable[[Command], Hashable | None] = order_key
+    ) -> None:
+        self._key_of = key_of
         self._propose_many = propose_many
         self._failed_keys: set[Hashable] = set()
 
@@ -49,9 +52,9 @@ class ListProposer:
         return replies
 
     async def _propose_others(self, part: Sequence[Command]) -> list[Reply]:
-        free = {index: command for index, command in enumerate(part) if order_key(command) not in self._failed_keys}
+        free = {index: command for index, command in enumerate(part) if self._key_of(command) not in self._failed_keys}
         replies = iter(await self._propose_many([*free.values()]) if free else ())
         return [next(replies) if index in free else Reply(Unavailable.code, HELD_BACK) for index in range(len(part))]
 
     def _note_failed(self, commands: Sequence[Command]) -> None:
-        self._failed_keys |= set(map(order_key, commands)) - {None}
+        self._failed_keys |= set(map(self._key_of, commands)) - {None}

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from wheelsched.core.limits import BATCH_ITEMS_MAX, WINDOW_S_MAX
+from wheelsched.core.limits import BATCH_ITEMS_MAX, SEARCH_TEXT_LENGTH_MAX, WINDOW_S_MAX
 from wheelsched.core.schemas.base import Instant, Labels, Name, RequestModel, ResponseModel
 from wheelsched.core.schemas.enums import StatusName, TroubleCode, WaitCode
 from wheelsched.core.schemas.jobs import Job, JobId, JobKey
@@ -58,6 +58,7 @@ class TaskSummary(ResponseModel, kw_only=True):
     succeeded: Annotated[int, Meta(description="The number of attempts that succeeded.")]
     failed: Annotated[int, Meta(description="The number of attempts that failed, timed out or lost their lease.")]
     dead: Annotated[int, Meta(description="The number of those failures that made their job DEAD.")]
+    retried: Annotated[int, Meta(description="The number of successes after which Celery retries the task, if any.")] | UnsetType = UNSET
     duration: TaskDuration | None
     last_ended_at: Instant | None
 
@@ -154,6 +155,7 @@ class DeadLetterGroup(ResponseModel, kw_only=True):
     error_group: str
     queue: str
     task: Annotated[str, Meta(description="The value of the jobs' `task` label.")] | None
+    source: Annotated[str, Meta(description="A callback's endpoint, or the schedule or flow task of other jobs.")] | UnsetType = UNSET
     error: str | None
     jobs: int
     first_at: Instant
@@ -169,6 +171,13 @@ class DeadLetterSummary(ResponseModel, kw_only=True):
     groups: list[DeadLetterGroup]
     jobs: int
     is_exact: bool
+
+
+# The handlers check these lengths, because the decoder's error would quote the text, which is often personal data.
+SEARCH_TEXT_LENGTHS = {"minLength": 1, "maxLength": SEARCH_TEXT_LENGTH_MAX}
+PAYLOAD_FILTER = "Only jobs whose payload has this text as whole words, ignoring case. Blobs and encoded payloads are not searched."
+ERROR_FILTER = "Only jobs whose error, in the one line that lists show, contains this text, ignoring case."
+UPCOMING_RUNS_FILTER = "Whether to include the runs of schedules whose time has not come. The default is true."
 
 
 class BulkFilter(RequestModel, kw_only=True):
@@ -191,6 +200,9 @@ class BulkFilter(RequestModel, kw_only=True):
         | UnsetType
     ) = UNSET
     parent: Annotated[JobId, Meta(description="Selects the children of the job with this id.")] | UnsetType = UNSET
+    payload: Annotated[str, Meta(description=PAYLOAD_FILTER, extra_json_schema=SEARCH_TEXT_LENGTHS)] | UnsetType = UNSET
+    error: Annotated[str, Meta(description=ERROR_FILTER, extra_json_schema=SEARCH_TEXT_LENGTHS)] | UnsetType = UNSET
+    upcoming_runs: Annotated[bool, Meta(description=UPCOMING_RUNS_FILTER)] | UnsetType = UNSET
 
 
 class BulkRequest(RequestModel, kw_only=True):
@@ -201,6 +213,7 @@ class BulkRequest(RequestModel, kw_only=True):
     job_ids: Annotated[list[str], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)] | UnsetType = UNSET
     filter: BulkFilter | UnsetType = UNSET
     dry_run: Annotated[bool, Meta(description="Count the matching jobs, up to 100,000, and change nothing.")] | UnsetType = UNSET
+    preview: Annotated[bool, Meta(description="With `dry_run`, also describe the matching jobs.")] | UnsetType = UNSET
     limit: Annotated[int, Meta(ge=1, le=BATCH_ITEMS_MAX, extra_json_schema={"default": BATCH_ITEMS_MAX})] | UnsetType = UNSET
     cursor: Annotated[str, Meta(description="`next_cursor` from the previous response.")] | UnsetType | None = UNSET
 
@@ -223,6 +236,23 @@ class BulkRedrive(BulkRequest, kw_only=True):
     ) = UNSET
 
 
+class WorkCount(ResponseModel, kw_only=True):
+    """The number of selected jobs of one task or, if they have no task, of one schedule. Both are null for jobs that have neither."""
+
+    task: str | None
+    schedule: str | None
+    jobs: int
+
+
+class BulkPreview(ResponseModel, kw_only=True):
+    """What a bulk action would change. It needs data format 7 and the `read` scope, and is omitted otherwise."""
+
+    counts: Annotated[list[WorkCount], Meta(description="The 20 largest counts, largest first.")]
+    upcoming_runs: Annotated[int, Meta(description="How many of the jobs are runs of schedules whose time has not come.")]
+    upcoming_schedules: Annotated[list[str], Meta(description="The names of up to 20 of those schedules.")]
+    jobs: Annotated[list[Job], Meta(description="Up to 5 of the jobs, as with `view=preview`.")]
+
+
 class BulkResult(ResponseModel, kw_only=True):
     """The result of a bulk action. The counts cover only this request, not earlier pages. `refused` counts the jobs that could not be
     changed, by error code.
@@ -233,3 +263,8 @@ class BulkResult(ResponseModel, kw_only=True):
     changed: int
     refused: dict[str, int]
     next_cursor: str | None
+    preview: BulkPreview | UnsetType = UNSET
+    sort_keys: (
+        Annotated[dict[str, str], Meta(description="In a dry run by `job_ids`, the order of the jobs that have ordered keys, by job id.")]
+        | UnsetType
+    ) = UNSET

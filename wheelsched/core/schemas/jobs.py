@@ -349,6 +349,8 @@ class Job(ResponseModel, kw_only=True):
     next_attempt_at: Instant | UnsetType = UNSET
     last_error: Json | UnsetType = UNSET
     error_summary: Annotated[str, Meta(description="With `view=basic`: the first line of `last_error`.")] | UnsetType = UNSET
+    retry_reason: Annotated[str, Meta(description="With `view=basic`: why Celery retries this task in another job.")] | UnsetType = UNSET
+    worker: Annotated[str, Meta(description="With `view=preview`: the worker that is running the job.")] | UnsetType = UNSET
     result: Json | UnsetType = UNSET
     progress: Json | UnsetType = UNSET
     checkpoint: Json | UnsetType = UNSET
@@ -376,9 +378,17 @@ class JobResults(ResponseModel, kw_only=True):
     results: list[JobResult]
 
 
+class SearchProgress(ResponseModel, kw_only=True):
+    """How far a search by payload or error has looked. `detail` says so in words, and names what is never searched."""
+
+    reached: Annotated[Instant, Meta(description="The due time at which this page stopped, if the search goes on by due time.")] | None
+    detail: str
+
+
 class JobPage(ResponseModel, kw_only=True):
     jobs: list[Job]
     next_cursor: str | None
+    search: SearchProgress | UnsetType = UNSET
 
 
 class Event(ResponseModel, kw_only=True):

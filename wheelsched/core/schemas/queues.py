@@ -137,7 +137,9 @@ class DeadSelection(RequestModel, kw_only=True):
 
     job_ids: Annotated[list[str], Meta(min_length=1, max_length=limits.BATCH_ITEMS_MAX)] | UnsetType = UNSET
     all: Literal[True] | UnsetType = UNSET
-    error_contains: Annotated[str, Meta(min_length=1)] | UnsetType = UNSET
+    error_contains: (
+        Annotated[str, Meta(min_length=1, description="Case-sensitive text in the whole error, including its traceback.")] | UnsetType
+    ) = UNSET
     limit: Annotated[int, Meta(ge=1)] | UnsetType = UNSET
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import TypeVar
 
+from wheelsched.core.celery_jobs import RETRY_RESULT_BYTES_MIN, retry_reason
 from wheelsched.core.clock import Clock
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import ClaimedJob, JobState, task_of
@@ -42,6 +43,7 @@ class JobMetrics:
         tasks: TaskStatistics,
         leases: LeaseTracker,
         has_dead_step: Callable[[JobState], bool],
+        result_of: Callable[[JobState], bytes],
     ) -> None:
         self._metrics = metrics
         self._clock = clock
@@ -49,6 +51,7 @@ class JobMetrics:
         self._tasks = tasks
         self._leases = leases
         self._has_dead_step = has_dead_step
+        self._result_of = result_of
 
     def on_started(self, queue: QueueState, jobs: list[ClaimedJob]) -> None:
         """Record attempts that were just handed out. A callback's lateness is left to `on_sent`."""
@@ -86,11 +89,17 @@ class JobMetrics:
         queue.activity.lateness.add(started_at_ms, late_ms, count)
         self._queues.hours[queue.tenant].lateness[lane].add(started_at_ms, late_ms, count)
 
-    def on_succeeded(self, states: list[JobState]) -> None:
+    def on_succeeded(self, befores: list[JobState], afters: list[JobState]) -> None:
         """Record a batch of successes in the statistics of their tasks."""
         if self._tasks.running:
-            for state in states:
-                self._tasks.on_ended(state, has_failed=False)
+            for before, after in zip(befores, afters, strict=True):
+                self._tasks.on_ended(after, has_failed=False, is_retried=self._is_retried(before, after))
+
+    def _is_retried(self, before: JobState, after: JobState) -> bool:
+        """Return whether Celery retries the task of a job that has just succeeded. The job's growth rules that out without most reads."""
+        if after.stored_bytes - before.stored_bytes < RETRY_RESULT_BYTES_MIN or after.job_id not in self._tasks.running:
+            return False
+        return retry_reason(self._result_of(after)) is not None
 
     def on_change(self, before: JobState | None, after: JobState | None, queue: QueueState) -> None:
         """Record a job's creation, the end of an attempt, or the job's final status."""
@@ -110,15 +119,17 @@ class JobMetrics:
             if outcome == _LEASE_EXPIRED:
                 self._metrics.lease_expired += 1
             if after.job_id in self._tasks.running:
-                self._end_task_attempt(after)
+                self._end_task_attempt(before, after)
         if before.status <= _CANCEL_REQUESTED < after.status:
             if after.status == _DEAD:
                 self._note_death(after, queue)
             self._metrics.jobs_finished.add(queue.tenant, queue.name, after.status)
 
-    def _end_task_attempt(self, job: JobState) -> None:
-        if job.outcome == Outcome.SUCCEEDED or job.outcome in _FAILURES:
-            self._tasks.on_ended(job, has_failed=job.outcome in _FAILURES, is_dead=job.status == _DEAD)
+    def _end_task_attempt(self, before: JobState, job: JobState) -> None:
+        if job.outcome == Outcome.SUCCEEDED:
+            self._tasks.on_ended(job, has_failed=False, is_retried=self._is_retried(before, job))
+        elif job.outcome in _FAILURES:
+            self._tasks.on_ended(job, has_failed=True, is_dead=job.status == _DEAD)
         else:
             self._tasks.forget_jobs((job.job_id,))
 

@@ -38,11 +38,13 @@ class TaskTotals(msgspec.Struct, array_like=True):
     longest_ms: int = 0
     last_at_ms: int = 0
     durations: dict[int, int] = {}
+    retried: int = 0  # the successes whose Celery task is retried by another job
 
     def add(self, other: TaskTotals) -> None:
         self.succeeded += other.succeeded
         self.failed += other.failed
         self.dead += other.dead
+        self.retried += other.retried
         self.total_ms += other.total_ms
         self.shortest_ms = min(self.shortest_ms, other.shortest_ms)
         self.longest_ms = max(self.longest_ms, other.longest_ms)
@@ -112,7 +114,7 @@ class TaskStatistics:
         history.running += 1
         self.running[job.job_id] = history
 
-    def on_ended(self, job: JobState, *, has_failed: bool, is_dead: bool = False) -> None:
+    def on_ended(self, job: JobState, *, has_failed: bool, is_dead: bool = False, is_retried: bool = False) -> None:
         """Count an attempt that has succeeded or failed, if its job has a task. `job` is the state after the attempt."""
         if (history := self.running.pop(job.job_id, None)) is None:
             return
@@ -126,6 +128,7 @@ class TaskStatistics:
         totals.succeeded += not has_failed
         totals.failed += has_failed
         totals.dead += is_dead
+        totals.retried += is_retried
         totals.total_ms += ran_ms
         totals.shortest_ms = min(totals.shortest_ms, ran_ms)
         totals.longest_ms = max(totals.longest_ms, ran_ms)

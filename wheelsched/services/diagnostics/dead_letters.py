@@ -1,9 +1,11 @@
-"""Groups dead letters by queue, task and error pattern."""
+"""Groups dead letters by their kind of work and their cause, as `services/failure_causes.py` defines them."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
+from functools import partial
 from operator import attrgetter
 from typing import Final
 
@@ -14,38 +16,48 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model.states import Status
 from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
+from wheelsched.services.failure_causes import FailureCause
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_types import JobFilter
 
 JOBS_MAX: Final = 20_000
-# Errors that contain names form one group each. This many groups fit in an RPC response, and are more than anyone reads.
+# This many groups fit in an RPC response, and are more than anyone reads.
 GROUPS_MAX: Final = 5_000
+# If one type of error has more messages than this, or one host more paths, they contain names or ids, and their groups are merged.
+VARIANTS_MAX: Final = 20
 
 
 class DeadLetterErrorGroup(msgspec.Struct, array_like=True, gc=False):
-    """The dead jobs of one queue and task whose errors are the same apart from numbers and ids.
+    """The dead jobs that have one `FailureCause`.
 
     `first_at_ms` and `last_at_ms` are when the first and the last of them died, and `job_id` is the job that died last.
     """
 
     queue: str
-    pattern: str
+    pattern: str | None
     is_private: bool
     jobs: int
     first_at_ms: int
     last_at_ms: int
     job_id: bytes
     task: str = ""
+    source: str = ""
+    path: str = ""
+
+    @property
+    def cause(self) -> FailureCause:
+        return FailureCause(self.queue, self.task, self.source, self.path, self.pattern)
 
 
-_Groups = dict[tuple[str, str, str], DeadLetterErrorGroup]
+_Groups = dict[FailureCause, DeadLetterErrorGroup]
 _Part = tuple[list[DeadLetterErrorGroup], int]  # (groups, number of jobs scanned)
 
 DEAD_COUNT: Final[Rpc[int]] = Rpc("dead_count", tuple[JobFilter], int, is_safe=True)
 DEAD_SORT_KEYS: Final[Rpc[list[bytes]]] = Rpc("dead_places", tuple[JobFilter, list[int], None, int], list[bytes], is_safe=True)
 DEAD_GROUPS: Final[Rpc[_Part]] = Rpc("dead_groups", tuple[JobFilter, list[int], SortKeyRange], _Part, is_safe=True)
+DEAD_CAUSES: Final[Rpc[_Part]] = Rpc("dead_causes", tuple[JobFilter, list[int], SortKeyRange], _Part, is_safe=True)
 
 
 class DeadLetterGrouper:
@@ -58,15 +70,18 @@ class DeadLetterGrouper:
         self._leaders = leaders
         leaders.serve(DEAD_COUNT, self._count_here)
         leaders.serve(DEAD_SORT_KEYS, jobs.listing.first)
-        leaders.serve(DEAD_GROUPS, self._groups_here)
+        leaders.serve(DEAD_GROUPS, partial(self._groups_here, by_cause=False))
+        leaders.serve(DEAD_CAUSES, partial(self._groups_here, by_cause=True))
 
-    async def read(self, tenant: str, queue: str) -> tuple[list[DeadLetterErrorGroup], bool]:
+    async def read(self, tenant: str, queue: str, *, by_cause: bool, hides_private: bool) -> tuple[list[DeadLetterErrorGroup], bool]:
         """Group a tenant's dead jobs by queue, task and error. Return (the groups, largest first; whether they cover all dead jobs).
 
         Only the `JOBS_MAX` jobs with the latest `fire_at` are examined. An empty `queue` means all queues. A flow is left out if its
         dead step is listed, because both are the same failure, and redriving either continues the flow.
+
+        `by_cause` needs format 7. Without it, jobs are grouped as in earlier releases, so that all leaders agree.
         """
-        wanted = JobFilter(tenant, queue, frozenset({Status.DEAD}))
+        wanted = JobFilter(tenant, queue, frozenset({Status.DEAD}), hides_private=hides_private)
         span = SortKeyRange.of(wanted)
         is_all = sum(await self._leaders.ask_all(DEAD_COUNT, lambda _: (wanted,))) <= JOBS_MAX
         if not is_all:
@@ -77,30 +92,61 @@ class DeadLetterGrouper:
                 await pace(tenant)
                 newest = sorted(newest + sort_keys, reverse=True)[:JOBS_MAX]
             span.start = newest[-1] if newest else span.start
-        parts = await self._leaders.ask_all(DEAD_GROUPS, lambda groups: (wanted, groups, span))
+        parts = await self._leaders.ask_all(DEAD_CAUSES if by_cause else DEAD_GROUPS, lambda groups: (wanted, groups, span))
         merged: _Groups = {}
         async for group in paced([group for groups, _ in parts for group in groups], tenant):
             _add(merged, group)
-        largest = _largest(merged)
+        largest = _largest(await _without_variants(merged, tenant) if by_cause else merged)
         return largest, is_all and sum(group.jobs for group in largest) == sum(count for _, count in parts)
 
     async def _count_here(self, wanted: JobFilter) -> int:
         queues = [queue for queue in self._dispatcher.queues.of_tenant(wanted.tenant) if wanted.queue in ("", queue.name)]
         return sum([queue.sums()[-1] async for queue in paced(queues, wanted.tenant)])
 
-    async def _groups_here(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange) -> _Part:
+    async def _groups_here(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, *, by_cause: bool) -> _Part:
         found: _Groups = {}
         async for record in self._jobs.each(wanted, groups, span):
             if record is not None and not (record.spec.graph and self._jobs.has_dead_step(record, wanted.queue)):
                 state, at_ms = record.state, record.state.finished_at_ms
                 is_private = self._queues.is_private(state.tenant, state.queue, record.spec)
-                task, pattern = self._jobs.grouping_of(record)
-                _add(found, DeadLetterErrorGroup(state.queue, pattern, is_private, 1, at_ms, at_ms, state.job_id, task))
+                if by_cause:
+                    _, task, source, path, pattern = FailureCause.of(record, is_hidden=is_private and wanted.hides_private)
+                else:
+                    (task, pattern), source, path = self._jobs.grouping_of(record), "", ""
+                _add(found, DeadLetterErrorGroup(state.queue, pattern, is_private, 1, at_ms, at_ms, state.job_id, task, source, path))
+        if by_cause:
+            found = await _without_variants(found, wanted.tenant)
         return _largest(found), sum(group.jobs for group in found.values())
 
 
+async def _without_variants(groups: _Groups, tenant: str) -> _Groups:
+    """Merge the groups of a host that has too many paths, and then those of an error type that has too many messages."""
+    groups = await _merge(groups, FailureCause.with_any_path, attrgetter("queue", "task", "source"), attrgetter("path"), tenant)
+    return await _merge(groups, FailureCause.with_any_message, FailureCause.with_any_message, attrgetter("pattern"), tenant)
+
+
+async def _merge(
+    groups: _Groups,
+    widen: Callable[[FailureCause], FailureCause],
+    family_of: Callable[[FailureCause], Hashable],
+    variant_of: Callable[[FailureCause], Hashable],
+    tenant: str,
+) -> _Groups:
+    """Widen every cause of a family that has too many variants, or that one leader has widened already. No two groups then overlap."""
+    families = defaultdict[Hashable, set[Hashable]](set)
+    async for cause in paced(groups, tenant):
+        families[family_of(cause)].add(variant_of(cause))
+    merged: _Groups = {}
+    async for cause, group in paced(groups.items(), tenant):
+        variants, wide = families[family_of(cause)], widen(cause)
+        if len(variants) > VARIANTS_MAX or variant_of(wide) in variants:
+            group.path, group.pattern = wide.path, wide.pattern
+        _add(merged, group)
+    return merged
+
+
 def _add(groups: _Groups, part: DeadLetterErrorGroup) -> None:
-    group = groups.setdefault((part.queue, part.task, part.pattern), part)
+    group = groups.setdefault(part.cause, part)
     if group is not part:
         group.jobs += part.jobs
         group.is_private |= part.is_private

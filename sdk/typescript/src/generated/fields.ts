@@ -21,6 +21,8 @@ export const MAP_FIELDS: ReadonlySet<string> = new Set([
   "secretHeaders",
   "secret_headers",
   "skipped",
+  "sortKeys",
+  "sort_keys",
   "tasks",
   "tenants",
 ]);

@@ -220,6 +220,8 @@ export interface BulkDiscard {
   filter?: BulkFilter | undefined;
   /** Count the matching jobs, up to 100,000, and change nothing. */
   dryRun?: boolean | undefined;
+  /** With `dryRun`, also describe the matching jobs. */
+  preview?: boolean | undefined;
   limit?: number | undefined;
   /** `nextCursor` from the previous response. */
   cursor?: string | null | undefined;
@@ -251,6 +253,24 @@ export interface BulkFilter {
   jobKeys?: ReadonlyArray<string> | undefined;
   /** Selects the children of the job with this id. */
   parent?: string | undefined;
+  /** Only jobs whose payload has this text as whole words, ignoring case. Blobs and encoded payloads are not searched. */
+  payload?: string | undefined;
+  /** Only jobs whose error, in the one line that lists show, contains this text, ignoring case. */
+  error?: string | undefined;
+  /** Whether to include the runs of schedules whose time has not come. The default is true. */
+  upcomingRuns?: boolean | undefined;
+}
+
+/** What a bulk action would change. It needs data format 7 and the `read` scope, and is omitted otherwise. */
+export interface BulkPreview {
+  /** The 20 largest counts, largest first. */
+  counts: Array<WorkCount>;
+  /** How many of the jobs are runs of schedules whose time has not come. */
+  upcomingRuns: number;
+  /** The names of up to 20 of those schedules. */
+  upcomingSchedules: Array<string>;
+  /** Up to 5 of the jobs, as with `view=preview`. */
+  jobs: Array<Job>;
 }
 
 export interface BulkRedrive {
@@ -258,6 +278,8 @@ export interface BulkRedrive {
   filter?: BulkFilter | undefined;
   /** Count the matching jobs, up to 100,000, and change nothing. */
   dryRun?: boolean | undefined;
+  /** With `dryRun`, also describe the matching jobs. */
+  preview?: boolean | undefined;
   limit?: number | undefined;
   /** `nextCursor` from the previous response. */
   cursor?: string | null | undefined;
@@ -271,6 +293,8 @@ export interface BulkRequest {
   filter?: BulkFilter | undefined;
   /** Count the matching jobs, up to 100,000, and change nothing. */
   dryRun?: boolean | undefined;
+  /** With `dryRun`, also describe the matching jobs. */
+  preview?: boolean | undefined;
   limit?: number | undefined;
   /** `nextCursor` from the previous response. */
   cursor?: string | null | undefined;
@@ -286,6 +310,9 @@ export interface BulkResult {
   changed: number;
   refused: Record<string, number>;
   nextCursor: string | null;
+  preview?: BulkPreview;
+  /** In a dry run by `jobIds`, the order of the jobs that have ordered keys, by job id. */
+  sortKeys?: Record<string, string>;
 }
 
 /** A rule that sends a queue's callbacks to another URL, or with other secrets. */
@@ -548,6 +575,8 @@ export interface DeadLetterGroup {
   queue: string;
   /** The value of the jobs' `task` label. */
   task: string | null;
+  /** A callback's endpoint, or the schedule or flow task of other jobs. */
+  source?: string;
   error: string | null;
   jobs: number;
   /** An RFC 3339 timestamp with an offset or Z. */
@@ -570,6 +599,7 @@ export interface DeadLetterSummary {
 export interface DeadRedrive {
   jobIds?: ReadonlyArray<string> | undefined;
   all?: true | undefined;
+  /** Case-sensitive text in the whole error, including its traceback. */
   errorContains?: string | undefined;
   limit?: number | undefined;
   /** Spread the jobs over a window of this many seconds, by job id. */
@@ -580,6 +610,7 @@ export interface DeadRedrive {
 export interface DeadSelection {
   jobIds?: ReadonlyArray<string> | undefined;
   all?: true | undefined;
+  /** Case-sensitive text in the whole error, including its traceback. */
   errorContains?: string | undefined;
   limit?: number | undefined;
 }
@@ -921,6 +952,10 @@ export interface Job {
   lastError?: unknown;
   /** With `view=basic`: the first line of `lastError`. */
   errorSummary?: string;
+  /** With `view=basic`: why Celery retries this task in another job. */
+  retryReason?: string;
+  /** With `view=preview`: the worker that is running the job. */
+  worker?: string;
   /** Any JSON value. It is returned byte for byte. */
   result?: unknown;
   /** Any JSON value. It is returned byte for byte. */
@@ -1040,6 +1075,7 @@ export interface JobMatches {
 export interface JobPage {
   jobs: Array<Job>;
   nextCursor: string | null;
+  search?: SearchProgress;
 }
 
 export interface JobPatch {
@@ -1684,6 +1720,13 @@ export interface ScheduleResults {
   results: Array<ScheduleResult>;
 }
 
+/** How far a search by payload or error has looked. `detail` says so in words, and names what is never searched. */
+export interface SearchProgress {
+  /** The due time at which this page stopped, if the search goes on by due time. */
+  reached: string | null;
+  detail: string;
+}
+
 /** A header value that the node reads from `executor.secrets_dir` when it sends the request. */
 export interface SecretHeader {
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
@@ -1834,6 +1877,8 @@ export interface TaskSummary {
   failed: number;
   /** The number of those failures that made their job DEAD. */
   dead: number;
+  /** The number of successes after which Celery retries the task, if any. */
+  retried?: number;
   duration: TaskDuration | null;
   /** An RFC 3339 timestamp with an offset or Z. */
   lastEndedAt: string | null;
@@ -2045,6 +2090,13 @@ export interface WeightsInfo {
   critical: number;
   default: number;
   bulk: number;
+}
+
+/** The number of selected jobs of one task or, if they have no task, of one schedule. Both are null for jobs that have neither. */
+export interface WorkCount {
+  task: string | null;
+  schedule: string | null;
+  jobs: number;
 }
 
 export interface WorkerInfo {

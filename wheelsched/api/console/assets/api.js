@@ -5,6 +5,7 @@ import { useEffect, useRef, useState } from "./vendor/hooks.js";
 // Relative to the page, so that it works below any path of a proxy.
 const API = new URL("../v1/", import.meta.url);
 const READ_TIMEOUT_MS = 15_000;
+const PROBE_TIMEOUT_MS = 3_000;
 const RETRY_S = [4, 8, 16, 30];
 
 // --- state
@@ -58,6 +59,8 @@ export function address() {
 /** The link to a page, in the tenant that is being looked at. */
 export const href = (path, query) => `#/${path}${queryString({ tenant: address().query.get("tenant"), ...query })}`;
 
+export const hasScope = (needed) => state.session?.scopes.some((scope) => scope === needed || scope === "admin");
+
 /** Whether the session may see every tenant. */
 export const seesCluster = () => state.session.auth === "none" || !(state.session.tenant || state.session.queues);
 
@@ -82,7 +85,7 @@ function queryString(query = {}) {
 
 // --- calls
 
-export const get = (path, query, signal) => request("GET", path + queryString(query), { signal }).then(parse);
+export const get = (path, query, signal) => request("GET", path + queryString(query), { signal }).then(parse).catch(explainTimeout);
 export const send = (method, path, body, headers) => request(method, path, { body, headers }).then(parse);
 export const post = (path, body = {}) => send("POST", path, body);
 
@@ -98,6 +101,11 @@ export async function request(method, path, { body, signal, headers: extra } = {
   const text = typeof body === "string" ? body : JSON.stringify(body);
   const response = await fetch(API + path, { method, headers, body: text, signal: limited }).catch(() => null);
   signal?.throwIfAborted();
+  if (limited?.aborted) {
+    // Only a node that does not answer a probe either counts as silent.
+    const probe = await fetch(new URL("../livez", API), { signal: AbortSignal.timeout(PROBE_TIMEOUT_MS) }).catch(() => null);
+    if (probe || response) throw limited.reason;
+  }
 
   const isProblem = response?.headers.get("Content-Type")?.includes("problem+json");
   if (response?.status === 401 && !isProblem) {
@@ -115,6 +123,12 @@ export async function request(method, path, { body, signal, headers: extra } = {
   const problem = await response.json();
   if (response.status === 401) update({ session: null, dialog: null });
   throw Object.assign(new Error(problem.detail), problem);
+}
+
+function explainTimeout(error) {
+  if (!["TimeoutError", "AbortError"].includes(error.name)) throw error; // a poll ignores the error of a call that it has aborted
+  const detail = `The node needed more than ${READ_TIMEOUT_MS / 1000} seconds. Try a narrower filter, such as one queue, one status or a shorter time.`;
+  throw Object.assign(new Error(detail), { title: "That took too long" });
 }
 
 /** The same call as a command for a shell. */
@@ -138,10 +152,13 @@ async function parse(response) {
 /**
  * Calls `load(get)` now, whenever the address changes, and every so many seconds (a number, or a function of the data) while the tab is
  * visible. Returns { data, error, at, newest }: after an error the last data stays, with the instant `at` which it came. While `hold` is
- * set or a dialog is open, `data` stands still and only `newest` moves.
+ * set or a dialog is open, `data` stands still and only `newest` moves. With `once`, a costly load is not repeated by itself.
+ * What was loaded for another address is never returned, so it can be neither mistaken for the new list nor selected.
  */
-export function usePoll(load, seconds, { hold = false } = {}) {
-  const [result, setResult] = useState({});
+export function usePoll(load, seconds, { hold = false, once = false } = {}) {
+  const { hash } = location;
+  const [latest, setResult] = useState({});
+  const result = latest.hash === hash ? latest : {};
 
   useEffect(() => {
     const left = new AbortController();
@@ -160,7 +177,8 @@ export function usePoll(load, seconds, { hold = false } = {}) {
       );
       isAsking = false;
       if (signal.aborted) return;
-      setResult((before) => ({ ...before, ...outcome }));
+      setResult((before) => ({ ...(before.hash === hash && before), ...outcome, hash }));
+      if (once) return left.abort();
       failures = outcome.error ? Math.min(failures + 1, RETRY_S.length) : 0;
       const wait = RETRY_S[failures - 1] ?? (typeof seconds === "function" ? seconds(outcome.data) : seconds);
       timer = setTimeout(ask, wait * 1000);
@@ -173,9 +191,9 @@ export function usePoll(load, seconds, { hold = false } = {}) {
       left.abort();
       clearTimeout(timer);
     };
-  }, [location.hash, state.revision]);
+  }, [hash, state.revision]);
 
   const shown = useRef();
-  if (shown.current === undefined || !(hold || state.dialog)) shown.current = result.data;
+  if (shown.current === undefined || result !== latest || !(hold || state.dialog)) shown.current = result.data;
   return { ...result, data: shown.current, newest: result.data };
 }

@@ -1,10 +1,11 @@
 // One verb on many jobs: a dry run counts, the user confirms, and this tab works through them in slices.
 
-import { useEffect, useState } from "./vendor/hooks.js";
+import { useEffect, useMemo, useState } from "./vendor/hooks.js";
 import { announce, openDialog, post, refresh, state } from "./api.js";
+import { BulkPreview } from "./bulk-preview.js";
 import { Dialog, closeDialog } from "./dialogs.js";
 import { count, number, spaced, sum, time } from "./format.js";
-import { Button, Command, Field, html } from "./parts.js";
+import { Button, Checkbox, Command, Field, html } from "./parts.js";
 
 export const VERBS = {
   cancel: { name: "Cancel", done: "Cancelled", statuses: ["SCHEDULED", "QUEUED", "RETRYING", "RUNNING"], isFinal: true },
@@ -49,8 +50,10 @@ class Work {
 
   async count() {
     try {
-      const { matched, is_exact } = await this.call({ dry_run: true });
-      this.set({ phase: "asking", matched, isExact: is_exact });
+      // During an upgrade, a proxy may choose a node that has no previews.
+      const withoutPreview = (error) => (error.status === 400 ? this.call({ dry_run: true }) : Promise.reject(error));
+      const { matched, is_exact, preview } = await this.call({ dry_run: true, preview: true }).catch(withoutPreview);
+      this.set({ phase: "asking", matched, isExact: is_exact, preview });
     } catch (error) {
       this.set({ error });
     }
@@ -108,15 +111,24 @@ class Work {
   }
 }
 
+/** Returns whether a filter could take the next runs of schedules that it does not name. */
+function mayTakeUpcomingRuns(verb, { filter }) {
+  if (!filter || filter.schedule || filter.job_key || filter.parent) return false;
+  return [VERBS[verb].statuses, filter.status].every((statuses) => statuses?.includes("SCHEDULED") ?? true);
+}
+
 function BulkDialog({ verb, selection, what }) {
   const [, redraw] = useState();
-  const [work] = useState(() => new Work(verb, selection, () => redraw({})));
+  const [takesUpcoming, setTakesUpcoming] = useState(false);
+  const hasChoice = mayTakeUpcomingRuns(verb, selection);
+  const chosen = hasChoice && !takesUpcoming ? { filter: { ...selection.filter, upcoming_runs: false } } : selection;
+  const work = useMemo(() => new Work(verb, chosen, () => redraw({})), [takesUpcoming]);
   const [rate, setRate] = useState(RATE_DEFAULT);
   const [typed, setTyped] = useState("");
   useEffect(() => {
     work.count();
     return () => work.stop();
-  }, []);
+  }, [work]);
 
   const { name, done, isFinal, statuses } = VERBS[verb];
   const { phase, matched } = work;
@@ -125,7 +137,7 @@ function BulkDialog({ verb, selection, what }) {
   const mustType = phase === "asking" && matched > TYPED_ABOVE;
 
   async function onSubmit() {
-    if (phase === "working") return;
+    if (phase === "working" || phase === "counting" || !matched) return;
     await work.run(isPaced && rate);
     if (matched === 1 && work.changed === 1) {
       announce(`${done}: 1 job.`);
@@ -146,16 +158,19 @@ function BulkDialog({ verb, selection, what }) {
     stopped: html`<button class="primary">Continue</button>`,
   };
   const title = `${name} jobs`;
-  if (phase === "counting") return html`<${Dialog} title=${title} error=${work.error}>${!work.error && html`<p>Counting…</p>`}<//>`;
+  const hasBegun = phase !== "counting" && phase !== "asking";
+  const onChoice = ({ target }) => setTakesUpcoming(target.checked);
   return html`
     <${Dialog} title=${title} onSubmit=${onSubmit} error=${work.error} buttons=${buttons[phase]}>
-      <p><strong>${label}</strong>: ${what}.</p>
-      ${matched === 0 && html`<p class="muted">None of them is ${statuses.join(" or ")}.</p>`}
+      <p>${phase === "counting" ? !work.error && "Counting…" : html`<strong>${label}</strong>: ${what}.`}</p>
+      ${hasChoice && !hasBegun && html`<${Checkbox} label="Include the upcoming runs of schedules" checked=${takesUpcoming} onChange=${onChoice} />`}
+      ${phase === "asking" && matched === 0 && html`<p class="muted">None of them is ${statuses.join(" or ")}${chosen !== selection && ", apart from any upcoming runs"}.</p>`}
+      ${phase === "asking" && matched > 0 && work.preview && html`<${BulkPreview} matched=${matched} ...${work.preview} />`}
       ${phase === "asking" && matched > 0 && isFinal && html`<p class="muted">This cannot be undone.</p>`}
       ${isPaced && html`<${Pace} work=${work} rate=${rate} setRate=${setRate} />`}
       ${mustType && html`<${Field} label="Type ${matched} to confirm" inputmode="numeric" onInput=${onTyped} />`}
       ${phase === "asking" && statuses.includes("DEAD") && html`<${Export} queue=${selection.filter?.queue} />`}
-      ${phase !== "asking" && html`<${Account} work=${work} done=${done} />`}
+      ${hasBegun && html`<${Account} work=${work} done=${done} />`}
     <//>
   `;
 }

@@ -116,6 +116,7 @@ export function argumentsText(preview, task) {
     part = "";
   };
   for (const [token] of preview.matchAll(JSON_TOKEN)) {
+    if (depth === 1 && field === null && token === '"celery"') break; // the rest of a Celery message
     if ("]}".includes(token)) depth--;
     if (depth < 2 || (depth === 2 && token === ",")) endPart();
     else if (field === '"task"') return null;

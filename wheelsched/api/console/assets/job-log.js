@@ -8,7 +8,7 @@ import { Card, Problem, Time, html } from "./parts.js";
 const TONES = { debug: "muted", warning: "toned warn", error: "toned bad", critical: "toned bad" };
 const UNCHANGING = ["SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"];
 
-export function JobLog({ id }) {
+export function JobLog({ id, isCelery }) {
   const { data, error } = usePoll(
     (get) => get(`jobs/${id}/logs`),
     ({ status }) => (UNCHANGING.includes(status) ? 30 : 3),
@@ -16,7 +16,10 @@ export function JobLog({ id }) {
   // The queue is private, or the cluster cannot store logs yet.
   if (!data && (!error || [403, 404, 503].includes(error.status))) return null;
   const attempts = data?.attempts ?? [];
-  const none = html`<p class="muted">None. Workers send the log of a failed attempt, or of every attempt with <code>--job-logs always</code>.</p>`;
+  const advice = isCelery
+    ? "A Celery task writes only to its worker's own log."
+    : html`Workers send the log of a failed attempt, or of every attempt with <code>--job-logs always</code>. Celery workers send none.`;
+  const none = html`<p class="muted">None. ${advice}</p>`;
   return html`
     <${Card} title="Log">
       ${attempts.map((each, index) => html`<${Attempt} key="${each.attempt} ${each.started_at}" ...${each} isLast=${index === attempts.length - 1} />`)}

@@ -3,7 +3,7 @@
 import { h, options } from "./vendor/preact.js";
 import { useLayoutEffect, useRef } from "./vendor/hooks.js";
 import htm from "./vendor/htm.js";
-import { address, announce, href, hrefWith, state } from "./api.js";
+import { address, announce, hasScope, href, hrefWith } from "./api.js";
 import { NONE, fromInput, printable, time, toInput } from "./format.js";
 
 // `this[0] = 3` switches off the cache of htm: elements that it reuses would not follow the shared state.
@@ -161,7 +161,7 @@ export function Labels({ of, all }) {
 
 /** Grey where the token lacks the scope that it `needs`, or for the reason in `refusal`; pressed then, it says why. */
 export function Button({ needs, refusal, ...rest }) {
-  const lacks = needs && !state.session?.scopes.some((scope) => scope === needs || scope === "admin");
+  const lacks = needs && !hasScope(needs);
   const why = lacks ? `This needs a token with the ${needs} scope.` : refusal;
   if (why) return html`<button ...${rest} type="button" aria-disabled="true" title=${why} onClick=${() => announce(why)} />`;
   return html`<button type="button" ...${rest} />`;
@@ -197,11 +197,16 @@ export function Field({ label, hint, value, options, ...rest }) {
   `;
 }
 
-/** A field that stands for a parameter of the address. */
-export function Filter({ name, ...rest }) {
+export const Checkbox = ({ label, ...rest }) => html`<label class="checkbox"><input type="checkbox" ...${rest} />${label}</label>`;
+
+/** A field that stands for a parameter of the address. Setting it `also` sets those parameters. */
+export function Filter({ name, also, ...rest }) {
   const isInstant = rest.type === "datetime-local";
   const value = address().query.get(name);
-  const apply = ({ target }) => location.assign(hrefWith({ [name]: isInstant ? fromInput(target.value) : target.value.trim() }));
+  function apply({ target }) {
+    const typed = isInstant ? fromInput(target.value) : target.value.trim();
+    location.assign(hrefWith({ [name]: typed, ...(typed && also?.()) }));
+  }
   return html`<${Field} value=${isInstant ? toInput(value) : value} onChange=${apply} ...${rest} />`;
 }
 

@@ -1,6 +1,6 @@
 // Jobs that failed for good, grouped by task and error.
 
-import { pick, usePoll } from "../api.js";
+import { href, pick, usePoll } from "../api.js";
 import { BulkButton } from "../bulk.js";
 import { NONE, count, number } from "../format.js";
 import { Empty, JobLink, Loaded, Page, QueueLink, Table, TaskLink, Time, html } from "../parts.js";
@@ -11,16 +11,24 @@ const GROUPS_SHOWN = 200;
 const TASK_COLUMN = { title: "Task", look: "names", cell: ({ task, queue }) => (task ? html`<${TaskLink} name=${task} queue=${queue} />` : NONE) };
 const COLUMNS = [
   { title: "Queue", cell: ({ queue }) => html`<${QueueLink} name=${queue} />` },
-  { title: "Error", look: "rest", cell: ({ error }) => (error ? html`<code>${error}</code>` : "none given, or the queue is private") },
-  { title: "Jobs", look: "number", cell: ({ jobs }) => html`<strong>${number(jobs)}</strong>` },
+  { title: "Error", look: "rest", cell: cause },
+  { title: "Jobs", look: "number", cell: linkToJobs },
   { title: "First", cell: ({ first_at }) => html`<${Time} at=${first_at} />` },
   { title: "Last", cell: ({ last_at }) => html`<${Time} at=${last_at} />` },
   { title: "Example", cell: ({ job_id }) => html`<${JobLink} id=${job_id} />` },
   { title: "Actions", look: "actions", cell: actions },
 ];
 
-function actions({ queue, task, error_group, error }) {
-  const what = [`queue ${queue}`, task && `task ${task}`, error ? `error “${error}”` : "one group"].filter(Boolean).join(", ");
+function cause({ error, source }) {
+  return html`${error ? html`<code>${error}</code>` : "none given, or the queue is private"}${source && html`<p class="muted">${source}</p>`}`;
+}
+
+function linkToJobs({ queue, error_group, jobs }) {
+  return html`<a href=${href("jobs", { queue, status: "DEAD", error_group })} title="List these jobs"><strong>${number(jobs)}</strong></a>`;
+}
+
+function actions({ queue, task, source, error_group, error }) {
+  const what = [`queue ${queue}`, task && `task ${task}`, source, error ? `error “${error}”` : "one group"].filter(Boolean).join(", ");
   const props = { selection: { filter: { queue, error_group } }, what };
   return html`<${BulkButton} class="small" verb="redrive" ...${props} /> <${BulkButton} class="small" verb="discard" ...${props} />`;
 }
@@ -40,7 +48,7 @@ function list({ groups }) {
   const more = groups.length - GROUPS_SHOWN;
   return html`
     <${Table} label="Dead letters" columns=${columns} rows=${groups.slice(0, GROUPS_SHOWN)} rowKey="error_group" />
-    <small># stands for any number. Groups are recounted every 10 seconds.</small>
+    <small># stands for any number, and … for any text. Groups are recounted every 10 seconds.</small>
     ${more > 0 && html`<p class="muted">And ${count(more, "smaller group")}: choose a queue.</p>`}
   `;
 }

@@ -4,13 +4,14 @@ import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "../vendor
 import { address, curl, href, openDialog, post, request, seesCluster, send, state, usePoll } from "../api.js";
 import { BulkButton, VERBS } from "../bulk.js";
 import { Children, CloseButton } from "../children.js";
+import { CopyJobButton, isCeleryMessage } from "../copy.js";
 import { Confirm } from "../dialogs.js";
 import { FlowGraph } from "../flow-graph.js";
 import { NONE, count, duration, errorText, fromInput, number, relative, secondsBetween } from "../format.js";
 import { spaced, time, toInput, viewerZone } from "../format.js";
 import { JobLog } from "../job-log.js";
 import { indented } from "../json-text.js";
-import { Button, Card, Copy, Facts, Field, JobLink, Labels, Loaded, Page, Problem, QueueLink } from "../parts.js";
+import { Badge, Button, Card, Copy, Facts, Field, JobLink, Labels, Loaded, Page, Problem, QueueLink } from "../parts.js";
 import { ScheduleLink, STATUS_TONES, Status, Table, TaskLink, Time, html } from "../parts.js";
 import { waitsForChildren } from "./jobs.js";
 
@@ -18,6 +19,7 @@ const AHEAD_MAX = 1000;
 const OUTCOMES = { retryable_failure: "failed", fatal_failure: "failed fatally", lease_expired: "lease expired" };
 const outcomeText = (outcome) => OUTCOMES[outcome] ?? spaced(outcome);
 const took = (from, to) => (from && to ? duration(secondsBetween(from, to)) : NONE);
+const isRetriedByCelery = ({ result }) => result?.state === "RETRY" && typeof result.reason === "string";
 
 export default function Job({ name: id }) {
   const poll = usePoll(
@@ -25,7 +27,8 @@ export default function Job({ name: id }) {
     ({ job }) => (job.finished_at ? 30 : 2),
   );
   const { job, waiting } = poll.data ?? {};
-  const heading = job && html`<bdi>${job.labels.task || job.queue}</bdi> <${Status} of=${job.status} /> <small>${age(job, waiting)}</small>`;
+  const retried = job && isRetriedByCelery(job) && html`<${Badge} tone="warn">Celery retries it<//> `;
+  const heading = job && html`<bdi>${job.labels.task || job.queue}</bdi> <${Status} of=${job.status} /> ${retried}<small>${age(job, waiting)}</small>`;
   const note = html`<code>${id}</code> <${Copy} text=${id} what="id" />`;
   return html`
     <${Page} title=${job?.labels.task || "Job"} heading=${heading} note=${note} actions=${job && html`<${Actions} job=${job} />`}>
@@ -66,6 +69,7 @@ function Actions({ job }) {
   return html`
     ${job.close_by && html`<${CloseButton} id=${job_id} />`}
     ${status === "SCHEDULED" && !waitsForChildren(job) && html`<${Button} needs="produce" onClick=${reschedule}>Reschedule…<//>`}
+    <${CopyJobButton} job=${job} />
     ${verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${selection} what=${what(verb)} />`)}
   `;
 }
@@ -91,11 +95,12 @@ function Reschedule({ job }) {
 function Body({ job, waiting, events, attempts }) {
   return html`
     <${Why} job=${job} ...${waiting} />
+    ${isRetriedByCelery(job) && html`<p class="notice warn">This try failed, and Celery retries the task in another job: ${job.result.reason}</p>`}
     ${job.tasks && html`<${FlowGraph} tasks=${job.tasks} />`}
     ${job.children && html`<${Children} parent=${job} />`}
     ${job.progress != null && html`<${Card} title="Progress"><${Progress} of=${job.progress} /><//>`}
     ${job.last_error != null && html`<${Card} title="Last error"><${Failure} of=${job.last_error} /><//>`}
-    ${attempts.length > 0 && !job.target?.url && html`<${JobLog} id=${job.job_id} />`}
+    ${attempts.length > 0 && !job.target?.url && html`<${JobLog} id=${job.job_id} isCelery=${isCeleryMessage(job.payload)} />`}
     <div class="columns">
       <div class="stack">
         <${Card} title="What happened"><${Timeline} job=${job} events=${events} /><//>

@@ -1,17 +1,20 @@
 // Jobs by status and by the filters of GET /v1/jobs, and what can be done to many at once.
 
-import { useState } from "../vendor/hooks.js";
+import { useEffect, useState } from "../vendor/hooks.js";
 import { href, hrefWith, pick, state, usePoll } from "../api.js";
 import { BulkButton, VERBS } from "../bulk.js";
 import { EnqueueButton } from "../enqueue.js";
-import { NONE, argumentsText, count, number, relative, sum } from "../format.js";
-import { Empty, Filter, JobLink, Labels, Loaded, Page, Pager, QueueLink, Status, Table, TaskLink, Time, html } from "../parts.js";
+import { NONE, number, relative, sum, time } from "../format.js";
+import { details } from "../job-details.js";
+import { SearchExtent, TaskFilter, isSearch, recentDays } from "../job-search.js";
+import { Empty, Filter, JobLink, Loaded, Page, Pager, QueueLink, Status, Table, TaskLink, Time, html } from "../parts.js";
 import { QueueFilter } from "./queues.js";
 
 const PAGE_SIZE = 50;
 const CALLS_MAX = 20;
+const SEARCH_CALLS_MAX = 5;
 // The node counts jobs by queue and status, but not by these filters.
-const UNCOUNTED = ["task", "label", "schedule", "job_key", "parent", "from", "to"];
+const UNCOUNTED = ["task", "label", "schedule", "job_key", "parent", "payload", "error", "error_group", "from", "to"];
 const FILTERS = ["queue", "status", ...UNCOUNTED];
 // `total` is the tab's name in the overview's counts.
 const TABS = [
@@ -60,30 +63,21 @@ function when(job) {
   return html`${word} <${Time} at=${at} /> <span class="muted">(${relative(at)})</span>`;
 }
 
-function details({ payload_preview, payload_ref, target, error_summary, job_key, schedule, flow_task, children, labels }) {
-  const preview = argumentsText(payload_preview, labels.task) ?? payload_preview ?? payload_ref ?? (target.url && `${target.method} ${target.url}`);
-  const tags = [job_key && `key ${job_key}`, schedule && `schedule ${schedule}`, flow_task && `task ${flow_task}`].filter(Boolean);
-  if (children) tags.push(count(children.total, "child", "children"));
-  return html`
-    ${preview && html`<code class="preview" title=${preview}>${preview}</code>`}
-    ${error_summary && html`<p class="bad toned">${error_summary}</p>`}
-    ${tags.map((tag) => html`<span class="label">${tag}</span> `)}<${Labels} of=${labels} />
-  `;
-}
-
 export default function Jobs({ query }) {
   const [selected, select] = useSelection();
   const filters = [...query].filter(([name, value]) => FILTERS.includes(name) && value);
   // Listing by activity has no index for filters, so it could miss the jobs of a quiet queue.
   const order = query.get("parent") ? "asc" : (query.get("order") ?? (filters.length ? "near" : "activity"));
-  // A search that took many calls is repeated that much less often.
+  // A list that took many calls is repeated that much less often, and a search by payload or error is not repeated.
   const poll = usePoll(
     (get) => load(get, query, order),
     ({ calls }) => 5 * calls,
-    { hold: selected.length > 0 },
+    { hold: selected.length > 0, once: isSearch(query) },
   );
 
-  function list({ jobs, next, isByActivity }) {
+  function list({ jobs, next, isByActivity, search }) {
+    const extent = search && html`<${SearchExtent} query=${query} order=${order} reached=${search.reached} next=${next} found=${jobs.length} />`;
+    if (extent && !jobs.length) return extent;
     const older =
       isByActivity &&
       !next &&
@@ -92,6 +86,7 @@ export default function Jobs({ query }) {
       return html`<${NoJobs} query=${query} isFiltered=${filters.length > 0} goesOn=${next} />${older}<${Pager} next=${next} />`;
     const fresh = poll.newest.jobs.filter((job) => !jobs.some(({ job_id }) => job_id === job.job_id)).length;
     return html`
+      ${extent}
       <${BulkBar} filters=${filters} selected=${selected} fresh=${fresh} clear=${() => select([])} />
       <${Table} label="Jobs" columns=${[checkboxes(jobs, selected, select), ...jobColumns(jobs)]} rows=${jobs} rowKey="job_id" />
       ${older}<${Pager} next=${next} />
@@ -102,7 +97,8 @@ export default function Jobs({ query }) {
     ${filters.length > 0 && html`<a href=${href("jobs")}>Clear filters</a>`}
     <${EnqueueButton} queue=${query.get("queue")} task=${query.get("task")} />
   `;
-  const note = query.get("parent") && html`The children of <${JobLink} id=${query.get("parent")} />, in order of creation.`;
+  const ofParent = query.get("parent") && html`The children of <${JobLink} id=${query.get("parent")} />, in order of creation.`;
+  const note = ofParent || (query.get("error_group") && "The jobs of one group of dead letters.");
   return html`
     <${Page} title="Jobs" note=${note} actions=${actions}>
       <${Tabs} query=${query} />
@@ -116,11 +112,14 @@ function Filters({ query, order }) {
   // On a phone, the fields that are used less would push the list off the screen.
   const [isOpen, setOpen] = useState(false);
   const showsAll = isOpen || UNCOUNTED.some((name) => query.get(name));
+  const period = () => !isSearch(query) && !["from", "to", "parent", "error_group"].some((name) => query.get(name)) && recentDays();
   return html`
     <div class=${showsAll ? "filters" : "filters folded"}>
       <${QueueFilter} />
       ${!query.get("parent") && html`<${Filter} label="Order" name="order" class="wide" value=${order} options=${ORDERS} />`}
-      <${Filter} label="Task" name="task" class="wide" placeholder="Any" />
+      <${TaskFilter} queue=${query.get("queue")} />
+      <${Filter} label="Payload has" name="payload" class="wide" placeholder="Whole words, such as 4711" maxlength="200" also=${period} />
+      <${Filter} label="Error contains" name="error" class="wide" placeholder="Any text" maxlength="200" also=${period} />
       <${Filter} label="Label" name="label" placeholder="name:value" />
       <${Filter} label="Schedule" name="schedule" placeholder="Any" />
       <${Filter} label="Job key" name="job_key" placeholder="In a queue" />
@@ -194,11 +193,14 @@ async function loadNear(get, wanted, cursor) {
 
 /** Adds jobs to `found` until it is a full page. Labels and schedules have no index, so the node's page may be short and still go on. */
 async function fill(get, wanted, found) {
+  let callsMax = CALLS_MAX;
   do {
     const page = await get("jobs", { ...wanted, limit: PAGE_SIZE - found.jobs.length, cursor: found.next });
     found.jobs.push(...page.jobs);
     found.next = page.next_cursor;
-  } while (++found.calls < CALLS_MAX && found.next && found.jobs.length < PAGE_SIZE);
+    found.search = page.search;
+    if (page.search) callsMax = SEARCH_CALLS_MAX;
+  } while (++found.calls < callsMax && found.next && found.jobs.length < PAGE_SIZE);
   return found;
 }
 
@@ -220,6 +222,7 @@ function NoJobs({ query, isFiltered, goesOn }) {
 function useSelection() {
   const list = `${location.hash} ${state.revision}`;
   const [selection, setSelection] = useState({});
+  useEffect(() => setSelection((before) => (before.list === list ? before : {})), [list]); // or going back would restore it
   return [selection.list === list ? selection.jobs : [], (jobs) => setSelection({ list, jobs })];
 }
 
@@ -233,7 +236,7 @@ function checkboxes(jobs, selected, select) {
 }
 
 function BulkBar({ filters, selected, fresh, clear }) {
-  const inWords = filters.map((pair) => pair.join(" ")).join(", ");
+  const inWords = filters.map(([name, value]) => `${name} ${["from", "to"].includes(name) && Date.parse(value) ? time(value) : value}`).join(", ");
   const isByHand = selected.length > 0;
   const selection = isByHand ? { job_ids: selected.map((job) => job.job_id) } : { filter: filterOf(filters) };
   const statuses = isByHand ? selected.map((job) => job.status) : selection.filter.status;

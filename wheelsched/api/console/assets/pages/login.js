@@ -21,7 +21,7 @@ export default function Login() {
         <button class="primary">Log in</button>
         <div>
           <small>An administrator can create a token for you:</small>
-          <${Command} text="wheelsched tokens create ada --scope read --scope operate" />
+          <${Command} text="wheelsched tokens create ada --scope read --scope operate --scope produce" />
         </div>
       <//>
     </form>

@@ -4,6 +4,7 @@ import { useState } from "../vendor/hooks.js";
 import { get, href, pick, usePoll } from "../api.js";
 import { PauseButton, pauseText } from "../dialogs.js";
 import { count, duration, number, spaced, sum } from "../format.js";
+import { MaintenanceButtons } from "../maintenance.js";
 import { Badge, Empty, Filter, Loaded, Page, Pager, QueueLink, Table, Time, html } from "../parts.js";
 import { isPresent, usage } from "./workers.js";
 
@@ -63,6 +64,7 @@ export default function Queues({ query }) {
   const filters = html`
     <${Filter} label="Name starts with" name="prefix" />
     <${Filter} label="Order" name="order" options=${{ "": "Problems first", name: "By name" }} />
+    <${MaintenanceButtons} />
   `;
   return html`<${Page} title="Queues" actions=${filters}><${Loaded} poll=${poll}>${(page) => list(page, present)}<//><//>`;
 }

@@ -71,7 +71,7 @@ function skippedDates(dates = []) {
 }
 
 function body({ schedule, runs, upcoming }) {
-  const { queue, labels } = schedule.job_template;
+  const { queue, labels, payload } = schedule.job_template;
   const facts = {
     Task: labels.task && html`<${TaskLink} name=${labels.task} queue=${queue} />`,
     Queue: html`<${QueueLink} name=${queue} />`,
@@ -90,6 +90,7 @@ function body({ schedule, runs, upcoming }) {
     ${schedule.pause && html`<p class="notice warn">${pauseText(schedule.pause)}</p>`}
     ${schedule.warnings.length > 0 && html`<div class="notice">${schedule.warnings.map((text) => html`<p>⚑ ${text}</p>`)}</div>`}
     <${Facts} look="figures modest" of=${facts} />
+    ${typeof payload?.command === "string" && html`<${Card} title="Command"><pre tabindex="0">${payload.command}</pre><//>`}
     <div class="columns uneven">
       <${Card} title="Runs and skips"><${Runs} ...${runs} /><//>
       <${Card} title="Next runs"><${Upcoming} zone=${schedule.time_zone} ...${upcoming} /><//>

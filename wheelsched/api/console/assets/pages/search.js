@@ -1,7 +1,8 @@
-// Jobs by the end of their id or by job key, and queues and schedules by the start of their names.
+// Jobs by the end of their id or by job key, tasks by any part of their names, and queues and schedules by the start of their names.
 
 import { href, hrefWith, seesCluster, usePoll } from "../api.js";
-import { Card, Empty, Loaded, Page, QueueLink, ScheduleLink, Status, Table, TenantLink, html } from "../parts.js";
+import { recentDays, taskNames } from "../job-search.js";
+import { Card, Empty, Loaded, Page, QueueLink, ScheduleLink, Status, Table, TaskLink, TenantLink, html } from "../parts.js";
 import { jobColumns } from "./jobs.js";
 import { QueueFilter } from "./queues.js";
 
@@ -18,13 +19,15 @@ const ELSEWHERE_COLUMNS = [
   { title: "Queue", cell: ({ queue, tenant }) => html`<${QueueLink} name=${queue} tenant=${tenant} />` },
   { title: "Status", cell: ({ status }) => html`<${Status} of=${status} />` },
 ];
+const TASK_COLUMNS = [{ title: "Task", look: "rest", cell: ({ name, queue }) => html`<${TaskLink} name=${name} queue=${queue} />` }];
 const TENANT_COLUMNS = [{ title: "Tenant", cell: ({ name }) => html`<${TenantLink} name=${name} />` }];
 
 export default function Search({ query }) {
   const text = query.get("for") ?? "";
   const poll = usePoll(async (get) => {
     const [found, ...names] = await Promise.all([findJobs(get, query), findNames(get, "queue", text), findNames(get, "schedule", text)]);
-    return { ...found, names: names.flat(), ...(text && seesCluster() && (await findInCluster(get, query, found.jobs))) };
+    const tasks = await findTasks(get, query.get("queue"), text);
+    return { ...found, tasks, names: names.flat(), ...(text && seesCluster() && (await findInCluster(get, query, found.jobs))) };
   }, 30);
   return html`
     <${Page} title="Search" note="Results for “${text}”" actions=${html`<${QueueFilter} />`}>
@@ -33,18 +36,22 @@ export default function Search({ query }) {
   `;
 }
 
-function Results({ text, queue, jobs, names, next, isExact, elsewhere = [], tenants = [] }) {
+function Results({ text, queue, jobs, tasks, names, next, isExact, elsewhere = [], tenants = [] }) {
+  const searchIn = (part) => html`<a class="button" href=${href("jobs", { queue, [part]: text, ...recentDays() })}>Search in ${part}s</a>`;
   const nothing = html`
     <${Empty} title="Nothing found">
-      Search for a job id or its last 8 digits, a whole job key, a label as name:value, or the start of a queue's or schedule's name.
+      Search for a job id or its last 8 digits, a whole job key, a label as name:value, a part of a task's name, or the start of a queue's or schedule's name.<br />
+      Payloads and errors have not been searched yet.
     <//>
   `;
   return html`
     ${jobs.length > 0 && html`<${Card} title="Jobs"><${Table} label="Jobs" columns=${jobColumns(jobs)} rows=${jobs} rowKey="job_id" /><//>`}
+    ${tasks.length > 0 && html`<${Card} title="Tasks"><${Table} label="Tasks" columns=${TASK_COLUMNS} rows=${tasks} /><//>`}
     ${names.length > 0 && html`<${Card} title="Queues and schedules"><${Table} label="Queues and schedules" columns=${NAME_COLUMNS} rows=${names} /><//>`}
     ${elsewhere.length > 0 && html`<${Card} title="Jobs of other tenants"><${Table} label="Jobs of other tenants" columns=${ELSEWHERE_COLUMNS} rows=${elsewhere} /><//>`}
     ${tenants.length > 0 && html`<${Card} title="Tenants"><${Table} label="Tenants" columns=${TENANT_COLUMNS} rows=${tenants} /><//>`}
-    ${!jobs.length && !names.length && !elsewhere.length && !tenants.length && nothing}
+    ${!jobs.length && !names.length && !elsewhere.length && !tenants.length && !tasks.length && nothing}
+    ${text && html`<div class="row">${searchIn("payload")}${searchIn("error")}</div>`}
     ${!isExact && html`<small>Older jobs may have this job key too. ${!queue && "Choose a queue to search further back."}</small>`}
     ${next && html`<small>Not all job ids were searched. <a href=${hrefWith({ cursor: next })}>Continue the search</a></small>`}
     ${!jobs.length && html`<small><a href=${href("jobs", { queue, task: text })}>List the jobs of the task with this name</a></small>`}
@@ -69,6 +76,11 @@ async function findInCluster(get, query, known) {
   const searches = [get("tenants", { search: query.get("for"), limit: 25 }), !known.length && findJobs(get, query, true)];
   const [named, found] = (await Promise.allSettled(searches)).map(({ value }) => value || null);
   return { tenants: named?.tenants, elsewhere: found?.jobs.map((job) => ({ ...job, tenant: found.tenants[job.job_id] })) };
+}
+
+async function findTasks(get, queue, text) {
+  const names = text ? await taskNames(get, queue) : [];
+  return names.filter((name) => name.toLowerCase().includes(text.toLowerCase())).map((name) => ({ name, queue }));
 }
 
 async function findNames(get, kind, prefix) {

@@ -10,7 +10,7 @@ import { QueueFilter } from "./queues.js";
 const PAGE_SIZE = 1000;
 const attempts = ({ succeeded, failed }) => succeeded + failed;
 const ORDERS = {
-  "": { title: "Most failures", weight: (task) => task.failed },
+  "": { title: "Most failures", weight: (task) => task.failed + (task.retried ?? 0) },
   attempts: { title: "Most attempts", weight: attempts },
   duration: { title: "Slowest", weight: (task) => task.duration?.p95_s ?? -1 },
   time: { title: "Most time in total", weight: (task) => attempts(task) * (task.duration?.mean_s ?? 0) },
@@ -29,6 +29,13 @@ const COLUMNS = [
   { title: "Longest", look: "number", cell: (task) => duration(task.duration?.max_s) },
   { title: "Last ended", look: "tight", cell: ({ last_ended_at: at }) => (at ? relative(at) : NONE) },
 ];
+
+// Celery retries a task with a new job, so the job of the failed try counts as succeeded.
+const RETRIED_COLUMN = {
+  title: "Retried by Celery",
+  look: "number",
+  cell: ({ retried }) => (retried ? html`<span class="toned warn">${number(retried)}</span>` : "0"),
+};
 
 const jobs = ({ queue, task }, value, status) => (value ? html`<a href=${href("jobs", { queue, task, status })}>${number(value)}</a>` : "0");
 
@@ -59,5 +66,6 @@ function list({ tasks, next_cursor }, weight) {
     `;
   }
   const rows = tasks.map((task) => ({ ...task, key: `${task.queue} ${task.task}` })).sort((one, other) => weight(other) - weight(one));
-  return html`<${Table} label="Tasks" columns=${COLUMNS} rows=${rows} rowKey="key" /><${Pager} next=${next_cursor} />`;
+  const columns = tasks.some(({ retried }) => retried) ? COLUMNS.toSpliced(4, 0, RETRIED_COLUMN) : COLUMNS;
+  return html`<${Table} label="Tasks" columns=${columns} rows=${rows} rowKey="key" /><${Pager} next=${next_cursor} />`;
 }

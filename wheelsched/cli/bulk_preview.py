@@ -1,0 +1,60 @@
+"""Counts and describes the jobs of a bulk change before it is made. The description goes to stderr, because scripts read stdout."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+import click
+import msgspec
+
+from wheelsched.cli.job_rows import arguments_of, error_of
+from wheelsched.cli.options import CommandContext
+from wheelsched.cli.output import table_lines
+from wheelsched.client.insight import BulkResult
+from wheelsched.client.jobs import bulk_selections
+from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.schemas.enums import BulkVerb
+
+_COUNT_S: Final = 120.0
+
+
+def count_selected(
+    session: CommandContext, verb: BulkVerb, job_ids: Sequence[str], chosen: Any, *, finished: bool = False
+) -> tuple[BulkResult, dict[str, Any] | None]:
+    """Make a dry run. Return its result, and the preview of a filter's jobs if the node gives one."""
+    if not job_ids:
+        (selection,) = session.remote.call_sdk(bulk_selections, None, chosen)
+        body = selection | {"dry_run": True, "preview": True} | ({"finished": True} if finished else {})
+        try:
+            answer = session.remote.with_timeout(timeout_s=_COUNT_S).post(f"/v1/jobs:{verb}", body)
+            return msgspec.convert(answer, BulkResult), answer.get("preview")
+        except InvalidRequest:
+            pass  # A node before 0.7.0 has no previews. The filter is sent whole again, so any condition that it lacks is still rejected.
+    return session.remote.call_sdk(session.client.jobs.change_many, verb, job_ids or None, dry_run=True, finished=finished, **chosen), None
+
+
+def job_count(counted: BulkResult) -> str:
+    return f"{'' if counted.is_exact else 'at least '}{counted.matched:,} job{'s' * (counted.matched != 1)}"
+
+
+def upcoming_text(preview: dict[str, Any]) -> str:
+    count, names = preview["upcoming_runs"], preview["upcoming_schedules"]
+    return f"{count:,} upcoming run{'s' * (count != 1)} of {', '.join(names)}{', …' * (count > len(names))}"
+
+
+def show_preview(preview: dict[str, Any], matched: int) -> None:
+    """Print the counts by task or schedule, and a few of the jobs."""
+    if not matched:
+        return
+    counts = [(f"{each['jobs']:,}", each["task"], each["schedule"]) for each in preview["counts"]]
+    if (others := matched - sum(each["jobs"] for each in preview["counts"])) > 0:
+        counts.append((f"{others:,}", "(others)", "(others)"))
+    _show_table((">JOBS", "~TASK", "~SCHEDULE"), counts)
+    examples = [(job["job_id"], job["status"], arguments_of(job), error_of(job)) for job in preview["jobs"]]
+    _show_table(("FOR EXAMPLE", "STATUS", "~ARGUMENTS", "~LAST ERROR"), examples)
+
+
+def _show_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    click.echo("\n".join(table_lines(columns, rows, width=shutil.get_terminal_size((240, 0)).columns)) + "\n", err=True)

@@ -1,0 +1,67 @@
+"""Defines a group of dead letters: one kind of work that failed in one way. Summaries and filters both use this definition."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+from wheelsched.core.schemas.callbacks import decode_target
+from wheelsched.model.rows import task_of
+from wheelsched.services.error_summary import cause_pattern, mask_ids, type_pattern
+from wheelsched.services.result_types import JobRecord
+
+_PATH_LENGTH_MAX: Final = 100
+_ANY_PATH: Final = "/…"
+
+
+class FailureCause(NamedTuple):
+    """What the jobs of a group have in common.
+
+    Attributes:
+        source: A callback's method and host. For another job without a task, its schedule and its part in a flow.
+        path: The path of a callback's URL, without numbers and ids.
+        pattern: The error's pattern, or None for all errors that are hidden from the caller.
+    """
+
+    queue: str
+    task: str
+    source: str
+    path: str
+    pattern: str | None
+
+    @classmethod
+    def of(cls, record: JobRecord, *, is_hidden: bool) -> FailureCause:
+        pattern = None if is_hidden else cause_pattern(record.error)
+        return cls(record.state.queue, task_of(record.spec), *_source_and_path(record), pattern)
+
+    @property
+    def group_id(self) -> str:
+        return hashlib.blake2b(ascii(tuple(self)).encode(), digest_size=8, person=b"ws-cause").hexdigest()
+
+    def with_any_path(self) -> FailureCause:
+        return self._replace(path=self.path and _ANY_PATH)
+
+    def with_any_message(self) -> FailureCause:
+        return self._replace(pattern=self.pattern and type_pattern(self.pattern))
+
+    def is_in(self, group_id: str) -> bool:
+        """Return whether the id names this cause's own group, or one that a summary may have merged it into."""
+        own = (self, self.with_any_message())
+        return any(cause.group_id == group_id for cause in {*own, *map(FailureCause.with_any_path, own)})
+
+
+def _source_and_path(record: JobRecord) -> tuple[str, str]:
+    spec, run = record.spec, record.state.run
+    if spec.target:
+        target = decode_target(spec.target)
+        url = urlsplit(target.url)
+        return f"{target.method} {url.scheme}://{url.netloc}", mask_ids(url.path or "/")[:_PATH_LENGTH_MAX]
+    if run is None or task_of(spec):
+        return "", ""
+    parts = [f"schedule {run.schedule}"] if run.schedule else []
+    if run.flow_run:
+        parts.append(f"flow task {run.flow_task}")
+    elif spec.graph:
+        parts.append("flow")
+    return ", ".join(parts), ""

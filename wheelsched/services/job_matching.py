@@ -1,0 +1,57 @@
+"""The conditions of a job filter. Every list, count and bulk action applies them through `JobService.matching`."""
+
+from __future__ import annotations
+
+import msgspec
+
+from wheelsched.core.ids import format_job_id
+from wheelsched.core.schemas.callbacks import decode_target, has_body
+from wheelsched.model.fan_out import link_of
+from wheelsched.model.rows import JobState
+from wheelsched.model.schedules import ScheduleRunCause, ScheduleRunPhase
+from wheelsched.model.states import FINAL, Status
+from wheelsched.services.error_summary import error_summary, retry_summary
+from wheelsched.services.payload_search import payload_search
+from wheelsched.services.privacy import ContentPrivacy
+from wheelsched.services.result_types import JobFilter, JobRecord
+
+
+def has_wanted_origin(wanted: JobFilter, state: JobState) -> bool:
+    """Return whether a job belongs to the filter's parent and schedule."""
+    if wanted.parent and wanted.parent != format_job_id(link_of(state).parent):
+        return False
+    return not wanted.schedule or (state.run is not None and state.run.schedule == wanted.schedule)
+
+
+def is_regular_run(state: JobState) -> bool:
+    """Return whether a job is an unfinished occurrence of a schedule, as opposed to a manual run, a backfill, a catch-up or a redrive."""
+    run = state.run
+    if run is None or not run.schedule_id or run.flow_run or state.status in FINAL or state.attempt_base:
+        return False
+    return run.phase == ScheduleRunPhase.NEXT or run.cause == ScheduleRunCause.ON_TIME
+
+
+def is_upcoming_run(record: JobRecord) -> bool:
+    """Return whether a job is a schedule's occurrence whose time has not come. It may have been moved, or decided ahead of its time."""
+    run = record.state.run
+    return record.status == Status.SCHEDULED and run is not None and run.phase != ScheduleRunPhase.BUFFERED and is_regular_run(record.state)
+
+
+def has_wanted_text(wanted: JobFilter, record: JobRecord, privacy: ContentPrivacy) -> bool:
+    """Return whether a job has the filter's `payload` and `error` texts, in content that the caller may see."""
+    state = record.state
+    if wanted.hides_private and privacy.is_private(state.tenant, state.queue, record.spec):
+        return False
+    if wanted.error and wanted.error.casefold() not in _error_line(record).casefold():
+        return False
+    if not wanted.payload:
+        return True
+    if record.spec.payload_ref or (wanted.hides_private and privacy.inherits_private_payload(state)):
+        return False
+    target = record.spec.target
+    payload = msgspec.json.encode(decode_target(target).body) if has_body(target) else record.payload
+    return payload_search(wanted.payload).matches(payload)
+
+
+def _error_line(record: JobRecord) -> str:
+    return error_summary(record.error) if record.error else retry_summary(record.result) or ""
