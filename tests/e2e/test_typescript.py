@@ -270,6 +270,17 @@ def test_requests_and_heartbeats_use_the_token_and_mutual_tls(project: Path, mak
         run("node", "-e", ROUND_TRIP, json.dumps(options | {"retries": 0}), cwd=project)
 
 
+def test_a_release_without_searches_rejects_every_new_filter(project: Path, make_node: MakeNode) -> None:
+    node = make_node()
+    node.release = release_tree("66ac82d8")
+    program = """
+        const client = new (require("wheelsched").Client)({ urls: process.argv[1] });
+        for (const filter of [{ payload: "a" }, { error: "a" }, { errorGroup: "a" }, { upcomingRuns: false }])
+          client.jobs.list(filter).catch((error) => console.log(error.code));
+    """
+    assert run("node", "-e", program, node.start(), cwd=project).split() == ["invalid-request"] * 4
+
+
 def test_the_sdk_works_with_the_previous_release(project: Path, make_node: MakeNode) -> None:
     node = make_node()
     node.release = release_tree(RELEASES[-1])

@@ -44,6 +44,8 @@ _UNFINISHED: Final = frozenset(Status) - FINAL - {Status.DISCARDED}
 _UNFINISHED_CELLS: Final = slice(0, 3 * Status.SUCCEEDED)
 
 Row = tuple[bytes, bytes | None]  # (sort key, the job's row if it is finished)
+# Stands for the row of a job that cannot match, and that a scan yields only to show its progress.
+NO_MATCH: Final = b""
 _Range = tuple[str, bytes, bytes, bytes]  # (column family, prefix, start sort key, end sort key)
 
 
@@ -86,9 +88,12 @@ class JobScanner:
         self._active_jobs = dispatcher.active_jobs
         self._watermark_ms = watermark_ms
 
-    async def first(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int) -> list[bytes]:
+    async def first(
+        self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int, misses: set[bytes] | None = None
+    ) -> list[bytes]:
         """Return the sort keys of the first `count` jobs after `cursor` that may match the filter, in the filter's sort order.
 
+        Those that are already known not to match are added to `misses`, so that the caller need not load them.
         For a filter with a job key and a queue, this reads the key's index without yielding to the event loop.
         """
         span = SortKeyRange.of(wanted, cursor)
@@ -96,14 +101,17 @@ class JobScanner:
             return self._first_of_key(wanted, groups, span, count)
         best: list[bytes] = []
         known: set[bytes] = set()
+        misses = set() if misses is None else misses
         sorted_count = 0
         async for rows in self.walk(wanted, groups, span, one_in=8):
             best += [sort_key for sort_key, _ in rows if sort_key not in known]
             known.update(sort_key for sort_key, _ in rows)
+            misses.update(sort_key for sort_key, row in rows if row == NO_MATCH)
             # Sort often, so that no single sort blocks the event loop for long.
             if len(best) - sorted_count > count // 8:
                 best.sort(reverse=wanted.descending)
                 known.difference_update(best[count:])
+                misses.difference_update(best[count:])
                 del best[count:]
                 if (sorted_count := len(best)) == count:
                     span.start, span.end = (best[-1], span.end) if wanted.descending else (span.start, best[-1])
@@ -116,8 +124,8 @@ class JobScanner:
 
         Each item is (sort key, row), and the row is None unless the job is finished. The caller may narrow `span` between batches.
 
-        Most jobs that lack the filter's labels or payload text are skipped, but about one in `one_in` is yielded anyway. This lets a caller
-        limit the scan by counting items: otherwise a rare label could cause any number of rows to be read between two items.
+        Most jobs that lack the filter's labels or payload text are skipped, but about one in `one_in` is yielded with `NO_MATCH`. A caller
+        can thus limit the scan by counting items: otherwise a rare label could cause any number of rows to be read between two items.
         """
         if wanted.job_key or wanted.job_keys:
             names = [wanted.queue] if wanted.queue else [queue.name for queue in await self._holding(wanted, [_UNFINISHED_CELLS])]
@@ -191,21 +199,23 @@ class JobScanner:
         return payload_search(wanted.payload)
 
     def _candidates(self, wanted: JobFilter, search: PayloadSearch | None, family: str, rows: Rows, one_in: int) -> list[Row]:
-        if wanted.labels and family != keys.INDEX:
-            # Skip rows that lack the label's bytes, but let one in `one_in` through, chosen by a byte of its id. That way a caller that
-            # limits the candidates also limits the rows read.
-            label = label_bytes(*wanted.labels[0])
-            rows = [row for row in rows if row[0][-3] % one_in == 0 or label in row[1]]
-        if search is not None and family != keys.INDEX:
-            rows = [row for row in rows if row[0][-3] % one_in == 0 or search.may_be_in(row[1])]
         if family == keys.JOBS:
             tenant, queue = wanted.tenant.encode(), wanted.queue.encode()
             rows = [row for row in rows if is_job_of(row[1], tenant, queue)]
-        if family == keys.DONE:
-            return [(key[-keys.PLACE_BYTES :], row) for key, row in rows]
-        sort_keys = [key[-keys.PLACE_BYTES :] for key, _ in rows]
-        only_queued = wanted.statuses & _UNFINISHED == {Status.QUEUED}
-        return [(sort_key, None) for sort_key in sort_keys if not (only_queued and self._active_jobs.is_active(sort_key))]
+        possible = rows
+        if wanted.labels and family != keys.INDEX:
+            label = label_bytes(*wanted.labels[0])
+            possible = [row for row in possible if label in row[1]]
+        if search is not None and family != keys.INDEX:
+            possible = [row for row in possible if search.may_be_in(row[1])]
+        found: list[Row] = [(key[-keys.PLACE_BYTES :], row if family == keys.DONE else None) for key, row in possible]
+        if len(possible) < len(rows):
+            # Keep one in `one_in` of the others, chosen by a byte of its id, so that a caller that limits the items also limits the rows.
+            kept = dict(possible)
+            found += [(key[-keys.PLACE_BYTES :], NO_MATCH) for key, _ in rows if key[-3] % one_in == 0 and key not in kept]
+        if family != keys.DONE and wanted.statuses & _UNFINISHED == {Status.QUEUED}:
+            return [item for item in found if not self._active_jobs.is_active(item[0])]
+        return found
 
     def _scan_batches(self, where: _Range, span: SortKeyRange, descending: bool) -> Iterator[Rows]:
         """Yield the rows of one range in batches that start small and grow, since most ranges contribute few rows."""

@@ -46,7 +46,7 @@ from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_group, error_pattern
 from wheelsched.services.failure_causes import FailureCause
-from wheelsched.services.job_listing import JobScanner, SortKeyRange
+from wheelsched.services.job_listing import NO_MATCH, JobScanner, SortKeyRange
 from wheelsched.services.job_matching import has_wanted_origin, has_wanted_text, is_upcoming_run
 from wheelsched.services.privacy import ContentPrivacy
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
@@ -62,6 +62,7 @@ HISTORY_ERROR_BYTES_MAX: Final = 2 * 1024 * 1024
 # How often a command is recomputed if its schedule changes concurrently. Each retry means that another change succeeded.
 TRIES_MAX: Final = 50
 _JOBS_AT_ONCE: Final = 50
+_LABEL_CANDIDATES: Final = 250
 
 LIST_JOBS: Rpc[JobPage] = Rpc("list_jobs", tuple[JobFilter, list[int], bytes | None, int], JobPage, is_safe=True)
 HOLDS_KEY: Rpc[bool] = Rpc("holds_idempotency_key", tuple[bytes], bool, is_safe=True)
@@ -343,18 +344,22 @@ class JobService:
         # First fetch slightly more than `limit`, to learn whether this is the last page. If too few of those match, fetch as many
         # as their share of matches suggests, and then all that one page may scan.
         count, is_last = limit + limit // 8 + 1, False
+        if wanted.labels:
+            # Many candidates lack the label. They cost less than a second round, which seeks in every range again.
+            count = max(count, min(4 * count, _LABEL_CANDIDATES, SCANNED_MAX // self._listing_counts[wanted.tenant]))
         for is_first in (True, False, False):
-            sort_keys = await self.listing.first(wanted, groups, cursor, count)
+            misses: set[bytes] = set()
+            sort_keys = await self.listing.first(wanted, groups, cursor, count, misses)
             self._leaders.require(*groups)
             for index, place in enumerate(sort_keys):
                 # A key's first jobs are read in the same step as its index. Otherwise a job that is replaced in between would be missing,
                 # and so would its replacement.
                 if index % _JOBS_AT_ONCE == 0 and (index or not wanted.job_key):
                     await pace(wanted.tenant)
-                    await self.listing.read_jobs_ahead(sort_keys[index : index + _JOBS_AT_ONCE])
+                    await self.listing.read_jobs_ahead([key for key in sort_keys[index : index + _JOBS_AT_ONCE] if key not in misses])
                 if len(jobs) == limit:
                     return JobPage(jobs, cursor)
-                if (record := self.matching(wanted, place, None)) is not None:
+                if place not in misses and (record := self.matching(wanted, place, None)) is not None:
                     if not budget.takes(record):
                         return JobPage(jobs, cursor)
                     jobs.append(record)
@@ -377,7 +382,7 @@ class JobService:
         async for rows in self.listing.walk(wanted, groups, span):
             await self.listing.read_jobs_ahead([place for place, row in rows if row is None])
             async for place, row in paced(rows, wanted.tenant):
-                yield self.matching(wanted, place, row)
+                yield None if row == NO_MATCH else self.matching(wanted, place, row)
         self._leaders.require(*groups)
 
     def matching(self, wanted: JobFilter, place: bytes, done_row: bytes | None) -> JobRecord | None:

@@ -282,7 +282,8 @@ function errorOfResponse({ method, target }: HttpRequest, { status, headers, bod
   if (!ERROR_BY_CODE.has(problem.code ?? "")) {
     problem.code = status === 503 && method === "GET" ? "unavailable" : (CODE_BY_STATUS[status] ?? problem.code);
   }
-  problem.detail ||= problem.title || `${method} ${withoutSearchText(target)} returned ${status}: ${JSON.stringify(body.subarray(0, 200).toString())}`;
+  problem.detail ||=
+    problem.title || `${method} ${withoutSearchText(target)} returned ${status}: ${JSON.stringify(body.subarray(0, 200).toString())}`;
   return errorOf(status, problem, parseRetryAfter(headers["retry-after"]));
 }
 

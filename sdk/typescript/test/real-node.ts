@@ -32,6 +32,17 @@ test("a job is created, changed, listed and cancelled", async () => {
   await assert.rejects(client.jobs.get(job), sdk.NotFoundError);
 });
 
+test("jobs are found by their payload, and no filter is dropped", async () => {
+  const job = await client.jobs.create("searched", { to: "Zoë & 4711" });
+  await client.jobs.create("searched", { to: "Zoë & 47110" });
+  const { jobs, search } = await client.jobs.list({ queue: "searched", payload: "ZOË & 4711", upcomingRuns: false });
+  assert.deepEqual([jobs.length, jobs[0]?.jobId], [1, job.jobId]);
+  assert.match(search?.detail ?? "", /Blobs and encoded payloads were not searched/);
+  for (const filter of [{ error: "timeout" }, { errorGroup: "5f1c09ab77d2e310" }])
+    assert.deepEqual((await client.jobs.list({ queue: "searched", ...filter })).jobs, []);
+  await assert.rejects(client.jobs.list({ payload: "" }), sdk.InvalidRequestError);
+});
+
 test("an idempotency key means the same alone and in a batch", async () => {
   for (const idempotencyKey of ["plain", '"quoted"', 'a"b\\c']) {
     const create = (payload: unknown) => client.jobs.create("keyed", payload, { idempotencyKey });

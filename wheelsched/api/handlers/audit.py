@@ -42,10 +42,21 @@ def _detail(body: bytes) -> str:
     if not body or body == b"{}":
         return ""
     try:
-        text = msgspec.json.encode(_without_secrets(msgspec.json.decode(body)))
+        text = msgspec.json.encode(_audited(msgspec.json.decode(body)))
     except (msgspec.MsgspecError, RecursionError, UnicodeError):
         return ""
     return text[:_DETAIL_BYTES_MAX].decode(errors="ignore")
+
+
+def _audited(body: Any) -> Any:
+    """Return a body without secrets. A search text is masked instead of removed, or the entry would show a wider filter than was used."""
+    kept = _without_secrets(body)
+    if isinstance(body, dict):
+        if "error_contains" in body:
+            kept["error_contains"] = "hidden"
+        if isinstance(body.get("filter"), dict):
+            kept["filter"] |= {name: "hidden" for name in ("payload", "error") if name in body["filter"]}
+    return kept
 
 
 def _without_secrets(value: Any) -> Any:

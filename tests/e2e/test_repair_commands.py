@@ -1,0 +1,191 @@
+"""The commands that find and repair jobs, against a real node, the last release without searches, and a cluster that has both."""
+
+import io
+import json
+import sys
+from functools import partial
+
+import pytest
+
+from tests.e2e.test_upgrade_requests import has_format, lead_all
+from tests.harness.celery_workers import wait_for
+from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.process import NodeProcess
+from tests.harness.releases import release_tree
+from tests.support.threaded_servers import http_server
+from wheelsched.client import Client
+from wheelsched.core.errors import InvalidRequest, Unavailable
+from wheelsched.model.formats import NEWEST_FORMAT
+
+pytestmark = pytest.mark.xdist_group("repair")
+ENVELOPE = {"headers": {"id": "old"}, "properties": {}}
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    node = NodeProcess(tmp_path_factory.mktemp("repair") / "node", settings={"executor.allow_networks": '["127.0.0.0/8"]'})
+    node.start()
+    yield node
+    node.kill()
+    assert node.log_faults() == []
+
+
+@pytest.fixture
+def client(node):
+    with Client(node.url) as client:
+        yield client
+
+
+@pytest.fixture
+def run(call, node, monkeypatch):
+    """Run a command, and return its stdout and stderr. With `typed`, it has a terminal."""
+
+    def run(line, *more, typed=None, code=0):
+        terminal = io.StringIO(typed)
+        terminal.isatty = lambda: typed is not None
+        monkeypatch.setattr(sys, "stdin", terminal)
+        status, out, err = call(*line.split(), *more, "--url", node.url)
+        assert status == code, (out, err)
+        return out, err
+
+    return run
+
+
+def fail_next(client, queue, error="failed"):
+    (job,) = client.claim(queue, wait_s=30)
+    client.complete(job.lease_token, "fatal_failure", error=error)
+    return job.job_id
+
+
+def test_a_prompt_spares_upcoming_runs_and_a_script_keeps_its_selection(client, run):
+    next_run = client.schedules.create("monthly", queue="bill", cron="0 0 1 * *").next_runs[0]
+    client.jobs.create("bill", {"args": [4711]}, labels={"task": "remind"})
+    out, err = run("jobs cancel --queue bill", typed="\ny\n")
+    assert all(text in err + out for text in ("also cancel 1 upcoming run of monthly?", "remind", "4711", "1 matched, 1 changed"))
+    assert run("jobs run --queue bill --no-upcoming-runs --yes") == ("0 matched, 0 changed\n", "")
+    assert client.schedules.get("monthly").next_runs[0] == next_run
+    assert run("jobs cancel --queue bill --dry-run")[0] == "would cancel 1 job\n"
+    out, err = run("jobs cancel --queue bill --yes")
+    assert out == "1 matched, 1 changed\n" and "1 upcoming run of monthly; choose with --no-upcoming-runs" in err
+    assert client.schedules.get("monthly").next_runs[0] > next_run
+
+
+def test_an_error_is_matched_by_the_line_that_lists_show(client, run):
+    for number in range(3):
+        client.jobs.create("ship", {"args": [number], "kwargs": {"to": "ada"}, "celery": ENVELOPE}, labels={"task": "send"})
+    timed_out = fail_next(client, "ship", {"type": "TimeoutError", "message": "timed out"})
+    others = [fail_next(client, "ship", {"type": "HTTPError", "message": "422", "traceback": "get(timeout=2)"}) for _ in range(2)]
+    out, err = run("jobs list --task send --since 2h --payload ADA --error timeout --wide")
+    assert len(out.splitlines()) == 2 and timed_out in out and '0, to="ada"' in out and "Blobs and encoded" in err
+    shown = "".join(run("dead-letters discard ship --all --error-contains timeout", typed="n\n", code=130))
+    assert "delete 2 jobs" in shown and "HTTPError: 422" in shown
+    run("jobs discard", timed_out, "--error", "", code=2)
+    run("jobs discard --queue ship --error timeout --yes")
+    assert [job.job_id for job in client.dead_letters.list("ship")] == others
+
+
+def test_ids_on_the_command_line_do_not_reorder_a_key(client, run):
+    client.queues.put("ordered", ordered_keys=True)
+    client.jobs.create_many([{"queue": "ordered", "job_key": "k"}] * 5)
+    ids = [fail_next(client, "ordered") for _ in range(5)]
+    run("jobs redrive", *reversed(ids))
+    assert [fail_next(client, "ordered") for _ in ids] == ids
+
+
+def test_a_copy_keeps_the_options_and_every_digit(client, run):
+    options = {"labels": {"a": "b"}, "job_key": "k", "priority": "bulk", "retry": {"for_s": 600}, "timeout_s": 7}
+    original = client.jobs.create("copies", b"[9007199254740993,1.10]", **options)
+    assert "it is still" in run("jobs copy", original.job_id, code=1)[1]
+    fail_next(client, "copies")
+    copy = client.jobs.get(json.loads(run("jobs copy --json", original.job_id)[0])["job_id"])
+    assert all(getattr(copy, name) == getattr(original, name) for name in (*options, "payload_raw", "queue"))
+    run("jobs copy --payload 5 --discard", original.job_id)
+    assert [job.payload for job in client.jobs.list(queue="copies")] == [copy.payload, 5]
+    flow = client.jobs.cancel(client.jobs.create("flows", tasks={"a": {}}, delay_s=60).job_id)
+    assert "it is a flow" in run("jobs copy", flow.job_id, code=1)[1]
+
+
+@pytest.mark.parametrize("size", [1, 100_000])
+def test_a_copy_leaves_out_celerys_envelope_even_from_a_blob(client, run, size):
+    task = {"task": "t", "args": ["x" * size]}
+    for payload, key in ((task | {"celery": ENVELOPE}, None), (task, "old")):
+        original = client.jobs.cancel(client.jobs.create("celery", payload, job_key="old").job_id)
+        copy = client.jobs.get(json.loads(run("jobs copy --json", original.job_id)[0])["job_id"])
+        assert (copy.payload, copy.job_key) == (task, key)
+
+
+def test_callbacks_are_grouped_by_endpoint_and_status_and_can_be_copied(client, run):
+    def respond(request):
+        return b"HTTP/1.1 %b No\r\nContent-Length: 0\r\n\r\n" % request.body
+
+    with http_server("127.0.0.1", respond) as shop, http_server("127.0.0.1", respond) as chat:
+        calls = [(f"{shop.url}/paid/1", "401"), (f"{shop.url}/paid/2", "401"), (f"{shop.url}/paid/3", "410"), (f"{shop.url}/news", "401")]
+        calls += [(f"{chat.url}/{'x' * number}", "401") for number in range(21)]
+        made = client.jobs.create_many([{"queue": "hooks", "target": {"type": "http", "url": url, "body": body}} for url, body in calls])
+        wait_for(lambda: len(client.dead_letters.list("hooks")) == len(calls))
+        groups = client.dead_letters.errors("hooks").groups
+        assert {(group.source, "401" in group.error): group.jobs for group in groups} == {
+            (f"POST {shop.url}/paid/#", True): 2,
+            (f"POST {shop.url}/paid/#", False): 1,
+            (f"POST {shop.url}/news", True): 1,
+            (f"POST {chat.url}/…", True): 21,
+        }
+        assert all(len(client.jobs.list(error_group=group.error_group)) == group.jobs for group in groups)
+        run("jobs copy", made[2].job_id)
+        wait_for(lambda: len(shop.received) == 5)
+        assert (shop.received[-1].path, shop.received[-1].body) == ("/paid/3", b"410")
+
+
+def test_a_queue_that_was_paused_before_maintenance_is_still_paused_after_it(client, run):
+    client.jobs.create("payments")
+    client.queues.pause("broken", note="bad deploy")
+    run("queues pause --all", code=2)
+    assert "created later is not paused" in run("queues pause --all --note upgrade")[1]
+    assert all(queue.paused for queue in client.queues.list()) and not client.claim("payments")
+    run("queues resume --all --note upgrade")
+    assert [(queue.name, queue.pause.note) for queue in client.queues.list() if queue.paused] == [("broken", "bad deploy")]
+    for line in ("pause payment", "resume payment", "set payment --max-concurrency 1"):
+        assert "payment has no jobs and no workers; did you mean payments?" in run(f"queues {line}")[1]
+    assert run("queues resume payments") == ("payments: resumed\n", "")
+
+
+@pytest.mark.timeout(300)
+def test_new_filters_are_rejected_until_every_node_knows_them(tmp_path, call):
+    cluster = ClusterProcesses(tmp_path, group_count=1)
+    cluster.nodes["n1"].release = release_tree("66ac82d8")
+    try:
+        cluster.start()
+        cluster.wait("n2 has format 6", partial(has_format, cluster, "n2", 6))
+        lead_all(cluster)
+        for name, rejection in (("n1", InvalidRequest), ("n2", Unavailable)):
+            url = cluster.nodes[name].url
+            with Client(url, retries=0) as client:
+                client.jobs.create_many([{"queue": name, "payload": "ada", "labels": {"task": task}} for task in "aabc"])
+                dead = [fail_next(client, name, f"HTTP {status}") for status in (401, 410)]
+                for wanted in ({"payload": "bob"}, {"error": "bob"}, {"upcoming_runs": False}):
+                    for method in (client.jobs.list, partial(client.jobs.change_many, "cancel")):
+                        with pytest.raises(rejection, match=next(iter(wanted))):
+                            method(queue=name, **wanted)
+                (group,) = client.dead_letters.errors(name).groups
+                with pytest.raises(rejection, match="error_group"):
+                    client.jobs.list(error_group=group.error_group)
+                for option in ("--payload=bob", "--error=bob", "--no-upcoming-runs"):
+                    for command in ("list", "cancel --yes", "run --yes", "redrive --yes", "discard --yes"):
+                        assert call("jobs", *command.split(), "--queue", name, option, "--url", url)[0] != 0
+                assert [job.status for job in client.jobs.list(queue=name)] == ["DEAD", "DEAD", "QUEUED", "QUEUED"]
+                lines = [f"jobs cancel --queue {name} --task b --since 1h --yes", "jobs list --wide", f"jobs copy {dead[0]}", "tasks"]
+                for line in (*lines, "dead-letters errors", "queues pause --all --note x", "queues resume --all --note x"):
+                    assert call(*line.split(), "--url", url)[0] == 0, line
+                assert [job.status for job in client.jobs.list(queue=name)] == ["DEAD", "DEAD", "CANCELLED", "QUEUED", "QUEUED"]
+                if name == "n1":
+                    assert call("jobs", "redrive", *dead, "--url", url)[0] == 0
+
+        cluster.nodes["n1"].terminate()
+        cluster.nodes["n1"].release = None
+        cluster.nodes["n1"].start()
+        cluster.wait("the format has switched", partial(has_format, cluster, "n2", NEWEST_FORMAT))
+        with Client(url) as client:
+            assert [job.job_id for job in client.jobs.list(error_group=group.error_group)] == dead
+            assert client.jobs.change_many("discard", payload="ada", error="410").changed == 1
+    finally:
+        cluster.kill()
