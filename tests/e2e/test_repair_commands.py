@@ -2,6 +2,7 @@
 
 import io
 import json
+import subprocess
 import sys
 from functools import partial
 
@@ -68,6 +69,8 @@ def test_a_prompt_spares_upcoming_runs_and_a_script_keeps_its_selection(client, 
     out, err = run("jobs cancel --queue bill --yes")
     assert out == "1 matched, 1 changed\n" and "1 upcoming run of monthly; choose with --no-upcoming-runs" in err
     assert client.schedules.get("monthly").next_runs[0] > next_run
+    client.schedules.delete("monthly")
+    assert client.schedules.create("monthly", queue="bill", cron="0 0 1 * *").next_runs[0] == next_run
 
 
 def test_an_error_is_matched_by_the_line_that_lists_show(client, run):
@@ -134,6 +137,17 @@ def test_callbacks_are_grouped_by_endpoint_and_status_and_can_be_copied(client, 
         run("jobs copy", made[2].job_id)
         wait_for(lambda: len(shop.received) == 5)
         assert (shop.received[-1].path, shop.received[-1].body) == ("/paid/3", b"410")
+
+
+def test_programs_are_grouped_by_their_exit_status(client, node):
+    client.jobs.create_many([{"queue": "programs", "payload": status, "retry": {"max_attempts": 1}} for status in (3, 3, 4)])
+    command = [sys.executable, "-m", "wheelsched.cli", "exec", "--url", node.url, "programs", "--", "sh", "-c", "exit $(cat)"]
+    with subprocess.Popen(command) as worker:
+        try:
+            wait_for(lambda: len(client.dead_letters.list("programs")) == 3)
+        finally:
+            worker.terminate()
+    assert [(group.error[-8:], group.jobs) for group in client.dead_letters.errors("programs").groups] == [("status 3", 2), ("status 4", 1)]
 
 
 def test_a_queue_that_was_paused_before_maintenance_is_still_paused_after_it(client, run):

@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any, get_args
 
 import click
-import msgspec
 
 from wheelsched.cli.bulk_preview import count_selected, job_count, show_preview, upcoming_text
 from wheelsched.cli.errors import FAILURE, OK
@@ -23,9 +22,10 @@ def filter_options(command: Any) -> Any:
     statuses = click.Choice(get_args(StatusName), case_sensitive=False)
     for option in (
         click.option(
-            "--upcoming-runs/--no-upcoming-runs",
+            "--no-upcoming-runs/--upcoming-runs",
+            "spares_upcoming",
             default=None,
-            help="Whether to include the next run of each schedule. It is included unless you decline at a prompt.",
+            help="Leave out or include the next run of each schedule. It is included unless you decline at a prompt.",
         ),
         click.option("--error-group", metavar="GROUP", help="Only jobs in this group from `dead-letters errors`."),
         click.option("--error", metavar="TEXT", help="Only jobs whose error line contains this text, ignoring case."),
@@ -47,8 +47,10 @@ def filter_options(command: Any) -> Any:
     return command
 
 
-def filter_of(*, task: str | None, since_s: float | None, **options: Any) -> dict[str, Any]:
+def filter_of(*, task: str | None, since_s: float | None, spares_upcoming: bool | None, **options: Any) -> dict[str, Any]:
     """Return the filter options that were given. An empty string counts, so that an unset variable in a script cannot widen the filter."""
+    if spares_upcoming is not None:
+        options["upcoming_runs"] = not spares_upcoming
     if task is not None:
         if options["labels"].get("task", task) != task:
             raise click.UsageError("--task and --label task=… name different tasks; give only one")
@@ -79,18 +81,18 @@ def change_many(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...
     if bool(job_ids) == bool(chosen):
         raise click.UsageError("give either job ids or a filter, such as --queue or --label")
     change = partial(session.client.jobs.change_many, finished=finished)
-    counted, preview = count_selected(session, verb, job_ids, chosen, finished=finished)
+    counted = count_selected(session, verb, job_ids, chosen, finished=finished)
     asks = not (yes or dry_run or job_ids) and sys.stdin.isatty()
     if counted.matched and _may_take_upcoming_runs(verb, chosen):
-        if preview is None:
+        if (preview := counted.preview) is None:
             print_notice("warning: this may include the next run of each schedule; --no-upcoming-runs leaves those out, from data format 7")
         elif preview["upcoming_runs"] and not asks:
             print_notice(f"warning: this includes {upcoming_text(preview)}; choose with --no-upcoming-runs or --upcoming-runs")
         elif preview["upcoming_runs"] and not click.confirm(f"also {verb} {upcoming_text(preview)}?", err=True):
             chosen["upcoming_runs"] = False
-            counted, preview = count_selected(session, verb, job_ids, chosen, finished=finished)
-    if preview is not None and (asks or (dry_run and not session.output.as_json)):
-        show_preview(preview, counted.matched)
+            counted = count_selected(session, verb, job_ids, chosen, finished=finished)
+    if counted.preview is not None and (asks or (dry_run and not session.output.as_json)):
+        show_preview(counted.preview, counted.matched)
     if "payload" in chosen:
         print_notice("Blobs and encoded payloads were not searched.")
     result, count = counted, job_count(counted)
@@ -106,7 +108,7 @@ def change_many(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...
                     bar.update(task, completed=done.matched)
 
             result = session.remote.call_sdk(change, verb, job_ids or None, rate_per_s=rate_per_s, on_progress=on_progress, **chosen)
-    session.output.result(msgspec.to_builtins(result))
+    session.output.result({name: getattr(result, name) for name in ("matched", "is_exact", "changed", "refused", "next_cursor")})
     if not dry_run:
         session.output.say(f"{result.matched:,} matched, {result.changed:,} changed")
     for code, refused in result.refused.items():

@@ -3,48 +3,42 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
 
 import click
-import msgspec
 
 from wheelsched.cli.job_rows import arguments_of, error_of
 from wheelsched.cli.options import CommandContext
 from wheelsched.cli.output import table_lines
 from wheelsched.client.insight import BulkResult
-from wheelsched.client.jobs import bulk_selections
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.schemas.enums import BulkVerb
 
-_COUNT_S: Final = 120.0
-
 
 def count_selected(
-    session: CommandContext, verb: BulkVerb, job_ids: Sequence[str], chosen: Any, *, finished: bool = False
-) -> tuple[BulkResult, dict[str, Any] | None]:
-    """Make a dry run. Return its result, and the preview of a filter's jobs if the node gives one."""
-    if not job_ids:
-        (selection,) = session.remote.call_sdk(bulk_selections, None, chosen)
-        body = selection | {"dry_run": True, "preview": True} | ({"finished": True} if finished else {})
-        try:
-            answer = session.remote.with_timeout(timeout_s=_COUNT_S).post(f"/v1/jobs:{verb}", body)
-            return msgspec.convert(answer, BulkResult), answer.get("preview")
-        except InvalidRequest:
-            pass  # A node before 0.7.0 has no previews. The filter is sent whole again, so any condition that it lacks is still rejected.
-    return session.remote.call_sdk(session.client.jobs.change_many, verb, job_ids or None, dry_run=True, finished=finished, **chosen), None
+    session: CommandContext, verb: BulkVerb, job_ids: Sequence[str], chosen: dict[str, Any], *, finished: bool = False
+) -> BulkResult:
+    """Make a dry run, with a preview of a filter's jobs if the node gives one."""
+    count = partial(session.client.jobs.change_many, verb, job_ids or None, dry_run=True, finished=finished, **chosen)
+    try:
+        return session.remote.call_sdk(count, preview=not job_ids)
+    except InvalidRequest:
+        # A node before 0.7.0 has no previews. The filter is sent whole again, so any condition that it lacks is still rejected.
+        return session.remote.call_sdk(count)
 
 
 def job_count(counted: BulkResult) -> str:
     return f"{'' if counted.is_exact else 'at least '}{counted.matched:,} job{'s' * (counted.matched != 1)}"
 
 
-def upcoming_text(preview: dict[str, Any]) -> str:
+def upcoming_text(preview: Mapping[str, Any]) -> str:
     count, names = preview["upcoming_runs"], preview["upcoming_schedules"]
     return f"{count:,} upcoming run{'s' * (count != 1)} of {', '.join(names)}{', …' * (count > len(names))}"
 
 
-def show_preview(preview: dict[str, Any], matched: int) -> None:
+def show_preview(preview: Mapping[str, Any], matched: int) -> None:
     """Print the counts by task or schedule, and a few of the jobs."""
     if not matched:
         return

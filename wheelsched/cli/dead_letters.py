@@ -132,9 +132,9 @@ def discard(session: CommandContext, queue: str, job_ids: tuple[str, ...], every
 def _show_matches(session: CommandContext, queue: str, text: str | None) -> str:
     """Describe the dead letters that `--all` and `--error-contains` select, and return their number in words."""
     if not text:
-        counted, preview = count_selected(session, "discard", (), {"queue": queue})
-        if preview is not None:
-            show_preview(preview, counted.matched)
+        counted = count_selected(session, "discard", (), {"queue": queue})
+        if counted.preview is not None:
+            show_preview(counted.preview, counted.matched)
         return job_count(counted)
     counts, examples = Counter[tuple[str | None, str | None]](), list[dict[str, Any]]()
     try:

@@ -26,7 +26,7 @@ from wheelsched.core.schemas.enums import BulkVerb, OnConflictName
 COLUMNS: Final = ("JOB", "QUEUE", "STATUS", "FIRE AT", ">ATTEMPT", "PRIORITY", "~LAST ERROR")
 _WIDE_COLUMNS: Final = (*COLUMNS[:-1], "TASK", "~ARGUMENTS", "~LAST ERROR")
 # These count as a filter even if they are empty, zero or false. Beside job ids, earlier releases ignored their other empty options.
-_STRICT_FILTERS: Final = ("task", "since_s", "payload", "error", "upcoming_runs")
+_STRICT_FILTERS: Final = ("task", "since_s", "payload", "error", "spares_upcoming")
 
 
 def job_cells(job: dict[str, Any]) -> tuple[object, ...]:

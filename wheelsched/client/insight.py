@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from datetime import datetime
+from typing import Any
 
 from msgspec import Struct, field
 
@@ -134,6 +135,9 @@ class BulkResult(Struct, frozen=True, kw_only=True):
         changed: How many jobs were changed.
         refused: How many jobs could not be changed, by error code.
         next_cursor: None once the operation has finished.
+        preview: With `preview=True`, the `counts`, `upcoming_runs`, `upcoming_schedules` and `jobs` that the HTTP API returns. It is
+            None before data format 7, and without the `read` scope.
+        sort_keys: In a dry run by ids, a string for each job of an ordered key, which sorts in the key's order.
     """
 
     matched: int = 0
@@ -141,6 +145,8 @@ class BulkResult(Struct, frozen=True, kw_only=True):
     changed: int = 0
     refused: Mapping[str, int] = {}
     next_cursor: str | None = None
+    preview: Mapping[str, Any] | None = None
+    sort_keys: Mapping[str, str] = {}
 
     def __add__(self, later: BulkResult) -> BulkResult:
         return BulkResult(
@@ -149,4 +155,6 @@ class BulkResult(Struct, frozen=True, kw_only=True):
             changed=self.changed + later.changed,
             refused=dict(Counter(self.refused) + Counter(later.refused)),
             next_cursor=later.next_cursor,
+            preview=later.preview,
+            sort_keys={**self.sort_keys, **later.sort_keys},
         )

@@ -761,6 +761,7 @@ class Jobs:
         dry_run: bool = False,
         rate_per_s: float | None = None,
         finished: bool = False,
+        preview: bool = False,
         on_progress: Callable[[BulkResult], object] | None = None,
         **chosen: Unpack[Chosen],
     ) -> BulkResult:
@@ -772,6 +773,7 @@ class Jobs:
             dry_run: Count the matching jobs without changing them.
             rate_per_s: For a redrive, how many jobs to restart per second. The method returns after submitting the last ones.
             finished: For a discard, also delete SUCCEEDED, CANCELLED and SKIPPED jobs.
+            preview: For a dry run of a filter, also describe the jobs. A node before 0.7.0 rejects this.
             on_progress: Called with the running totals after each request.
         """
         total, next_s = BulkResult(), 0.0
@@ -780,9 +782,13 @@ class Jobs:
             if verb != "discard":
                 raise ValueError("finished applies only to a discard")
             options["finished"] = True
-        choices = bulk_selections(job_ids, chosen)
+        if preview:
+            if not dry_run or job_ids is not None:
+                raise ValueError("preview applies only to a dry run of a filter")
+            options["preview"] = True
+        choices = _choices(job_ids, chosen)
         if job_ids and len(choices) > 1 and not dry_run:
-            choices = bulk_selections(await in_key_order(self._calls, verb, job_ids), chosen)
+            choices = _choices(await in_key_order(self._calls, verb, job_ids), chosen)
         for choice in choices:
             while True:
                 if (wait_s := next_s - time.monotonic()) > 0:
@@ -869,7 +875,7 @@ def _paced(verb: BulkVerb, rate_per_s: float | None) -> dict[str, Any]:
     return {"limit": limit, "spread_s": limit / rate_per_s}
 
 
-def bulk_selections(job_ids: Sequence[str] | None, chosen: Chosen) -> list[dict[str, Any]]:
+def _choices(job_ids: Sequence[str] | None, chosen: Chosen) -> list[dict[str, Any]]:
     """Return the `job_ids` or the `filter` of each request that a bulk action needs."""
     members = given(**chosen)
     if (job_ids is None) != bool(members) or isinstance(job_ids, str):

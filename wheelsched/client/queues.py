@@ -76,6 +76,7 @@ class Choice(TypedDict, total=False):
             case-sensitive text. To match the line that lists show, pass `error` to `jobs.change_many`.
         limit: With `"all"`, select at most this many jobs.
         idempotency_key: Repeating an interrupted request with the same key continues it instead of selecting jobs again.
+            A redrive of over 1,000 ids that have to be sorted for `ordered_keys` takes those that are DEAD at the time.
     """
 
     error_contains: str | None
@@ -211,6 +212,8 @@ class DeadLetters(CallableDeadLetters):
         return await self._change(queue, "discard", "discarded", job_ids, {}, choice)
 
     async def _change(self, queue: str, verb: str, done: str, job_ids: Sequence[str], more: Mapping[str, Any], choice: Choice) -> int:
+        if misplaced := sorted(choice.keys() & {"error", "payload"}):  # ignoring one would change every dead letter
+            raise TypeError(f"dead_letters.{verb} has no filter {misplaced[0]}; pass it to jobs.change_many instead")
         more = {**more, **given(error_contains=choice.get("error_contains"), limit=choice.get("limit"))}
         # Without a key a repetition would take those that died meanwhile, and a limit would count anew.
         key = self._calls.key(choice.get("idempotency_key"))

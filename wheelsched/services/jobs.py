@@ -62,7 +62,6 @@ HISTORY_ERROR_BYTES_MAX: Final = 2 * 1024 * 1024
 # How often a command is recomputed if its schedule changes concurrently. Each retry means that another change succeeded.
 TRIES_MAX: Final = 50
 _JOBS_AT_ONCE: Final = 50
-_LABEL_CANDIDATES: Final = 250
 
 LIST_JOBS: Rpc[JobPage] = Rpc("list_jobs", tuple[JobFilter, list[int], bytes | None, int], JobPage, is_safe=True)
 HOLDS_KEY: Rpc[bool] = Rpc("holds_idempotency_key", tuple[bytes], bool, is_safe=True)
@@ -344,9 +343,6 @@ class JobService:
         # First fetch slightly more than `limit`, to learn whether this is the last page. If too few of those match, fetch as many
         # as their share of matches suggests, and then all that one page may scan.
         count, is_last = limit + limit // 8 + 1, False
-        if wanted.labels:
-            # Many candidates lack the label. They cost less than a second round, which seeks in every range again.
-            count = max(count, min(4 * count, _LABEL_CANDIDATES, SCANNED_MAX // self._listing_counts[wanted.tenant]))
         for is_first in (True, False, False):
             misses: set[bytes] = set()
             sort_keys = await self.listing.first(wanted, groups, cursor, count, misses)

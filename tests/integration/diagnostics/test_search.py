@@ -50,15 +50,14 @@ async def test_an_empty_or_long_text_is_rejected_without_being_quoted():
                 assert "secret" not in str(caught.value)
         with pytest.raises(InvalidRequest, match="filter is empty"):
             await node.client.jobs.change_many("cancel", upcoming_runs=False)
+        with pytest.raises(TypeError, match="has no filter error"):
+            await node.client.dead_letters.discard("mail", "all", error="timeout")
 
 
 def test_a_failed_search_keeps_its_text_out_of_the_error():
-    with (
-        http_server("127.0.0.1", lambda _: b"HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n") as proxy,
-        Client(proxy.url, retries=0) as client,
-    ):
-        with pytest.raises(WheelschedError, match="payload=hidden&error=hidden"):
-            client.jobs.list(payload="ada", error="bob")
+    proxy = http_server("127.0.0.1", lambda _: b"HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n")
+    with proxy as server, Client(server.url, retries=0) as client, pytest.raises(WheelschedError, match="payload=hidden&error=hidden"):
+        client.jobs.list(payload="ada", error="bob")
 
 
 async def test_the_first_page_of_a_common_task_scans_little_more_than_it_needs(monkeypatch):
@@ -120,4 +119,4 @@ async def test_hidden_content_affects_no_match_count_or_cursor(tmp_path, monkeyp
         await call("POST", "/v1/queues/vault/dead-letters:discard", {"all": True, "error_contains": "hunter2", "limit": 1})
         assert (await call("POST", "/v1/jobs:discard", {"filter": {"payload": "hunter2", "error": "hunter2"}}))["changed"] == 9
         audit = str(await callers.ok("GET", "/v1/audit", tenant="acme"))
-        assert '{"payload":"hidden","error":"hidden"}' in audit and "hunter2" not in audit + str(capsys.readouterr())
+        assert '{"error":"hidden","payload":"hidden"}' in audit and "hunter2" not in audit + str(capsys.readouterr())

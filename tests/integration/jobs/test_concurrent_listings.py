@@ -20,9 +20,9 @@ async def test_concurrent_listings_scan_less_for_each_page_and_still_find_every_
         batch = [{"queue": "q", "delay_s": 100 + n, "labels": {"a": "1", "b": str(n)}} for n in range(200)]
         await call(node, "POST", "/v1/jobs:batch", {"jobs": batch})
 
-        def first(wanted, groups, cursor, count, original=node.jobs.listing.first):
+        def first(wanted, groups, cursor, count, misses, original=node.jobs.listing.first):
             counts.append(count)
-            return original(wanted, groups, cursor, count)
+            return original(wanted, groups, cursor, count, misses)
 
         async def find():
             found, cursor = [], ""

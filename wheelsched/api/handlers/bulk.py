@@ -11,8 +11,9 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import bulk_order, cursors, job_filters, job_keys, redaction
+from wheelsched.api.codec import cursors, job_keys, redaction
 from wheelsched.api.codec.job_keys import redrive_in_order
+from wheelsched.api.codec.selection import bulk_order, job_filters
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.cluster.routing.list_order import ListProposer, order_key
 from wheelsched.core import ids

@@ -12,8 +12,8 @@ from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors, redaction, responses
-from wheelsched.api.codec.job_filters import SEARCH_FORMAT
 from wheelsched.api.codec.query_params import bound_of, name_in, wants_all_tenants
+from wheelsched.api.codec.selection.job_filters import SEARCH_FORMAT
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers import jobs
 from wheelsched.core import limits

@@ -11,19 +11,11 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import (
-    blob_ref_checks,
-    credential_detection,
-    cursors,
-    job_filters,
-    job_history,
-    preconditions,
-    redaction,
-    responses,
-)
+from wheelsched.api.codec import blob_ref_checks, credential_detection, cursors, job_history, preconditions, redaction, responses
 from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of
 from wheelsched.api.codec.query_params import choice_in
+from wheelsched.api.codec.selection import job_filters
 from wheelsched.api.context.long_polls import TIMER_SLACK_S, wait_at_leader
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import ids, instants

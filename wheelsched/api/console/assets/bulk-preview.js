@@ -15,7 +15,7 @@ export function BulkPreview({ matched, counts, upcoming_runs, upcoming_schedules
         ${others > 0 && html`<li><strong>${number(others)}</strong> of other tasks or schedules</li>`}
       </ul>
       ${matched > jobs.length && html`<small>For example:</small>`}
-      <ul class="examples">${jobs.map((job) => html`<li>…${job.job_id.slice(-8)} in ${job.queue}, ${job.status} ${details(job)}</li>`)}</ul>
+      <ul class="examples">${jobs.map((job) => html`<li>…${job.job_id.slice(-8)} ${job.labels.task} in ${job.queue}, ${job.status} ${details(job)}</li>`)}</ul>
     </div>
   `;
 }

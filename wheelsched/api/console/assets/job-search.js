@@ -59,7 +59,7 @@ export function TaskFilter({ queue }) {
   const [names, setNames] = useState([]);
   const suggest = () => taskNames(get, queue).then(setNames);
   return html`
-    <${Filter} label="Task" name="task" class="wide" placeholder="Any" list="task-names" onFocus=${suggest} />
+    <${Filter} label="Task" name="task" placeholder="Any" list="task-names" onFocus=${suggest} />
     <datalist id="task-names">${names.map((name) => html`<option value=${name} />`)}</datalist>
   `;
 }

@@ -197,7 +197,13 @@ export function Field({ label, hint, value, options, ...rest }) {
   `;
 }
 
-export const Checkbox = ({ label, ...rest }) => html`<label class="checkbox"><input type="checkbox" ...${rest} />${label}</label>`;
+/** A checkbox that ignores Enter. It may get the focus when a dialog opens, and a second Enter must not confirm that dialog unread. */
+export function Checkbox({ label, ...rest }) {
+  function onKeyDown(event) {
+    if (event.key === "Enter") event.preventDefault();
+  }
+  return html`<label class="checkbox"><input type="checkbox" onKeyDown=${onKeyDown} ...${rest} />${label}</label>`;
+}
 
 /** A field that stands for a parameter of the address. Setting it `also` sets those parameters. */
 export function Filter({ name, also, ...rest }) {

@@ -116,10 +116,10 @@ function Filters({ query, order }) {
   return html`
     <div class=${showsAll ? "filters" : "filters folded"}>
       <${QueueFilter} />
-      ${!query.get("parent") && html`<${Filter} label="Order" name="order" class="wide" value=${order} options=${ORDERS} />`}
+      ${!query.get("parent") && html`<${Filter} label="Order" name="order" value=${order} options=${ORDERS} />`}
       <${TaskFilter} queue=${query.get("queue")} />
-      <${Filter} label="Payload has" name="payload" class="wide" placeholder="Whole words, such as 4711" maxlength="200" also=${period} />
-      <${Filter} label="Error contains" name="error" class="wide" placeholder="Any text" maxlength="200" also=${period} />
+      <${Filter} label="Payload has" name="payload" placeholder="Whole words, such as 4711" maxlength="200" also=${period} />
+      <${Filter} label="Error contains" name="error" placeholder="Any text" maxlength="200" also=${period} />
       <${Filter} label="Label" name="label" placeholder="name:value" />
       <${Filter} label="Schedule" name="schedule" placeholder="Any" />
       <${Filter} label="Job key" name="job_key" placeholder="In a queue" />

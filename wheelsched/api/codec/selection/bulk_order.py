@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator
 from typing import Final
 
-from wheelsched.api.codec.job_filters import SEARCH_FORMAT
+from wheelsched.api.codec.selection.job_filters import SEARCH_FORMAT
 from wheelsched.api.context.request import Request
 from wheelsched.model import keys
 from wheelsched.node import Node

@@ -1,0 +1,1 @@
+"""Which jobs a request selects, and in which order it changes them."""
