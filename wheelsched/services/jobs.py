@@ -343,6 +343,9 @@ class JobService:
         # First fetch slightly more than `limit`, to learn whether this is the last page. If too few of those match, fetch as many
         # as their share of matches suggests, and then all that one page may scan.
         count, is_last = limit + limit // 8 + 1, False
+        if wanted.labels:
+            # Many candidates lack the label. A few hundred of them cost less than a second round, which seeks in every range again.
+            count = max(count, min(4 * count, SCANNED_MAX // 20))
         for is_first in (True, False, False):
             misses: set[bytes] = set()
             sort_keys = await self.listing.first(wanted, groups, cursor, count, misses)
