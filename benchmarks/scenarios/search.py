@@ -34,7 +34,7 @@ from tests.harness.releases import FORMAT_OF_RELEASE, release_tree
 RELEASE = "66ac82d8"
 QUEUE_COUNT, TASK_COUNT, BATCH_JOBS = 5, 20, 100
 CUSTOMER = "cus-4711"
-SEARCH_COUNT, PRECISE_PER_S, ROUNDS = 16, 25, 5
+SEARCH_COUNT, PRECISE_PER_S, ROUNDS = 16, 25, 15
 SEARCH_RATIO_MAX, FIRST_PAGE_RATIO_MAX, LATENESS_MS_MAX, MEMORY_RATIO_MAX = 1.2, 1 / 3, 1_000, 1.1
 _SETTINGS = {"logging.level": "warning", "cluster.group_count": 32, "scheduler.loop_lag_max_ms": 60_000, "store.check_interval_s": 0}
 
