@@ -343,7 +343,10 @@ class JobService:
         # First fetch slightly more than `limit`, to learn whether this is the last page. If too few of those match, fetch as many
         # as their share of matches suggests, and then all that one page may scan.
         count, is_last = limit + limit // 8 + 1, False
-        if wanted.labels:
+        if wanted.payload and not wanted.job_key:
+            # Few jobs have a given text, so a small first round would only read the same rows twice.
+            count, is_last = max(count, SCANNED_MAX // self._listing_counts[wanted.tenant]), True
+        elif wanted.labels:
             # Many candidates lack the label. A few hundred of them cost less than a second round, which seeks in every range again.
             count = max(count, min(4 * count, SCANNED_MAX // 20))
         for is_first in (True, False, False):
@@ -410,11 +413,19 @@ class JobService:
         """Return whether a job is in the filter's group of dead letters, whose id may also come from an earlier release."""
         state, group_id = record.state, wanted.error_group
         if self.privacy.is_private(state.tenant, state.queue, record.spec):
-            if FailureCause.of(record, is_hidden=True).is_in(group_id):
+            if self.cause_of(record, is_hidden=True).is_in(group_id):
                 return True
             if wanted.hides_private:
                 return False
-        return FailureCause.of(record, is_hidden=False).is_in(group_id) or group_id == error_group(state.queue, *self.grouping_of(record))
+        return self.cause_of(record, is_hidden=False).is_in(group_id) or group_id == error_group(state.queue, *self.grouping_of(record))
+
+    def cause_of(self, record: JobRecord, *, is_hidden: bool) -> FailureCause:
+        """Return what a dead job is grouped by. A summary leaves out a flow whose dead step it lists, so such flows are kept apart."""
+        cause = FailureCause.of(record, is_hidden=is_hidden)
+        if record.spec.graph and self.has_dead_step(record, ""):
+            where = "the same" if self.has_dead_step(record, record.state.queue) else "another"
+            return cause._replace(source=f"{cause.source or 'flow'} with a dead task in {where} queue")
+        return cause
 
     def grouping_of(self, record: JobRecord) -> tuple[str, str]:
         """Return the task and the error pattern by which a dead job is grouped before format 7.

@@ -131,7 +131,7 @@ class Story:
         return len(expected)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 10))])
+@pytest.mark.parametrize("seed", [3, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 13))])
 @pytest.mark.parametrize("node_count", [1, 3])
 async def test_a_filter_lists_counts_and_changes_the_same_jobs(node_count, seed, monkeypatch):
     monkeypatch.setattr(job_service, "SCANNED_MAX", 12)
@@ -147,6 +147,6 @@ async def test_a_filter_lists_counts_and_changes_the_same_jobs(node_count, seed,
             totals[verb] += await story.check_action(verb)
         assert all(totals[verb] for verb in APPLIES_TO)
 
-        for group in (await story.call("GET", "/v1/dead-letters"))["groups"]:
-            if group.get("source") != "flow":
+        for query in ("", "?queue=mail"):
+            for group in (await story.call("GET", f"/v1/dead-letters{query}"))["groups"]:
                 assert len(await story.listed({"status": ["DEAD"], "error_group": group["error_group"]})) == group["jobs"]

@@ -110,7 +110,7 @@ class DeadLetterGrouper:
                 state, at_ms = record.state, record.state.finished_at_ms
                 is_private = self._queues.is_private(state.tenant, state.queue, record.spec)
                 if by_cause:
-                    _, task, source, path, pattern = FailureCause.of(record, is_hidden=is_private and wanted.hides_private)
+                    _, task, source, path, pattern = self._jobs.cause_of(record, is_hidden=is_private and wanted.hides_private)
                 else:
                     (task, pattern), source, path = self._jobs.grouping_of(record), "", ""
                 _add(found, DeadLetterErrorGroup(state.queue, pattern, is_private, 1, at_ms, at_ms, state.job_id, task, source, path))
