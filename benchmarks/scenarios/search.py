@@ -37,6 +37,8 @@ CUSTOMER = "cus-4711"
 SEARCH_COUNT, PRECISE_PER_S, ROUNDS = 16, 25, 15
 SEARCH_RATIO_MAX, FIRST_PAGE_RATIO_MAX, LATENESS_MS_MAX, MEMORY_RATIO_MAX = 1.2, 1 / 3, 1_000, 1.1
 _SETTINGS = {"logging.level": "warning", "cluster.group_count": 32, "scheduler.loop_lag_max_ms": 60_000, "store.check_interval_s": 0}
+# With the default size, a block cache that is still filling would look like growing memory.
+_SETTINGS["store.block_cache_mib"] = 16
 
 
 @contextmanager
