@@ -24,6 +24,8 @@ from wheelsched.model.states import FINAL, Status, TimingLane
 from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.services.payload_search import PayloadSearch, payload_search
+from wheelsched.services.privacy import ContentPrivacy
 from wheelsched.services.result_types import JobFilter
 from wheelsched.store import Rows, Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
@@ -42,6 +44,8 @@ _UNFINISHED: Final = frozenset(Status) - FINAL - {Status.DISCARDED}
 _UNFINISHED_CELLS: Final = slice(0, 3 * Status.SUCCEEDED)
 
 Row = tuple[bytes, bytes | None]  # (sort key, the job's row if it is finished)
+# Stands for the row of a job that cannot match, and that a scan yields only to show its progress.
+NO_MATCH: Final = b""
 _Range = tuple[str, bytes, bytes, bytes]  # (column family, prefix, start sort key, end sort key)
 
 
@@ -68,18 +72,28 @@ class JobScanner:
     """Scans for jobs that may match a filter, yielding to the event loop regularly. The caller must check each candidate."""
 
     def __init__(
-        self, store: Store, heads: FirstLiveKeyCache, dispatcher: Dispatcher, watermark_ms: Callable[[int], int], group_count: int
+        self,
+        store: Store,
+        heads: FirstLiveKeyCache,
+        dispatcher: Dispatcher,
+        privacy: ContentPrivacy,
+        watermark_ms: Callable[[int], int],
+        group_count: int,
     ) -> None:
         self._group_count = group_count
         self._store = store
         self._heads = heads
+        self._privacy = privacy
         self._dispatcher = dispatcher
         self._active_jobs = dispatcher.active_jobs
         self._watermark_ms = watermark_ms
 
-    async def first(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int) -> list[bytes]:
+    async def first(
+        self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int, misses: set[bytes] | None = None
+    ) -> list[bytes]:
         """Return the sort keys of the first `count` jobs after `cursor` that may match the filter, in the filter's sort order.
 
+        Those that are already known not to match are added to `misses`, so that the caller need not load them.
         For a filter with a job key and a queue, this reads the key's index without yielding to the event loop.
         """
         span = SortKeyRange.of(wanted, cursor)
@@ -87,14 +101,17 @@ class JobScanner:
             return self._first_of_key(wanted, groups, span, count)
         best: list[bytes] = []
         known: set[bytes] = set()
+        misses = set() if misses is None else misses
         sorted_count = 0
         async for rows in self.walk(wanted, groups, span, one_in=8):
             best += [sort_key for sort_key, _ in rows if sort_key not in known]
             known.update(sort_key for sort_key, _ in rows)
+            misses.update(sort_key for sort_key, row in rows if row == NO_MATCH)
             # Sort often, so that no single sort blocks the event loop for long.
             if len(best) - sorted_count > count // 8:
                 best.sort(reverse=wanted.descending)
                 known.difference_update(best[count:])
+                misses.difference_update(best[count:])
                 del best[count:]
                 if (sorted_count := len(best)) == count:
                     span.start, span.end = (best[-1], span.end) if wanted.descending else (span.start, best[-1])
@@ -107,8 +124,8 @@ class JobScanner:
 
         Each item is (sort key, row), and the row is None unless the job is finished. The caller may narrow `span` between batches.
 
-        If the filter has labels, most jobs that lack them are skipped, but about one in `one_in` is yielded anyway. This lets a caller
-        limit the scan by counting items: otherwise a rare label could cause any number of rows to be read between two items.
+        Most jobs that lack the filter's labels or payload text are skipped, but about one in `one_in` is yielded with `NO_MATCH`. A caller
+        can thus limit the scan by counting items: otherwise a rare label could cause any number of rows to be read between two items.
         """
         if wanted.job_key or wanted.job_keys:
             names = [wanted.queue] if wanted.queue else [queue.name for queue in await self._holding(wanted, [_UNFINISHED_CELLS])]
@@ -129,11 +146,12 @@ class JobScanner:
         sources = [self._finished(wanted, groups, span, sorted(statuses & FINAL))]
         if reads_fired or Status.SCHEDULED in unfinished:
             sources.insert(0, self._unfinished(wanted, groups, span, fired=reads_fired, unfired=Status.SCHEDULED in unfinished))
+        search = self._row_search(wanted)
         for source in sources:
             async for where in self._prepared(source, span) if self._may_be_cold() else source:
                 for rows in self._scan_batches(where, span, wanted.descending):
                     if rows:
-                        yield self._candidates(wanted, where[0], rows, one_in)
+                        yield self._candidates(wanted, search, where[0], rows, one_in)
                     if len(rows) >= _BATCH_ROWS_MAX // 2 and self._may_be_cold():
                         await self._store.read_ahead(where[0], keys_beyond(rows, _BATCH_ROWS_MAX))
                     await pace(wanted.tenant)
@@ -174,20 +192,30 @@ class JobScanner:
             prefix = job_keys.section_prefix(group, digest, job_keys.UNFINISHED)
             yield from self._scan_batches((keys.SCHEDULES, prefix, row.firsts[job_keys.UNFINISHED], span.end), span, wanted.descending)
 
-    def _candidates(self, wanted: JobFilter, family: str, rows: Rows, one_in: int) -> list[Row]:
-        if wanted.labels and family != keys.INDEX:
-            # Skip rows that lack the label's bytes, but let one in `one_in` through, chosen by a byte of its id. That way a caller that
-            # limits the candidates also limits the rows read.
-            label = label_bytes(*wanted.labels[0])
-            rows = [row for row in rows if row[0][-3] % one_in == 0 or label in row[1]]
+    def _row_search(self, wanted: JobFilter) -> PayloadSearch | None:
+        """Return the search by which rows may be skipped. Skipping moves a page's cursor, so it must not depend on hidden content."""
+        if not wanted.payload or (wanted.hides_private and self._privacy.has_private_queue(wanted.tenant)):
+            return None
+        return payload_search(wanted.payload)
+
+    def _candidates(self, wanted: JobFilter, search: PayloadSearch | None, family: str, rows: Rows, one_in: int) -> list[Row]:
         if family == keys.JOBS:
             tenant, queue = wanted.tenant.encode(), wanted.queue.encode()
             rows = [row for row in rows if is_job_of(row[1], tenant, queue)]
-        if family == keys.DONE:
-            return [(key[-keys.PLACE_BYTES :], row) for key, row in rows]
-        sort_keys = [key[-keys.PLACE_BYTES :] for key, _ in rows]
-        only_queued = wanted.statuses & _UNFINISHED == {Status.QUEUED}
-        return [(sort_key, None) for sort_key in sort_keys if not (only_queued and self._active_jobs.is_active(sort_key))]
+        possible = rows
+        if wanted.labels and family != keys.INDEX:
+            label = label_bytes(*wanted.labels[0])
+            possible = [row for row in possible if label in row[1]]
+        if search is not None and family != keys.INDEX:
+            possible = [row for row in possible if search.may_be_in(row[1])]
+        found: list[Row] = [(key[-keys.PLACE_BYTES :], row if family == keys.DONE else None) for key, row in possible]
+        if len(possible) < len(rows):
+            # Keep one in `one_in` of the others, chosen by a byte of its id, so that a caller that limits the items also limits the rows.
+            kept = dict(possible)
+            found += [(key[-keys.PLACE_BYTES :], NO_MATCH) for key, _ in rows if key[-3] % one_in == 0 and key not in kept]
+        if family != keys.DONE and wanted.statuses & _UNFINISHED == {Status.QUEUED}:
+            return [item for item in found if not self._active_jobs.is_active(item[0])]
+        return found
 
     def _scan_batches(self, where: _Range, span: SortKeyRange, descending: bool) -> Iterator[Rows]:
         """Yield the rows of one range in batches that start small and grow, since most ranges contribute few rows."""
@@ -234,10 +262,11 @@ class JobScanner:
         family) reads only two key ranges per group, and gets the jobs' labels with no extra read. But it must skip the jobs of all other
         queues and tenants.
         """
-        if len(queues) <= len(TimingLane) and not wanted.labels:
+        needs_rows = bool(wanted.labels or wanted.payload)
+        if len(queues) <= len(TimingLane) and not needs_rows:
             return False
         own = await _count_unfinished(queues)
-        seeks = len(queues) * len(self._dispatcher.led) + (own if wanted.labels else 0)
+        seeks = len(queues) * len(self._dispatcher.led) + (own if needs_rows else 0)
         return await _count_unfinished(list(self._dispatcher.queues)) - own < seeks * _SEEK_ROWS
 
     async def _finished(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, finals: list[Status]) -> AsyncIterator[_Range]:
