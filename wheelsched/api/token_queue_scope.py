@@ -20,7 +20,8 @@ async def check_queue_in_path(node: Node, request: Request) -> None:
 async def check_queue_parameter(node: Node, request: Request) -> None:
     """Raise `Forbidden` unless `?queue=` names a queue that the token may access."""
     if "queue" not in request.query:
-        raise Forbidden(f"the token is restricted to some queues ({', '.join(request.caller.queues or ())}); select one with ?queue=")
+        queues = ", ".join(request.caller.queues or ())
+        raise Forbidden(f"the token is restricted to some queues ({queues}); select one with ?queue=, or with --queue on the command line")
     request.check_queue(request.query["queue"][0])
 
 

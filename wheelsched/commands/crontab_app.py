@@ -12,8 +12,10 @@ import structlog
 
 from wheelsched.commands.crontab_entry import CrontabEntry
 from wheelsched.commands.crontab_file import DEFAULT_ATTEMPTS, CrontabFile, CrontabVersion
-from wheelsched.commands.crontab_keeper import CrontabKeeper
-from wheelsched.commands.launcher import Launcher, not_started
+from wheelsched.commands.crontab_keeper import CrontabKeeper, LineGone
+from wheelsched.commands.launcher import FIRST_LEASE_S, Launcher, not_started
+from wheelsched.commands.reload_signals import ReloadRequest
+from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.worker import App, Fatal, Job, Retry, Snooze
 
@@ -23,19 +25,22 @@ SLOTS: Final = 100
 # How long a job is handed back for a worker that has its line.
 UNKNOWN_WAIT_S: Final = 300.0
 _UNKNOWN_JOBS_MAX: Final = 100_000
+_UNREAD_WAIT_S: Final = 5.0
+_RUN_ADVICE: Final = "to run a line as it is now, use wheelsched schedules run"
 
 
-def crontab_app(file: CrontabFile, crontab: CrontabVersion, *, lease_s: float) -> App:
+def crontab_app(file: CrontabFile, crontab: CrontabVersion, *, lease_s: float | None, reload: ReloadRequest | None = None) -> App:
     """Return an app that stores the file's schedules, runs their commands and follows its edits. `crontab` is its first version."""
-    app = App(slots=SLOTS, lease_s=lease_s, grace_s=TIMEOUT_S_MAX, job_logs="always")  # No attempt outlasts this grace period.
-    launcher, keeper, unknown = Launcher(app), CrontabKeeper(file, crontab), _UnknownJobs()
+    # No attempt outlasts this grace period.
+    app = App(slots=SLOTS, lease_s=lease_s or FIRST_LEASE_S, grace_s=TIMEOUT_S_MAX, job_logs="always")
+    launcher, keeper, unknown = Launcher(app, grows_lease=lease_s is None), CrontabKeeper(file, crontab, reload), _UnknownJobs()
     app._settings = replace(app._settings, schedule_keeper=keeper.run)
 
     @app.task(file.queue)
     async def run_entry(job: Job) -> None:
         if job.schedule is None:
             raise Fatal({"type": "NotInCrontab", "message": "the job has no schedule; to run a line now, use wheelsched schedules run"})
-        if (entry := keeper.entry(job.schedule)) is None:
+        if (entry := await _find_entry(keeper, job, job.schedule)) is None:
             raise unknown.refusal(job)
         if error := await _run(launcher, job, entry, outlives_lease=await keeper.allows_overlap(job.schedule)):
             log.warning("command_failed", error=error["message"])
@@ -43,6 +48,17 @@ def crontab_app(file: CrontabFile, crontab: CrontabVersion, *, lease_s: float) -
         log.info("command_succeeded")
 
     return app
+
+
+async def _find_entry(keeper: CrontabKeeper, job: Job, schedule: str) -> CrontabEntry | None:
+    try:
+        return await keeper.find_entry(schedule, job.labels, is_repeat=job.attempt > 1)
+    except LineGone:
+        message = f"this run of {schedule} was made for a line that has since been edited or removed; {_RUN_ADVICE}"
+        raise Fatal({"type": "NotInCrontab", "message": message}) from None
+    except WheelschedError as error:
+        log.warning("crontab_not_stored", error=str(error), code=error.code)
+        raise Snooze(_UNREAD_WAIT_S, count=False) from None
 
 
 async def _run(launcher: Launcher, job: Job, entry: CrontabEntry, *, outlives_lease: bool) -> dict[str, Any] | None:
@@ -73,4 +89,4 @@ class _UnknownJobs:
             return Snooze(max(1.0, waited_s / 10), count=False)
         del self._refused_at_s[key]
         message = f"no worker has run the schedule {job.schedule}; check that its line is in the crontab, and that --shadow is not set"
-        return Fatal({"type": "NotInCrontab", "message": message})
+        return Fatal({"type": "NotInCrontab", "message": f"{message}; {_RUN_ADVICE}"})

@@ -40,7 +40,7 @@ class CrontabEntry:
         account, identity = self.account(), None
         if account is not None and account.pw_uid != os.geteuid():
             identity = UnixIdentity(account.pw_uid, account.pw_gid, os.getgrouplist(account.pw_name, account.pw_gid))
-            inherited = {}
+            inherited = {"USER": account.pw_name}
         variables = {"PATH": _PATH, "HOME": "/", **inherited, "SHELL": _SHELL}
         if account is None:
             variables |= self.variables

@@ -5,42 +5,54 @@ from __future__ import annotations
 import stat
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from msgspec import structs
+
 from wheelsched.client import NewSchedule
+from wheelsched.commands.crontab_advice import reworded
 from wheelsched.commands.crontab_entry import CrontabEntry
 from wheelsched.core.schemas.enums import OverlapPolicy
 from wheelsched.core.text_files import MIB, TextFileReadError, read_text
 from wheelsched.cron import ZoneData
 from wheelsched.cron.importers import ImportPlan, ImportProblem, ImportSettings, ScheduleToImport, read_crontab
-from wheelsched.cron.importers.cron_fields import REWRITE
 from wheelsched.cron.importers.crontab import read_variable
 from wheelsched.worker.attempt.retry_rules import SERVER_POLICY
 from wheelsched.worker.options import UsageError
+from wheelsched.worker.tasks.schedules import DEFINITION_LABEL, _marked
 
 FILE_BYTES_MAX: Final = MIB
 # A claim that never reaches a worker uses an attempt, so with a single one, a failover could lose a run. The worker does not retry a
 # failed command whose job has this default, just as it applies a task's own policy to such a job.
 DEFAULT_ATTEMPTS: Final = SERVER_POLICY["max_attempts"]
-# These phrases of the importer do not fit a file that is run. For example, no worker would run a schedule that was created by hand.
-_REWORDINGS: Final = {
-    REWRITE: "correct the line",
-    "payload.stdin": "its standard input",
-    "the start of the old scheduler, but every_s counts from the import": "when its schedule is stored",
-}
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class CrontabLine:
+    """A usable line. Its `schedule` has the importer's name, which `crontab_identity.py` may replace."""
+
+    place: str
+    entry: CrontabEntry
+    schedule: NewSchedule
+
+    def definition(self, name: str) -> str:
+        """Return the digest that its schedule's definition has under `name`."""
+        return (_marked(structs.replace(self.schedule, name=name), None).labels or {})[DEFINITION_LABEL]
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class CrontabVersion:
-    """The contents of a crontab at one time. `entries` is keyed by schedule name, and `plan` is for showing to the user."""
+    """The contents of a crontab at one time. `entries` is keyed by the importer's names, and `plan` is for showing to the user."""
 
     text: str
     plan: ImportPlan
     entries: Mapping[str, CrontabEntry]
     schedules: Sequence[NewSchedule]
     bad_lines: Sequence[str]
+    without_account: Sequence[CrontabEntry]
 
     @property
     def is_unusable(self) -> bool:
@@ -51,9 +63,22 @@ class CrontabVersion:
         """Return whether one version's entries were read with a user column, and the other's without."""
         return len({entry.user is None for version in (self, other) for entry in version.entries.values()}) > 1
 
-    def has_lost(self, name: str, command: str) -> bool:
-        """Return whether an entry has been removed, and not merely mistyped."""
-        return name not in self.entries and not any(command in line.replace("\\%", "%") for line in self.bad_lines)
+    @property
+    def lines(self) -> list[CrontabLine]:
+        pairs = zip(self.plan.schedules, self.schedules, strict=True)
+        return [CrontabLine(planned.place, self.entries[planned.name], schedule) for planned, schedule in pairs]
+
+    def has_gained_account(self) -> bool:
+        """Return whether a line that was bad because of its user could run now. This may block."""
+        for entry in self.without_account:
+            with suppress(LookupError):
+                entry.account()
+                return True
+        return False
+
+    def has_mistyped(self, command: str) -> bool:
+        """Return whether a bad line has this command, which has then not been removed."""
+        return any(command in line.replace("\\%", "%") for line in self.bad_lines)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,8 +110,9 @@ class CrontabFile:
         plan = read_crontab(text, settings, system=self.system, path=str(self.path.absolute()))
         lines = {f"line {number}": line.strip() for number, line in enumerate(text.split("\n"), 1)}
         planned_at = {planned.place: planned for planned in plan.schedules}
-        entries, usable, problems = {}, [], [replace(problem, remedy=_reworded(problem.remedy)) for problem in plan.problems]
+        entries, usable, problems = {}, [], [replace(problem, remedy=reworded(problem.remedy)) for problem in plan.problems]
         variables: dict[str, str] = {}
+        without_account = []
         for place, line in lines.items():
             if variable := read_variable(line):
                 variables = {**variables, variable[0]: variable[1]}
@@ -97,14 +123,16 @@ class CrontabFile:
                     entry.account()
                 except LookupError as error:
                     problems.append(ImportProblem(place, str(error)))
+                    without_account.append(entry)
                 else:
                     entries[planned.name] = entry
                     usable.append(_without_secrets(planned))
-        notes = tuple(note for note in plan.notes if "payload.env" not in note.what)  # Those quote the variables' values.
+        # The notes about payload.env quote the variables' values.
+        notes = tuple(replace(note, remedy=reworded(note.remedy)) for note in plan.notes if "payload.env" not in note.what)
         plan = replace(plan, schedules=tuple(usable), problems=tuple(problems), notes=notes)
         # `@reboot` is no typing mistake, and often repeats a scheduled command.
         bad_lines = [line for problem in problems if not (line := lines[problem.place]).startswith("@reboot")]
-        return CrontabVersion(text, plan, entries, [self._schedule(planned) for planned in usable], bad_lines)
+        return CrontabVersion(text, plan, entries, [self._schedule(planned) for planned in usable], bad_lines, without_account)
 
     def _schedule(self, planned: ScheduleToImport) -> NewSchedule:
         assert planned.missed_runs is not None
@@ -125,14 +153,8 @@ class CrontabFile:
         )
 
 
-def _reworded(message: str) -> str:
-    for phrase, replacement in _REWORDINGS.items():
-        message = message.replace(phrase, replacement)
-    return message
-
-
 def _without_secrets(planned: ScheduleToImport) -> ScheduleToImport:
     """Leave only the command and the user in the payload, where they tell people what the job is."""
     payload = {name: value for name, value in planned.job_template["payload"].items() if name in ("command", "user")}
-    warnings = tuple(_reworded(warning) for warning in planned.warnings)
+    warnings = tuple(reworded(warning) for warning in planned.warnings)
     return replace(planned, job_template={**planned.job_template, "payload": payload}, warnings=warnings)

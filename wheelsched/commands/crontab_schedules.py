@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -12,8 +14,29 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, NewSchedule, Schedule
-from wheelsched.commands.crontab_file import CrontabFile, CrontabVersion
-from wheelsched.core.errors import NameTaken, NotFound, WheelschedError
+from wheelsched.commands.crontab_file import DEFAULT_ATTEMPTS, CrontabFile, CrontabVersion
+from wheelsched.commands.crontab_identity import (
+    IDENTITY_LABELS,
+    REMOVED_LABEL,
+    LineAssignment,
+    LineBinding,
+    LineMatcher,
+    family_of,
+    line_id,
+)
+from wheelsched.core.errors import (
+    CredentialInPayload,
+    Forbidden,
+    InvalidRequest,
+    InvalidSchedule,
+    NameTaken,
+    NotFound,
+    PayloadTooLarge,
+    Unavailable,
+    VersionMismatch,
+    WheelschedError,
+)
+from wheelsched.core.limits import TIMEOUT_S_LONG
 from wheelsched.worker.tasks.schedules import APP_LABEL, _has_definition, _marked, _store
 
 log = structlog.get_logger("wheelsched.worker")
@@ -23,14 +46,35 @@ _PAGE_SIZE: Final = 500
 _POLICY_WAIT_S: Final = 1.0
 # An edited command gets a new schedule. That swap waits for a run that is due this soon, which could otherwise fall between the two.
 _SWAP_MARGIN_S: Final = 5.0
+# Sending the same line again would not help.
+_REJECTIONS: Final = (CredentialInPayload, Forbidden, InvalidRequest, InvalidSchedule, PayloadTooLarge)
+_MANUAL_SETTINGS: Final = (
+    "timeout_s",
+    "overlap",
+    "max_concurrency",
+    "priority",
+    "missed_runs",
+    "start_at",
+    "end_at",
+    "skip_dates",
+    "window_s",
+    "start_deadline_s",
+)
+_LOCK_PROGRAM: Final = re.compile(r"(?<![\w.-])(flock|lockf|run-one|setlock)\s")
 
 
 @dataclass(slots=True)
 class _Changes:
-    """What must be stored and deleted. `taken` schedules belong to another queue, and `live` ones are left alone in a shadow trial."""
+    """What must be stored, relabelled and deleted.
 
+    `lost` schedules have just lost their lines, `taken` ones belong to another queue, and `live` ones are left alone in a shadow trial.
+    """
+
+    bindings: Mapping[str, LineBinding]
     to_store: list[NewSchedule] = field(default_factory=list)
+    to_relabel: list[tuple[Schedule, Mapping[str, str]]] = field(default_factory=list)
     to_delete: list[Schedule] = field(default_factory=list)
+    lost: list[Schedule] = field(default_factory=list)
     taken: list[Schedule] = field(default_factory=list)
     live: list[str] = field(default_factory=list)
 
@@ -45,33 +89,70 @@ class CrontabSchedules:
         self._file_name = file.path.name.encode(errors="replace").decode()
         self._stored: dict[str, Schedule] = {}
         self._differences: set[tuple[str, int]] = set()
+        self._rejected: set[str] = set()
+        self._matcher = LineMatcher()
+        self._matching = asyncio.Lock()
+        self._assignment = LineAssignment()
+        self._assigned: CrontabVersion | None = None
+
+    async def bindings(self, crontab: CrontabVersion, *, refresh: bool = False) -> Mapping[str, LineBinding]:
+        """Return the file's lines by schedule name. This reads the schedules only the first time, or with `refresh`."""
+        if refresh or self._assigned is None:
+            await self._read(crontab, if_unread=not refresh)
+        if self._assigned is not crontab:
+            async with self._matching:
+                await self._assign(crontab, self._stored)
+        return self._assignment.bindings
+
+    @property
+    def last_bindings(self) -> Mapping[str, LineBinding]:
+        return self._assignment.bindings
+
+    async def get(self, name: str) -> Schedule | None:
+        with suppress(NotFound):
+            return await self._client.schedules.get(name)
+        return None
 
     async def store(self, crontab: CrontabVersion, *, is_first: bool = False) -> None:
-        """Store the file's schedules, and delete those that it has lost. With `is_first`, raise `NameTaken` if it clashes with another."""
+        """Store the file's schedules, and delete those that it has lost. With `is_first`, raise the error of a clash or a rejected line."""
         changes = await self._compare(crontab)
         if is_first:
-            self._reject_clashes(crontab, changes)
+            self._check_clashes(crontab, changes)
         if changes.to_store and (wait_s := _time_to_imminent_runs_s(changes.to_delete)):
             await asyncio.sleep(wait_s)
             changes = await self._compare(crontab)
-        for schedule in changes.taken:
-            log.warning("crontab_problem", problem=_describe_taken(schedule))
-        if changes.live:
-            log.warning("crontab_already_live", schedules=changes.live)
+        self._warn(changes)
         # Deleting comes first, so that the old and the new form of a command never both run.
         await self._delete(changes.to_delete)
+        failures = await self._relabel(changes.to_relabel)
         if changes.to_store:
-            for _, error in await _store(self._client, changes.to_store, keep_edits=True):
-                raise error
+            failures += [(schedule.name, error) for schedule, error in await _store(self._client, changes.to_store, keep_edits=True)]
+        self._on_failures(failures, changes.bindings, is_first=is_first)
+        if changes.to_store or changes.to_relabel:
             # Another machine may have stored another version meanwhile.
             await self._delete((await self._compare(crontab)).to_delete)
         self._differences = set()
+        self._warn_of_locks(changes.bindings)
         log.info("crontab_stored", schedules=len(crontab.schedules), changed=len(changes.to_store))
 
+    async def delete_resumed(self, crontab: CrontabVersion) -> None:
+        """Delete the schedules that were kept only for their pause, and have been resumed."""
+        for name in [name for name, stored in self._stored.items() if REMOVED_LABEL in stored.labels]:
+            if (stored := await self.get(name)) is None or not stored.paused:
+                await self._delete([each for each in (await self._compare(crontab)).to_delete if REMOVED_LABEL in each.labels])
+                return
+
     async def keeps_differing(self, crontab: CrontabVersion) -> bool:
-        """Return whether a schedule differs from the file just as it did at the previous call, and warn if so."""
+        """Return whether a schedule differs from the file just as it did at the previous call, and warn if so.
+
+        A rejected line counts if nothing else differs, so that it is tried again.
+        """
         changes = await self._compare(crontab)
-        names = [schedule.name for schedule in changes.to_store] + [schedule.name for schedule in changes.to_delete]
+        names = {schedule.name for schedule in changes.to_store} | {schedule.name for schedule in changes.to_delete}
+        names |= {stored.name for stored, labels in changes.to_relabel if _differs_beyond_values(stored.labels, labels)}
+        if names and names <= self._rejected:
+            return True
+        names -= self._rejected
         versions = {name: schedule.version for name, schedule in self._stored.items()}
         before, self._differences = self._differences, {(name, versions.get(name, 0)) for name in names}
         if lasting := sorted(name for name, _ in before & self._differences):
@@ -86,12 +167,13 @@ class CrontabSchedules:
                 stored = await self._client.schedules.get(name)
         if stored is None:
             return self._file.overlap in (None, "allow")
-        return stored.overlap == "allow" and stored.max_concurrency is None
+        return _allows_overlap(stored)
 
     async def _compare(self, crontab: CrontabVersion) -> _Changes:
-        self._stored, changes = await self._read(crontab), _Changes()
-        for schedule in crontab.schedules:
-            wanted, stored = self._labelled(schedule), self._stored.get(schedule.name)
+        await self._read(crontab)
+        changes = _Changes(self._assignment.bindings)
+        for name, binding in changes.bindings.items():
+            wanted, stored = self._labelled(binding), self._stored.get(name)
             if stored is None:
                 changes.to_store.append(wanted)
             elif stored.queue != self._file.queue and not self._owns(stored):
@@ -100,45 +182,137 @@ class CrontabSchedules:
                 changes.live.append(stored.name)
             elif not _has_definition(stored, wanted):
                 changes.to_store.append(wanted)
-        for stored in self._stored.values():
-            if self._owns(stored) and self._may_change(stored) and crontab.has_lost(stored.name, _command_of(stored)):
+            elif _with_identity(stored, binding.labels) != stored.labels:
+                changes.to_relabel.append((stored, binding.labels))
+        for name, labels in self._assignment.leftovers.items():
+            stored = self._stored[name]
+            if not self._owns(stored) or not self._may_change(stored) or crontab.has_mistyped(_command_of(stored)):
+                continue
+            # If a paused schedule were deleted, a machine that still has its line would create it again, without the pause.
+            if not stored.paused:
                 changes.to_delete.append(stored)
+            if REMOVED_LABEL not in stored.labels:
+                changes.lost.append(stored)
+                if stored.paused:
+                    changes.to_relabel.append((stored, labels))
         return changes
 
-    async def _read(self, crontab: CrontabVersion) -> dict[str, Schedule]:
-        """Return the queue's schedules, and any others that have one of the file's names."""
+    async def _read(self, crontab: CrontabVersion, *, if_unread: bool = False) -> None:
+        """Read the queue's schedules and any others that have one of the file's names, and match them with the lines."""
+        async with self._matching:
+            if if_unread and self._assigned is not None:
+                return
+            found = await self._list()
+            asked, names = set(found), {*crontab.entries, *self._assignment.bindings}
+            while True:
+                found |= {name: stored for name in names - asked if (stored := await self.get(name)) is not None}
+                asked |= names
+                await self._assign(crontab, found)
+                if (names := set(self._assignment.bindings)) <= asked:
+                    return
+
+    async def _assign(self, crontab: CrontabVersion, stored: Mapping[str, Schedule]) -> None:
+        names = {*crontab.entries, *self._assignment.bindings}
+        ours = [each for each in stored.values() if self._owns(each) or (each.queue == self._file.queue and each.name in names)]
+        self._assignment = await asyncio.to_thread(self._matcher.assign, crontab.lines, ours)
+        self._assigned, self._stored = crontab, dict(stored)
+
+    async def _list(self) -> dict[str, Schedule]:
         found: dict[str, Schedule] = {}
         cursor = None
         while True:
             page = await self._client.schedules.list(queue=self._file.queue, prefix=self._file.prefix, limit=_PAGE_SIZE, cursor=cursor)
             found |= {schedule.name: schedule for schedule in page.items}
             if (cursor := page.next_cursor) is None:
-                break
-        for name in crontab.entries.keys() - found.keys():
-            with suppress(NotFound):
-                found[name] = await self._client.schedules.get(name)
-        return found
+                return found
+
+    async def _relabel(self, changes: list[tuple[Schedule, Mapping[str, str]]]) -> list[tuple[str, WheelschedError]]:
+        """Change only the identity labels, which keeps manual settings. Return the failures."""
+        failures: list[tuple[str, WheelschedError]] = []
+        for stored, identity in changes:
+            labels = _with_identity(stored, identity)
+            try:
+                await self._client.schedules.set(stored.name, labels=labels, if_version=stored.version)
+            except (VersionMismatch, NotFound):
+                # Usually, another machine has just made the same change.
+                if (current := await self.get(stored.name)) is None or current.labels != labels:
+                    failures.append((stored.name, Unavailable(f"the schedule {stored.name} is being changed by someone else")))
+            except _REJECTIONS as error:
+                log.warning("schedule_not_stored", schedule=stored.name, error=str(error), code=error.code)
+        return failures
 
     async def _delete(self, schedules: list[Schedule]) -> None:
         for schedule in schedules:
             with suppress(NotFound):
                 await self._client.schedules.delete(schedule.name)
                 log.info("schedule_deleted", schedule=schedule.name, was_paused=schedule.paused)
+                if settings := self._manual_settings(schedule):
+                    remedy = "if its command was only edited, repeat wheelsched schedules set for the new schedule"
+                    log.warning("crontab_settings_lost", schedule=schedule.name, settings=settings, remedy=remedy)
 
-    def _reject_clashes(self, crontab: CrontabVersion, changes: _Changes) -> None:
+    def _manual_settings(self, stored: Schedule) -> dict[str, str]:
+        """Return the settings of a schedule that no line of this crontab could have given it."""
+        usual = Schedule(
+            name=stored.name,
+            queue=self._file.queue,
+            version=0,
+            overlap=self._file.overlap or "allow",
+            timeout_s=TIMEOUT_S_LONG,
+            missed_runs="run_latest",
+        )
+        settings = {name: str(getattr(stored, name)) for name in _MANUAL_SETTINGS if getattr(stored, name) != getattr(usual, name)}
+        if (attempts := stored.retry.get("max_attempts")) != DEFAULT_ATTEMPTS:
+            settings["max_attempts"] = str(attempts)
+        return settings
+
+    def _on_failures(self, failures: list[tuple[str, WheelschedError]], bindings: Mapping[str, LineBinding], *, is_first: bool) -> None:
+        """Report each rejected line as a bad one. Raise any other error, and at startup that one too."""
+        for _, error in failures:
+            if not isinstance(error, _REJECTIONS):
+                raise error
+        self._rejected = {name for name, _ in failures}
+        for name, error in failures:
+            problem = f"{bindings[name].line.place}: {_describe_rejection(error)}"
+            if is_first:
+                raise type(error)(problem) from error
+            log.warning("crontab_problem", problem=problem)
+
+    def _warn(self, changes: _Changes) -> None:
+        for schedule in changes.taken:
+            log.warning("crontab_problem", problem=_describe_taken(schedule, changes))
+        if changes.live:
+            log.warning("crontab_already_live", schedules=changes.live)
+        if guessed := {name: binding.line.place for name, binding in changes.bindings.items() if binding.is_guess}:
+            log.warning("crontab_lines_ambiguous", schedules=guessed, remedy="check the pauses and settings of these schedules")
+        if renamed := {name: binding.line.place for name, binding in changes.bindings.items() if name != binding.line.schedule.name}:
+            log.info("crontab_names", schedules=renamed)
+        if kept := [schedule.name for schedule in changes.lost if schedule.paused]:
+            log.info("crontab_pause_kept", schedules=kept, remedy="delete them once no machine has their lines")
+
+    def _warn_of_locks(self, bindings: Mapping[str, LineBinding]) -> None:
+        overlapping = [binding.line for name, binding in bindings.items() if name in self._stored and _allows_overlap(self._stored[name])]
+        if places := [line.place for line in overlapping if _LOCK_PROGRAM.search(line.entry.command)]:
+            remedy = "a lock file does not stop a run on another machine; give every worker --overlap forbid"
+            log.warning("crontab_lock_is_local", lines=places, remedy=remedy)
+
+    def _check_clashes(self, crontab: CrontabVersion, changes: _Changes) -> None:
         if changes.taken:
-            raise NameTaken(_describe_taken(changes.taken[0]))
+            raise NameTaken(_describe_taken(changes.taken[0], changes))
+        if not changes.lost or not set(map(family_of, self._stored)).isdisjoint(map(family_of, crontab.entries)):
+            return
         # A file that shares neither its name nor an entry with the stored one is no new version of it, and must not delete its schedules.
-        file_names = {schedule.labels.get(FILE_LABEL, self._file_name) for schedule in changes.to_delete}
-        if file_names and self._file_name not in file_names and self._stored.keys().isdisjoint(crontab.entries):
+        file_names = {schedule.labels.get(FILE_LABEL, self._file_name) for schedule in changes.lost}
+        if self._file_name not in file_names:
             raise NameTaken(
                 f"the queue {self._file.queue} already runs the crontab {min(file_names)}; "
                 "give each crontab its own queue, or delete the other one's schedules"
             )
+        remedy = "if they belong to another application, give each crontab its own queue"
+        log.warning("crontab_replaced", schedules=[schedule.name for schedule in changes.lost], remedy=remedy)
 
-    def _labelled(self, schedule: NewSchedule) -> NewSchedule:
-        marked = _marked(schedule, self._owner)
-        return replace(marked, labels={**(marked.labels or {}), FILE_LABEL: self._file_name})
+    def _labelled(self, binding: LineBinding) -> NewSchedule:
+        marked = _marked(replace(binding.line.schedule, name=binding.name), self._owner)
+        return replace(marked, labels={**(marked.labels or {}), FILE_LABEL: self._file_name, **binding.labels})
 
     def _owns(self, stored: Schedule) -> bool:
         return stored.labels.get(APP_LABEL) == self._owner
@@ -147,8 +321,31 @@ class CrontabSchedules:
         return stored.shadow or not self._file.shadow
 
 
-def _describe_taken(stored: Schedule) -> str:
-    return f"the schedule {stored.name} belongs to the queue {stored.queue}; use that queue, or give this crontab a --prefix"
+def _with_identity(stored: Schedule, identity: Mapping[str, str]) -> dict[str, str]:
+    return {**{name: value for name, value in stored.labels.items() if name not in IDENTITY_LABELS}, **identity}
+
+
+def _differs_beyond_values(stored: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
+    """Return whether two sets of identity labels differ in more than the variables, which machines need not agree on."""
+    return line_id(stored) != line_id(wanted) or stored.get(REMOVED_LABEL) != wanted.get(REMOVED_LABEL)
+
+
+def _allows_overlap(stored: Schedule) -> bool:
+    return stored.overlap == "allow" and stored.max_concurrency is None
+
+
+def _describe_taken(stored: Schedule, changes: _Changes) -> str:
+    place = changes.bindings[stored.name].line.place
+    return f"{place}: the schedule {stored.name} belongs to the queue {stored.queue}; use that queue, or give this crontab a --prefix"
+
+
+def _describe_rejection(error: WheelschedError) -> str:
+    if isinstance(error, CredentialInPayload):
+        return "the nodes reject the command, because it seems to contain a credential; move that into a variable above the line"
+    if isinstance(error, Forbidden):
+        cause = error.detail.partition(";")[0]
+        return f"{cause}; use a token with the scope operate, and if the name is taken, give this crontab a --prefix"
+    return error.detail
 
 
 def _command_of(stored: Schedule) -> str:

@@ -11,7 +11,7 @@ from typing import Final
 
 import structlog
 
-from wheelsched.commands.launcher import Invocation, Launcher
+from wheelsched.commands.launcher import FIRST_LEASE_S, Invocation, Launcher
 from wheelsched.worker import App, Fatal, Job, Retry
 from wheelsched.worker.options import UsageError
 
@@ -20,11 +20,11 @@ log = structlog.get_logger("wheelsched.worker")
 _HEADER_BYTES: Final = 256
 
 
-def exec_app(queue: str, command: Sequence[str], *, fatal_exits: Collection[int], lease_s: float) -> App:
+def exec_app(queue: str, command: Sequence[str], *, fatal_exits: Collection[int], lease_s: float | None) -> App:
     """Return an app that runs `command` for each job of `queue`. Raise `UsageError` if its program cannot be run."""
     arguments = [_find_program(command[0]), *command[1:]]
-    app = App(slots=1, lease_s=lease_s, job_logs="always")
-    launcher = Launcher(app)
+    app = App(slots=1, lease_s=lease_s or FIRST_LEASE_S, job_logs="always")
+    launcher = Launcher(app, grows_lease=lease_s is None)
 
     @app.task(queue)
     async def run_program(job: Job) -> None:

@@ -126,7 +126,7 @@ def _follow(worker: socket.socket, pipes: _HeldPipes) -> set[int]:
 
 def main() -> None:
     # A service manager may signal all of the worker's processes, and the worker can take hours to finish its commands.
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     with suppress(ValueError, OSError):
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -24,6 +24,9 @@ from wheelsched.worker.host.system import describe_exit
 
 log = structlog.get_logger("wheelsched.worker")
 
+# Unless the user has chosen a lease, it grows with the command's age, so that a long command outlasts a node's reboot.
+FIRST_LEASE_S: Final = 45.0
+GROWN_LEASE_S_MAX: Final = 720.0
 _FIRST_POLL_S: Final = 0.001
 
 
@@ -48,8 +51,8 @@ class Invocation:
 class Launcher:
     """Runs commands for the handlers of `app`. Once that has started, `inherited` has the variables that the commands may inherit."""
 
-    def __init__(self, app: App) -> None:
-        app._settings = replace(app._settings, abandons_handlers=False)
+    def __init__(self, app: App, *, grows_lease: bool) -> None:
+        app._settings = replace(app._settings, abandons_handlers=False, lease_s_max=GROWN_LEASE_S_MAX if grows_lease else 0.0)
         app.on_start(self._open)
         app.on_stop(self._close)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -59,13 +59,20 @@ class _NoBackoff(Backoff, frozen=True):
 
 
 class Heartbeats:
-    """Renews all of a worker's leases together, until each is removed or lost."""
+    """Renews all of a worker's leases together, until each is removed or lost.
 
-    def __init__(self, base_urls: Sequence[str], *, lease_ms: int, owner: HeartbeatOwner, access: Access | None = None) -> None:
+    With `lease_ms_max`, each lease grows with its age. Heartbeats stay as frequent, because they also bring cancellations.
+    """
+
+    def __init__(
+        self, base_urls: Sequence[str], *, lease_ms: int, owner: HeartbeatOwner, access: Access | None = None, lease_ms_max: int = 0
+    ) -> None:
         assert lease_ms > 0
         # The one retry covers a connection that was closed while idle, and goes to the next node if this one is down.
         self._transport = BlockingTransport(base_urls, timeout_s=lease_ms / 1000, retries=1, backoff=_NoBackoff(), access=access)
         self._lease_ms = lease_ms
+        self._lease_ms_max = lease_ms_max
+        self._may_grow = True
         self._interval_ms = renewal_interval_ms(lease_ms)
         self._owner = owner
         self._book = LeaseBook()
@@ -96,7 +103,7 @@ class Heartbeats:
             if not len(self._book):
                 self._beat_at_ms = now_ms + self._interval_ms
             for token in tokens:
-                self._book.add(token, lease_ms=self._lease_ms, expires_at_ms=expires_at_ms)
+                self._book.add(token, lease_ms=self._lease_ms, expires_at_ms=expires_at_ms, now_ms=now_ms)
             if claim_age_ms > self._interval_ms:
                 self._beat_at_ms = now_ms
             if min(self._beat_at_ms, expires_at_ms) < self._wakes_at_ms:
@@ -149,8 +156,10 @@ class Heartbeats:
 
     def _beat(self, beats: Sequence[tuple[str, bytes | None]]) -> None:
         sent_at_ms = mono_ms()
+        lengths_ms = self._lengths_ms(sent_at_ms)
         try:
-            call = self._transport.call("POST", "/v1/attempts:heartbeat", body=_body(beats), timeout_s=self._timeout_s(sent_at_ms))
+            body = _body(beats, lengths_ms)
+            call = self._transport.call("POST", "/v1/attempts:heartbeat", body=body, timeout_s=self._timeout_s(sent_at_ms))
             response = finished(call)
             results = msgspec.json.decode(response.body, type=_HeartbeatResults).results
             if len(results) != len(beats):
@@ -162,11 +171,12 @@ class Heartbeats:
             log.warning("heartbeat_failed", leases=len(beats), error=str(error) or type(error).__name__)
             return
         self.sent += 1
+        self._may_grow = True
         missed = False
         for (token, progress), result in zip(beats, results, strict=True):
             state = judge_item(result.status)
             if state is LeaseState.RENEWED:
-                self._on_extended(token, sent_at_ms, progress, result)
+                self._on_extended(token, sent_at_ms, progress, result, lengths_ms.get(token, 0))
             elif state is LeaseState.LOST:
                 self._on_stale(token)
             else:
@@ -178,10 +188,19 @@ class Heartbeats:
         if missed:
             self._on_missed()
 
-    def _on_extended(self, token: str, sent_at_ms: int, progress: bytes | None, result: _HeartbeatResult) -> None:
+    def _lengths_ms(self, now_ms: int) -> dict[str, int]:
+        """Return the lengths to ask for. A retry asks for no more than it has, because only a longer lease needs the nodes' disks."""
+        if not self._lease_ms_max:
+            return {}
+        with self._lock:
+            return self._book.grown_lengths_ms(now_ms, self._lease_ms, self._lease_ms_max if self._may_grow else 0)
+
+    def _on_extended(self, token: str, sent_at_ms: int, progress: bytes | None, result: _HeartbeatResult, lease_ms: int) -> None:
         with self._wake:
             is_first = self._book.is_new(token)
-            is_cancelled = self._book.on_extended(token, sent_at_ms=sent_at_ms, progress=progress, cancel_requested=result.cancel_requested)
+            is_cancelled = self._book.on_extended(
+                token, sent_at_ms=sent_at_ms, progress=progress, cancel_requested=result.cancel_requested, lease_ms=lease_ms
+            )
         if is_cancelled:
             self._owner.on_cancel_requested(token)
         if is_first:
@@ -200,6 +219,7 @@ class Heartbeats:
     def _on_missed(self) -> None:
         """Retry soon, because a lease may have less than an interval left."""
         self.missed += 1
+        self._may_grow = False
         with self._wake:
             retry_ms = max(PROGRESS_INTERVAL_MS, self._interval_ms // _RETRIES_PER_INTERVAL)
             self._beat_at_ms = min(self._beat_at_ms, mono_ms() + retry_ms)
@@ -212,8 +232,11 @@ class Heartbeats:
         return max(_TIMEOUT_S_MIN, bound_ms / 2000)
 
 
-def _body(beats: Iterable[tuple[str, bytes | None]]) -> bytes:
+def _body(beats: Iterable[tuple[str, bytes | None]], lengths_ms: Mapping[str, int]) -> bytes:
     heartbeats: list[dict[str, Any]] = [
         {"token": token} if progress is None else {"token": token, "progress": msgspec.Raw(progress)} for token, progress in beats
     ]
+    for heartbeat in heartbeats:
+        if length_ms := lengths_ms.get(heartbeat["token"]):
+            heartbeat["lease_s"] = length_ms / 1000
     return msgspec.json.encode({"heartbeats": heartbeats})

@@ -62,6 +62,11 @@ def renewal_interval_ms(lease_ms: int) -> int:
     return lease_ms // 3 or 1
 
 
+def grown_lease_ms(age_ms: int, first_ms: int, lease_ms_max: int) -> int:
+    """Return the lease for an attempt of this age. It stays an interval below the age, because work starts a little after its claim."""
+    return max(first_ms, min(age_ms - renewal_interval_ms(first_ms), lease_ms_max))
+
+
 def needs_confirmation(claim_age_ms: int, lease_ms: int) -> bool:
     """Return whether a heartbeat must succeed before a job starts, because its claim was sent so long ago that it may have expired."""
     return claim_age_ms > 2 * lease_ms // 3
@@ -76,6 +81,7 @@ class HeldLease(msgspec.Struct, gc=False):
     state: LeaseState = LeaseState.CLAIMED
     cancel_requested: bool = False
     progress: bytes | None = None
+    claimed_at_ms: int = 0
 
     def is_held(self, now_ms: int) -> bool:
         return now_ms < self.expires_at_ms and self.state is not LeaseState.LOST
@@ -112,10 +118,10 @@ class LeaseBook:
     def __len__(self) -> int:
         return len(self._leases)
 
-    def add(self, token: str, *, lease_ms: int, expires_at_ms: int) -> None:
+    def add(self, token: str, *, lease_ms: int, expires_at_ms: int, now_ms: int = 0) -> None:
         assert token not in self._leases, "each attempt has its own token"
         assert lease_ms > 0
-        self._leases[token] = HeldLease(token, lease_ms, expires_at_ms)
+        self._leases[token] = HeldLease(token, lease_ms, expires_at_ms, claimed_at_ms=now_ms)
 
     def remove(self, token: str) -> bool:
         """Forget a lease. Return False if it had already been removed."""
@@ -147,11 +153,20 @@ class LeaseBook:
         """Return each lease's token and unsent progress."""
         return [(lease.token, lease.progress) for lease in self._leases.values()]
 
-    def on_extended(self, token: str, *, sent_at_ms: int, progress: bytes | None, cancel_requested: bool) -> bool:
-        """Apply a successful heartbeat that carried `progress`. Return True if it is the first to say that the job was cancelled."""
+    def grown_lengths_ms(self, now_ms: int, first_ms: int, lease_ms_max: int) -> dict[str, int]:
+        """Return the length that each lease should ask for, if that is above `first_ms`. A lease never shrinks."""
+        return {
+            token: length_ms
+            for token, lease in self._leases.items()
+            if (length_ms := max(lease.lease_ms, grown_lease_ms(now_ms - lease.claimed_at_ms, first_ms, lease_ms_max))) > first_ms
+        }
+
+    def on_extended(self, token: str, *, sent_at_ms: int, progress: bytes | None, cancel_requested: bool, lease_ms: int = 0) -> bool:
+        """Apply a successful heartbeat with this `progress` and `lease_ms`. Return True if it is the first to report a cancellation."""
         lease = self._leases.get(token)
         if lease is None:
             return False
+        lease.lease_ms = lease_ms or lease.lease_ms
         if lease.progress is progress:
             lease.progress = None
         return lease.on_renewal(Renewal(LeaseState.RENEWED, cancel_requested), sent_at_ms)

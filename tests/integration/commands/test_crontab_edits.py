@@ -99,7 +99,7 @@ async def test_a_removed_line_serves_its_last_runs_for_a_limited_time(start, mon
     monkeypatch.setattr(crontab_keeper, "REMOVED_ENTRY_S", kept_s)
     machine = await start()
     await machine.edit("@daily other\n")
-    assert (machine.keeper.entry(BACKUP) is not None) == is_served
+    assert (await machine.keeper.find_entry(BACKUP, {}) is not None) == is_served
 
 
 @pytest.mark.slow
@@ -115,7 +115,7 @@ async def test_a_pause_and_a_manual_change_survive_a_restart_and_other_edits(cli
 @pytest.mark.slow
 async def test_a_shadow_trial_is_taken_over_and_never_changes_live_schedules(client, start):
     await client.schedules.put(BACKUP, "cron", {"command": "backup", "env": {"PASSWORD": "x"}}, cron="0 3 * * *", shadow=True)
-    assert (await start(shadow=True)).keeper.entry(BACKUP) is None
+    assert await (await start(shadow=True)).keeper.find_entry(BACKUP, {}) is None
     assert [schedule.shadow for schedule in await client.schedules.list()] == [True, True]
     await start()
     await start("0 3 * * * backup\n", shadow=True)

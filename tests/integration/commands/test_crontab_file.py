@@ -4,6 +4,7 @@ import os
 import time
 
 import pytest
+from structlog.testing import capture_logs
 
 from wheelsched.commands import machine_zone
 from wheelsched.commands.crontab_file import CrontabFile
@@ -67,9 +68,10 @@ async def test_an_edit_cannot_change_whether_the_file_has_a_user_column(tmp_path
     file = CrontabFile(path=tmp_path / "crontab", queue="cron", zone="UTC")
     keeper = CrontabKeeper(file, file.parse(before))
     file.path.write_text(after)
-    for _ in range(SETTLED_POLLS):
-        await keeper.poll_file()
-    assert {keeper.entry(name) is not None for name in file.parse(after).entries} == {is_loaded}
+    with capture_logs() as events:
+        for _ in range(SETTLED_POLLS):
+            await keeper.poll_file()
+    assert events[-1]["event"] == ("crontab_reloaded" if is_loaded else "crontab_ignored")
 
 
 def test_advice_fits_a_file_that_is_run_and_not_imported(tmp_path):

@@ -18,6 +18,7 @@ from wheelsched.cli.options import F, json_option
 from wheelsched.cli.output import Output
 from wheelsched.cli.worker import worker_options
 from wheelsched.commands.exec_app import exec_app
+from wheelsched.commands.reload_signals import ReloadRequest, catching_reload_signals
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN
 from wheelsched.core.schemas.enums import OverlapPolicy
 from wheelsched.core.urls import DEFAULT_URL
@@ -40,17 +41,18 @@ def _shared_options(*, slots: int, grace: str) -> Callable[[F], F]:
     }
     options = [replace(option, help=helps[option.name]) for option in OPTIONS if option.name in helps]
     lease_range = click.FloatRange(LEASE_S_MIN, LEASE_S_MAX)
-    lease = click.option("--lease-s", type=lease_range, default=45.0, hidden=True, help="Shortens the lease, for the demo and tests.")
+    lease = click.option("--lease-s", type=lease_range, hidden=True, help="Sets a lease that does not grow, for the demo and tests.")
     return lambda command: worker_options(lease(command), options)
 
 
 @contextmanager
-def _running_worker() -> Iterator[None]:
-    """Report a bad option, file or program as a usage error."""
+def _running_worker() -> Iterator[ReloadRequest]:
+    """Catch the reload signals, and report a bad option, file or program as a usage error."""
     if os.getpid() == 1:  # `run_worker` would do this only after the crontab has been read and printed.
         become_init(Command().arguments)
     try:
-        yield
+        with catching_reload_signals() as reload:
+            yield reload
     except ValueError as error:
         raise CommandFailed(str(error), exit_code=USAGE, code="usage") from error
 
@@ -63,7 +65,9 @@ def _running_worker() -> Iterator[None]:
 )
 @_shared_options(slots=1, grace="30s")
 @json_option
-def exec_program(output: Output, queue: str, command: tuple[str, ...], fatal_exit: tuple[int, ...], lease_s: float, **options: Any) -> int:
+def exec_program(
+    output: Output, queue: str, command: tuple[str, ...], fatal_exit: tuple[int, ...], lease_s: float | None, **options: Any
+) -> int:
     """Run a program for each job in QUEUE.
 
     The program starts without a shell, and gets the job's payload on standard input. Exit code 0 is success, and any other failure is
@@ -93,7 +97,7 @@ def exec_program(output: Output, queue: str, command: tuple[str, ...], fatal_exi
 @click.option("--strict", is_flag=True, help="Exit with 1 if any line has a problem, and ignore later edits that have one.")
 @_shared_options(slots=100, grace="no limit")
 @json_option
-def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: float, **options: Any) -> int:
+def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: float | None, **options: Any) -> int:
     """Store a crontab's schedules, and run its commands.
 
     Start this with the same QUEUE and FILE on several machines, and each occurrence runs on one of them. Give each crontab its own queue.
@@ -102,7 +106,7 @@ def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: f
     \b
     Example:
       crontab -l > shop.cron
-      wheelsched crontab cron shop.cron
+      wheelsched crontab shop shop.cron --overlap forbid
       wheelsched crontab backups /etc/wheelsched/backups.cron --system --overlap forbid
     """
     # `exec` starts faster without the importers.
@@ -111,7 +115,7 @@ def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: f
     from wheelsched.commands.machine_zone import machine_zone
     from wheelsched.cron import ZoneData
 
-    with _running_worker():
+    with _running_worker() as reload:
         reading = {name: options.pop(name) for name in ("prefix", "system", "overlap", "shadow", "strict")}
         file = CrontabFile(path=path, queue=queue, zone=zone or machine_zone(ZoneData.of_package()), **reading)
         first = file.parse(file.read())
@@ -123,5 +127,5 @@ def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: f
             raise CommandFailed(f"{path} has problems, and --strict is set; correct the lines, or leave out --strict to run the others")
         if file.shadow:
             output.say("this is a shadow trial: the runs are recorded, and no command starts")
-        run_worker(crontab_app(file, first, lease_s=lease_s), WorkerOptions.of(options), say=output.say)
+        run_worker(crontab_app(file, first, lease_s=lease_s, reload=reload), WorkerOptions.of(options), say=output.say)
     return OK

@@ -46,5 +46,7 @@ class WorkerSettings:
     limits: Limits = field(default_factory=Limits)
     # False for the handlers in `commands/`, which limit the time that they take to stop.
     abandons_handlers: bool = True
+    # If this is above `lease_s`, a lease grows with its attempt's age up to this length.
+    lease_s_max: float = 0.0
     # Stores schedules that no task declares, such as a crontab's. It is cancelled when the worker stops claiming.
     schedule_keeper: Callable[[AsyncClient], Coroutine[object, object, None]] | None = None
