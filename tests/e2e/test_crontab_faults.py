@@ -16,6 +16,8 @@ from wheelsched.core.errors import OutcomeUnknown, Unavailable
 pytestmark = [pytest.mark.linux, pytest.mark.timeout(600)]
 
 COMMAND = "echo $WHEELSCHED_JOB_ID >> starts; sleep 1.5; echo $WHEELSCHED_JOB_ID >> ends"
+# This command is repeated under different values of DB. Each edit removes the first of its lines, and adds one.
+REPEATED = "echo $WHEELSCHED_JOB_ID $DB >> databases; " + COMMAND
 SECOND = timedelta(seconds=1)
 
 
@@ -25,13 +27,25 @@ class Story:
         self.urls = [node.url for node in cluster.nodes.values()]
         self.client = stack.enter_context(Client(self.urls))
         self.version, self.workers, self.skipped = 0, {}, set()
+        self.names, self.databases = {}, {}
         self.write_file()
         for name in "ab":
             self.start_worker(name)
 
     def write_file(self):
         self.commands = {COMMAND, f"{COMMAND} # version {self.version}"}
-        (self.folder / "crontab").write_text(f"HOME={self.folder}\n" + "".join(f"@every 1s {command}\n" for command in self.commands))
+        lines = [f"HOME={self.folder}", *(f"@every 1s {command}" for command in self.commands)]
+        lines += [f"DB={number}\n@every {100 + number}d {REPEATED}" for number in range(self.version, self.version + 3)]
+        self.commands.add(REPEATED)
+        (self.folder / "crontab").write_text("\n".join(lines))
+
+    def run_repeated(self):
+        """Start the repeated lines that outlast the next edit. A schedule's interval says which DB its line has."""
+        for schedule in self.client.schedules.list():
+            if (number := int(schedule.every_s) // 86_400 - 100) > self.version:
+                assert self.names.setdefault(number, schedule.name) == schedule.name
+                self.databases[self.client.schedules.run(schedule.name).job_id] = str(number)
+        return True
 
     def start_worker(self, name):
         arguments = ["crontab", "cron", self.folder / "crontab", "--zone", "UTC", "--lease-s", 6]
@@ -65,7 +79,9 @@ class Story:
         self.wait_stored()
         # A restarted worker would not know the old line, and its retries would take five minutes to become dead letters.
         now_s = time.time()
-        self.wait("the earlier runs have ended", lambda: all(job.scheduled_for.timestamp() > now_s for job in self.active()))
+        self.wait(
+            "the earlier runs have ended", lambda: all((job.scheduled_for or job.run_at).timestamp() > now_s for job in self.active())
+        )
 
     def stop_worker(self):
         self.workers[name := self.rng.choice("ab")].terminate()
@@ -98,6 +114,7 @@ class Story:
             self.wait("more commands have started", lambda wanted=wanted: len(lines_of(self.folder / "starts")) >= wanted)
             time.sleep(self.rng.random())
             print(action.__name__)
+            self.wait("the repeated lines have been started", self.run_repeated)
             action()
         self.wait("the schedules are paused", lambda: [self.client.schedules.pause(each.name) for each in self.client.schedules.list()])
         self.wait("all runs have ended", lambda: not self.active() and self.note_skipped())
@@ -123,7 +140,10 @@ def test_no_occurrence_starts_twice_and_each_that_did_not_succeed_is_visible(tmp
     for job in jobs:
         is_truthful = {"SUCCEEDED": job.job_id in ends, "DEAD": job.job_id in dead_letters, "SKIPPED": job.job_id not in starts}
         assert is_truthful.get(job.status), job
-        times[job.schedule].append(job.scheduled_for)
+        if job.trigger != "manual":
+            times[job.schedule].append(job.scheduled_for)
+    databases = {job_id: number for job_id, number in map(str.split, lines_of(tmp_path / "databases")) if job_id in story.databases}
+    assert databases and databases.items() <= story.databases.items()
     for name, due in times.items():
         assert len(due) == len(set(due))
         every_second = {min(due) + index * SECOND for index in range((max(due) - min(due)) // SECOND)}

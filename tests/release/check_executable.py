@@ -22,7 +22,8 @@ import wheelsched
 from tests.e2e.http_calls import Http, wait_until
 from tests.formats.story import Caller
 from tests.harness.certificates import Authority
-from tests.harness.command_workers import is_running, lines_of, output_of, wait_finished
+from tests.harness.command_workers import command_worker, is_running, lines_of, output_of, wait_finished
+from tests.harness.process import NodeProcess
 from tests.harness.releases import ROOT
 from tests.harness.units import is_restarted
 from wheelsched.client import Client
@@ -304,6 +305,36 @@ def test_as_process_1_exec_reaps_orphans_and_passes_on_none_of_the_executable_s_
     assert [line for line in output if not line.startswith(("WHEELSCHED_JOB_", "PATH=", "PWD="))] == ["LD_LIBRARY_PATH=/mine"]
     os.kill(*system.children(worker.pid), signal.SIGTERM)
     assert worker.wait(120) == 0
+
+
+SYSTEM_PROGRAMS = """set -e
+PATH=/usr/bin:/bin
+curl --version
+curl --silent --fail --output /dev/null --write-out '%{http_code}\\n' "$WHEELSCHED_URL/status"
+ldd /usr/bin/curl | cut -d '(' -f 1
+python3 -c 'import sqlite3, ssl, sys, zlib
+print(sys.prefix, ssl.OPENSSL_VERSION, ssl.get_default_verify_paths())
+print(*sorted({line.split()[-1] for line in open("/proc/self/maps") if ".so" in line}))'
+"""
+
+
+@pytest.mark.parametrize("kind", ["crontab", "exec"])
+def test_commands_use_the_system_s_curl_and_python_with_its_libraries(tmp_path_factory, tmp_path, request, kind):
+    """This runs on the host, where those programs are. They must print the same as without a worker."""
+    (script := tmp_path / "script").write_text(SYSTEM_PROGRAMS)
+    (crontab := tmp_path / "crontab").write_text(f"@yearly sh {script}\n")
+    node = NodeProcess(tmp_path / "node")
+    request.addfinalizer(node.kill)
+    url, arguments = node.start(), [crontab] if kind == "crontab" else ["--", "sh", script]
+    worker = command_worker(url, tmp_path / "log", kind, "shop", *arguments, cli=[EXECUTABLE], TMPDIR=str(tmp_path_factory.getbasetemp()))
+    with worker, Client(url) as client:
+        if kind == "crontab":
+            job = client.schedules.run(wait_until(lambda: client.schedules.list().items, timeout_s=120, every_s=0.3)[0].name)
+        else:
+            job = client.jobs.create("shop")
+        output = output_of(client, client.jobs.wait(job, timeout_s=120))
+    assert output == subprocess.check_output(["sh", script], env={**os.environ, "WHEELSCHED_URL": url}, text=True).splitlines()
+    assert "200" in output and "libssl" in output[-1]
 
 
 def test_the_commands_work_or_say_that_they_need_the_python_package(machine):

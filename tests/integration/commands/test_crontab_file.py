@@ -1,6 +1,7 @@
 """What a crontab's text becomes, and what the commands reject before they connect."""
 
 import os
+import re
 import time
 
 import pytest
@@ -78,6 +79,32 @@ def test_advice_fits_a_file_that_is_run_and_not_imported(tmp_path):
     plan = parsed(tmp_path, b"@every 5m poll\n61 * * * * late\n* * * * echo short\n").plan
     assert plan.schedules[0].warnings == ("@every counts from when its schedule is stored",)
     assert [problem.remedy for problem in plan.problems] == ["correct the line"] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "times",
+    [
+        "0 1 1 1 *",
+        "15~45 * * * *",
+        "H * * * *",
+        "*/90 1 1 1 *",
+        "@every_minute",
+        "@every 99999h",
+        "@often",
+        "*/5 1 1 1 1 *",
+        "0 1 1 ? * 6#3",
+        "1 1 1 1 * 2030",
+        "1 1 1 L * ? 2030",
+        "{{ minute }} * * * *",
+    ],
+)
+def test_advice_names_only_what_a_crontab_accepts(tmp_path, times):
+    plan = parsed(tmp_path, f"{times} /bin/job".encode()).plan
+    advice = " ".join([*(problem.remedy for problem in plan.problems), *(text for each in plan.schedules for text in each.warnings)])
+    assert advice and not re.search(r"(use|write) H|manually|every_s|start_at|import|source", advice)
+    for suggested in re.findall(r"@every \w+|@\w+|(?<=write ')[^']+", advice):
+        assert parsed(tmp_path, f"{suggested} /bin/job".encode()).entries, suggested
 
 
 def test_strict_names_the_bad_line_and_runs_nothing(call, tmp_path, monkeypatch):

@@ -1,0 +1,230 @@
+"""Single cases of which line a schedule or a run belongs to, and of what the worker does about lines that it cannot store or run."""
+
+import os
+import pwd
+from itertools import count
+
+import pytest
+from structlog.testing import capture_logs
+
+from tests.harness.crontab_machines import CrontabMachine
+from wheelsched.core.errors import CredentialInPayload, Unavailable
+from wheelsched.testing import open_test_node
+from wheelsched.worker import Fatal, Snooze
+
+pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.blocking_allowed]
+
+RELEASE = "66ac82d8"
+
+
+def backups(**hours):
+    return "".join(f"DB={database}\n5 {hour} 1 1 * echo $DB\n" for database, hour in hours.items())
+
+
+def warnings_in(events):
+    return {event["event"]: event for event in events if event["log_level"] == "warning"}
+
+
+@pytest.fixture
+async def node():
+    async with open_test_node(start="2026-02-01T00:00:00Z") as node:
+        yield node
+
+
+@pytest.fixture
+def start(node, tmp_path):
+    numbers = count()
+    return lambda text, release=None, **options: CrontabMachine(node, tmp_path / str(next(numbers)), release, **options).start(text)
+
+
+async def stored(node):
+    return list(await node.client.schedules.list())
+
+
+async def run_of(node, schedule):
+    await node.client.schedules.run(schedule.name)
+    return await claim(node)
+
+
+async def claim(node):
+    await node.advance(s=2)
+    (job,) = await node.client.claim("cron", lease_s=36_000)
+    return job
+
+
+async def outputs(node, machine):
+    return [await machine.handle(await run_of(node, schedule)) for schedule in await stored(node)]
+
+
+async def linger(node, *machines):
+    for _ in range(3):
+        await node.advance(s=301)
+        for machine in machines:
+            await machine.step()
+
+
+@pytest.mark.parametrize("hour", [2, 1], ids=["different times", "the same times"])
+async def test_an_unedited_file_keeps_its_schedules_beside_a_worker_of_the_last_release(node, start, hour):
+    old = await start(text := backups(a=1, b=hour, c=3) + "@yearly echo single\n", RELEASE)
+    first, second, third, _ = await stored(node)
+    await node.client.schedules.pause(first.name)
+    await node.client.schedules.set(second.name, timeout_s=7200, cron=third.cron)
+    waiting, before = await run_of(node, second), await stored(node)
+    with capture_logs() as events:
+        await linger(node, old, new := await start(text))
+    assert not warnings_in(events)
+    changed = set()
+    for earlier, later in zip(before, await stored(node), strict=True):
+        assert earlier.labels.items() <= later.labels.items()
+        changed |= {name for name in earlier.__struct_fields__ if getattr(earlier, name) != getattr(later, name)}
+    assert changed == ({"labels", "version", "updated_at"} if hour == 1 else set())
+    assert await new.handle(waiting) == "b"
+    assert await outputs(node, new) == await outputs(node, old) == ["a", "b", "c", "single"]
+
+
+async def test_a_worker_of_the_last_release_accepts_new_schedules(node, start):
+    new = await start(text := backups(a=1, b=1, c=3))
+    before = await stored(node)
+    await linger(node, new, old := await start(text, RELEASE))
+    assert await stored(node) == before
+    assert await outputs(node, old) == ["a", "b", "c"]
+
+
+async def test_a_run_is_refused_if_the_last_release_has_renumbered_its_line(node, start):
+    old = await start(backups(a=1, b=2, c=3), RELEASE)
+    waiting = await run_of(node, (await stored(node))[0])
+    await old.edit(text := backups(b=2, c=3))
+    with pytest.raises(Snooze):
+        await (await start(text)).handle(waiting)
+
+
+async def test_a_run_fails_visibly_if_a_new_worker_cannot_tell_its_line(node, start):
+    machine = await start(backups(a=1))
+    waiting = await run_of(node, *await stored(node))
+    with capture_logs() as events:
+        await machine.start(backups(b=1, a=1))
+    assert warnings_in(events)["crontab_lines_ambiguous"]["schedules"] == {waiting.schedule: "line 2"}
+    with pytest.raises(Snooze):
+        await machine.handle(waiting)
+    await linger(node, machine)
+    with pytest.raises(Fatal, match="schedules run"):
+        await machine.handle(waiting)
+    assert await outputs(node, machine) == ["b", "a"]
+
+
+async def test_machines_may_differ_in_their_variables(node, start):
+    first, second = await start(backups(a=1, b=2)), await start(backups(x=1, y=2))
+    with capture_logs() as events:
+        await linger(node, first, second)
+    assert not warnings_in(events)
+    assert (await outputs(node, first), await outputs(node, second)) == (["a", "b"], ["x", "y"])
+
+
+async def test_a_pause_survives_new_options_a_typing_mistake_and_an_edit_of_the_line_s_variable(node, start):
+    await start(backups(a=1, b=1, c=1))
+    await node.client.schedules.pause((await stored(node))[1].name)
+    machine = await start(backups(c=1, a=1, b=1), overlap="forbid")
+    await machine.edit(backups(c=1, a=1, b=99))
+    await machine.edit(backups(c=1, a=1, z=1))
+    assert [schedule.paused for schedule in await stored(node)] == [False, True, False]
+    assert await outputs(node, machine) == ["a", "z", "c"]
+
+
+async def test_a_password_is_not_used_if_another_variable_tells_the_lines_apart(node, start):
+    await start("".join(f"PGPASSWORD=secret{number}\nSHARD=shard{number}\n@yearly dump\n" for number in range(2)))
+    schedules = await stored(node)
+    assert [each.labels["wheelsched.variables"].split()[1:] for each in schedules] == [["SHARD"]] * 2
+    assert "shard" not in repr(schedules)
+
+
+async def test_a_removed_line_keeps_its_pause_until_it_is_resumed(node, start):
+    machine = await start(backups(a=1))
+    await node.client.schedules.pause(name := (await stored(node))[0].name)
+    for text in ("# nothing\n", backups(a=2), "# nothing\n"):
+        await machine.edit(text)
+        await linger(node, machine)
+        assert [(each.name, each.paused) for each in await stored(node)] == [(name, True)]
+    await node.client.schedules.resume(name)
+    await node.advance(s=31)
+    await machine.step()
+    assert not await stored(node)
+
+
+async def test_a_redrive_never_starts_a_command_that_has_been_corrected(node, start):
+    edited, stale = await start("@yearly echo faulty\n"), await start("@yearly echo faulty\n")
+    job = await run_of(node, *await stored(node))
+    await node.client.complete(job.lease_token, "fatal_failure")
+    await node.client.schedules.set(job.schedule, timeout_s=172_800)
+    await node.client.jobs.redrive(job.job_id)
+    job = await claim(node)
+    assert await edited.handle(job) == "faulty"
+    edited.path.write_text("@yearly echo right\n")
+    with pytest.raises(Snooze):
+        await edited.handle(job)
+    with capture_logs() as events:
+        await edited.edit("@yearly echo right\n")
+    assert list(warnings_in(events)["crontab_settings_lost"]["settings"]) == ["timeout_s"]
+    for machine in (edited, stale):
+        with pytest.raises(Fatal, match=r"edited or removed.*schedules run"):
+            await machine.handle(job)
+
+
+async def test_a_run_is_handed_back_until_a_new_worker_has_read_the_schedules(node, start, monkeypatch):
+    async def fail(*_, **__):
+        raise Unavailable("a group has no leader")
+
+    machine = await start(backups(a=1))
+    job = await run_of(node, *await stored(node))
+    with monkeypatch.context() as patch:
+        patch.setattr(type(node.client.schedules), "list", fail)
+        await machine.start()
+        with pytest.raises(Snooze):
+            await machine.handle(job)
+    assert await machine.handle(job) == "a"
+
+
+@pytest.mark.parametrize(("text", "warnings"), [("@yearly other\n", ["crontab_replaced"]), ("@yearly report\n", [])])
+async def test_a_start_that_deletes_every_schedule_warns(start, text, warnings):
+    await start("@yearly backup\n@yearly report\n")
+    with capture_logs() as events:
+        await start(text)
+    assert list(warnings_in(events)) == warnings
+
+
+@pytest.mark.parametrize(("overlap", "line_count"), [(None, 4), ("forbid", 0)])
+async def test_a_lock_file_gets_a_warning_while_overlap_is_allowed(start, overlap, line_count):
+    commands = ["/usr/bin/flock -n a b", "cd /srv && lockf a b", "run-one a", "setlock a b", "count-flock now"]
+    with capture_logs() as events:
+        await start("".join(f"@yearly {command}\n" for command in commands), overlap=overlap)
+    assert [line for event in events for line in event.get("lines", ())] == [f"line {index + 1}" for index in range(line_count)]
+
+
+async def test_a_line_that_the_node_rejects_is_reported_once_and_tried_again_later(node, start):
+    await node.client.tenants.put("default", reject_credentials=True)
+    machine = await start("@yearly echo first\n")
+    text = "@yearly echo second\n@yearly echo -k=AKIA" + "Q7" * 8 + "\n"
+    with capture_logs() as events:
+        await machine.edit(text)
+        for _ in range(3):
+            await node.advance(s=60)
+            await machine.step()
+    assert [event["event"] for event in events if event["log_level"] == "warning"] == ["schedule_not_stored", "crontab_problem"]
+    assert warnings_in(events)["crontab_problem"]["problem"].startswith("line 2: ") and "AKIA" not in repr(events)
+    assert await outputs(node, machine) == ["second"]
+    with pytest.raises(CredentialInPayload, match=r"line 2: .*variable"):
+        await start(text)
+    await node.client.tenants.put("default", reject_credentials=False)
+    await linger(node, machine)
+    assert len(await stored(node)) == 2
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+async def test_a_line_starts_to_run_once_its_user_exists(node, start, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(pwd, "getpwnam", {}.__getitem__)
+        machine = await start("@yearly daemon echo $USER $(id -un)\n", system=True)
+        await linger(node, machine)
+    assert not await stored(node)
+    await node.advance(s=31)
+    await machine.step()
+    assert await outputs(node, machine) == ["daemon daemon"]
