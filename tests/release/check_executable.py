@@ -333,6 +333,7 @@ def test_commands_use_the_system_s_curl_and_python_with_its_libraries(tmp_path_f
         else:
             job = client.jobs.create("shop")
         output = output_of(client, client.jobs.wait(job, timeout_s=120))
+    output = [line for line in output if not line.startswith(("command_starting", "command_succeeded"))]
     assert output == subprocess.check_output(["sh", script], env={**os.environ, "WHEELSCHED_URL": url}, text=True).splitlines()
     assert "200" in output and "libssl" in output[-1]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -14,7 +13,7 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, NewSchedule, Schedule
-from wheelsched.commands.crontab_file import DEFAULT_ATTEMPTS, CrontabFile, CrontabVersion
+from wheelsched.commands.crontab_file import CrontabFile, CrontabVersion
 from wheelsched.commands.crontab_identity import (
     IDENTITY_LABELS,
     REMOVED_LABEL,
@@ -24,6 +23,7 @@ from wheelsched.commands.crontab_identity import (
     family_of,
     line_id,
 )
+from wheelsched.commands.crontab_warnings import describe_rejection, warn_of_locks, warn_of_lost_settings
 from wheelsched.core.errors import (
     CredentialInPayload,
     Forbidden,
@@ -36,7 +36,6 @@ from wheelsched.core.errors import (
     VersionMismatch,
     WheelschedError,
 )
-from wheelsched.core.limits import TIMEOUT_S_LONG
 from wheelsched.worker.tasks.schedules import APP_LABEL, _has_definition, _marked, _store
 
 log = structlog.get_logger("wheelsched.worker")
@@ -48,19 +47,6 @@ _POLICY_WAIT_S: Final = 1.0
 _SWAP_MARGIN_S: Final = 5.0
 # Sending the same line again would not help.
 _REJECTIONS: Final = (CredentialInPayload, Forbidden, InvalidRequest, InvalidSchedule, PayloadTooLarge)
-_MANUAL_SETTINGS: Final = (
-    "timeout_s",
-    "overlap",
-    "max_concurrency",
-    "priority",
-    "missed_runs",
-    "start_at",
-    "end_at",
-    "skip_dates",
-    "window_s",
-    "start_deadline_s",
-)
-_LOCK_PROGRAM: Final = re.compile(r"(?<![\w.-])(flock|lockf|run-one|setlock)\s")
 
 
 @dataclass(slots=True)
@@ -132,7 +118,8 @@ class CrontabSchedules:
             # Another machine may have stored another version meanwhile.
             await self._delete((await self._compare(crontab)).to_delete)
         self._differences = set()
-        self._warn_of_locks(changes.bindings)
+        overlapping = {name for name, stored in self._stored.items() if _allows_overlap(stored)}
+        warn_of_locks(binding.line for name, binding in changes.bindings.items() if name in overlapping)
         log.info("crontab_stored", schedules=len(crontab.schedules), changed=len(changes.to_store))
 
     async def delete_resumed(self, crontab: CrontabVersion) -> None:
@@ -246,24 +233,7 @@ class CrontabSchedules:
             with suppress(NotFound):
                 await self._client.schedules.delete(schedule.name)
                 log.info("schedule_deleted", schedule=schedule.name, was_paused=schedule.paused)
-                if settings := self._manual_settings(schedule):
-                    remedy = "if its command was only edited, repeat wheelsched schedules set for the new schedule"
-                    log.warning("crontab_settings_lost", schedule=schedule.name, settings=settings, remedy=remedy)
-
-    def _manual_settings(self, stored: Schedule) -> dict[str, str]:
-        """Return the settings of a schedule that no line of this crontab could have given it."""
-        usual = Schedule(
-            name=stored.name,
-            queue=self._file.queue,
-            version=0,
-            overlap=self._file.overlap or "allow",
-            timeout_s=TIMEOUT_S_LONG,
-            missed_runs="run_latest",
-        )
-        settings = {name: str(getattr(stored, name)) for name in _MANUAL_SETTINGS if getattr(stored, name) != getattr(usual, name)}
-        if (attempts := stored.retry.get("max_attempts")) != DEFAULT_ATTEMPTS:
-            settings["max_attempts"] = str(attempts)
-        return settings
+                warn_of_lost_settings(schedule, self._file)
 
     def _on_failures(self, failures: list[tuple[str, WheelschedError]], bindings: Mapping[str, LineBinding], *, is_first: bool) -> None:
         """Report each rejected line as a bad one. Raise any other error, and at startup that one too."""
@@ -272,7 +242,7 @@ class CrontabSchedules:
                 raise error
         self._rejected = {name for name, _ in failures}
         for name, error in failures:
-            problem = f"{bindings[name].line.place}: {_describe_rejection(error)}"
+            problem = f"{bindings[name].line.place}: {describe_rejection(error)}"
             if is_first:
                 raise type(error)(problem) from error
             log.warning("crontab_problem", problem=problem)
@@ -288,12 +258,6 @@ class CrontabSchedules:
             log.info("crontab_names", schedules=renamed)
         if kept := [schedule.name for schedule in changes.lost if schedule.paused]:
             log.info("crontab_pause_kept", schedules=kept, remedy="delete them once no machine has their lines")
-
-    def _warn_of_locks(self, bindings: Mapping[str, LineBinding]) -> None:
-        overlapping = [binding.line for name, binding in bindings.items() if name in self._stored and _allows_overlap(self._stored[name])]
-        if places := [line.place for line in overlapping if _LOCK_PROGRAM.search(line.entry.command)]:
-            remedy = "a lock file does not stop a run on another machine; give every worker --overlap forbid"
-            log.warning("crontab_lock_is_local", lines=places, remedy=remedy)
 
     def _check_clashes(self, crontab: CrontabVersion, changes: _Changes) -> None:
         if changes.taken:
@@ -337,15 +301,6 @@ def _allows_overlap(stored: Schedule) -> bool:
 def _describe_taken(stored: Schedule, changes: _Changes) -> str:
     place = changes.bindings[stored.name].line.place
     return f"{place}: the schedule {stored.name} belongs to the queue {stored.queue}; use that queue, or give this crontab a --prefix"
-
-
-def _describe_rejection(error: WheelschedError) -> str:
-    if isinstance(error, CredentialInPayload):
-        return "the nodes reject the command, because it seems to contain a credential; move that into a variable above the line"
-    if isinstance(error, Forbidden):
-        cause = error.detail.partition(";")[0]
-        return f"{cause}; use a token with the scope operate, and if the name is taken, give this crontab a --prefix"
-    return error.detail
 
 
 def _command_of(stored: Schedule) -> str:

@@ -1,0 +1,63 @@
+"""Explains the surprises in storing a crontab: local lock files, lost settings and rejected lines."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+import structlog
+
+from wheelsched.client import Schedule
+from wheelsched.commands.crontab_file import DEFAULT_ATTEMPTS, CrontabFile, CrontabLine
+from wheelsched.core.errors import CredentialInPayload, Forbidden, WheelschedError
+from wheelsched.core.limits import TIMEOUT_S_LONG
+
+log = structlog.get_logger("wheelsched.worker")
+
+_MANUAL_SETTINGS: Final = (
+    "timeout_s",
+    "overlap",
+    "max_concurrency",
+    "priority",
+    "missed_runs",
+    "start_at",
+    "end_at",
+    "skip_dates",
+    "window_s",
+    "start_deadline_s",
+)
+_LOCK_PROGRAM: Final = re.compile(r"(?<![\w.-])(flock|lockf|run-one|setlock)\s")
+
+
+def warn_of_locks(overlapping: Iterable[CrontabLine]) -> None:
+    """Warn if lines whose runs may overlap rely on a lock file to prevent that."""
+    if places := [line.place for line in overlapping if _LOCK_PROGRAM.search(line.entry.command)]:
+        remedy = "a lock file does not stop a run on another machine; give every worker --overlap forbid"
+        log.warning("crontab_lock_is_local", lines=places, remedy=remedy)
+
+
+def warn_of_lost_settings(deleted: Schedule, file: CrontabFile) -> None:
+    if settings := _manual_settings(deleted, file):
+        remedy = "if its command was only edited, repeat wheelsched schedules set for the new schedule"
+        log.warning("crontab_settings_lost", schedule=deleted.name, settings=settings, remedy=remedy)
+
+
+def _manual_settings(stored: Schedule, file: CrontabFile) -> dict[str, str]:
+    """Return the settings of a schedule that no line of this crontab could have given it."""
+    usual = Schedule(
+        name=stored.name, queue=file.queue, version=0, overlap=file.overlap or "allow", timeout_s=TIMEOUT_S_LONG, missed_runs="run_latest"
+    )
+    settings = {name: str(getattr(stored, name)) for name in _MANUAL_SETTINGS if getattr(stored, name) != getattr(usual, name)}
+    if (attempts := stored.retry.get("max_attempts")) != DEFAULT_ATTEMPTS:
+        settings["max_attempts"] = str(attempts)
+    return settings
+
+
+def describe_rejection(error: WheelschedError) -> str:
+    if isinstance(error, CredentialInPayload):
+        return "the nodes reject the command, because it seems to contain a credential; move that into a variable above the line"
+    if isinstance(error, Forbidden):
+        cause = error.detail.partition(";")[0]
+        return f"{cause}; use a token with the scope operate, and if the name is taken, give this crontab a --prefix"
+    return error.detail
