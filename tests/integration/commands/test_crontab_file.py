@@ -1,9 +1,11 @@
 """What a crontab's text becomes, and what the commands reject before they connect."""
 
 import os
+import re
 import time
 
 import pytest
+from structlog.testing import capture_logs
 
 from wheelsched.commands import machine_zone
 from wheelsched.commands.crontab_file import CrontabFile
@@ -67,15 +69,42 @@ async def test_an_edit_cannot_change_whether_the_file_has_a_user_column(tmp_path
     file = CrontabFile(path=tmp_path / "crontab", queue="cron", zone="UTC")
     keeper = CrontabKeeper(file, file.parse(before))
     file.path.write_text(after)
-    for _ in range(SETTLED_POLLS):
-        await keeper.poll_file()
-    assert {keeper.entry(name) is not None for name in file.parse(after).entries} == {is_loaded}
+    with capture_logs() as events:
+        for _ in range(SETTLED_POLLS):
+            await keeper.poll_file()
+    assert events[-1]["event"] == ("crontab_reloaded" if is_loaded else "crontab_ignored")
 
 
 def test_advice_fits_a_file_that_is_run_and_not_imported(tmp_path):
     plan = parsed(tmp_path, b"@every 5m poll\n61 * * * * late\n* * * * echo short\n").plan
     assert plan.schedules[0].warnings == ("@every counts from when its schedule is stored",)
     assert [problem.remedy for problem in plan.problems] == ["correct the line"] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "times",
+    [
+        "0 1 1 1 *",
+        "15~45 * * * *",
+        "H * * * *",
+        "*/90 1 1 1 *",
+        "@every_minute",
+        "@every 99999h",
+        "@often",
+        "*/5 1 1 1 1 *",
+        "0 1 1 ? * 6#3",
+        "1 1 1 1 * 2030",
+        "1 1 1 L * ? 2030",
+        "{{ minute }} * * * *",
+    ],
+)
+def test_advice_names_only_what_a_crontab_accepts(tmp_path, times):
+    plan = parsed(tmp_path, f"{times} /bin/job".encode()).plan
+    advice = " ".join([*(problem.remedy for problem in plan.problems), *(text for each in plan.schedules for text in each.warnings)])
+    assert advice and not re.search(r"(use|write) H|manually|every_s|start_at|import|source", advice)
+    for suggested in re.findall(r"@every \w+|@\w+|(?<=write ')[^']+", advice):
+        assert parsed(tmp_path, f"{suggested} /bin/job".encode()).entries, suggested
 
 
 def test_strict_names_the_bad_line_and_runs_nothing(call, tmp_path, monkeypatch):
