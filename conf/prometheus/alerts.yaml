@@ -27,6 +27,19 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschednodemissing
 
+      # Another node reaches the peer, so it is running. A node that is cut off from the leaders has its own alert.
+      - alert: WheelschedLinkBroken
+        expr: |
+          wheelsched_peer_up == 0
+          and on (peer) max by (peer) (wheelsched_peer_up) == 1
+          unless on (instance) wheelsched_groups_without_leader > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $labels.instance }} cannot connect to {{ $labels.peer }}, although other nodes can (peer_up is {{ $value }})'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          runbook_url: docs/runbooks.md#wheelschedlinkbroken
+
       - alert: WheelschedAbsent
         expr: absent(up{job="wheelsched"})
         for: 2m

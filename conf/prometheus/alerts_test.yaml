@@ -68,6 +68,16 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedNodeMissing"}', value: 1}]}
 
+  - name: WheelschedLinkBroken
+    interval: 1m
+    input_series:
+      - *scraped
+      - {series: 'wheelsched_peer_up{instance="n1", peer="n2"}', values: '1x60 0+0x9'}
+      - {series: 'wheelsched_peer_up{instance="n3", peer="n2"}', values: '1x70'}
+      - {series: 'wheelsched_groups_without_leader{instance="n1"}', values: '0+0x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedLinkBroken"}', value: 1}]}
+
   - name: WheelschedAbsent, when all series vanish
     interval: 1m
     input_series:

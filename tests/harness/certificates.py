@@ -6,6 +6,7 @@ import re
 import ssl
 import subprocess
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
@@ -64,6 +65,15 @@ class Authority:
         self._openssl("x509", "-req", "-in", f"{file}.csr", *signing, "-out", made.cert_file)
         Path(made.both_file).write_bytes(Path(made.cert_file).read_bytes() + Path(made.key_file).read_bytes())
         return made
+
+    def backdate(self, file: str, *, age: timedelta, left: timedelta) -> None:
+        """Sign the certificate that was issued as `file` again, as if that had happened `age` ago. It then expires in `left`."""
+        (self._folder / "index").write_text("")
+        (self._folder / "ca.cnf").write_text("[own]\ndatabase=index\nserial=serial\npolicy=names\n[names]\norganizationName=optional\n")
+        start, end = (f"{datetime.now(UTC) + offset:%Y%m%d%H%M%SZ}" for offset in (-age, left))
+        options = f"-batch -notext -config ca.cnf -name own -md sha256 -rand_serial -outdir . -startdate {start} -enddate {end}"
+        files = f"-cert {self._name}.pem -keyfile {self._name}.key -extfile {file}.ext -in {file}.csr -out {file}.pem"
+        self._openssl("ca", *options.split(), *files.split())
 
     def client_context(self, shown: Certificate | None = None) -> ssl.SSLContext:
         """Return a client's TLS context that trusts this authority and presents the certificate `shown`, if there is one."""

@@ -123,7 +123,7 @@ class HttpServer:
         if tls.cert_file:
             paths = [file for file in (tls.cert_file, tls.key_file, tls.client_ca_file) if file]
             followed = await asyncio.to_thread(self.node.files.follow, paths, lambda: client_port_context(tls))
-            self.node.certificate_ends_s.append(lambda: followed.value.end_s)
+            self.node.certificates.ports.append(lambda: followed.value.certificates)
             make = self._tls_acceptor = TlsAcceptor(
                 make,
                 lambda: followed.value,

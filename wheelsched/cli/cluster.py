@@ -47,7 +47,7 @@ def cluster() -> None:
 @click.option("--may-stop", metavar="NODE", help="Only check whether this node may stop now, and exit with 1 if not.")
 @remote_options
 def status(session: CommandContext, watch: bool, may_stop: str | None) -> int:
-    """Show nodes, group leaders, lag and clock offsets.
+    """Show nodes, group leaders, lag, clock offsets and warnings.
 
     \b
     Example:
@@ -93,8 +93,9 @@ def _show(session: CommandContext, found: Cluster) -> None:
     _show_upgrade(session, found)
     _show_standby(session, found)
     _show_warnings(session, found)
+    explained = {risk["node"] for risk in found.get("risks", ()) if risk["code"] == "not-ready"}
     for node in found["nodes"]:
-        if node["up"] and (reasons := [reason for reason in node["reasons"] if reason != "standby"]):
+        if node["up"] and node["id"] not in explained and (reasons := [reason for reason in node["reasons"] if reason != "standby"]):
             session.output.say(f"{node['id']} is not ready: {'; '.join(reasons)}")
         if node["lost"]:
             session.output.say(f"{node['id']} is lost: each group that still lists it lacks a copy")
@@ -111,7 +112,8 @@ def _show_standby(session: CommandContext, found: Cluster) -> None:
 
 
 def _show_warnings(session: CommandContext, found: Cluster) -> None:
-    for warning in found.get("warnings", ()):
+    coded = [f"{risk['detail']} [{risk['code']}, see {risk['runbook']}]" for risk in found.get("risks", ())]
+    for warning in coded or found.get("warnings", ()):  # releases before 0.7.0 send only the sentences
         session.output.say(f"warning: {warning}")
 
 

@@ -88,6 +88,11 @@ def examine(settings: Settings) -> list[Finding]:
     )
     if settings.cluster.nodes and settings.cluster.tls.cert_file:
         checks += (_check_peer_certificate,)
+    if settings.cluster.nodes:
+        from wheelsched.cluster.transport.own_address import LOOPBACK_REMEDY, loopback_problem  # slow to import
+
+        if problem := loopback_problem(settings):
+            checks += (lambda _settings: Finding("peer address", "warning", problem, LOOPBACK_REMEDY),)
     if not trusts_any_authority():
         checks += (lambda _settings: Finding("trusted CAs", "warning", "none found", NO_AUTHORITY_REMEDY),)
     if distributions.are_both_installed():
@@ -131,7 +136,8 @@ def _check_native(_settings: Settings) -> Finding:
     if os.environ.get("WHEELSCHED_PURE") == "1":
         return Finding("native", "warning", "WHEELSCHED_PURE=1: using the slower Python fallback", "unset WHEELSCHED_PURE for full speed")
     found = f"not built: {', '.join(missing)}; using the slower Python fallback"
-    return Finding("native", "warning", found, "install a C compiler and run `make setup` again")
+    advice = "install a C compiler and Python's headers (on Debian, gcc and python3-dev), then install wheelsched again"
+    return Finding("native", "warning", found, advice)
 
 
 def _check_data_dir(settings: Settings) -> Finding:

@@ -26,6 +26,7 @@ from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.peer_outbox import NullPeerSender
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.transport import Transport, TransportCallbacks, follow_tls, make_transport
+from wheelsched.cluster.transport.own_address import warn_about_loopback
 from wheelsched.cluster.transport.setup import follow_secrets
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.instants import parse_instant
@@ -40,6 +41,7 @@ from wheelsched.node.components import ArchiveLine, NodeComponents, PeerNetworkH
 from wheelsched.node.gauges import GaugeCollector
 from wheelsched.node.node import Node
 from wheelsched.node.peer_handler import PeerMessageHandler
+from wheelsched.node.risk_monitor import RiskMonitor
 from wheelsched.node.virtual_time import CLOCK_KEY
 from wheelsched.raft import make_configuration
 from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, RealClock, VirtualClock
@@ -179,9 +181,11 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         if identity.cluster_id:
             # Load the member table before comparing clocks: a replaced node has a different id than the settings imply.
             use_members(transport, MemberTable(store), identity, settings.cluster.nodes, roster)
+        obstacle = warn_about_loopback(settings) if identity.is_blank else ""
         await transport.listen()
         running = asyncio.create_task(transport.run(), name="transport")
-        await _unless_ended(running, bootstrap(identity, settings, transport, clock, without=without, listen_first_ms=LISTEN_FIRST_MS))
+        joining = bootstrap(identity, settings, transport, clock, without=without, listen_first_ms=LISTEN_FIRST_MS, obstacle=obstacle)
+        await _unless_ended(running, joining)
         peers = {peer.node: peer.name for peer in transport.statistics().peers}
         await _unless_ended(running, format0.settle_sources(store, identity.raft_id, peers, transport.request, clock))
         guard = ClockSkewMonitor(clock, transport.offsets)
@@ -191,7 +195,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         node = _build_member(settings, store, clock, fast_rng, metrics, identity, transport, running, guard, roster, archive_line)
         if settings.cluster.tls.cert_file:
             follow_tls(transport, node.files, settings.cluster.tls)
-            node.certificate_ends_s.append(lambda: transport.tls.end_s if transport.tls else 0)
+            node.certificates.ports.append(lambda: transport.tls.certificates if transport.tls else ())
         if settings.cluster.secret_file:
             follow_secrets(transport, node.files, settings.cluster)
         await node.start()
@@ -303,9 +307,10 @@ def _build_member(
 
 
 def _add_monitoring(node: Node) -> None:
-    """Add the canaries and gauges, which observe the whole node and so are built after it."""
+    """Add the canaries, the risk monitor and the gauges, which observe the whole node and so are built after it."""
     canaries = CanaryRunner(node)
     node.background_tasks["canaries"] = canaries.run
+    node.background_tasks["risks"] = RiskMonitor(node, canaries).run
     node.metrics.sources += (GaugeCollector(node).samples, canaries.samples, node.sinks.samples)
 
 

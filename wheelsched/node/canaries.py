@@ -26,6 +26,7 @@ DELAY_MS: Final = 100
 POLL_S: Final = 0.1
 FAST_POLL_S: Final = 0.002
 FAST_POLLS_MAX: Final = 500
+STALLED_S: Final = 90
 
 _SETTINGS: Final = QueueSettings(retention_ms=3_600_000)
 # Retry a canary whose node died until it succeeds, because a dead letter would stay for months.
@@ -42,6 +43,12 @@ class CanaryRunner:
         self._is_queue_set = False
         self._lateness = Histogram(LATENESS_BOUNDS_S)
         self._succeeded_at_ms: dict[int, int] = {}  # by group; kept after losing leadership, so that its age stays visible
+        self._awaited_since_s: dict[int, float] = {}  # by group, in the event loop's time, which a virtual clock does not move
+
+    def stalled_groups(self) -> list[int]:
+        """Return the groups that this node leads, in which no canary has succeeded for `STALLED_S` since one was due."""
+        now_s = asyncio.get_running_loop().time()
+        return sorted(group for group, since_s in self._awaited_since_s.items() if now_s - since_s > STALLED_S)
 
     def samples(self) -> Samples:
         yield "canary_lateness_seconds", (), self._lateness
@@ -67,6 +74,8 @@ class CanaryRunner:
         """
         node, now_ms = self._node, self._node.clock.mono_ms()
         due = [] if node.dispatcher.on_hold else [group for group in node.dispatcher.led if self._due_mono_ms[group] <= now_ms]
+        awaited = dict.fromkeys(due, asyncio.get_running_loop().time()) | self._awaited_since_s
+        self._awaited_since_s = {group: since_s for group, since_s in awaited.items() if group in node.dispatcher.led}
         if due and not self._is_queue_set:
             node.leaders.propose_later(keys.META_GROUP, PutQueue(SYSTEM, QUEUE, encode_row(_SETTINGS)))
             self._is_queue_set = True
@@ -94,4 +103,6 @@ class CanaryRunner:
         replies = await node.complete_many(ends) if ends else []
         groups = {group_of(state.job_id, len(self._due_mono_ms)) for state, reply in zip(states, replies, strict=True) if not reply.refusal}
         self._succeeded_at_ms.update(dict.fromkeys(groups, node.clock.wall_ms()))
+        for group in groups:
+            self._awaited_since_s.pop(group, None)
         return groups

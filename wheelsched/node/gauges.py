@@ -14,8 +14,8 @@ from wheelsched.model.rows import decode_definition
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.node.node import Node
+from wheelsched.runtime.certificates import earliest_end_s
 from wheelsched.runtime.metrics import OTHER, Labels, Samples
-from wheelsched.runtime.tls import earliest_end_s
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.store.scanning import scan_slices
 
@@ -55,7 +55,7 @@ class GaugeCollector:
         yield "archive_lag_seconds", (), node.archive.lag_s if node.archive else 0
         yield "archive_dropped_total", (), node.archive.dropped_count if node.archive else 0
         yield "time_zone_data_info", (node.zones.version,), 1
-        yield "certificate_end_timestamp_seconds", (), earliest_end_s(read() for read in node.certificate_ends_s)
+        yield "certificate_end_timestamp_seconds", (), earliest_end_s(node.certificates.of_ports())
         if done_at_ms := node.backups.done_at_ms:
             yield "backup_success_timestamp_seconds", (), done_at_ms / 1000
         yield from node.continuous_backups.samples()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Final
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from wheelsched import __version__
 from wheelsched.cluster.membership.admin import ClusterAdmin, SingleNodeAdmin
 from wheelsched.cluster.membership.reconciler import NodeRemovedError
-from wheelsched.cluster.membership.rpcs import DISK_LOW, NodeHealthReport
+from wheelsched.cluster.membership.rpcs import DISK_LOW, SHUTTING_DOWN, NodeHealthReport, Risk
 from wheelsched.cluster.membership.service import MembershipService
 from wheelsched.cluster.membership.standby import STANDBY
 from wheelsched.cluster.promotion.coordinator import ForcedPromotionCoordinator
@@ -28,6 +28,7 @@ from wheelsched.core.settings import LimitSettings
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, Reply, ResumeDispatchAfterRestore
+from wheelsched.node.certificate_watch import CertificateWatch
 from wheelsched.node.components import NodeComponents
 from wheelsched.node.damage_check import DamageChecker
 from wheelsched.node.health_checks import hand_over_leaderships, release_workers, watch_disk, watch_leader_health
@@ -78,17 +79,18 @@ class Node(NodeComponents):
         self.last_resort = LastResort(self.clock, lambda: self.cluster.view())
         self._hands_over = True
         self.promotion: ForcedPromotionCoordinator | None = None  # set by `join`
-        self.certificate_ends_s: list[Callable[[], int]] = []  # for each TLS port, returns the earliest expiry of the certificates in use
+        self.certificates = CertificateWatch(self.settings.executor.secrets_dir)
+        self.risks: tuple[Risk, ...] = ()  # kept up to date by `RiskMonitor`
         self.started_at_s = time.time()
         self.background_tasks["disk"] = partial(watch_disk, self, self.stop)
         self.background_tasks |= {"damage check": self.checker.run, "rebuild": self.checker.delete_damaged_database}
+        self.background_tasks |= {"vitals": self.vitals.run, "certificates": self.certificates.run}
         if self.settings.store.kind == "rocksdb":
             reader = DueRowReader(self.store, self.clock, self._held_groups, horizon_ms=round(self.settings.scheduler.horizon_s * 1_000))
             self.background_tasks["read ahead"] = reader.run
         if self.network is not None:
             self.background_tasks |= {
                 "fitness": partial(watch_leader_health, self),
-                "vitals": self.vitals.run,
                 "unreachable hosts": self.targets.compare_reachability,
                 "polls": partial(release_workers, self),
                 "membership": self._run_membership,
@@ -316,7 +318,7 @@ class Node(NodeComponents):
         """
         reasons = [STANDBY] if self.roster.is_standby else []
         if self._draining:
-            reasons.append("the node is shutting down")
+            reasons.append(SHUTTING_DOWN)
         if not self.store.writable:
             reasons.append(f"{DISK_LOW}, so new jobs are rejected")
         if self.is_stuck:
@@ -348,7 +350,14 @@ class Node(NodeComponents):
             self.checker.damage,
             self.vitals.latest,
             self.dispatcher.callbacks.targets.in_flight > 0 and self.clock.mono_ms() - self.stepped_down_mono_ms < grace_ms,
+            self.risks,
+            self.vitals.recent_fsync_ms(),
+            self._backup_age_ms(),
         )
+
+    def _backup_age_ms(self) -> int | None:
+        done_at_ms = self.backups.done_at_ms
+        return self.clock.wall_ms() - done_at_ms if done_at_ms and not self.continuous_backups.is_on else None
 
 
 async def _watch_transport(transport: asyncio.Task[None] | None) -> None:

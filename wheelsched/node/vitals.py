@@ -17,6 +17,8 @@ INTERVAL_S: Final = 1.0
 # not blamed on the executor.
 SILENT_SAMPLES: Final = 2
 STARTING_SAMPLES: Final = 30
+# An idle node writes only its canaries, once a minute, so its last measurement of the disk must outlast that.
+FSYNC_KEPT_S: Final = 120
 
 log = structlog.get_logger(__name__)
 
@@ -39,7 +41,12 @@ class VitalsSampler:
         self._request_count = self._silent_samples = 0
         self._is_disk_slow = False
         self._last_fsync_ms = self._led_count = 0
+        self._idle_s = 0.0  # the time since the last fsync
         self.latest = NodeVitals()
+
+    def recent_fsync_ms(self) -> int:
+        """Return how long fsyncs took when the node last wrote, or 0 if that was more than `FSYNC_KEPT_S` ago."""
+        return self._last_fsync_ms if self._idle_s <= FSYNC_KEPT_S else 0
 
     def watch_executors(self, read_request_count: Callable[[], int] | None) -> None:
         """Expect the executors' number of requests to keep growing. None means that no executor should be running."""
@@ -51,6 +58,9 @@ class VitalsSampler:
             await asyncio.sleep(INTERVAL_S)
             earlier, totals = totals, self._read_totals()
             self.latest = self._sample(_Totals(*(now - before for now, before in zip(totals, earlier, strict=True))))
+            self._idle_s += INTERVAL_S
+            if self.latest.fsync_ms is not None:
+                self._last_fsync_ms, self._idle_s = self.latest.fsync_ms, 0.0
             self._log_slow_disk()
 
     def _log_slow_disk(self) -> None:
@@ -58,7 +68,6 @@ class VitalsSampler:
         node, was_slow = self._node, self._is_disk_slow
         record = None if node.membership is None else node.membership.reconciler.health.records.get(node.replicas.node_id)
         self._is_disk_slow = record is not None and record.cause.startswith(SLOW_DISK)
-        self._last_fsync_ms = self.latest.fsync_ms or self._last_fsync_ms
         if self._is_disk_slow and not was_slow:
             log.warning("disk_slow", fsync_takes_ms=self._last_fsync_ms, groups_handed_over=self._led_count)
         self._led_count = len(node.dispatcher.led)

@@ -7,21 +7,19 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import select
 import socket
 import ssl
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from glob import glob
 from typing import Final, cast
 
 import structlog
 
 from wheelsched.core.settings import HttpTlsSettings
-from wheelsched.core.text_files import TextFileReadError, read_bytes
 from wheelsched.runtime.allocator import RecordSizedSslObject
+from wheelsched.runtime.certificates import CertificateValidity, earliest_end_s, read_validities
 
 log = structlog.get_logger(__name__)
 
@@ -29,13 +27,17 @@ NO_AUTHORITY_REMEDY: Final = "for HTTPS callbacks, install the system's CA certi
 
 
 class ExpiringTlsContext(ssl.SSLContext):
-    """A TLS context that knows the earliest expiry of the certificates loaded into it: `end_s`, in Unix seconds, or 0 if it has none."""
+    """A TLS context that knows the validity periods of the certificates that were loaded into it."""
 
     sslobject_class = RecordSizedSslObject
-    end_s = 0
+    certificates: tuple[CertificateValidity, ...] = ()
+
+    @property
+    def end_s(self) -> int:
+        return earliest_end_s(self.certificates)
 
     def note_expiry(self, file: str) -> None:
-        self.end_s = earliest_end_s((self.end_s, certificate_end_s(file)))
+        self.certificates += read_validities(file)
 
 
 def client_port_context(settings: HttpTlsSettings) -> ExpiringTlsContext:
@@ -81,47 +83,9 @@ def trusts_any_authority() -> bool:
     return bool((paths.cafile and os.path.getsize(paths.cafile)) or (paths.capath and glob("????????.0", root_dir=paths.capath)))
 
 
-def earliest_end_s(ends_s: Iterable[int]) -> int:
-    """Return the earliest of several expiry times. 0 stands for none."""
-    return min(filter(None, ends_s), default=0)
-
-
 def certificate_end_s(cert_file: str) -> int:
     """Return the earliest expiry, in Unix seconds, of the certificates in a PEM file, or 0 if none can be read."""
-    try:
-        text = read_bytes(cert_file, bytes_max=_PEM_BYTES_MAX).decode("latin-1")
-    except (OSError, ValueError, TextFileReadError):
-        return 0
-    return earliest_end_s(map(_end_s, re.findall(f"{ssl.PEM_HEADER}[^-]*{ssl.PEM_FOOTER}", text)))
-
-
-def _end_s(pem: str) -> int:
-    """Return one certificate's expiry (RFC 5280, 4.1), or 0 if it is malformed. The standard library reports only that of a peer's."""
-    try:
-        ((_, certificate),) = _elements(ssl.PEM_cert_to_DER_cert(pem))
-        (_, content), *_ = _elements(certificate)
-        # After the optional version come the serial number, the algorithm, the issuer and the validity.
-        validity = [value for tag, value in _elements(content) if tag != _VERSION][3]
-        _, (tag, until) = _elements(validity)
-        text = until.decode() if tag == _GENERALIZED_TIME else f"20{until.decode()}"
-        return int(datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
-    except (ValueError, IndexError):
-        return 0
-
-
-def _elements(der: bytes) -> list[tuple[int, bytes]]:
-    """Return the tag and content of each element in a DER-encoded sequence."""
-    found, at = [], 0
-    while at < len(der):
-        tag, size = der[at], der[at + 1]
-        at += 2
-        if size & 0x80:
-            digits = size & 0x7F
-            size = int.from_bytes(der[at : at + digits], "big")
-            at += digits
-        found.append((tag, der[at : at + size]))
-        at += size
-    return found
+    return earliest_end_s(read_validities(cert_file))
 
 
 # A handshake takes half a millisecond. When a node fails, thousands of clients reconnect to the others at once, on the same event loop that
@@ -130,9 +94,6 @@ HANDSHAKES_PER_ITERATION: Final = 4
 ACCEPTS_PER_ITERATION: Final = 64
 # The first byte of a TLS connection is the record type "handshake" (RFC 8446, 5.1).
 _HANDSHAKE: Final = b"\x16"
-_VERSION: Final = 0xA0
-_GENERALIZED_TIME: Final = 0x18
-_PEM_BYTES_MAX: Final = 16 * 1024 * 1024
 # Only Linux reports that a client has closed a connection whose data is still unread.
 _HUNG_UP: Final[int] = getattr(select, "POLLRDHUP", select.POLLHUP)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.cluster.membership.admin import GroupStatusView, MemberView
 from wheelsched.cluster.membership.member_table import group_name
+from wheelsched.cluster.membership.risks import runbook_of
+from wheelsched.cluster.membership.rpcs import Risk
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas import strict_json
@@ -13,6 +15,7 @@ from wheelsched.core.schemas.cluster import (
     ClusterGroup,
     ClusterInfo,
     ClusterMember,
+    ClusterRisk,
     GroupChange,
     GroupReplica,
     GroupTransfer,
@@ -41,6 +44,7 @@ async def get(node: Node, request: Request) -> Response:
         warnings=list(view.warnings),
         nodes=[_member(member) for member in view.members],
         groups=[_group(group) for group in view.groups],
+        risks=[_risk(risk) for risk in view.risks],
     )
     return ok(info)
 
@@ -139,12 +143,20 @@ def _member(view: MemberView) -> ClusterMember:
         zone=view.zone or None,
         machine=view.machine or None,
         standby=view.is_standby,
+        fault=view.fault or None,
+        unreached=list(view.unreached),
     )
     if health is not None:
         member.ready, member.reasons = not health.reasons, list(health.reasons)
         member.disk_free_bytes, member.time_zone_data = health.disk_free_bytes, health.time_zone_data
         member.dispatch_lag_s = _seconds(health.dispatch_lag_ms)
     return member
+
+
+def _risk(risk: Risk) -> ClusterRisk:
+    return ClusterRisk(
+        code=risk.code, node=risk.node or None, subject=risk.subject or None, detail=risk.detail, runbook=runbook_of(risk.code)
+    )
 
 
 def _seconds(ms: int | None) -> float | None:

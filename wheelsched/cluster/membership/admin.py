@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NoReturn
 
+from wheelsched.cluster.membership import risks
 from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor, group_name, state_name
 from wheelsched.cluster.membership.placement import plan_changes
 from wheelsched.cluster.membership.placement_risks import find_risks, outgrown_groups, unnamed_places
@@ -14,8 +15,9 @@ from wheelsched.cluster.membership.planned_promotion import find_obstacles
 from wheelsched.cluster.membership.planner import MembershipPlanInput, plan_members
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
 from wheelsched.cluster.membership.replication_factor import new_replication_factor, replication_factor_warnings
-from wheelsched.cluster.membership.rpcs import GroupStatusReport, MembershipStep, MembershipStepKind, NodeHealthReport
+from wheelsched.cluster.membership.rpcs import GroupStatusReport, MembershipStep, MembershipStepKind, NodeHealthReport, Risk
 from wheelsched.cluster.membership.standby_lag import describe_stopped_groups
+from wheelsched.cluster.membership.voter_faults import link_faults, voter_fault
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.settings_and_status import CopyProgress
 from wheelsched.core.clock import Clock
@@ -41,6 +43,7 @@ class MemberView:
     `is_up`: the node responded when this view was built.
     `leads`, `holds`: the number of data groups that it leads, and that it has a replica of.
     `clock_offset_ms`: how far its clock is ahead of the node that built the view, or None if unknown.
+    `fault`, `unreached`: why a majority must not depend on it, and the running nodes to which it has no usable link.
     """
 
     name: str
@@ -62,6 +65,8 @@ class MemberView:
     zone: str
     machine: str
     is_standby: bool
+    fault: str = ""
+    unreached: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +119,7 @@ class ClusterStatusReport:
     `is_switching`: the standby and active nodes are swapping roles (a planned promotion).
     `is_settled`: no replica is being moved, and no move will start unless a node goes down or comes up.
     `warnings`: sentences that say why the cluster would not survive the loss of a zone or a machine, or what else an operator must fix.
+    `risks`: those warnings and all others, with their codes.
     """
 
     cluster_id: bytes
@@ -125,6 +131,7 @@ class ClusterStatusReport:
     is_switching: bool = False
     is_settled: bool = True
     warnings: tuple[str, ...] = ()
+    risks: tuple[Risk, ...] = ()
 
 
 class ClusterAdmin:
@@ -225,6 +232,7 @@ class ClusterAdmin:
         assert cluster is not None
         faults = {group: fault for report in state.reports.values() for group, fault in report.faults}
         rows = sorted(state.groups.values(), key=lambda row: row.group)
+        listed = list(self._listed_risks(state))
         return ClusterStatusReport(
             cluster.cluster_id,
             cluster.version,
@@ -234,27 +242,29 @@ class ClusterAdmin:
             cluster.era,
             state.is_switching,
             _is_settled(state),
-            (
-                *(risk.detail for risk in find_risks(state.members, state.groups, state.replication_factor)),
-                *replication_factor_warnings(state),
-                *self._fault_warnings(state),
-                *unnamed_places(state.members),
-                *outgrown_groups(state.members, len(state.groups) - 1),
-            ),
+            tuple(risk.detail for risk in listed),
+            risks.merge(risks.cluster_risks(state, self._table.name_of), listed),
         )
 
-    def _fault_warnings(self, state: MembershipPlanInput) -> Iterator[str]:
+    def _listed_risks(self, state: MembershipPlanInput) -> Iterator[Risk]:
+        """Yield the risks that also appear in `warnings`. Scripts may treat any entry there as a failure, so add no kind to these."""
+        name_of = self._table.name_of
+        for placement in find_risks(state.members, state.groups, state.replication_factor):
+            yield Risk(f"{placement.domain.name.lower()}-risk", placement.detail)
+        yield from (Risk("replication-factor", detail) for detail in replication_factor_warnings(state))
         for node, report in state.reports.items():
-            yield from _damage_warnings(self._table.name_of(node), report.health)
-        yield from self._membership.describe_degraded().values()
-        yield from _unusable_node_warnings(state)
+            yield from risks.damage_risks(name_of(node), report.health)
+        yield from (Risk("node-degraded", detail, name_of(node)) for node, detail in self._membership.describe_degraded().items())
+        yield from risks.unusable_node_risks(state)
         for name in self._emptied_nodes():
             remedy = "restore a backup" if state.replication_factor == 1 else f"run `wheelsched cluster replace {name}`"
-            yield f"{name} has lost its data directory; put it back, or {remedy}"
+            yield Risk("data-lost", f"{name} has lost its data directory; put it back, or {remedy}", name)
         if count := sum(seen.waits_for_standby for _, seen in state.leaders.values()):
-            yield describe_stopped_groups(count)
+            yield Risk("waiting-for-standby", describe_stopped_groups(count))
         if self._limits_standby_lag() and not any(row.standby for row in self._table.live()):
-            yield "cluster.standby_lag_max_s has no effect, because the cluster has no standby nodes"
+            yield Risk("no-standby", "cluster.standby_lag_max_s has no effect, because the cluster has no standby nodes")
+        yield from (Risk("zone-unset", detail) for detail in unnamed_places(state.members))
+        yield from (Risk("too-few-groups", detail) for detail in outgrown_groups(state.members, len(state.groups) - 1))
 
     async def _plan_input(self) -> MembershipPlanInput:
         table = self._table
@@ -291,6 +301,8 @@ class ClusterAdmin:
             row.zone if report is None else report.zone,
             row.machine if report is None else report.machine,
             row.standby,
+            "" if report is None else voter_fault(report),
+            tuple(sorted(map(self._table.name_of, link_faults(state, row.raft_id)))) if state and report else (),
         )
 
     def _group(self, row: GroupPlacementRow, state: MembershipPlanInput, fault: str) -> GroupStatusView:
@@ -361,6 +373,7 @@ class SingleNodeAdmin:
     async def view(self) -> ClusterStatusReport:
         name, http = self._settings.node.id, self._settings.http
         held = sum(group != META_GROUP for group in self._groups)
+        health, uptime_ms = self._health(), self._clock.mono_ms() - self._started_mono_ms
         member = MemberView(
             name,
             self._replicas.node_id,
@@ -371,19 +384,22 @@ class SingleNodeAdmin:
             is_gone=False,
             is_up=True,
             release=self._release,
-            uptime_ms=self._clock.mono_ms() - self._started_mono_ms,
+            uptime_ms=uptime_ms,
             leads=held,
             holds=held,
             clock_offset_ms=0,
             is_clock_off=False,
-            health=self._health(),
+            health=health,
             format_max=offered_format(self._settings),
             zone=self._settings.node.zone,
             machine=self._settings.node.machine,
             is_standby=False,
         )
         groups = tuple(self._group(group, name) for group in sorted(self._groups))
-        return ClusterStatusReport(b"", 1, 1, (member,), groups, warnings=_damage_warnings(name, member.health))
+        damage = list(risks.damage_risks(name, health))
+        own = risks.node_risks(name, health, may_be_unready=uptime_ms < risks.STARTING_MS)
+        found = (*damage, *own, *risks.old_backup_risks({name: health}))
+        return ClusterStatusReport(b"", 1, 1, (member,), groups, warnings=tuple(risk.detail for risk in damage), risks=found)
 
     def _group(self, group: int, name: str) -> GroupStatusView:
         status = self._replicas.status(group)
@@ -431,22 +447,3 @@ def _is_settled(state: MembershipPlanInput) -> bool:
         return False
     # A node that is up becomes steady with time, so the moves that wait for it count too.
     return not plan_changes(replace(state, unsteady=()), slots=1)
-
-
-def _unusable_node_warnings(state: MembershipPlanInput) -> Iterator[str]:
-    holders = {node for row in state.groups.values() if row.group != META_GROUP for node in (*row.voters, *row.learners)}
-    for node in filter(state.is_active, state.members):
-        name = state.members[node].name
-        if state.lacks_space(node):
-            yield f"{name} gets no more replicas, because its disk is nearly full; free space in its data directory"
-        elif node in state.long_absent and node not in state.reports and node not in holders:
-            yield (
-                f"{name} is down and its replicas have moved, but it still counts as a member; bring it back, or run "
-                f"`wheelsched cluster remove {name} --force`"
-            )
-
-
-def _damage_warnings(name: str, health: NodeHealthReport | None) -> tuple[str, ...]:
-    if health is None or not health.damage:
-        return ()
-    return (f"the data of {name} is damaged ({health.damage}); replace that node or, if it has the only copy, restore a backup",)

@@ -201,6 +201,7 @@ async def bootstrap(
     report_ms: int = REPORT_MS,
     patience_ms: int = RETRY_FOR_MS,
     listen_first_ms: int = 0,
+    obstacle: str = "",
 ) -> None:
     """Create a new cluster or join an existing one, and return once this node belongs to it. Raise `BootstrapRefused` if it must not start.
 
@@ -210,6 +211,7 @@ async def bootstrap(
     `report_ms`: how often to log which nodes are still missing.
     `patience_ms`: how long to keep retrying after a rejection before treating it as final.
     `listen_first_ms`: how long to wait for a call from an existing cluster before founding a new one.
+    `obstacle`: why no peer can connect to this node, if that is known. It replaces the advice to start the missing nodes.
     """
     if not identity.is_blank:
         return
@@ -219,7 +221,7 @@ async def bootstrap(
     if identity.name in without:
         raise BootstrapRefused(f"--without cannot list {identity.name}, because it is this node")
     await _Bootstrap(identity, identity.wanted_founding(settings), transport, clock, frozenset(without), report_ms, patience_ms).run(
-        listen_first_ms
+        listen_first_ms, obstacle
     )
 
 
@@ -248,7 +250,7 @@ class _Bootstrap:
         self._joined = asyncio.Event()
         self._errors: dict[int, str] = {}  # the last error that each connected node responded with
 
-    async def run(self, listen_first_ms: int) -> None:
+    async def run(self, listen_first_ms: int, obstacle: str) -> None:
         identity, found_from_ms = self._identity, self._clock.mono_ms() + listen_first_ms
         if not self._missing:
             self._done.set()
@@ -259,7 +261,7 @@ class _Bootstrap:
                 def query(node: int, name: str) -> None:
                     helpers.append(tasks.create_task(self._query_until_accepted(node, name), name=f"bootstrap {name}"))
 
-                helpers = [tasks.create_task(self._report(), name="bootstrap report")]
+                helpers = [tasks.create_task(self._report(obstacle), name="bootstrap report")]
                 helpers.append(tasks.create_task(self._take_offers(query), name="bootstrap offers"))
                 for node, name in self._missing.items():
                     query(node, name)
@@ -393,14 +395,15 @@ class _Bootstrap:
                 identity.take_raft_id(offered)
                 transport.take_raft_id(offered)
 
-    async def _report(self) -> None:
+    async def _report(self, obstacle: str) -> None:
         """Periodically log which nodes have not responded. Usually they have not been started, or their address is wrong."""
         while True:
-            notify_systemd(f"STATUS=waiting for {', '.join(self._missing.values())}")
+            status = obstacle or f"waiting for {', '.join(self._missing.values())}"
+            notify_systemd(f"STATUS={status}")
             await self._clock.sleep_until(self._clock.mono_ms() + self._report_ms)
             reasons = {peer.node: peer.last_refusal for peer in self._transport.statistics().peers}
             missing = {name: reasons.get(node) or self._errors.get(node, "no response yet") for node, name in self._missing.items()}
             advice = "start the missing nodes, or use --without to skip one that has never run"
             if not self._identity.may_found:
                 advice = "this node only joins an existing cluster; add it there, and list that cluster's nodes in cluster.nodes"
-            log.info("bootstrap_waits", node=self._identity.name, missing=missing, advice=advice)
+            log.info("bootstrap_waits", node=self._identity.name, missing=missing, advice=obstacle or advice)

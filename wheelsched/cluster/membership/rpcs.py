@@ -27,6 +27,8 @@ log = structlog.get_logger(__name__)
 
 # In every release, a node that lacks disk space gives a reason for not being ready that starts with these words.
 DISK_LOW: Final = "the disk is nearly full"
+# Likewise, this is the reason of a node that has been told to stop.
+SHUTTING_DOWN: Final = "the node is shutting down"
 
 
 class ReplicaProgressReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -86,6 +88,19 @@ class GroupStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return lag is not None and lag <= entries_max and any(replica.node == node and replica.match for replica in self.replicas)
 
 
+class Risk(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A warning in the cluster's status. `risks.py` lists the codes.
+
+    `node`: the name of the node that it concerns, or empty for the whole cluster.
+    `subject`: what tells it from other risks with the same code and node, such as a file.
+    """
+
+    code: str
+    detail: str
+    node: str = ""
+    subject: str = ""
+
+
 class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A node's own assessment of its health.
 
@@ -94,6 +109,9 @@ class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `damage`: what its background check found wrong with its stored data, or empty.
     `vitals`: what it is compared with its peers by, or None from an older release.
     `is_finishing_calls`: it has callbacks in flight, and gave up a leadership less than a shutdown's grace period ago.
+    `risks`: those that only the node itself can see.
+    `recent_fsync_ms`: how long its fsyncs took when it last wrote.
+    `backup_age_ms`: the age of the last backup that it took, or None if it has taken none or backs up continuously.
     """
 
     reasons: tuple[str, ...]
@@ -104,6 +122,9 @@ class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     damage: str = ""
     vitals: NodeVitals | None = None
     is_finishing_calls: bool = False
+    risks: tuple[Risk, ...] = ()
+    recent_fsync_ms: int = 0
+    backup_age_ms: int | None = None
 
 
 class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -115,6 +136,7 @@ class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `http`, `peer`: the node's addresses according to its own settings. Older releases leave them empty.
     `zone`, `machine`: where the node runs according to its own settings, or empty.
     `replication_factor`: the value in its own settings, or 0 from an older release.
+    `round_trips_ms`: the round trip to each connected peer, or None from an older release.
     """
 
     node: int
@@ -133,6 +155,7 @@ class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     zone: str = ""
     machine: str = ""
     replication_factor: int = 0
+    round_trips_ms: dict[int, int] | None = None
 
 
 class MembershipStepKind(StrEnum):
@@ -234,6 +257,7 @@ class MembershipRpcHandler:
             self._node.zone,
             self._node.machine,
             self._replication_factor(),
+            {peer.node: peer.sustained_round_trip_ms for peer in network.peers if peer.connected},
         )
 
     def _report_of(self, group: int) -> GroupStatusReport:

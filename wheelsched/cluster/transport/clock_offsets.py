@@ -23,6 +23,7 @@ ROUGH_ROUND_TRIP_MS_MAX: Final = 500
 # Clocks drift apart by 20 to 100 microseconds a second, so by at most 6 ms in this time.
 AGE_MS_MAX: Final = 60_000
 OFF_MS: Final = 250
+SUSTAINED_PINGS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +46,7 @@ class ClockOffsets:
     `left_out`: the standby nodes. Their clocks are measured, but do not count towards the cluster's median time.
     """
 
-    __slots__ = ("_rough_samples", "_samples", "left_out", "node_count")
+    __slots__ = ("_rough_samples", "_round_trips_ms", "_samples", "left_out", "node_count")
 
     def __init__(self, node_count: int) -> None:
         assert node_count >= 1
@@ -53,6 +54,7 @@ class ClockOffsets:
         self.left_out: frozenset[int] = frozenset()
         self._samples: dict[int, deque[_ClockOffsetSample]] = {}
         self._rough_samples: dict[int, _ClockOffsetSample] = {}  # each peer's latest sample, even if it is too slow for `_samples`
+        self._round_trips_ms: dict[int, tuple[int, ...]] = {}
 
     @property
     def clock_count(self) -> int:
@@ -66,6 +68,7 @@ class ClockOffsets:
         `received_at_ms`, `answered_at_ms`: when the ping arrived and the pong left, by the peer's wall clock.
         """
         round_trip_ms = (back_mono_ms - sent_mono_ms) - (answered_at_ms - received_at_ms)
+        self._round_trips_ms[peer] = (*self._round_trips_ms.get(peer, ())[1 - SUSTAINED_PINGS :], round_trip_ms)
         # A negative duration means that the peer's clock stepped between receiving the ping and replying.
         if not 0 <= round_trip_ms <= ROUGH_ROUND_TRIP_MS_MAX or answered_at_ms < received_at_ms:
             return
@@ -83,11 +86,16 @@ class ClockOffsets:
         """Discard the samples of a peer that has left or restarted."""
         self._samples.pop(peer, None)
         self._rough_samples.pop(peer, None)
+        self._round_trips_ms.pop(peer, None)
 
     def round_trip_ms(self, peer: int) -> int | None:
         """Return the round-trip time of the latest usable ping to the peer, or None if there is none."""
         samples = self._samples.get(peer)
         return samples[-1].round_trip_ms if samples else None
+
+    def sustained_round_trip_ms(self, peer: int) -> int:
+        """Return the shortest of the last few round trips, including those too slow to measure a clock with, or 0 if there are none."""
+        return min(self._round_trips_ms.get(peer, ()), default=0)
 
     def offset_ms(self, peer: int, *, wall_ms: int, mono_ms: int) -> int | None:
         """Return how far the peer's wall clock is ahead of this node's, or None if there is no recent sample."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from wheelsched.cluster.transport.frames import HandshakeHello
 from wheelsched.raft import AnyMessage
+from wheelsched.runtime.certificates import CertificateValidity, earliest_end_s
 
 OnRaft = Callable[[int, Sequence[tuple[int, AnyMessage]]], None]
 OnRequest = Callable[[int, str, bytes], Awaitable[bytes]]
@@ -81,10 +82,14 @@ class TransportOptions:
 class PeerTlsContexts:
     """The TLS contexts for dialing and for listening. Both hold this node's certificate and the cluster's certificate authority.
 
-    `mode` is the setting `cluster.tls.mode`, and `end_s` is the earliest expiry of those certificates, in Unix seconds.
+    `mode` is the setting `cluster.tls.mode`, and `certificates` has the validity periods of those certificates.
     """
 
     caller: ssl.SSLContext
     listener: ssl.SSLContext
     mode: str = "require"
-    end_s: int = 0
+    certificates: tuple[CertificateValidity, ...] = ()
+
+    @property
+    def end_s(self) -> int:
+        return earliest_end_s(self.certificates)

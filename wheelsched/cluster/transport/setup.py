@@ -93,7 +93,7 @@ def read_tls(settings: PeerTlsSettings) -> PeerTlsContexts:
         load_authority(context, "cluster.tls.ca_file", settings.ca_file)
         load_certificate(context, "cluster.tls", settings.cert_file, settings.key_file)
         contexts.append(context)
-    return PeerTlsContexts(caller=contexts[0], listener=contexts[1], mode=settings.mode, end_s=contexts[0].end_s)
+    return PeerTlsContexts(caller=contexts[0], listener=contexts[1], mode=settings.mode, certificates=contexts[0].certificates)
 
 
 def verified_names(tls: PeerTlsContexts) -> set[str]:

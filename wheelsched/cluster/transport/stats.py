@@ -35,6 +35,7 @@ class PeerStatistics:
     clock_offset_ms: int | None
     last_refusal: str
     settings_differ: tuple[str, ...]
+    sustained_round_trip_ms: int = 0
     uses_tls: bool = False  # the connections in both directions are established and encrypted
 
 
@@ -73,6 +74,7 @@ def peer_statistics(
         received_messages=peer.received_messages,
         dropped_messages=peer.dropped_messages,
         round_trip_ms=offsets.round_trip_ms(peer.node),
+        sustained_round_trip_ms=offsets.sustained_round_trip_ms(peer.node),
         clock_offset_ms=offsets.offset_ms(peer.node, wall_ms=wall_ms, mono_ms=mono_ms),
         last_refusal=peer.last_refusal,
         settings_differ=peer.settings_differ,

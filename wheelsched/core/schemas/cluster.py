@@ -112,6 +112,8 @@ class ClusterMember(msgspec.Struct, kw_only=True):
     zone: Annotated[str | None, Meta(description="The node's `node.zone`; null if it has none.")]
     machine: Annotated[str | None, Meta(description="The node's `node.machine`; null if it has none.")]
     standby: Annotated[bool, Meta(description="Whether it is a standby node.")]
+    fault: Annotated[str | None, Meta(description="Why a majority must not depend on this node although it is up, or null.")] = None
+    unreached: Annotated[list[str], Meta(description="The running nodes to which its link is broken or too slow.")] = []
 
 
 class GroupReplica(msgspec.Struct, kw_only=True):
@@ -151,6 +153,16 @@ class ClusterGroup(msgspec.Struct, kw_only=True):
     ]
 
 
+class ClusterRisk(msgspec.Struct, kw_only=True):
+    """A warning about the cluster's service or data. `code`, `node` and `subject` identify it for as long as it lasts."""
+
+    code: Annotated[str, Meta(description="A stable name, such as `certificate-expires`. Later releases may add codes.")]
+    node: Annotated[str | None, Meta(description="The node that it concerns; null for the whole cluster.")]
+    subject: Annotated[str | None, Meta(description="A certificate's file, or the other end of a link; otherwise null.")]
+    detail: Annotated[str, Meta(description="The cause, for people. Its wording and figures may change.")]
+    runbook: Annotated[str, Meta(description="The section of the manual that says what to do.")]
+
+
 class ClusterInfo(msgspec.Struct, kw_only=True):
     """The state of the cluster, with its nodes and groups. `version` counts the changes to its members and groups."""
 
@@ -165,6 +177,7 @@ class ClusterInfo(msgspec.Struct, kw_only=True):
     warnings: Annotated[list[str], Meta(description="Why the cluster would not survive the loss of a zone or a machine.")]
     nodes: list[ClusterMember]
     groups: list[ClusterGroup]
+    risks: Annotated[list[ClusterRisk], Meta(description="All warnings with their codes, including kinds that `warnings` omits.")] = []
 
 
 class Transferring(msgspec.Struct, kw_only=True):

@@ -446,6 +446,8 @@ export interface ClusterInfo {
   warnings: Array<string>;
   nodes: Array<ClusterMember>;
   groups: Array<ClusterGroup>;
+  /** All warnings with their codes, including kinds that `warnings` omits. */
+  risks?: Array<ClusterRisk>;
 }
 
 /**
@@ -481,6 +483,24 @@ export interface ClusterMember {
   machine: string | null;
   /** Whether it is a standby node. */
   standby: boolean;
+  /** Why a majority must not depend on this node although it is up, or null. */
+  fault?: string | null;
+  /** The running nodes to which its link is broken or too slow. */
+  unreached?: Array<string>;
+}
+
+/** A warning about the cluster's service or data. `code`, `node` and `subject` identify it for as long as it lasts. */
+export interface ClusterRisk {
+  /** A stable name, such as `certificate-expires`. Later releases may add codes. */
+  code: string;
+  /** The node that it concerns; null for the whole cluster. */
+  node: string | null;
+  /** A certificate's file, or the other end of a link; otherwise null. */
+  subject: string | null;
+  /** The cause, for people. Its wording and figures may change. */
+  detail: string;
+  /** The section of the manual that says what to do. */
+  runbook: string;
 }
 
 export interface Completion {

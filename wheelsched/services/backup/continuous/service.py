@@ -548,11 +548,18 @@ class ContinuousBackupService:
         warnings = (f"{report.node}: {report.warning}" for report in reports if report.node and report.warning)
         return next(warnings, "") or _describe_empty_start(reports)
 
+    def last_error(self) -> str:
+        """Return why the backup was failing at the last poll, or an empty string."""
+        return self.error_of(self._known_reports())
+
+    def _known_reports(self) -> list[GroupBackupReport]:
+        return [self._report_on(group) if self._is_leader(group) else known for group, known in self._reports.items()]
+
     def trouble(self) -> Iterator[tuple[TroubleCode, int, str]]:
         """Yield the problems as of the last poll, each with its number of groups and a message that names no bucket or path."""
         if not self.is_on or self.is_held() or self._is_standby():
             return
-        reports = [self._report_on(group) if self._is_leader(group) else known for group, known in self._reports.items()]
+        reports = self._known_reports()
         limit_s = 2 * self._settings.backups.lag_max_s
         late = [report for report in reports if self.lag_s(report) > limit_s and (report.until_ms or report.error or not report.node)]
         if late:

@@ -21,14 +21,14 @@ export default function Cluster() {
 // By the groups: `leads` does not count the meta group.
 const isHandingOver = (node, groups) => node.state === "draining" && groups.some(({ leader }) => leader === node.id || !leader);
 
-// A node of an older release sends no warnings.
-function Body({ nodes: all, groups, promoting, warnings = [] }) {
+// A node of an older release sends no risks, and perhaps no warnings.
+function Body({ nodes: all, groups, promoting, warnings = [], risks = warnings.map((detail) => ({ detail })) }) {
   const nodes = all.filter((node) => node.state !== "removed").sort(byPlace);
   const hasStandby = nodes.some(({ standby }) => standby);
   const columns = [
     { title: "Node", cell: ({ id, http }) => html`<strong>${id}</strong><small>${http}</small>` },
     ...placeColumns(nodes),
-    { title: "State", cell: (node) => html`<${State} node=${node} groups=${groups} />` },
+    { title: "State", cell: (node) => html`<${State} node=${node} nodes=${nodes} groups=${groups} />` },
     { title: "Leads", look: "number", cell: ({ leads }) => leads },
     { title: "Replicas", look: "number", cell: ({ holds }) => holds },
     { title: "Clock", look: "number", cell: clockOffset },
@@ -42,7 +42,7 @@ function Body({ nodes: all, groups, promoting, warnings = [] }) {
     { title: "Actions", look: "actions", cell: (node) => html`<${Drain} node=${node} isAlone=${nodes.length === 1} />` },
   ];
   return html`
-    ${warnings.map((text) => html`<p class="notice warn">${text}</p>`)}
+    ${risks.map((risk) => html`<${Risk} ...${risk} />`)}
     ${hasStandby && html`<${Standby} nodes=${nodes} groups=${groups} promoting=${promoting} />`}
     <${LeaderChanges} groups=${groups} />
     <${Table} label="Nodes" columns=${columns} rows=${nodes} rowKey="id" />
@@ -52,6 +52,10 @@ function Body({ nodes: all, groups, promoting, warnings = [] }) {
     </details>
     <${Backups} />
   `;
+}
+
+function Risk({ code, detail, runbook }) {
+  return html`<p class="notice warn">${detail}${code && html`<br /><small><code>${code}</code> · Runbook: ${runbook}</small>`}</p>`;
 }
 
 // The active nodes come first, and nodes that share a zone or a machine stand together. The sort is stable, so names break ties.
@@ -89,24 +93,26 @@ function clockOffset({ clock_offset_s: offset, clock_off }) {
   return clock_off ? html`<${Badge} tone="bad">off by ${text}<//>` : text;
 }
 
-function State({ node, groups }) {
+function State({ node, nodes, groups }) {
   if (node.lost) return html`<${Badge} tone="bad">lost<//><small>each group that still lists it lacks a copy</small>`;
   if (!node.up) return html`<${Badge} tone="bad">down<//>${node.standby && html`<small>standby</small>`}`;
   const reasons = node.reasons.filter((reason) => reason !== "standby");
-  const note = node.state === "draining" ? drainNote(node, groups) : reasons.join("; ");
+  const note = node.state === "draining" ? drainNote(node, nodes, groups) : reasons.join("; ");
   const state = node.state === "active" && reasons.length ? "not ready" : node.state;
   const text = !node.standby ? state : state === "active" ? "standby" : `standby, ${state}`;
   return html`<${Badge} tone=${{ active: "good", standby: "" }[text] ?? "warn"}>${text}<//><small>${note}</small>`;
 }
 
-function drainNote(node, groups) {
+function drainNote(node, nodes, groups) {
   function needsIt({ replicas }) {
     const voters = replicas.filter(({ role }) => role === "voter");
     return voters.filter((voter) => voter.up && voter.node !== node.id).length <= voters.length / 2;
   }
   if (node.leaves) return "leaving; it stops once it has no replicas";
   if (isHandingOver(node, groups)) return "may be stopped once it leads no groups";
-  return groups.some(needsIt) ? "keep it running: without it there is no majority" : "may be stopped now";
+  if (groups.some(needsIt)) return "keep it running: without it there is no majority";
+  const isFaulty = ({ id, fault, unreached = [] }) => id !== node.id && (fault || unreached.some((peer) => peer !== node.id));
+  return nodes.some(isFaulty) ? `another node has a fault; ask wheelsched cluster status --may-stop ${node.id}` : "may be stopped now";
 }
 
 function Drain({ node: { id, http, peer, leaves, state: standing }, isAlone }) {
