@@ -55,6 +55,7 @@ SIMULATORS: Final = {
     "features": Simulator("feature_mix", "Random combinations of features over HTTP, on one node and on three.", _as_range),
     "failover": Simulator("simulate_failover", "The Python SDK against broken links and silent nodes.", _as_options),
     "membership": Simulator("membership_sim", "Nodes that are added, removed, replaced, drained, stopped and filled.", _as_first_and_count),
+    "may-stop": Simulator("may_stop_sim", "Faulty clusters, in which a node stops once `--may-stop` agrees.", _as_first_and_count),
     "promotion": Simulator("promotion_sim", "A forced promotion of a standby region under load.", _as_first_and_count),
     "replication": Simulator("cluster_sim", "Raft, the log and the state machine, without the scheduler.", _as_range),
     "snapshots": Simulator("copy_sim", "Whole nodes that copy their groups as sorted files.", _as_count),

@@ -493,14 +493,14 @@ async def run_life(seed: int) -> list[tuple[str, str]]:
     return steps
 
 
-def main(first_seed: int, count: int) -> None:
+def main(first_seed: int, count: int, run_seed: Callable[[int], Any] = run_life) -> None:
     setup_logs(level=os.environ.get("LOG_LEVEL", "error"), format="json")
     tune_gc()
     totals: Counter[str] = Counter()
     for seed in range(first_seed, first_seed + count):
         try:
             with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-                totals.update(step for step, _ in runner.run(run_life(seed)))
+                totals.update(step for step, _ in runner.run(run_seed(seed)))
             totals["passed"] += 1
         except Exception as error:
             totals["failed"] += 1
