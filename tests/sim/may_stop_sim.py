@@ -188,8 +188,13 @@ async def _add_faults(cluster, rng, kinds, steps):
         steps.append((kind, "-".join((name, *peers))))
         await getattr(cluster, kind)(name, *peers)
         affected += (name, *peers)
+
+    async def write(group):
+        await asyncio.sleep(rng.uniform(1, 2))
+        await cluster.accepts_write(group)
+
     for group in cluster.groups:  # a slow disk shows only when it is written to, as it is by canaries
-        cluster.in_background(cluster.accepts_write(group))
+        cluster.in_background(write(group))
     return affected
 
 

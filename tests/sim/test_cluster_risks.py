@@ -49,6 +49,18 @@ async def test_a_faulty_node_gets_one_warning(monkeypatch, fault, code):
         await cluster.close()
 
 
+async def test_a_slow_disk_blocks_a_stop_also_between_writes():
+    async with open_zones(3, 3) as cluster:
+        await cluster.call("n01", "POST", "/v1/cluster/nodes/n03:drain")
+        await asyncio.sleep(3)
+        cluster.disks["n03"].extra_delay_ms = 1_200
+        for _ in range(5):
+            await cluster.call("n01", "POST", "/v1/jobs", {"queue": "q", "delay_s": 900})
+            await asyncio.sleep(4.2)
+            (blocker,) = stop_blockers(await cluster.call("n01", "GET", "/v1/cluster"), ["n01"])
+            assert "n03 cannot be relied on, because its fsyncs take 1,2" in blocker
+
+
 async def test_a_node_without_its_peers_reports_them_its_groups_and_itself():
     async with open_zones(3, 3) as cluster:
         await cluster.kill("n02", "n03")

@@ -58,10 +58,15 @@ class VitalsSampler:
             await asyncio.sleep(INTERVAL_S)
             earlier, totals = totals, self._read_totals()
             self.latest = self._sample(_Totals(*(now - before for now, before in zip(totals, earlier, strict=True))))
-            self._idle_s += INTERVAL_S
-            if self.latest.fsync_ms is not None:
-                self._last_fsync_ms, self._idle_s = self.latest.fsync_ms, 0.0
+            self._keep_fsync(is_finished=totals.fsync_count > earlier.fsync_count)
             self._log_slow_disk()
+
+    def _keep_fsync(self, *, is_finished: bool) -> None:
+        """Remember the latest fsync time. An fsync that is still running cannot show that the disk has become faster."""
+        self._idle_s += INTERVAL_S
+        if (fsync_ms := self.latest.fsync_ms) is not None:
+            self._last_fsync_ms = fsync_ms if is_finished else max(fsync_ms, self.recent_fsync_ms())
+            self._idle_s = 0.0
 
     def _log_slow_disk(self) -> None:
         """Log `disk_slow` when the cluster degrades this node because of its disk. Users' alerts match that event and its fields."""
