@@ -1,5 +1,5 @@
 # make setup | test | test-slow | test-previous | release-check | demo | example | drill | chaos | bench | peers | conformance | generate |
-# lint | docs | lock | fuzz | release-record | dist | binary | binary-test | image | image-test | chart | clean.
+# lint | docs | lock | fuzz | release-record | dist | binary | binary-test | systemd-test | image | image-test | chart | clean.
 # Everything lives in .venv and two node_modules folders; nothing outside the tree is touched.
 
 # Not .SHELLFLAGS: the make of macOS (3.81) does not know it.
@@ -190,6 +190,21 @@ binary-portable:
 # Needs root, because it runs the executable in a root file system of its own.
 binary-test: binary $(VENV)/.extra-test
 	$(PYTHON) -m pytest -q --durations=2 tests/release/check_executable.py
+
+# Needs root, mmdebstrap and /dev/fuse. The machines have no network, so their Debian and their Python packages are fetched first.
+.PHONY: systemd-test
+systemd-test: binary $(VENV)/.extra-test build/systemd/debian build/systemd/wheels/.done
+	$(PYTHON) -m pytest -q --durations=5 tests/release/check_systemd.py $(ARGS)
+
+build/systemd/debian:
+	@rm -rf $@.part; mkdir -p $(@D)
+	@mmdebstrap --variant=apt --include=systemd-sysv,dbus,python3-venv,openssl,curl,ca-certificates,bindfs bookworm $@.part $(WITHOUT_HOSTS)
+	@mv $@.part $@
+
+build/systemd/wheels/.done: $(STAMP)
+	@mkdir -p $(@D)
+	@$(PYTHON) -c 'import sys, tomllib; p = tomllib.load(sys.stdin.buffer); print(*p["build-system"]["requires"], *p["project"]["dependencies"], sep="\n")' <pyproject.toml >$@
+	@$(PYTHON) -m pip download --quiet --disable-pip-version-check --python-version 3.11 --only-binary :all: -c requirements.lock -r $@ -d $(@D) $(WITHOUT_HOSTS)
 
 # make image IMAGE=registry.example.org/wheelsched:1 BASE=python:3.13-slim
 image:

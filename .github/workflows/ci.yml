@@ -28,7 +28,7 @@ jobs:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - if: github.event_name == 'schedule'
-        run: apt-get update && apt-get install -y --no-install-recommends buildah clang debootstrap libclang-rt-dev
+        run: apt-get update && apt-get install -y --no-install-recommends buildah clang debootstrap libclang-rt-dev mmdebstrap
       - run: .ci/run ${{ github.event_name == 'schedule' && 'make release-check' || '' }}
 
   wheels:

@@ -8,7 +8,7 @@ json    Parsed.
 text    Skipped, like `mermaid`, because it shows output or a diagram.
 
 Any other block must follow `<!-- not run: the reason -->`. If a page uses a node but does not start one, one is started for it.
-Blocks that change a machine have such a remark, and only `tests/e2e/test_systemd_procedures.py` runs them.
+Blocks that change a machine have such a remark, and only `operators.py` runs them.
 """
 
 from __future__ import annotations
@@ -194,8 +194,8 @@ class Reader:
 class Terminal:
     """A new bash shell whose output goes to the file `screen`. `wrapper` is a command that runs the shell."""
 
-    def __init__(self, screen: Path, wrapper: tuple[str, ...] = ()) -> None:
-        self._screen = screen
+    def __init__(self, screen: Path, wrapper: tuple[str, ...] = (), patience_s: float = _PATIENCE_S) -> None:
+        self._screen, self._patience_s = screen, patience_s
         with screen.open("w") as shown:
             self._shell = subprocess.Popen(
                 [*wrapper, "bash", "--norc"],
@@ -217,7 +217,7 @@ class Terminal:
         self._shell.stdin.write(lines.encode())
 
     def wait_for(self, pattern: str) -> None:
-        give_up = time.monotonic() + _PATIENCE_S
+        give_up = time.monotonic() + self._patience_s
         while not re.search(pattern, self.shown):
             assert self._shell.poll() is None and time.monotonic() < give_up, self.shown[-3000:]
             time.sleep(0.1)
