@@ -96,7 +96,7 @@ def open_site(folder, venv_layer, count, installation):
     with open_machines(folder, count, [venv_layer]) as machines, ExitStack() as stack:
         shells = {}
         for number, machine in enumerate(machines, 1):
-            stack.callback(lambda machine=machine: print(machine.journal("wheelsched*")[-6_000:]))
+            stack.callback(lambda machine=machine: print(machine.run("journalctl -o cat -n 60")))
             mount_share(machine, "first-volume")
             shells[number] = stack.enter_context(closing(Terminal(home / machine.name, machine.wrapper, PATIENCE_S)))
             if installation == "executable":
@@ -165,6 +165,18 @@ def test_a_node_restarts_beside_a_hung_and_a_failed_share_and_backs_up_to_the_ne
         client.jobs.cancel(cancelled)
         operator.follow("docs/backups.md", at=at)  # only the new volume has these jobs
         assert client.jobs.get(cancelled).status == "SCHEDULED"
+
+
+def test_the_unit_of_release_0_6_cannot_start_beside_a_failed_share(tmp_path, venv_layer):
+    """These machines must be able to show the fault that the stand-in for systemd hides."""
+    with open_site(tmp_path, venv_layer, 1, "venv") as operator:
+        unit = subprocess.check_output(["git", "show", "66ac82d8:conf/systemd/wheelsched.service"], cwd=ROOT)
+        (tmp_path / "home/clone/conf/systemd/wheelsched.service").write_bytes(unit)
+        for text in ("NODE=n1", "python3 -m venv", "openssl req", "config check"):
+            operator.run(block_with("deploying.md", text))
+        (machine,) = operator.machines
+        machine.run("systemctl is-active wheelsched; systemctl kill -s KILL share; sleep 2; ! systemctl restart wheelsched")
+        wait_until(lambda: "226/NAMESPACE" in machine.journal("wheelsched"))
 
 
 def test_a_cluster_with_host_names_forms_and_survives_the_upgrade_steps_and_a_power_cut(tmp_path, venv_layer):
