@@ -18,6 +18,10 @@ def files() -> GeneratedFiles:
             f"{_size(limits.PAYLOAD_BYTES_DEFAULT)}. `limits.payload_bytes` can raise it to {_size(limits.PAYLOAD_BYTES_MAX)}.",
         ],
         [
+            "A result or checkpoint that a [codec](worker.md#encrypting-payloads) has encoded",
+            f"Twice `limits.payload_bytes`, but at most {_size(limits.PAYLOAD_BYTES_MAX)}.",
+        ],
+        [
             "A [blob](../jobs.md#large-payloads)",
             f"{_size(limits.BLOB_BYTES_MAX)}, or {_size(limits.REPLICATED_BLOB_BYTES_MAX)} on a cluster without `blobs.url`",
         ],
