@@ -5,6 +5,9 @@ order. Those numbers shift with every edit, so they only name new schedules. A s
 
 A family's schedules carry two labels for this, which their runs inherit. `VARIABLES_LABEL` has a digest of the variables that tell the
 lines apart. `LINE_LABEL` has an id, which changes whenever the name may have passed to another line. A run needs both the name and the id.
+
+Each machine may give those variables its own values. `VARIANTS_LABEL` keeps the digests that were stored earlier, so that every machine
+recognizes its lines after an edit. A machine whose values are all new goes by `POSITION_LABEL`, the order of lines with the same times.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import accumulate, count
 from typing import Final
 
@@ -25,14 +28,17 @@ from wheelsched.worker.tasks.schedules import DEFINITION_LABEL
 
 LINE_LABEL: Final = "wheelsched.line"
 VARIABLES_LABEL: Final = "wheelsched.variables"
+VARIANTS_LABEL: Final = "wheelsched.variants"
+POSITION_LABEL: Final = "wheelsched.position"
 # Marks a paused schedule whose line has been removed, so that a new line does not pass for an edit of that one.
 REMOVED_LABEL: Final = "wheelsched.removed"
-IDENTITY_LABELS: Final = (LINE_LABEL, VARIABLES_LABEL, REMOVED_LABEL)
+IDENTITY_LABELS: Final = (LINE_LABEL, VARIABLES_LABEL, VARIANTS_LABEL, POSITION_LABEL, REMOVED_LABEL)
 
 _UNLABELLED_ID: Final = "0"
 _NUMBER: Final = re.compile(r"-[0-9]{1,7}\Z")  # The digest in a name has eight digits.
 _SECRET_NAME: Final = re.compile("PASS|PWD|SECRET|TOKEN|KEY", re.IGNORECASE)
 _NAMES_LENGTH_MAX: Final = 240  # With the digest, they must fit in a label.
+_VARIANTS_MAX: Final = 24  # They must fit in a label.
 _DIGEST_ROUNDS: Final = 20_000
 
 
@@ -98,6 +104,12 @@ class _Fingerprint:
         digest, _, names = schedule.labels.get(VARIABLES_LABEL, "").partition(" ")
         return cls(tuple(names.split()), digest)
 
+    @classmethod
+    def read_all(cls, schedule: Schedule) -> list[_Fingerprint]:
+        """Return the fingerprints that machines have stored for a schedule, the latest first."""
+        latest = cls.read(schedule)
+        return [latest, *(cls(latest.names, digest) for digest in schedule.labels.get(VARIANTS_LABEL, "").split())]
+
     def labels(self) -> dict[str, str]:
         return {VARIABLES_LABEL: " ".join((self.digest, *self.names))} if self.names else {}
 
@@ -150,6 +162,8 @@ class _Family:
         self._free_lines = {line.place: line for line in lines}
         self._free_schedules = {schedule.name: schedule for schedule in schedules}
         self._declared = {schedule.name: self._as_declared(schedule) for schedule in schedules}
+        self._recorded = {schedule.name: _Fingerprint.read_all(schedule) for schedule in schedules}
+        self._positions = _position_labels(lines)
         self._variable_names = _distinguishing_variables(lines)
         self._is_repeated = len(lines) > 1 or any(each.name != name or LINE_LABEL in each.labels for each in schedules)
 
@@ -159,16 +173,18 @@ class _Family:
         unknown = [each for each in self._schedules if not self._fingerprint(each).names]
         for timing in (_zoned_times, _times):
             self._pair_by_variables(self._schedules, timing)
+        self._pair_half_labelled(live)
         for timing in (_zoned_times, _times):
             self._pair(unknown, timing)
         self._pair_by_variables(live, _any_times)  # The times were edited.
         for timing in (_zoned_times, _times):
-            self._pair(live, timing)  # A variable was edited.
+            self._pair(live, timing)  # A variable was edited, or has another value on this machine.
         self._pair([each for each in unknown if REMOVED_LABEL not in each.labels], _any_times)
         self._pair_restored_lines()
         self._name_new_lines()
         for name, schedule in self._free_schedules.items():
-            labels = {LINE_LABEL: line_id(schedule.labels), **self._fingerprint(schedule).labels()} if self._is_repeated else {}
+            variables = self._variable_labels(schedule, self._fingerprint(schedule))
+            labels = {LINE_LABEL: line_id(schedule.labels), **variables} if self._is_repeated else {}
             self._assignment.leftovers[name] = {**labels, REMOVED_LABEL: "true"}
 
     def _as_declared(self, schedule: Schedule) -> Schedule | NewSchedule:
@@ -191,11 +207,31 @@ class _Family:
         seen = self._seen.get(schedule.name)
         return _Fingerprint.read(schedule) if seen is None else _Fingerprint.of(seen.line, self._names_for(schedule))
 
+    def _recorded_at(self, index: int, schedule: Schedule) -> _Fingerprint:
+        recorded = self._recorded[schedule.name]
+        return recorded[index] if index < len(recorded) else _Fingerprint()
+
+    def _variable_labels(self, schedule: Schedule, latest: _Fingerprint) -> dict[str, str]:
+        """Return the labels that record `latest`. They keep the earlier values, except those that another line now has."""
+        variants = [each for each in self._recorded[schedule.name] if each.names == latest.names and each != latest]
+        taken = {_Fingerprint.of(line, latest.names) for line in self._lines} if variants else set()
+        digests = [each.digest for each in variants if each not in taken][:_VARIANTS_MAX]
+        return latest.labels() | ({VARIANTS_LABEL: " ".join(digests)} if digests else {})
+
     def _pair_by_variables(self, schedules: Sequence[Schedule], timing: _Timing) -> None:
-        for fingerprint in (self._fingerprint, _Fingerprint.read):
+        depth = max(map(len, self._recorded.values()), default=0)
+        sources: list[Callable[[Schedule], _Fingerprint]] = [partial(self._recorded_at, index) for index in range(depth)]
+        for fingerprint in (self._fingerprint, *sources):
             known = [each for each in schedules if fingerprint(each).names]
             for alike, lines in self._groups(known, timing, fingerprint):
                 self._bind_in_order(alike, lines, is_guess=bool(_distinguishing_variables(lines)))
+
+    def _pair_half_labelled(self, schedules: Sequence[Schedule]) -> None:
+        """Go by the numbers while a machine with other values is still labelling the schedules, which it does one at a time."""
+        for alike, lines in self._groups(schedules, _zoned_times, lambda _: _Fingerprint()):
+            is_original = all(line_id(each.labels) == _UNLABELLED_ID and each.name not in self._seen for each in alike)
+            if is_original and len(alike) == len(lines) and any(LINE_LABEL not in each.labels for each in alike):
+                self._bind_in_order(alike, lines, is_guess=False)
 
     def _pair(self, schedules: Sequence[Schedule], timing: _Timing) -> None:
         for alike, lines in self._groups(schedules, timing, lambda _: _Fingerprint()):
@@ -204,8 +240,9 @@ class _Family:
             elif timing is _any_times:
                 is_guess = bool(self._variable_names)
             else:
-                # Until a family's variables have been recorded, its numbers still follow the file.
-                is_guess = len(alike) > 1 and any(VARIABLES_LABEL in each.labels for each in alike)
+                # Unknown values show an edit only if this worker has had others. Otherwise, they may just be this machine's.
+                is_guess = len(alike) > 1 and any(VARIABLES_LABEL in each.labels and each.name in self._seen for each in alike)
+                alike.sort(key=_position)
             self._bind_in_order(alike, lines, is_guess=is_guess)
 
     def _groups(
@@ -226,7 +263,8 @@ class _Family:
         """Give a removed line that has come back with other times its schedule, if no other line has its variables."""
         for schedule in [each for each in self._free_schedules.values() if REMOVED_LABEL in each.labels]:
             fingerprint = self._fingerprint(schedule)
-            lines = [line for line in self._lines if _Fingerprint.of(line, fingerprint.names) == fingerprint]
+            known = {fingerprint, *self._recorded[schedule.name]}
+            lines = [line for line in self._lines if _Fingerprint.of(line, fingerprint.names) in known]
             if len(lines) == 1 and lines[0].place in self._free_lines:
                 self._bind_in_order([schedule], lines, is_guess=False)
 
@@ -239,7 +277,8 @@ class _Family:
             names, labels = self._names_for(schedule), {}
             if is_guess or self._needs_labels(schedule, line):
                 fingerprint, earlier_id = _Fingerprint.of(line, names), line_id(schedule.labels)
-                labels = {LINE_LABEL: _new_id(line, fingerprint, earlier_id) if is_guess else earlier_id, **fingerprint.labels()}
+                labels = {LINE_LABEL: _new_id(line, fingerprint, earlier_id) if is_guess else earlier_id, **self._positions[line.place]}
+                labels |= fingerprint.labels() if is_guess else self._variable_labels(schedule, fingerprint)
             self._assignment.bindings[schedule.name] = LineBinding(line, schedule.name, labels, names, is_guess)
 
     def _needs_labels(self, schedule: Schedule, line: CrontabLine) -> bool:
@@ -257,7 +296,19 @@ class _Family:
             name = next(spare) if line.schedule.name in stored else line.schedule.name
             fingerprint = _Fingerprint.of(line, names)
             labels = {LINE_LABEL: _new_id(line, fingerprint), **fingerprint.labels()} if self._is_repeated or stored else {}
-            self._assignment.bindings[name] = LineBinding(line, name, labels, names)
+            self._assignment.bindings[name] = LineBinding(line, name, labels | self._positions[line.place], names)
+
+
+def _position_labels(lines: Sequence[CrontabLine]) -> dict[str, dict[str, str]]:
+    """Return the labels that number the lines with the same times, by place. The first needs none."""
+    counters: dict[Hashable, Iterator[int]] = defaultdict(lambda: count(1))
+    positions = {line.place: next(counters[_times(line.schedule)]) for line in lines}
+    return {place: {POSITION_LABEL: str(position)} if position > 1 else {} for place, position in positions.items()}
+
+
+def _position(schedule: Schedule) -> int:
+    label = schedule.labels.get(POSITION_LABEL, "")
+    return int(label) if label.isdecimal() else 1
 
 
 def _distinguishing_variables(lines: Sequence[CrontabLine]) -> tuple[str, ...]:

@@ -120,6 +120,76 @@ async def test_machines_may_differ_in_their_variables(node, start):
     assert (await outputs(node, first), await outputs(node, second)) == (["a", "b"], ["x", "y"])
 
 
+@pytest.mark.parametrize("release", [RELEASE, None], ids=["upgraded", "new"])
+async def test_machines_may_differ_in_the_variables_of_lines_with_the_same_times(node, start, release):
+    with capture_logs() as events:
+        first = await start(backups(a=1, b=1), release)
+        waiting = await run_of(node, (await stored(node))[1])
+        second = await start(backups(x=1, y=1), release)
+        for machine in (first, second, first):
+            machine.release = None
+            await machine.start()
+            assert (await outputs(node, first), await outputs(node, second)) == (["a", "b"], ["x", "y"])
+        before = await stored(node)
+        await linger(node, first, second)
+    assert not warnings_in(events)
+    assert await stored(node) == before
+    assert (await first.handle(waiting), await second.handle(waiting)) == ("b", "y")
+
+
+async def test_a_machine_with_other_values_may_start_while_the_schedules_are_half_labelled(node, start):
+    await start(backups(a=1, b=1), RELEASE)
+    _, unlabelled = await stored(node)
+    waiting = await run_of(node, unlabelled)
+    await start(backups(a=1, b=1))
+    await node.client.schedules.set(unlabelled.name, labels=unlabelled.labels)
+    assert await (await start(backups(x=1, y=1))).handle(waiting) == "y"
+
+
+@pytest.mark.parametrize("apply", [CrontabMachine.start, CrontabMachine.edit])
+@pytest.mark.parametrize("hours", [{3: 1, 1: 1, 2: 1}, {3: 1, 2: 1}, {1: 1, 2: 5, 3: 1}], ids=["moved", "removed", "new times"])
+async def test_a_run_and_a_pause_follow_an_edit_on_machines_with_different_values(node, start, apply, hours):
+    def text(host, hours):
+        return backups(**{f"{host}{number}": hour for number, hour in hours.items()})
+
+    machines = {host: await start(text(host, {1: 1, 2: 1, 3: 1})) for host in "ab"}
+    waiting = {number: await run_of(node, schedule) for number, schedule in enumerate(await stored(node), 1)}
+    await node.client.schedules.pause(waiting[2].schedule)
+    for host, machine in machines.items():
+        await apply(machine, text(host, hours))
+    machines["c"] = await start(text("c", hours))
+    assert {each.name: each.paused for each in await stored(node)} == {waiting[number].schedule: number == 2 for number in hours}
+    for host, machine in machines.items():
+        assert [await machine.handle(waiting[number]) for number in hours] == [f"{host}{number}" for number in hours]
+
+
+async def test_a_run_is_refused_if_a_worker_sees_an_edit_of_several_lines_variables(node, start):
+    machine = await start(backups(a=1, b=1))
+    waiting = await run_of(node, (await stored(node))[0])
+    await machine.edit(backups(y=1, x=1))
+    await linger(node, machine)
+    with pytest.raises(Snooze):
+        await machine.handle(waiting)
+
+
+async def test_a_worker_may_have_new_values_at_every_start(node, start):
+    machine = await start(backups(a=1, b=1))
+    waiting = await run_of(node, (await stored(node))[1])
+    with capture_logs() as events:
+        for number in range(30):  # Their digests would not all fit in a label.
+            await machine.start(backups(**{f"a{number}": 1, f"b{number}": 1}))
+    assert not warnings_in(events)
+    assert await machine.handle(waiting) == "b29"
+
+
+async def test_a_schedule_forgets_a_value_that_has_passed_to_another_line(node, start):
+    machine = await start(backups(a=1, b=2))
+    waiting = await run_of(node, (await stored(node))[1])
+    for text in (backups(z=1, b=2), backups(z=1, a=2), backups(a=1)):
+        await machine.start(text)
+    assert await machine.handle(waiting) == "a"
+
+
 async def test_a_pause_survives_new_options_a_typing_mistake_and_an_edit_of_the_line_s_variable(node, start):
     await start(backups(a=1, b=1, c=1))
     await node.client.schedules.pause((await stored(node))[1].name)
