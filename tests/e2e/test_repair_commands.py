@@ -87,6 +87,19 @@ def test_an_error_is_matched_by_the_line_that_lists_show(client, run):
     assert [job.job_id for job in client.dead_letters.list("ship")] == others
 
 
+@pytest.mark.parametrize("option", ["--payload", "--error"])
+def test_a_search_text_in_another_encoding_is_rejected(run, option):
+    for line in ("jobs list", "jobs cancel --dry-run"):
+        assert f"{option} is not valid UTF-8" in run(line, option, "J\udcfcrgen", code=2)[1]
+
+
+def test_a_preview_shows_arguments_as_a_list_does(client, run):
+    client.jobs.create("names", json.dumps({"args": [7], "kwargs": {"to": "Jürgen"}}).encode())
+    client.jobs.create("names", ["long" * 100])
+    for shown in (run("jobs list --queue names --wide")[0], run("jobs cancel --queue names --dry-run")[1]):
+        assert '7, to="Jürgen"' in shown and '["longlong' in shown
+
+
 def test_ids_on_the_command_line_do_not_reorder_a_key(client, run):
     client.queues.put("ordered", ordered_keys=True)
     client.jobs.create_many([{"queue": "ordered", "job_key": "k"}] * 5)

@@ -49,6 +49,11 @@ def filter_options(command: Any) -> Any:
 
 def filter_of(*, task: str | None, since_s: float | None, spares_upcoming: bool | None, **options: Any) -> dict[str, Any]:
     """Return the filter options that were given. An empty string counts, so that an unset variable in a script cannot widen the filter."""
+    for name in ("payload", "error"):
+        try:
+            (options[name] or "").encode()
+        except UnicodeEncodeError:
+            raise click.UsageError(f"--{name} is not valid UTF-8; check the encoding of your terminal or input file") from None
     if spares_upcoming is not None:
         options["upcoming_runs"] = not spares_upcoming
     if task is not None:

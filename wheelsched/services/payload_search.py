@@ -22,6 +22,7 @@ class PayloadSearch:
     """One search text, prepared for comparison with many payloads."""
 
     def __init__(self, text: str) -> None:
+        text = text.strip()  # a pasted value often brings a space or a line ending with it
         fragments = sorted(dict.fromkeys(_FRAGMENT.findall(text)), key=len, reverse=True)
         self._fragments = [_spellings(fragment) for fragment in fragments[:_FRAGMENTS_MAX]]
         text = _folded(text)
