@@ -142,7 +142,7 @@ def test_the_crontabs_unit_runs_a_line_as_its_user_and_a_stop_waits_for_it(opera
     assert machine.run("cd ~shop; touch go; systemctl stop wheelsched-crontab; cat started finished") == "shop\n"
     assert machine.show("wheelsched-crontab", "Result") == "success"
     with operator.client("admin-token", tenant="acme") as client:
-        assert list(client.jobs.list(queue="cron", status="SUCCEEDED"))
+        assert list(client.jobs.list(queue="shop", status="SUCCEEDED"))
 
 
 def test_a_node_restarts_beside_a_hung_and_a_failed_share_and_backs_up_to_the_next_volume(operator):
