@@ -45,13 +45,14 @@ def claimed_on_fire(monkeypatch):
 
 
 async def test_small_tenants_are_claimed_as_they_fire_beside_a_large_one(claimed_on_fire):
+    due_s = 2.3  # The virtual loop runs simultaneous timers in no particular order, so avoid those of the periodic tasks.
     async with open_calling(lambda *_: OK, claims=3) as calling:
-        await calling.create(tenant="large", count=600, delay_s=2)
-        small = [job_id for number in range(100) for job_id in await calling.create(tenant=f"t{number}", count=2, delay_s=2)]
+        await calling.create(tenant="large", count=600, delay_s=due_s)
+        small = [job_id for number in range(100) for job_id in await calling.create(tenant=f"t{number}", count=2, delay_s=due_s)]
         await asyncio.sleep(5)
         assert claimed_on_fire == set(small)
         assert len({made.job_id for made in calling.calls}) == len(calling.calls) == 800
-        assert min(made.at_s for made in calling.calls) >= 2
+        assert round(min(made.at_s for made in calling.calls), 6) >= due_s
 
 
 @pytest.mark.parametrize(("limit", "expected"), [({}, 5), ({"max_concurrency": 1}, 0)])
