@@ -39,6 +39,7 @@ OPTIONAL = {
 def test_the_sdk_imports_nothing_outside_itself_and_its_dependencies() -> None:
     required = {line.partition(">=")[0] for line in REQUIREMENTS}
     allowed = {"wheelsched", *sys.stdlib_module_names, *required, *WITH_AIOHTTP, *WITH_OTLP_EXPORTER, *FOR_TYPE_CHECKERS, *OPTIONAL}
+    allowed.add("annotationlib")  # It is in the standard library from Python 3.14 on, and is imported only there.
     outside = [
         f"{file.relative_to(ROOT)} imports {name}"
         for file in FILES
