@@ -5,13 +5,9 @@ A better default or a new name is no reason for an entry. A Python test is writt
 
 CORRECTIONS = {
     "66ac82d8": {
-        "The overview gave a queue's latest error as the cause of all its recent deaths.": [
-            "test_trouble.py::test_deaths_are_trouble_for_a_quarter_of_an_hour_and_history_for_a_whole_one",
-            "test_task_view.py::test_dead_letters_are_grouped_and_redriven_by_task",
-        ],
         "A result that fits the payload limit as plain text was dropped once a codec had encoded it.": [
             "test_codec.py::test_a_result_that_cannot_be_encoded_or_is_then_too_large_costs_only_that_result"
-        ],
+        ]
     },
     "0e3c9c55": {
         "An optional field that was null got 400, so a Go worker's success with a nil error was lost.": [

@@ -154,7 +154,7 @@ def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -
         found.append(DetectedProblem("undecodable", load.name, load.undecodable_snoozes, load.first_undecodable_at_ms, detail))
     if load.deaths:
         error = "" if settings.private else load.last_death[1]
-        detail = ("1 job died" if load.deaths == 1 else f"{load.deaths:,} jobs died") + (error and f"; the latest error: {error}")
+        detail = ("1 job died" if load.deaths == 1 else f"{load.deaths:,} jobs died") + (error and f"; {error}")
         found.append(DetectedProblem("dying", load.name, load.deaths, load.first_death_at_ms, detail))
     return found
 

@@ -109,14 +109,14 @@ function Troubles({ all, total }) {
   `;
 }
 
-function Trouble({ code, severity, tenant, queue, since, detail, job_id }) {
+function Trouble({ code, severity, tenant, queue, since, detail, count: jobs, job_id }) {
   const tone = severity === "error" ? "bad" : "warn";
   const [target, action] = remedy(code, tenant, queue, job_id);
   return html`
     <li class=${tone}>
       <strong>${queueName({ tenant, queue }) || "Cluster"}</strong>
       <span><${Badge} tone=${tone}>${spaced(code)}<//></span>
-      <p>${detail}</p>
+      <p>${detail}${code === "dying" && jobs > 1 && html` <span class="muted">(their errors may differ)</span>`}</p>
       <span class="muted">since <${Time} at=${since} /> (${relative(since)})</span>
       <a href=${target}>${action} →</a>
     </li>
