@@ -212,8 +212,9 @@ class DeadLetters(CallableDeadLetters):
         return await self._change(queue, "discard", "discarded", job_ids, {}, choice)
 
     async def _change(self, queue: str, verb: str, done: str, job_ids: Sequence[str], more: Mapping[str, Any], choice: Choice) -> int:
-        if misplaced := sorted(choice.keys() & {"error", "payload"}):  # ignoring one would change every dead letter
-            raise TypeError(f"dead_letters.{verb} has no filter {misplaced[0]}; pass it to jobs.change_many instead")
+        for name in ("error", "payload"):
+            if job_ids == "all" and choice.get(name):  # ignoring it would change every dead letter
+                raise TypeError(f"dead_letters.{verb} has no filter {name}; pass it to jobs.change_many instead")
         more = {**more, **given(error_contains=choice.get("error_contains"), limit=choice.get("limit"))}
         # Without a key a repetition would take those that died meanwhile, and a limit would count anew.
         key = self._calls.key(choice.get("idempotency_key"))
