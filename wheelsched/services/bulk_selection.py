@@ -7,7 +7,7 @@ forever. A timestamp would not work, because the nodes' clocks differ and a virt
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.paging import merged
@@ -36,6 +36,7 @@ _TRANSITIONS_MAX: Final = 16
 Mark = tuple[int, int, int, int]  # `order`, `event_count`, `watermark_ms` and `fencing` of a `GroupState`
 _Page = tuple[list[bytes], bytes | None]  # (sort keys, cursor of the next page)
 _Named = dict[bytes, tuple[str, Status]]
+_Result = TypeVar("_Result")
 
 
 class KeyPlace(NamedTuple):
@@ -127,19 +128,24 @@ class BulkJobSelector:
 
     async def summarise_ids(self, tenant: str, job_ids: list[bytes]) -> SelectionSummary:
         total = SelectionSummary()
-        for part in await self._leaders.ask_all(SUMMARISE_IDS, lambda groups: (tenant, groups, job_ids)):
+        for part in await self._ask_about(SUMMARISE_IDS, tenant, job_ids):
             total.add(part)
         return total
 
     async def key_places(self, tenant: str, job_ids: list[bytes]) -> KeyPlaces:
         """Return the place of each of these jobs that has a key."""
-        parts = await self._leaders.ask_all(KEY_PLACES, lambda groups: (tenant, groups, job_ids))
+        parts = await self._ask_about(KEY_PLACES, tenant, job_ids)
         return {job_id: place for part in parts for job_id, place in part.items()}
 
     async def look_up(self, tenant: str, job_ids: list[bytes]) -> _Named:
         """Return the queue and status of each of these jobs, omitting those that do not exist."""
-        parts = await self._leaders.ask_all(LOOK_UP, lambda groups: (tenant, groups, job_ids))
+        parts = await self._ask_about(LOOK_UP, tenant, job_ids)
         return {job_id: found for part in parts for job_id, found in part.items()}
+
+    async def _ask_about(self, call: Rpc[_Result], tenant: str, job_ids: list[bytes]) -> list[_Result]:
+        """Ask only the leaders of these jobs, so that they can be changed while another group is unavailable."""
+        holding = sorted({group_of(job_id, self._group_count) for job_id in job_ids})
+        return await self._leaders.ask_all(call, lambda groups: (tenant, groups, job_ids), only=holding)
 
     # At the leaders.
 

@@ -5,8 +5,9 @@ import random
 
 import pytest
 
-from tests.harness.cluster import open_test_cluster
+from tests.harness.cluster import GROUP_COUNT, open_test_cluster
 from wheelsched.client import bulk_order, jobs, queues
+from wheelsched.core.ids import group_of, parse_job_id
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.testing import open_test_node
 
@@ -39,6 +40,22 @@ async def test_a_key_keeps_an_order_that_differs_from_both_its_creation_and_the_
                 started.append(job["payload"])
                 await cluster.call(1, "POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "fatal_failure"})
             assert started == list(range(8)), (path, body)
+
+
+@pytest.mark.virtual_time
+async def test_listed_jobs_are_redriven_while_another_group_has_no_leader(monkeypatch):
+    async with open_test_cluster() as cluster:
+        await cluster.wait_for_format(NEWEST_FORMAT)
+        await cluster.call(1, "PUT", "/v1/queues/q", {"ordered_keys": True})
+        await cluster.call(1, "POST", "/v1/jobs", {"queue": "q", "job_key": "k"})
+        (job,) = (await cluster.call(1, "POST", "/v1/queues/q:claim", {"wait_s": 5}))["jobs"]
+        await cluster.call(1, "POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "fatal_failure"})
+        router, listed = cluster.face(1).leaders, {"job_ids": [job["job_id"]]}
+        leader_of, unled = router.leader_of, (group_of(parse_job_id(job["job_id"]), GROUP_COUNT) + 1) % GROUP_COUNT
+        monkeypatch.setattr(router, "leader_of", lambda group: None if group == unled else leader_of(group))
+        assert (await cluster.call(1, "POST", "/v1/queues/q/dead-letters:redrive", listed))["redriven"] == 1
+        # The command line sends this before it changes several jobs one by one.
+        assert (await cluster.call(1, "POST", "/v1/jobs:run", listed | {"dry_run": True}))["refused"] == {}
 
 
 async def fail_all(client):

@@ -300,16 +300,23 @@ class LeaderRouter(RpcServer):
             self._pending_rpcs.pop(scope, None)
 
     async def ask_all(
-        self, call: Rpc[Result], arguments: Callable[[list[int]], tuple[Any, ...]], *, also: Sequence[int] = ()
+        self,
+        call: Rpc[Result],
+        arguments: Callable[[list[int]], tuple[Any, ...]],
+        *,
+        also: Sequence[int] = (),
+        only: Sequence[int] | None = None,
     ) -> list[Result]:
         """Send an RPC to every node that leads a data group or a group in `also`, and return all their results.
 
         `arguments(groups)` builds the arguments for the node that leads those groups. If any node fails, all are asked again.
+        `only` limits the data groups, so that the others need no leader.
         """
         until_s = _now_s() + PATIENCE_S
+        data_groups = range(self.group_count) if only is None else only
         while True:
             by_leader: dict[int | None, list[int]] = {}
-            for group in (*range(self.group_count), *also):
+            for group in (*data_groups, *also):
                 by_leader.setdefault(self.leader_of(group), []).append(group)
             try:
                 if None in by_leader:
