@@ -7,7 +7,8 @@ A family's schedules carry two labels for this, which their runs inherit. `VARIA
 lines apart. `LINE_LABEL` has an id, which changes whenever the name may have passed to another line. A run needs both the name and the id.
 
 Each machine may give those variables its own values. `VARIANTS_LABEL` keeps the digests that were stored earlier, so that every machine
-recognizes its lines after an edit. A machine whose values are all new goes by `POSITION_LABEL`, the order of lines with the same times.
+recognizes its lines after an edit. `POSITION_LABEL` has the order of the lines. If a file has the stored times in the stored order, only
+its variables can differ, so every line keeps a schedule with its times.
 """
 
 from __future__ import annotations
@@ -171,12 +172,14 @@ class _Family:
         """Pair lines with schedules, from the strongest evidence to the weakest."""
         live = [each for each in self._schedules if REMOVED_LABEL not in each.labels]
         unknown = [each for each in self._schedules if not self._fingerprint(each).names]
+        is_same_layout = self._has_layout_of(live)
         for timing in (_zoned_times, _times):
-            self._pair_by_variables(self._schedules, timing)
+            self._pair_by_variables(self._schedules, timing, may_guess=not is_same_layout)
         self._pair_half_labelled(live)
         for timing in (_zoned_times, _times):
             self._pair(unknown, timing)
-        self._pair_by_variables(live, _any_times)  # The times were edited.
+        if not is_same_layout:
+            self._pair_by_variables(live, _any_times)  # The times were edited.
         for timing in (_zoned_times, _times):
             self._pair(live, timing)  # A variable was edited, or has another value on this machine.
         self._pair([each for each in unknown if REMOVED_LABEL not in each.labels], _any_times)
@@ -186,6 +189,12 @@ class _Family:
             variables = self._variable_labels(schedule, self._fingerprint(schedule))
             labels = {LINE_LABEL: line_id(schedule.labels), **variables} if self._is_repeated else {}
             self._assignment.leftovers[name] = {**labels, REMOVED_LABEL: "true"}
+
+    def _has_layout_of(self, schedules: Sequence[Schedule]) -> bool:
+        """Return whether the lines have the times of these schedules, in the same order."""
+        positions = {each.name: _position(each) if LINE_LABEL in each.labels else number for number, each in enumerate(schedules, 1)}
+        stored = [_times(self._declared[name]) for name in sorted(positions, key=positions.__getitem__)]
+        return stored == [_times(line.schedule) for line in self._lines]
 
     def _as_declared(self, schedule: Schedule) -> Schedule | NewSchedule:
         """Return a schedule with the times that its line gave it. `schedules set` can change those, but not the definition's digest."""
@@ -218,13 +227,14 @@ class _Family:
         digests = [each.digest for each in variants if each not in taken][:_VARIANTS_MAX]
         return latest.labels() | ({VARIANTS_LABEL: " ".join(digests)} if digests else {})
 
-    def _pair_by_variables(self, schedules: Sequence[Schedule], timing: _Timing) -> None:
+    def _pair_by_variables(self, schedules: Sequence[Schedule], timing: _Timing, *, may_guess: bool = True) -> None:
         depth = max(map(len, self._recorded.values()), default=0)
         sources: list[Callable[[Schedule], _Fingerprint]] = [partial(self._recorded_at, index) for index in range(depth)]
         for fingerprint in (self._fingerprint, *sources):
             known = [each for each in schedules if fingerprint(each).names]
             for alike, lines in self._groups(known, timing, fingerprint):
-                self._bind_in_order(alike, lines, is_guess=bool(_distinguishing_variables(lines)))
+                if not (is_guess := bool(_distinguishing_variables(lines))) or may_guess:
+                    self._bind_in_order(alike, lines, is_guess=is_guess)
 
     def _pair_half_labelled(self, schedules: Sequence[Schedule]) -> None:
         """Go by the numbers while a machine with other values is still labelling the schedules, which it does one at a time."""
@@ -240,8 +250,7 @@ class _Family:
             elif timing is _any_times:
                 is_guess = bool(self._variable_names)
             else:
-                # Unknown values show an edit only if this worker has had others. Otherwise, they may just be this machine's.
-                is_guess = len(alike) > 1 and any(VARIABLES_LABEL in each.labels and each.name in self._seen for each in alike)
+                is_guess = False
                 alike.sort(key=_position)
             self._bind_in_order(alike, lines, is_guess=is_guess)
 
@@ -300,10 +309,8 @@ class _Family:
 
 
 def _position_labels(lines: Sequence[CrontabLine]) -> dict[str, dict[str, str]]:
-    """Return the labels that number the lines with the same times, by place. The first needs none."""
-    counters: dict[Hashable, Iterator[int]] = defaultdict(lambda: count(1))
-    positions = {line.place: next(counters[_times(line.schedule)]) for line in lines}
-    return {place: {POSITION_LABEL: str(position)} if position > 1 else {} for place, position in positions.items()}
+    """Return the labels that number the lines, by place. The first needs none."""
+    return {line.place: {POSITION_LABEL: str(position)} if position > 1 else {} for position, line in enumerate(lines, 1)}
 
 
 def _position(schedule: Schedule) -> int:

@@ -163,13 +163,53 @@ async def test_a_run_and_a_pause_follow_an_edit_on_machines_with_different_value
         assert [await machine.handle(waiting[number]) for number in hours] == [f"{host}{number}" for number in hours]
 
 
-async def test_a_run_is_refused_if_a_worker_sees_an_edit_of_several_lines_variables(node, start):
-    machine = await start(backups(a=1, b=1))
+@pytest.mark.parametrize("release", [RELEASE, None])
+@pytest.mark.parametrize(("hours", "edited"), [((1, 1), "xy"), ((1, 2), "ba")], ids=["new values", "swapped values"])
+async def test_an_edit_of_several_lines_variables_keeps_their_runs(node, start, release, hours, edited):
+    machine = await start(backups(a=hours[0], b=hours[1]), release)
     waiting = await run_of(node, (await stored(node))[0])
-    await machine.edit(backups(y=1, x=1))
+    await machine.edit(backups(**dict(zip(edited, hours, strict=True))))
     await linger(node, machine)
-    with pytest.raises(Snooze):
-        await machine.handle(waiting)
+    assert await machine.handle(waiting) == edited[0]
+
+
+@pytest.mark.parametrize("release", [RELEASE, None])
+@pytest.mark.parametrize("apply", [CrontabMachine.start, CrontabMachine.edit])
+async def test_two_lines_may_swap_their_times(node, start, release, apply):
+    machine = await start(backups(a=1, b=2), release)
+    await apply(machine, backups(a=2, b=1))
+    assert await outputs(node, machine) == ["a", "b"]
+
+
+async def test_a_running_worker_sees_that_lines_of_the_last_release_have_swapped_their_times(node, start):
+    await start(backups(a=1, b=2), RELEASE)
+    machine = await start(backups(a=1, b=2))
+    await machine.edit(backups(a=2, b=1))
+    assert await outputs(node, machine) == ["a", "b"]
+
+
+@pytest.mark.parametrize("releases", [(RELEASE, RELEASE), (RELEASE, None), (None, None)], ids=["released", "upgraded", "new"])
+@pytest.mark.parametrize(
+    ("hours", "variables", "printed"),
+    [((1, 2), ("DB=b", "DB=a"), ["b", "a"]), ((1, 1), ("DIR=x", "DIR=y"), ["x", "y"]), ((1, 1), ("DB=b\nDIR=x", "DIR=y"), ["bx", "by"])],
+    ids=["swapped values", "another variable", "a shared value"],
+)
+async def test_each_machine_may_tell_the_lines_apart_in_its_own_way(node, start, releases, hours, variables, printed):
+    def text(variables):
+        return "".join(f"{each}\n5 {hour} 1 1 * echo $DB$DIR\n" for each, hour in zip(variables, hours, strict=True))
+
+    first = await start(text(("DB=a", "DB=b")), releases[0])
+    before = [await node.client.schedules.set(each.name, timeout_s=7200) for each in await stored(node)]
+    waiting = [await run_of(node, schedule) for schedule in before]
+    with capture_logs() as events:
+        second = await start(text(variables), releases[0])
+        for machine in (first, second, first):
+            machine.release = releases[1]
+            await machine.start()
+            await linger(node, first, second)
+            assert [await each.handle(job) for each in (first, second) for job in waiting] == ["a", "b", *printed]
+    assert not warnings_in(events)
+    assert [(each.cron, each.timeout_s) for each in await stored(node)] == [(each.cron, 7200) for each in before]
 
 
 async def test_a_worker_may_have_new_values_at_every_start(node, start):
