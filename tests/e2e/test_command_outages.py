@@ -1,4 +1,4 @@
-"""Long commands outlast a node's reboot, and the signals that reload other crons.
+"""A crontab's long commands outlast a node's reboot, and a signal to reload. The lease of `exec` stays short.
 
 The outage is scaled down. With E2E_REAL_TIME=1, commands run for 20 minutes with the real leases, and then the node is gone for five.
 """
@@ -47,15 +47,15 @@ class Site:
         (folder / "script").write_text(SCRIPT)
         (folder / "crontab").write_text("".join(f"@every 300d sh {folder}/script {index}\n" for index in range(3)))
 
-    def start_worker(self, queue, *options, cli=PYTHON_CLI):
-        if queue.startswith("exec"):
-            arguments = ["exec", queue, *options, "--slots", 3, "--", "sh", self.folder / "script"]
+    def start_worker(self, queue, cli=PYTHON_CLI):
+        if queue == "exec":
+            arguments = ["exec", queue, "--slots", 3, "--", "sh", self.folder / "script"]
         else:
             arguments = ["crontab", queue, self.folder / "crontab", "--zone", "UTC", "--prefix", queue, "--overlap", queue]
         return self.stack.enter_context(command_worker(",".join(self.urls), self.folder / f"{queue}.log", *arguments, cli=cli))
 
     def run(self, queue, index=0):
-        if queue.startswith("exec"):
+        if queue == "exec":
             job = self.client.jobs.create(queue, timeout_s=3600)
         else:
             wait(lambda: "crontab_stored" in self.log(queue))
@@ -93,12 +93,11 @@ def test_a_long_command_outlasts_an_outage(tmp_path, stack, node_count, fault):
     cluster = ClusterProcesses(tmp_path / "nodes", node_count, group_count=2)
     stack.callback(cluster.kill)
     cluster.start()
-    site, queues = Site(tmp_path, [node.url for node in cluster.nodes.values()], stack), ("allow", "forbid", "exec")
-    for queue in queues:
+    site, queues = Site(tmp_path, [node.url for node in cluster.nodes.values()], stack), ("allow", "forbid")
+    for queue in (*queues, "exec"):
         site.start_worker(queue, cli=PYTHON_CLI if IS_REAL_TIME else SCALED_CLI)
-    site.start_worker("exec-fixed", "--lease-s", 45 if IS_REAL_TIME else 8)
     outlasting, ending_meanwhile, cancelled = ([site.run(queue, index) for queue in queues] for index in range(3))
-    with_fixed_lease = site.run("exec-fixed")
+    with_fixed_lease = site.run("exec")
     time.sleep(AGE_S)
 
     for node in cluster.nodes.values():
@@ -127,23 +126,20 @@ def test_a_long_command_outlasts_an_outage(tmp_path, stack, node_count, fault):
 def test_a_reload_signal_ends_neither_the_worker_nor_its_command(tmp_path, stack, node, queue):
     site = Site(tmp_path, [node.url], stack)
     worker, job = site.start_worker(queue), site.run(queue)
-    for count, number in enumerate((signal.SIGUSR2, signal.SIGHUP), 1):
-        worker.send_signal(number)
-        if queue != "exec":
-            wait(lambda count=count: site.log(queue).count("crontab_reloaded") == count)
+    worker.send_signal(signal.SIGUSR2)
+    if queue != "exec":
+        wait(lambda: "crontab_reloaded" in site.log(queue))
     worker.terminate()
     site.check_success(job)
     assert worker.wait(60) == 0
 
 
-def test_closing_its_terminal_ends_the_worker_and_its_command(tmp_path, stack, node):
+@pytest.mark.parametrize("queue", ["allow", "exec"])
+def test_sighup_ends_the_worker_and_its_command(tmp_path, stack, node, queue):
     site = Site(tmp_path, [node.url], stack)
-    terminal, device = (stack.enter_context(open(descriptor, "rb")) for descriptor in os.openpty())  # noqa: SIM115
     # The test run may have inherited nohup's setting.
-    attach = f"import os, signal; signal.signal(signal.SIGHUP, signal.SIG_DFL); os.open({os.ttyname(device.fileno())!r}, os.O_RDWR)"
-    worker, job = site.start_worker("allow", cli=cli_after(attach)), site.run("allow")
-    worker.send_signal(signal.SIGUSR2)
-    wait(lambda: "crontab_reloaded" in site.log("allow"))
-    terminal.close()
+    worker = site.start_worker(queue, cli=cli_after("import signal; signal.signal(signal.SIGHUP, signal.SIG_DFL)"))
+    job = site.run(queue)
+    worker.send_signal(signal.SIGHUP)
     assert worker.wait(60) == -signal.SIGHUP
     wait(lambda: not is_running(*site.pids(job)))

@@ -24,7 +24,7 @@ def exec_app(queue: str, command: Sequence[str], *, fatal_exits: Collection[int]
     """Return an app that runs `command` for each job of `queue`. Raise `UsageError` if its program cannot be run."""
     arguments = [_find_program(command[0]), *command[1:]]
     app = App(slots=1, lease_s=lease_s or FIRST_LEASE_S, job_logs="always")
-    launcher = Launcher(app, grows_lease=lease_s is None)
+    launcher = Launcher(app, grows_lease=False)  # A longer lease would delay the retry of a killed worker's job.
 
     @app.task(queue)
     async def run_program(job: Job) -> None:

@@ -24,7 +24,7 @@ from wheelsched.worker.host.system import describe_exit
 
 log = structlog.get_logger("wheelsched.worker")
 
-# Unless the user has chosen a lease, it grows with the command's age, so that a long command outlasts a node's reboot.
+# Unless the user has chosen it, a crontab's lease grows with the command's age, so that a long command outlasts a node's reboot.
 FIRST_LEASE_S: Final = 45.0
 GROWN_LEASE_S_MAX: Final = 720.0
 _FIRST_POLL_S: Final = 0.001

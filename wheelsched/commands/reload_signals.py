@@ -1,8 +1,7 @@
-"""Catches the signals with which other crons are reloaded. By default they would end the worker, and so its commands."""
+"""Catches SIGUSR2, with which Supercronic is reloaded. By default it would end the worker, and so its commands."""
 
 from __future__ import annotations
 
-import os
 import signal
 import threading
 from collections.abc import Iterator
@@ -19,23 +18,13 @@ class ReloadRequest:
 
 @contextmanager
 def catching_reload_signals() -> Iterator[ReloadRequest]:
-    """Catch SIGUSR2, and also SIGHUP unless that means that the terminal has closed. Commands do not inherit a handler."""
+    """Catch SIGUSR2. Leave SIGHUP alone, because terminals and scripts stop a worker with it."""
     request = ReloadRequest()
 
     def on_signal(*_: object) -> None:
         request.is_pending = True
 
-    numbers = [signal.SIGUSR2] if _has_terminal() else [signal.SIGUSR2, signal.SIGHUP]
     with ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
-            for number in numbers:
-                stack.callback(signal.signal, number, signal.signal(number, on_signal))
+            stack.callback(signal.signal, signal.SIGUSR2, signal.signal(signal.SIGUSR2, on_signal))
         yield request
-
-
-def _has_terminal() -> bool:
-    try:
-        os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
-    except OSError:
-        return False
-    return True

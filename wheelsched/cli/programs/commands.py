@@ -47,7 +47,7 @@ def _shared_options(*, slots: int, grace: str) -> Callable[[F], F]:
 
 @contextmanager
 def _running_worker() -> Iterator[ReloadRequest]:
-    """Catch the reload signals, and report a bad option, file or program as a usage error."""
+    """Catch the reload signal, and report a bad option, file or program as a usage error."""
     if os.getpid() == 1:  # `run_worker` would do this only after the crontab has been read and printed.
         become_init(Command().arguments)
     try:
