@@ -1,7 +1,7 @@
 """Runs real Celery workers through random faults and a shutdown, and checks what their tasks saw.
 
-    python -m tests.sim.celery_shutdowns --minutes 30                 new seeds
-    python -m tests.sim.celery_shutdowns 7 12 --release 7d1717f1      these seeds, with the workers of an earlier release
+    python -m tests.sim celery --seeds 50                     new seeds
+    python -m tests.sim celery --seed 7 --release 7d1717f1    this seed, with the workers of an earlier release
 
 A task that never started runs later, a task that ended is recorded, an ordinary task never runs twice, and an idle worker has all its
 slots. Only a worker that is killed may lose outcomes, and tasks that it was about to start. A seed fixes the plan, but not the timing.
@@ -9,7 +9,6 @@ slots. Only a worker that is killed may lose outcomes, and tasks that it was abo
 
 import argparse
 import io
-import itertools
 import random
 import signal
 import sys
@@ -23,6 +22,7 @@ from sdk.conformance.proxy import Effect
 from tests.harness.celery_proxy import running_proxy
 from tests.harness.celery_workers import WAIT_S, Shop, broker_url, wait_for
 from tests.harness.process import NodeProcess
+from tests.sim.seed_options import add_seed_options, seeds_of
 from wheelsched.client import Client
 
 # What can go wrong in the application: a method of the task's request raises, or `throws` is a list.
@@ -164,7 +164,7 @@ def run(seed, folder, release=None):
         with Client(node.url) as client, running_proxy(node.url) as proxy, shop:
             Trial(plan, rng, shop, client, proxy).play()
     except AssertionError as error:
-        error.add_note(f"{plan}\nReplay it with: python -m tests.sim.celery_shutdowns {seed}")
+        error.add_note(f"{plan}\nReplay it with: python -m tests.sim.celery_shutdowns --seed {seed}")
         raise
     finally:
         node.kill()
@@ -172,12 +172,11 @@ def run(seed, folder, release=None):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("seeds", nargs="*", type=int)
-    parser.add_argument("--minutes", type=float, default=1, help="how long to start new seeds, if none is given")
+    add_seed_options(parser)
     parser.add_argument("--release", help="the commit whose workers to run")
     options = parser.parse_args()
-    until_s, passed, failed = time.monotonic() + 60 * options.minutes, 0, []
-    for seed in options.seeds or itertools.takewhile(lambda _: time.monotonic() < until_s, itertools.count(random.randrange(10**9))):
+    passed, failed = 0, []
+    for seed in seeds_of(options):
         began_s = time.monotonic()
         try:
             with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, redirect_stdout(log := io.StringIO()):

@@ -29,6 +29,7 @@ from typing import Any, Final
 
 from tests.harness.virtual_loop import VirtualLoop, running_loop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
+from tests.sim.seed_options import add_seed_options, seeds_of
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.proposals import ProposalReplyCollector
@@ -868,15 +869,13 @@ def run_seeds(seeds: Iterable[int], *, steps: int = STEPS_DEFAULT) -> dict[str, 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Simulate clusters under faults.")
-    parser.add_argument("--seed", type=int, action="append", help="a seed to run; may be given more than once")
-    parser.add_argument("--fresh", type=int, default=0, metavar="N", help="run N new seeds")
-    parser.add_argument("--range", type=int, nargs=2, default=(0, 0), metavar=("FROM", "TO"), help="run seeds FROM to TO - 1")
+    add_seed_options(parser)
     parser.add_argument("--steps", type=int, default=STEPS_DEFAULT)
     parser.add_argument("--trace", action="store_true", help="print every event")
     parser.add_argument("--failures", type=int, default=1, metavar="N", help="stop after N failures")
     arguments = parser.parse_args()
     quiet_logs()
-    seeds = [*(arguments.seed or []), *range(*arguments.range), *(random.SystemRandom().getrandbits(32) for _ in range(arguments.fresh))]
+    seeds = seeds_of(arguments)
     started, failed, total = time.monotonic(), 0, dict[str, int]()
     for done, seed in enumerate(seeds, 1):
         try:

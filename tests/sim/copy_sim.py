@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from tests.harness.virtual_loop import VirtualLoop
 from tests.sim.cluster_sim import GROUPS, SeedFailed, SimNode, Simulation
+from tests.sim.seed_options import add_seed_options, seeds_of
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.model.commands import RaiseFormat
@@ -61,13 +62,12 @@ def run_seed(seed: int, *, steps: int, replicas_type: type[MultiRaft] = MultiRaf
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--seeds", type=int, default=1)
+    add_seed_options(parser)
     parser.add_argument("--steps", type=int, default=40)
     arguments = parser.parse_args()
     quiet_logs()
     counts: Counter[str] = Counter()
-    for seed in range(arguments.seed, arguments.seed + arguments.seeds):
+    for seed in seeds_of(arguments):
         counts.update(run_seed(seed, steps=arguments.steps))
     print(dict(counts))
 

@@ -1,4 +1,4 @@
-"""Job keys under faults: `python -m tests.sim.key_sim --on-conflict replace --range 0 20`.
+"""Job keys under faults: `python -m tests.sim.key_sim --on-conflict replace --seed 0 --seeds 20`.
 
 This is the cluster of `cluster_sim.py`, on three nodes, with all of its checks. 32 clients send `keep` or `replace` for one key while
 leaders are killed and cut off. A client that gets no response sends the same request again, with the same idempotency key.
@@ -24,6 +24,7 @@ from typing import Any, Final
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import ensure
 from tests.sim.cluster_sim import QUEUE, TENANT, Job, SeedFailed, SimNode, Simulation
+from tests.sim.seed_options import add_seed_options, seeds_of
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.model import keys
@@ -188,7 +189,7 @@ def run_seed(seed: int, on_conflict: OnConflict, *, steps: int = STEPS_DEFAULT) 
         with asyncio.Runner(loop_factory=VirtualLoop) as runner:
             runner.run(simulation.run())
     except Exception as error:
-        command = f"python -m tests.sim.key_sim --on-conflict {on_conflict.name.lower()} --range {seed} {seed + 1} --steps {steps}"
+        command = f"python -m tests.sim.key_sim --on-conflict {on_conflict.name.lower()} --seed {seed} --steps {steps}"
         events = "\n".join(list(simulation.log)[-20:])
         raise SeedFailed(f"seed {seed}: {type(error).__name__}: {error}\n{events}\nreplay: {command}") from error
     return Counter(simulation.counts)
@@ -197,11 +198,11 @@ def run_seed(seed: int, on_conflict: OnConflict, *, steps: int = STEPS_DEFAULT) 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Simulate 32 clients that send one job key to a cluster under faults.")
     parser.add_argument("--on-conflict", choices=("keep", "replace"), default="replace")
-    parser.add_argument("--range", type=int, nargs=2, default=(0, 20), metavar=("FROM", "TO"), help="run seeds FROM to TO - 1")
+    add_seed_options(parser)
     parser.add_argument("--steps", type=int, default=STEPS_DEFAULT)
     arguments = parser.parse_args()
     quiet_logs()
-    seeds, total = range(*arguments.range), Counter[str]()
+    seeds, total = seeds_of(arguments), Counter[str]()
     try:
         for seed in seeds:
             total += run_seed(seed, OnConflict[arguments.on_conflict.upper()], steps=arguments.steps)

@@ -1,6 +1,6 @@
 """Compares `cluster status --may-stop` with what happens, on the membership simulation's cluster of three to seven nodes.
 
-    python -m tests.sim.may_stop_sim FIRST_SEED COUNT
+    python -m tests.sim.may_stop_sim --seed S --seeds N
 
 Each seed adds one or two faults, waits for `NOTICE_S`, asks a random node which nodes may stop, and stops one of those. It checks:
 
@@ -26,6 +26,7 @@ from tests.harness.virtual_loop import OWNER, LoopClock
 from tests.harness.world import ensure
 from tests.sim import membership_sim
 from tests.sim.membership_sim import NAMES, ChangingCluster
+from tests.sim.seed_options import add_seed_options
 from wheelsched.cli.stop_blockers import stop_blockers
 from wheelsched.cluster.transport import setup
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
@@ -236,7 +237,7 @@ async def run_stop(seed):
                 await _stop_and_write(cluster, name, is_graceful=rng.random() < 0.5)
             cluster.check_failures()
         except Exception as error:
-            error.add_note(f"after {', '.join(map(' '.join, steps))}; replay: LOG_LEVEL=info python -m tests.sim.may_stop_sim {seed} 1")
+            error.add_note(f"after {', '.join(map(' '.join, steps))}; replay: LOG_LEVEL=info python -m tests.sim may-stop --seed {seed}")
             raise
         finally:
             await cluster.close()
@@ -245,6 +246,6 @@ async def run_stop(seed):
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description="Stop the nodes that --may-stop approves in faulty clusters.")
-    parser.add_argument("first_seed", type=int)
-    parser.add_argument("count", type=int)
-    membership_sim.main(**vars(parser.parse_args()), run_seed=run_stop)
+    add_seed_options(parser)
+    options = parser.parse_args()
+    membership_sim.main(options.seed, options.seeds, run_seed=run_stop)

@@ -1,6 +1,6 @@
 """Simulates the life of a cluster: a seeded sequence adds, removes, replaces, drains, stops, restarts and fills nodes.
 
-    python -m tests.sim.membership_sim FIRST_SEED COUNT
+    python -m tests.sim.membership_sim --seed S --seeds N
 
 The nodes are real except for their disks, clocks and sockets (`virtual_regions.py`). These invariants are checked between the steps:
 
@@ -44,6 +44,7 @@ from tests.harness.virtual_cluster import Down, Gone
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.virtual_regions import VirtualRegions
 from tests.harness.world import SlowStore, ensure
+from tests.sim.seed_options import add_seed_options
 from wheelsched.cli.serve import tune_gc
 from wheelsched.cluster.membership import absences, reconciler
 from wheelsched.cluster.membership.identity import LocalIdentityStore
@@ -486,7 +487,7 @@ async def run_life(seed: int) -> list[tuple[str, str]]:
             await cluster.check_jobs()
             cluster.check_failures()
         except Exception as error:
-            error.add_note(f"after {', '.join(map(' '.join, steps))}; replay: LOG_LEVEL=info python -m tests.sim.membership_sim {seed} 1")
+            error.add_note(f"after {', '.join(map(' '.join, steps))}; replay: LOG_LEVEL=info python -m tests.sim membership --seed {seed}")
             raise
         finally:
             await cluster.close()
@@ -513,6 +514,6 @@ def main(first_seed: int, count: int, run_seed: Callable[[int], Any] = run_life)
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description="Simulate changes of a cluster's members.")
-    parser.add_argument("first_seed", type=int)
-    parser.add_argument("count", type=int)
-    main(**vars(parser.parse_args()))
+    add_seed_options(parser)
+    options = parser.parse_args()
+    main(options.seed, options.seeds)

@@ -11,7 +11,7 @@ fault strikes; the old side and any node that was left out come back. The invari
 - `never_early` and `token_grows`.
 - `excluded_nodes_stop`: the old side and the nodes that were left out stop at their first contact.
 
-Run more histories than the tests do with `python -m tests.sim.promotion_sim FIRST_SEED COUNT`.
+Run more histories than the tests do with `python -m tests.sim.promotion_sim --seed S --seeds N`.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from tests.harness.virtual_cluster import Down, Gone
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.virtual_regions import VirtualRegions, open_regions
 from tests.harness.world import ensure
+from tests.sim.seed_options import add_seed_options
 from wheelsched.cluster.promotion.participant import APPEND, SEAL, PromotionParticipant
 from wheelsched.cluster.replication.apply_queue import ApplyQueue
 from wheelsched.cluster.replication.replica import Replica
@@ -396,6 +397,6 @@ def main(first_seed: int, count: int) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description="Simulate forced promotions.")
-    parser.add_argument("first_seed", type=int)
-    parser.add_argument("count", type=int)
-    main(**vars(parser.parse_args()))
+    add_seed_options(parser)
+    options = parser.parse_args()
+    main(options.seed, options.seeds)

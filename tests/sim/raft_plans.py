@@ -16,6 +16,7 @@ from dataclasses import replace
 
 from tests.harness.raft_world import Node, WorldBroken
 from tests.sim.raft_sim import Profile, Simulation
+from tests.sim.seed_options import add_seed_options, seeds_of
 from wheelsched.raft import (
     AnyMessage,
     Append,
@@ -463,14 +464,13 @@ def run_plan(plan: str, seed: int) -> Stage:
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.raft_plans", description="Directed plans over a Raft group.")
     parser.add_argument("--plan", choices=sorted(PLANS), help="default: each of them")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--seeds", type=int, default=1)
+    add_seed_options(parser)
     options = parser.parse_args(arguments)
     failed = 0
     for plan in [options.plan] if options.plan else PLANS:
         started = time.perf_counter()
         wrong = 0
-        for seed in range(options.seed, options.seed + options.seeds):
+        for seed in seeds_of(options):
             try:
                 run_plan(plan, seed)
             except WorldBroken as error:

@@ -21,6 +21,7 @@ from rich.console import Console
 from rich.progress import track
 
 from tests.harness.raft_world import Image, Invariants, Node, Timeouts, World, WorldBroken, ensure
+from tests.sim.seed_options import add_seed_options, seeds_of
 from wheelsched.raft import (
     AnyMessage,
     ConfChangeMode,
@@ -611,14 +612,13 @@ def run_seed(seed: int, steps: int, *, trace: bool = False) -> Simulation:
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.raft_sim", description="Random walks over a Raft group.")
-    parser.add_argument("--seed", type=int, default=1, help="first seed")
-    parser.add_argument("--seeds", type=int, default=1, help="how many seeds, one after the other")
+    add_seed_options(parser)
     parser.add_argument("--steps", type=int, default=600, help="events before healing")
     parser.add_argument("--trace", action="store_true", help="print every event")
     options = parser.parse_args(arguments)
     failed = events = reads = commits = 0
     started = time.perf_counter()
-    seeds = range(options.seed, options.seed + options.seeds)
+    seeds = seeds_of(options)
     for seed in track(seeds, "schedules", console=Console(stderr=True), disable=len(seeds) == 1):
         try:
             simulation = run_seed(seed, options.steps, trace=options.trace)

@@ -73,6 +73,7 @@ from tests.harness.virtual_cluster import Down, Gone, VirtualCluster, VirtualNod
 from tests.harness.virtual_loop import START_MS, VirtualLoop
 from tests.harness.world import ClusterBroken, Weather, ensure
 from tests.sim.cluster_sim import _cause
+from tests.sim.seed_options import add_seed_options, seeds_of
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
@@ -1497,16 +1498,13 @@ def commit() -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Simulate whole clusters under faults.")
-    parser.add_argument("--seed", type=int, action="append", help="a seed to run; may be given more than once")
-    parser.add_argument("--schedules", type=int, default=0, metavar="N", help="run N schedules: seeds 1 to N, or new ones with --fresh")
-    parser.add_argument("--fresh", action="store_true", help="with --schedules: seeds that were never run")
+    add_seed_options(parser)
     parser.add_argument("--steps", type=int, default=STEPS_DEFAULT)
     parser.add_argument("--trace", action="store_true", help="print every event")
     parser.add_argument("--failures", type=int, default=1, metavar="N", help="stop after N failures")
     arguments = parser.parse_args()
     quiet_logs()
-    fresh = random.SystemRandom()
-    seeds = [*(arguments.seed or []), *(fresh.getrandbits(32) if arguments.fresh else n + 1 for n in range(arguments.schedules))]
+    seeds = seeds_of(arguments)
     started, used, failed, total = time.monotonic(), time.process_time(), 0, Counter[str]()
     virtual_s, done = 0.0, 0
     for seed in seeds:

@@ -27,6 +27,7 @@ from tests.harness.node import make_settings
 from tests.harness.virtual_cluster import VirtualCluster
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import ClusterBroken, Weather, ensure
+from tests.sim.seed_options import add_seed_options, seeds_of
 from tests.sim.simulate import SeedFailed, run_simulation
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.api.server import HttpServer, serve
@@ -259,14 +260,13 @@ def run_seed(seed: int, faults: Sequence[str] = (), node_count: int = 0) -> Fail
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Simulate the SDK against a cluster with broken links and silent nodes.")
-    parser.add_argument("--seed", type=int, action="append", default=[], help="a seed to run; may be given more than once")
-    parser.add_argument("--schedules", type=int, default=0, metavar="N", help="run seeds 1 to N")
+    add_seed_options(parser)
     parser.add_argument("--fault", choices=FAULTS, action="append", default=[], help="inject these faults instead of three random ones")
     parser.add_argument("--nodes", type=int, choices=(3, 5), default=0)
     parser.add_argument("--trace", action="store_true", help="print every event")
     arguments = parser.parse_args()
     quiet_logs()
-    seeds, failed = [*arguments.seed, *range(1, arguments.schedules + 1)], 0
+    seeds, failed = seeds_of(arguments), 0
     slowest_s: dict[str, float] = {}
     for seed in seeds:
         try:

@@ -1,7 +1,7 @@
 """Random days in the life of a node, from one seed, against an obvious model.
 
     python -m tests.sim.simulate_node --seed 7 --steps 60        # one day; the log of events with --trace
-    python -m tests.sim.simulate_node --fresh 100                # a hundred new seeds
+    python -m tests.sim node --seeds 100                         # a hundred new seeds
 
 Each step is one call, a burst of calls at once, a move or a step of the clock, a crash or a restart. The model keeps what was last
 acknowledged of each job and knows what time makes of it: a waiting job is QUEUED once the wall clock has read its due time, a lease
@@ -26,6 +26,7 @@ from typing import Any, Final
 
 from tests.harness.checks import all_rows, check_audit, check_depth, check_listing, check_rows
 from tests.harness.node import DirectNode, make_settings
+from tests.sim.seed_options import add_seed_options, seeds_of
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.ids import group_of
 from wheelsched.model import keys
@@ -741,14 +742,12 @@ def run_seed(seed: int, *, steps: int = STEPS_DEFAULT) -> list[str]:
 def main(run: Callable[..., list[str]], steps: int, description: str) -> int:
     """The command of a simulator: `run(seed, steps=…)` gives the events of a seed, or raises `SeedFailed`."""
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("--seed", type=int, action="append", help="a seed to run; may be given more than once")
-    parser.add_argument("--fresh", type=int, default=0, metavar="N", help="run N new seeds")
-    parser.add_argument("--range", type=int, nargs=2, default=(0, 0), metavar=("FROM", "TO"), help="run seeds FROM to TO - 1")
+    add_seed_options(parser)
     parser.add_argument("--steps", type=int, default=steps)
     parser.add_argument("--trace", action="store_true", help="print every event")
     arguments = parser.parse_args()
     quiet_logs()
-    seeds = [*(arguments.seed or []), *range(*arguments.range), *(random.SystemRandom().getrandbits(32) for _ in range(arguments.fresh))]
+    seeds = seeds_of(arguments)
     started, failed = time.monotonic(), 0
     for seed in seeds:
         try:

@@ -28,6 +28,7 @@ from tests.harness.http import call
 from tests.harness.virtual_cluster import Down, Gone, VirtualNode
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import Weather, ensure
+from tests.sim.seed_options import add_seed_options, seeds_of
 from tests.sim.simulate import (
     NODES,
     PROGRESS_MS,
@@ -338,12 +339,11 @@ def run_plan(name: str, seed: int) -> Simulation:
 def main() -> int:
     parser = argparse.ArgumentParser(description="Simulate short stories of a cluster, each built around one hazard.")
     parser.add_argument("--plan", choices=list(PLANS), action="append", help="a plan to play; none: all")
-    parser.add_argument("--seed", type=int, action="append", help="a seed to run; may be given more than once")
-    parser.add_argument("--fresh", type=int, default=0, metavar="N", help="run N new seeds")
+    add_seed_options(parser)
     parser.add_argument("--trace", action="store_true", help="print every event")
     arguments = parser.parse_args()
     quiet_logs()
-    seeds = [*(arguments.seed or []), *(random.SystemRandom().getrandbits(32) for _ in range(arguments.fresh))]
+    seeds = seeds_of(arguments)
     failed = 0
     for name in arguments.plan or PLANS:
         for seed in seeds:

@@ -1,7 +1,7 @@
 """Random days in the life of recurring schedules, from one seed: nothing is lost, nothing runs twice, no chain breaks.
 
     python -m tests.sim.simulate_schedules --seed 7 --steps 60        # one day; the log of events with --trace
-    python -m tests.sim.simulate_schedules --range 0 200              # these seeds
+    python -m tests.sim.simulate_schedules --seed 0 --seeds 200        # these seeds
 
 Schedules of every policy run each second, each minute and by cron while time goes on, stands still and goes back, the node stalls,
 restarts and loses its power (with a torn end of its log, or in the middle of calls), workers work or do not, and clients pause, resume,

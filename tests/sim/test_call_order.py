@@ -26,7 +26,7 @@ def broken_promises(tree, seeds, features):
 
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 200), marks=pytest.mark.soak)], ids=["few", "many"])
 def test_jobs_run_in_the_order_of_the_calls(seeds):
-    assert broken_promises(ROOT, seeds, FEATURES) == {}, "replay with python -m tests.sim.call_order --range SEED SEED+1"
+    assert broken_promises(ROOT, seeds, FEATURES) == {}, "replay with python -m tests.sim.call_order --seed SEED"
 
 
 def test_the_server_keeps_the_order_for_the_released_sdks():
@@ -46,6 +46,6 @@ def test_the_server_keeps_the_order_for_the_released_sdks():
 )
 def test_each_fault_of_the_release_is_found(features, finding):
     need_node()
-    command = f"-m tests.sim.call_order --server {RELEASE} --sdk {RELEASE} --range 0 30 --only {features}"
+    command = f"-m tests.sim.call_order --server {RELEASE} --sdk {RELEASE} --seed 0 --seeds 30 --only {features}"
     done = subprocess.run([sys.executable, *command.split()], cwd=ROOT, capture_output=True, text=True, check=False)
     assert re.search(finding, done.stdout), done.stdout + done.stderr

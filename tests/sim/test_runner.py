@@ -22,7 +22,7 @@ def test_every_simulator_is_listed(capsys):
 
 
 @pytest.mark.filterwarnings("ignore:.*found in sys.modules")
-@pytest.mark.parametrize("name", [name for name, simulator in SIMULATORS.items() if simulator.pass_seeds])
+@pytest.mark.parametrize("name", [name for name, simulator in SIMULATORS.items() if simulator.takes_seed])
 def test_a_simulator_accepts_the_runners_seeds(name, monkeypatch):
     simulator, parse = SIMULATORS[name], argparse.ArgumentParser.parse_args
     monkeypatch.setattr(argparse.ArgumentParser, "parse_args", lambda *arguments: sys.exit(parse(*arguments)))
@@ -37,7 +37,7 @@ def test_a_run_prints_the_command_that_repeats_it_and_returns_the_simulators_exi
     assert main(["raft", "--steps", "many"]) == 2
 
 
-@pytest.mark.parametrize("arguments", ["nothing", "raft --seeds 0", "node --range 5 6", "cron-year --seed 1"])
+@pytest.mark.parametrize("arguments", ["nothing", "raft --seeds 0", "cron-year --seed 1"])
 def test_bad_arguments_are_rejected(arguments):
     with pytest.raises(SystemExit, match="2"):
         main(arguments.split())

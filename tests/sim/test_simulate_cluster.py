@@ -1,7 +1,7 @@
 """Whole clusters under faults, a few seeds: fixed ones, so that a change that breaks one is seen, and one that was never run.
 
 A failure names seed and commit, shows the last events, and prints the command that replays it. Many more seeds:
-`python -m tests.sim.simulate --schedules 200 --fresh`; deliberate bugs and what catches each of them:
+`python -m tests.sim cluster --seeds 200`; deliberate bugs and what catches each of them:
 `python -m tests.sim.mutants`.
 """
 

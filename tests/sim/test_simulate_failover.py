@@ -1,4 +1,4 @@
-"""The real SDK against broken links and silent nodes. More seeds: `python -m tests.sim.simulate_failover --schedules 100`."""
+"""The real SDK against broken links and silent nodes. More seeds: `python -m tests.sim.simulate_failover --seeds 100`."""
 
 from __future__ import annotations
 

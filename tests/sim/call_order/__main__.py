@@ -14,6 +14,7 @@ from tests.harness.isolation import isolate_network
 from tests.harness.releases import release_tree
 from tests.sim.call_order.callers import HERE, ROOT, open_callers
 from tests.sim.call_order.story import FEATURES, run_seed
+from tests.sim.seed_options import add_seed_options, seeds_of
 from tests.sim.simulate_node import quiet_logs
 
 
@@ -26,7 +27,7 @@ def run_on_release(commit: str, sdk_tree: Path, arguments: list[str]) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--range", type=int, nargs=2, default=(0, 20), metavar=("FROM", "TO"), help="run seeds FROM to TO - 1")
+    add_seed_options(parser)
     parser.add_argument("--only", nargs="+", choices=FEATURES, default=FEATURES, metavar="FEATURE", help=f"some of {', '.join(FEATURES)}")
     parser.add_argument("--without", nargs="+", choices=FEATURES, default=(), metavar="FEATURE")
     parser.add_argument("--server", metavar="COMMIT", help="use the server of this release")
@@ -35,15 +36,15 @@ def main() -> int:
     features = [feature for feature in given.only if feature not in given.without]
     sdk_tree = Path(given.sdk) if Path(given.sdk).is_dir() else release_tree(given.sdk)
     if given.server:
-        return run_on_release(given.server, sdk_tree, ["--range", *map(str, given.range), "--only", *features])
+        return run_on_release(given.server, sdk_tree, [f"--seed={given.seed}", f"--seeds={given.seeds}", "--only", *features])
     isolate_network()
     quiet_logs()
     gc.freeze()
     gc.set_threshold(50_000)
-    seeds, failed, total = range(*given.range), 0, Counter[str]()
+    seeds, failed, total = seeds_of(given), 0, Counter[str]()
     with open_callers(sdk_tree) as callers:
         for seed in seeds:
-            replay = f"replay with --range {seed} {seed + 1}"
+            replay = f"replay with --seed {seed}"
             try:
                 broken, counts = run_seed(seed, callers, features)
             except Exception as error:

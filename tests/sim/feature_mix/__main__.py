@@ -9,6 +9,7 @@ import sys
 from tests.harness.calling import on_virtual_loop
 from tests.sim.feature_mix.features import FEATURES
 from tests.sim.feature_mix.story import Outcome, play
+from tests.sim.seed_options import add_seed_options, seeds_of
 from tests.sim.simulate_node import quiet_logs
 
 STEPS_DEFAULT = 300
@@ -20,7 +21,7 @@ def run_seed(seed: int, *, node_count: int = 1, step_count: int = STEPS_DEFAULT,
 
 def main() -> int:
     parser = argparse.ArgumentParser("python -m tests.sim.feature_mix", description="Combine features at random, and check their promises.")
-    parser.add_argument("--range", type=int, nargs=2, default=(0, 10), metavar=("FROM", "TO"), help="play the seeds FROM to TO - 1")
+    add_seed_options(parser)
     parser.add_argument("--nodes", type=int, nargs="+", default=(1, 3), help="the cluster sizes, whose transcripts must be equal")
     parser.add_argument("--steps", type=int, default=STEPS_DEFAULT)
     parser.add_argument("--format-max", type=int, default=0, help="hold the cluster at the rules of this format")
@@ -28,7 +29,7 @@ def main() -> int:
     given = parser.parse_args()
     quiet_logs()
     failures = 0
-    for seed in range(*given.range):
+    for seed in seeds_of(given):
         first, *others = [run_seed(seed, node_count=count, step_count=given.steps, format_max=given.format_max) for count in given.nodes]
         problems = [f"{promise}: {detail}" for outcome in (first, *others) for promise, detail in outcome.broken.items()]
         for other in others:
@@ -37,7 +38,7 @@ def main() -> int:
         for line in [*(first.transcript if given.transcript else ()), *(f"seed {seed}: {problem}" for problem in dict.fromkeys(problems))]:
             print(line)
         failures += bool(problems)
-    print(f"{len(range(*given.range))} seeds, {failures} failed", file=sys.stderr)
+    print(f"{len(seeds_of(given))} seeds, {failures} failed", file=sys.stderr)
     return int(failures > 0)
 
 

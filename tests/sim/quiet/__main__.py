@@ -19,6 +19,7 @@ from tests.sim.quiet.faults import FAULTS
 from tests.sim.quiet.features import FEATURES
 from tests.sim.quiet.renewals import RENEWALS
 from tests.sim.quiet.seeds import plan_of, run_plans
+from tests.sim.seed_options import add_seed_options, seeds_of
 
 
 def _run_on_release(commit: str) -> int:
@@ -32,7 +33,7 @@ def _run_on_release(commit: str) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser("python -m tests.sim.quiet", description=__doc__)
-    parser.add_argument("--range", type=int, nargs=2, default=(0, 100), metavar=("FROM", "TO"), help="run the seeds FROM to TO - 1")
+    add_seed_options(parser)
     parser.add_argument("--features", nargs="+", choices=FEATURES, default=FEATURES, help="skip the seeds of other features")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=FAULTS, help="skip the seeds of other faults")
     parser.add_argument("--release", metavar="COMMIT", help="run the server of this release")
@@ -42,7 +43,7 @@ def main() -> int:
     options = parser.parse_args()
     if options.release and not Path(wheelsched.__file__).resolve().is_relative_to(release_tree(options.release).resolve()):
         return _run_on_release(options.release)
-    plans = [plan for plan in map(plan_of, range(*options.range)) if plan.feature in options.features and plan.fault in options.faults]
+    plans = [plan for plan in map(plan_of, seeds_of(options)) if plan.feature in options.features and plan.fault in options.faults]
     if not plans:
         parser.error("no seed in this range has one of these features and one of these faults")
     if options.without:
@@ -62,7 +63,7 @@ def main() -> int:
     print(f"wheelsched {wheelsched.__version__}: {len(results)} seeds, {len(failed)} failed")
     print(f"The longest wait that passed was {slowest.waited_s:.2f} s, in {slowest.plan}.")
     if failed:
-        print("To replay the first failure:", parser.prog, *sys.argv[1:], "--range", failed[0], failed[0] + 1)
+        print("To replay the first failure:", parser.prog, *sys.argv[1:], "--seed", failed[0], "--seeds", 1)
     return int(bool(failed))
 
 
