@@ -1,7 +1,7 @@
-"""Three job queues behind two calls: ours, and the two that a team would write by hand. Each is called over TCP, and fsyncs first.
+"""Two job queues behind the same two calls: ours, and a PostgreSQL table. Each is called over TCP, and fsyncs first.
 
-The hand-made ones do less: no fencing, retries or events, a key is not compared with its body, and Redis keeps no finished job.
-Their workers sleep until the next job that they know of is due, `POLL_S` at most.
+The table does less: it has no fencing, retries or events, and does not compare a key with its body.
+Its workers sleep until the next job that they know of is due, `POLL_S` at most.
 """
 
 from __future__ import annotations
@@ -9,9 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import shutil
-import subprocess
-import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from functools import lru_cache, partial
@@ -21,13 +18,11 @@ from secrets import token_hex
 from typing import Any, Final, NamedTuple, Protocol
 
 import asyncpg
-import hiredis
 
 from benchmarks.baselines.postgres import postgres
 from benchmarks.harness.client import PAYLOAD_BYTES, Connection, a_job, connections, decode_claims, instant_ms, now_ms, post
-from benchmarks.harness.common import ROOT, BenchmarkFailed, end_group, process_cpu_s, temporary_directory
+from benchmarks.harness.common import ROOT, BenchmarkFailed, process_cpu_s
 from benchmarks.harness.served import served_cluster
-from tests.harness.links import free_ports
 from wheelsched.core.placed_keys import PLACE_HEADER, new_keys
 
 POLL_S: Final = 0.02
@@ -168,72 +163,3 @@ def table() -> Iterator[Server | None]:
 
     with postgres() as server:
         yield server and Server([server.pid], partial(connect, server.port, server.password))
-
-
-# --- a Redis sorted set ---------------------------------------------------------------------------------------------------------
-
-_ADD: Final = """
-local last = redis.call('INCRBY', 'ids', #ARGV)
-for i = 3, #ARGV do
-  if ARGV[2] == '' or redis.call('HSETNX', 'keys', ARGV[2] .. i, last - i) == 1 then
-    redis.call('HSET', 'jobs', last - i, ARGV[i]); redis.call('ZADD', KEYS[1], ARGV[1], last - i)
-  end
-end
-"""
-_TAKE: Final = """
-if #ARGV > 2 then redis.call('ZREM', 'leased', unpack(ARGV, 3)); redis.call('HDEL', 'jobs', unpack(ARGV, 3)) end
-local first = redis.call('ZRANGE', KEYS[1], 0, 0, 'WITHSCORES')[2] or false
-local ids = redis.call('ZRANGEBYSCORE', KEYS[1], 0, ARGV[1], 'LIMIT', 0, ARGV[2])
-if #ids == 0 then return {first, ids, ids} end
-redis.call('ZREM', KEYS[1], unpack(ids))
-for _, id in ipairs(ids) do redis.call('ZADD', 'leased', ARGV[1] + 45000, id) end
-return {first, ids, redis.call('HMGET', 'jobs', unpack(ids))}
-"""
-
-
-class SetCaller:
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer, self._parser, self._taken = reader, writer, hiredis.Reader(), []
-
-    async def create(self, queue: str, count: int, at_ms: int, has_keys: bool) -> None:
-        await self._run(_ADD, queue, at_ms, token_hex(16) if has_keys else "", *[PAYLOAD] * count)
-
-    async def work(self, queue: str, count: int) -> tuple[int, float]:
-        first, self._taken, _ = await self._run(_TAKE, queue, int(now_ms()), count, *self._taken)
-        return (len(self._taken), float(first)) if self._taken else await _wait_for(first and float(first))
-
-    async def _run(self, script: str, *arguments: Any) -> Any:
-        self._writer.write(hiredis.pack_command(("EVAL", script, 1, *arguments)))
-        while (answer := self._parser.gets()) is False and not self._reader.at_eof():
-            self._parser.feed(await self._reader.read(1 << 20))
-        if answer is False or isinstance(answer, Exception):
-            raise BenchmarkFailed(f"Redis: {answer or 'gone'}")
-        return answer
-
-
-@contextmanager
-def sorted_set() -> Iterator[Server | None]:
-    @asynccontextmanager
-    async def connect() -> AsyncIterator[Caller]:
-        reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        try:
-            writer.write(hiredis.pack_command(("AUTH", password)))
-            await reader.readline()
-            yield SetCaller(reader, writer)
-        finally:
-            writer.close()
-
-    if shutil.which("redis-server") is None:
-        yield None
-        return
-    with temporary_directory() as folder:
-        port, password = free_ports(1)[0], token_hex()
-        (folder / "conf").write_text(f"bind 127.0.0.1\nport {port}\nrequirepass {password}\n")
-        command = ["redis-server", "conf", "--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-        process = subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL, start_new_session=True)
-        try:
-            while process.poll() is None and subprocess.run(["redis-cli", "-p", str(port), "ping"], capture_output=True).returncode:
-                time.sleep(0.02)
-            yield Server([process.pid], connect)
-        finally:
-            end_group(process)

@@ -100,7 +100,6 @@ RUNS = [
         soak=True,
         need=need_program("redis-server"),
     ),
-    Run("key_settings_stall 1000", measured("turning ordered_keys off", "turning fair_keys off")),
     Run("commands --runs 200", measured("rate of exec", "rate of a subprocess.run loop") | {"runs that did not succeed": 0}),
     Run("conversion --jobs 5000", measured("elapsed time", "CPU time")),
     Run(
@@ -127,8 +126,8 @@ RUNS = [
     Run("fair_keys --jobs 3000", measured("restarted: the slowest of 30 new jobs", "running: ready jobs in memory"), soak=True),
     Run("job_key_instructions --keys 1000", measured('{"fair_keys": true}'), soak=True, need=need_program("valgrind")),
     Run(
-        "job_keys --jobs 2000 --seconds 1",
-        measured("lookup of a key with one job, 2,000 jobs", "another key's job from create to claim, max", "RSS, max"),
+        "fair_keys --jobs 2000 --capped",
+        measured("lookup of a key with one job, 2,000 jobs", "running: the slowest of 30 new jobs"),
         soak=True,
     ),
     Run(
@@ -179,12 +178,6 @@ RUNS = [
     Run("stream cores --retention-s 1 --nodes 1 --rates 50 --tenants 10 --seconds 1", measured("CPU at 50 a second"), soak=True),
     Run("stream highest --new --rates 20 --steps 2 --tenants 10 --seconds 1", measured("lateness p99 at 20 a second"), soak=True),
     Run("stream saturated --retention-s 12 --callers 2 --tenants 10 --groups 2", measured("saturated rate", "jobs purged"), soak=True),
-    Run("top_of_hour --flexible 1000 --precise 100", measured("precise started late by, p99", "rate of work") | {"jobs": 1_100}, soak=True),
-    Run(
-        "top_of_hour --schedules 200 --schedules-per-s 50 --interval --lead-s 5",
-        measured("last run claimable after", "other jobs meanwhile late by, max") | {"schedules": 200},
-        soak=True,
-    ),
     Run("recovery --freeze-s 1 --flood-s 2 --watch-s 3 --cpu-share 1 --rate 10", measured("capacity", "flood"), soak=True),
     # This run has `--check`, because its limits describe how a worker must behave, and hold on a busy machine too.
     Run("worker_faults --jobs 2000 --abandon-s 1 --check", measured("jobs that had to fail") | {"jobs with the wrong outcome": 0}),

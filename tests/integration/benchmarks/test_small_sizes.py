@@ -17,8 +17,8 @@ from benchmarks.harness import client, common  # noqa: E402  # they lie beside t
 from benchmarks.run import names  # noqa: E402
 
 FIELDS = {"name", "n", "value", "unit", "baseline", "baseline_value", "ratio"}
-# `test_cron.py` runs the first in this process, and the second mostly measures other servers.
-SOAK = ("cron", "alternatives")
+# `test_cron.py` runs this one in this process.
+SOAK = ("cron",)
 
 
 @pytest.mark.slow
