@@ -37,6 +37,7 @@ NPM := npm --prefix $(TYPESCRIPT) --silent
 NODE_STAMP := $(shell sh $(TYPESCRIPT)/has-node && echo $(TYPESCRIPT)/node_modules/.installed)
 NO_NODE := echo "Node.js 20 or later was not found: skipping the TypeScript SDK"
 VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py)
+FORMAT = $(shell sed -n 's/^NEWEST_FORMAT.*= //p' wheelsched/model/formats.py)
 IMAGE ?= wheelsched:$(VERSION)
 ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
@@ -164,10 +165,12 @@ fuzz: $(VENV)/.extra-test $(VENV)/.extra-fuzz
 docs: $(VENV)/.extra-docs
 	@$(PYTHON) docs/build_site.py
 
-# Run once for each release, and commit the result: its public API and, if its format is new, data fixtures. Neither changes again.
+# The last step of docs/contributing/releasing.md. It records the public API and, for a new format, data fixtures. Neither changes again.
 release-record: $(VENV)/.extra-test
 	$(PYTHON) -m tests.public.record $(VERSION)
 	$(PYTHON) -m tests.formats.record
+	$(PYTHON) -m pytest -q tests/public tests/unit/services/test_split.py
+	$(PYTHON) -m pytest -q tests/e2e/test_recorded_data.py -k "[$(FORMAT)- or 32_groups"
 
 # These checks install packages and pull images.
 dist image-test: export TESTS_USE_NETWORK := 1

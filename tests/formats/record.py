@@ -6,6 +6,8 @@ responses that the release gave before the kill. From format 3 on, it also holds
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
 import tempfile
 import time
@@ -15,9 +17,10 @@ from pathlib import Path
 from typing import Any
 
 from tests.e2e.http_calls import wait_until
+from tests.formats import declarations
 from tests.formats.fixtures import FOLDER, back_up_continuously, pack, set_clock, single_node, three_nodes, use_release
 from tests.formats.story import START_MS, Caller, read_story, write_story
-from tests.harness.releases import release_tree
+from tests.harness.releases import ROOT, release_tree
 from wheelsched.model.formats import NEWEST_FORMAT
 
 
@@ -80,6 +83,11 @@ def record(format_version: int, tree: Path | None, target: Path, folder: Path) -
         cluster.kill()
 
 
+def record_declarations(tree: Path | None, target: Path) -> None:
+    command = [sys.executable, "-P", declarations.__file__]
+    (target / declarations.FILE_NAME).write_bytes(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(tree or ROOT)}))
+
+
 def main() -> None:
     format_version, tree = (int(sys.argv[1]), release_tree(sys.argv[2])) if sys.argv[1:] else (NEWEST_FORMAT, None)
     target = FOLDER / str(format_version)
@@ -87,6 +95,7 @@ def main() -> None:
         print(f"Format {format_version} is already recorded. Its fixtures never change.")
         return
     target.mkdir(exist_ok=True)
+    record_declarations(tree, target)
     with tempfile.TemporaryDirectory() as folder:
         record(format_version, tree, target, Path(folder))
     print(f"Recorded format {format_version} in {target}.")

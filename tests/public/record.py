@@ -479,4 +479,7 @@ def write(name: str) -> Path:
 if __name__ == "__main__":
     if len(sys.argv) != 2:
         sys.exit("usage: python -m tests.public.record NAME")
-    print(f"recorded {Path(wheelsched.__file__).parent} as {write(sys.argv[1])}")
+    if sys.argv[1] in snapshots():
+        print(f"{sys.argv[1]} is already recorded, and its record never changes")
+    else:
+        print(f"recorded {Path(wheelsched.__file__).parent} as {write(sys.argv[1])}")

@@ -16,7 +16,8 @@ from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 SERVED = [*(pytest.param(older, marks=pytest.mark.slow) for older in range(OLDEST_SERVED, NEWEST_FORMAT)), NEWEST_FORMAT]
 ADVICE = (
     "Replicas of two releases would now write different rows. Gate the change on `group_state.format`. "
-    "If this format is not released yet, record it again with `python -m tests.formats.golden`."
+    "If this format is not released yet, record it again with `python -m tests.formats.golden`. "
+    "Otherwise, open the next format as docs/contributing/releasing.md describes."
 )
 
 
