@@ -67,7 +67,7 @@ def demo(
     if is_celery:
         require_python_package("demo --celery")
     if is_celery and find_spec("celery") is None:
-        raise CommandFailed("this demo needs Celery; run pip install 'wheelsched[celery]'")
+        raise CommandFailed("this demo needs Celery; run pip install celery")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # otherwise the nodes would outlive the demo
     output_dir.mkdir(parents=True, exist_ok=True)
     data = Path(tempfile.mkdtemp(prefix="run-", dir=output_dir)).absolute()
@@ -111,7 +111,7 @@ def _report(account: DemoResults, output: Output, picture: Path) -> None:
     else:
         print_report(account, console())
     drawn = draw_lateness(account, picture)
-    output.say(f"chart: {picture}" if drawn else "no chart: it needs the Python package with matplotlib (pip install 'wheelsched[plot]')")
+    output.say(f"chart: {picture}" if drawn else "no chart: it needs the Python package with matplotlib (pip install matplotlib)")
 
 
 def _wait_for_interrupt(output: Output, words: str) -> None:

@@ -1,7 +1,7 @@
 """Converts a data directory from format 0, the storage format of commit 84557fa. This happens once, when a node first starts on it.
 
-A release serves its own format and the one before it. Format 0 is older, so it cannot run beside today's nodes: the whole cluster is
-stopped, and every node converts its own directory.
+A release serves every format from 1 to its own. Format 0 cannot run beside today's nodes, so the whole cluster is stopped, and every
+node converts its own directory.
 
 Read `directory.py` first, which builds the new database beside the old one and swaps them. `rows.py` converts rows, and `log_replay.py`
 applies the entries that the node had not applied yet. The replicas of a group stopped at different entries, so `replica_selection.py` then
