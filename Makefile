@@ -179,7 +179,7 @@ dist: $(VENV)/.extra-test $(VENV)/.extra-release
 	@$(LOCKED) $(PYTHON) -m pytest -q --durations=2 tests/release/check_dist.py
 
 # One executable for the node and the command line, which runs without Python.
-binary: $(VENV)/.extra-binary $(VENV)/.extra-otel
+binary: $(VENV)/.extra-binary $(VENV)/.extra-notify $(VENV)/.extra-otel
 	@$(PYTHON) conf/executable/build.py build/bin/wheelsched
 
 # The file to ship: it has an optimised Python 3.14, and runs on older distributions too. Needs micromamba.
@@ -203,7 +203,7 @@ build/systemd/debian:
 
 build/systemd/wheels/.done: $(STAMP)
 	@mkdir -p $(@D)
-	@$(PYTHON) -c 'import sys, tomllib; p = tomllib.load(sys.stdin.buffer); print(*p["build-system"]["requires"], *p["project"]["dependencies"], sep="\n")' <pyproject.toml >$@
+	@$(PYTHON) -c 'import sys, tomllib; p = tomllib.load(sys.stdin.buffer); print(*p["build-system"]["requires"], *p["project"]["dependencies"], *p["project"]["optional-dependencies"]["notify"], sep="\n")' <pyproject.toml >$@
 	@$(PYTHON) -m pip download --quiet --disable-pip-version-check --python-version 3.11 --only-binary :all: -c requirements.lock -r $@ -d $(@D) $(WITHOUT_HOSTS)
 
 # make image IMAGE=registry.example.org/wheelsched:1 BASE=python:3.13-slim

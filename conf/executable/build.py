@@ -29,7 +29,7 @@ ROOT: Final = HERE.parents[1]
 # Only applications import these.
 APPLICATION_PACKAGES: Final = ("wheelsched.celery", "wheelsched.django")
 # PyInstaller cannot follow these packages' imports, which happen in compiled code or by name.
-WHOLE_PACKAGES: Final = ("tzdata", "obstore", "rocksdict", "msgspec", "cron_descriptor")
+WHOLE_PACKAGES: Final = ("tzdata", "obstore", "rocksdict", "msgspec", "cron_descriptor", "apprise", "markdown")
 
 
 def required_distributions(name: str, extras: Iterable[str]) -> set[str]:
@@ -43,7 +43,7 @@ def required_distributions(name: str, extras: Iterable[str]) -> set[str]:
 
 def dependency_options() -> Iterable[str]:
     """Include the dependencies with their licences, and exclude whatever else the environment has, such as the test tools."""
-    required = required_distributions("wheelsched", ["otel"])
+    required = required_distributions("wheelsched", ["notify", "otel"])
     for name in sorted(required - {"wheelsched"}):  # Our own metadata names the directory of this checkout.
         yield f"--copy-metadata={name}"
         if name.startswith("opentelemetry"):

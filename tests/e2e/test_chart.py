@@ -18,6 +18,8 @@ import yaml
 from http_calls import Http, wait_until
 
 from tests.harness.certificates import Authority
+from tests.harness.inboxes import mail_server
+from tests.harness.links import free_ports
 from tests.harness.pages import OWN_NETWORK, ROOT
 from tests.harness.process import MakeNode
 from wheelsched import __version__
@@ -36,6 +38,7 @@ EVERYTHING = {
     "podMonitor": {"enabled": True, "tokenSecret": "scraper", "labels": {"release": "prometheus"}},
     "prometheusRule": {"enabled": True, "runbooksUrl": "https://wiki.example.org/runbooks"},
     "workers": {"mailer": {"image": "shop:1", "app": "shop.tasks:app", "tokenSecret": "mailer", "env": [{"name": "A", "value": "1"}]}},
+    "check": {"enabled": True, "secret": "check", "podLabels": {"sidecar.istio.io/inject": "false"}},
     "nodeSelector": {"disk": "ssd"},
     "zones": {"whenShort": "DoNotSchedule", "byPod": ["a", "b", "c"]},
     "volumes": [{"name": "backups", "emptyDir": {}}],
@@ -351,3 +354,17 @@ def test_backups_get_their_settings_and_credentials() -> None:
     assert settings["backups"] == {"url": "s3://bucket/backups", "lag_max_s": 60, "keep_s": 2_592_000}
     assert isinstance(settings["backups"]["keep_s"], int)
     assert the("StatefulSet", documents)["spec"]["template"]["spec"]["containers"][0]["envFrom"] == [{"secretRef": {"name": "bucket"}}]
+
+
+@pytest.mark.parametrize("is_mail_down", [False, True])
+def test_the_check_job_fails_only_if_it_cannot_deliver(tmp_path: Path, is_mail_down: bool) -> None:
+    job = the("CronJob", rendered({"check": {"enabled": True, "secret": "check", "args": ["--all-tenants", "--confirm", 0]}}))
+    (container,) = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
+    mounts = "|".join(mount["mountPath"] for mount in container["volumeMounts"])
+    command = [re.sub(mounts, str(tmp_path), word) for word in container["command"] + container["args"]]
+    variables = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "WHEELSCHED_URL": f"http://127.0.0.1:{free_ports(1)[0]}"}
+    with mail_server() as mail:
+        mail.is_down = is_mail_down
+        (tmp_path / "urls").write_text(mail.url)
+        assert subprocess.run(command, env=variables).returncode == (6 if is_mail_down else 0)
+    assert ("no node is available" in mail.text) != is_mail_down and (tmp_path / "check.json").exists()

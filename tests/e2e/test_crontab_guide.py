@@ -12,6 +12,7 @@ from http_calls import wait_until
 
 from tests.harness.browser import CHROMIUM, User, open_browser, open_page
 from tests.harness.command_workers import command_worker, lines_of, output_of, wait_finished
+from tests.harness.inboxes import mail_server
 from tests.harness.pages import ROOT, all_blocks_of, reading
 from wheelsched.client import Client
 from wheelsched.testing import open_test_node
@@ -28,7 +29,7 @@ def arguments_of_unit(crontab):
 @pytest.mark.blocking_allowed
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(not CHROMIUM, reason="needs Chromium")
-def test_the_guide_leads_to_a_failed_command_s_output_in_the_console(tmp_path, monkeypatch):
+def test_the_guide_leads_to_a_failed_command_s_output_in_the_console_and_in_a_mail(tmp_path, monkeypatch):
     async def look():
         async with open_browser() as browser, open_page(browser) as page:
             await page.goto(f"{reader.url}/ui/")
@@ -45,6 +46,14 @@ def test_the_guide_leads_to_a_failed_command_s_output_in_the_console(tmp_path, m
         reader.follow(GUIDE)
         assert "INFO     ls: cannot access" in reader.shown
         asyncio.run(look())
+        report, test = [block.text for block in all_blocks_of(GUIDE) if "--notify-file" in block.text]
+        install, *commands = report.splitlines()
+        assert install.startswith("pip install apprise") and len(commands) == 2  # The tests' environment has it.
+        with mail_server() as mail:
+            subprocess.run(["sh", "-c", "\n".join([*commands, test]).replace("localhost", mail.address)], check=True)
+        failure, greeting = mail.messages
+        assert "command: ls /no/such/folder" in failure and "| ls: cannot access" in failure and "test message" in greeting
+        assert "wheelsched check can mail failures" in reader.shown
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")

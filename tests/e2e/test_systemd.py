@@ -64,6 +64,8 @@ def test_systemd_has_nothing_to_say_against_a_unit(unit: Path, tmp_path: Path) -
     if "unrecognized option" in verified.stderr:
         pytest.skip("systemd is older than 250")
     assert verified.stdout + verified.stderr == ""
+    if unit.suffix == ".timer":
+        return  # It runs no process, so it has no exposure.
     judged = subprocess.run(["systemd-analyze", "security", "--offline=true", here], capture_output=True, text=True)
     assert float(re.findall(r"Overall exposure level .*: (\d+\.\d)", judged.stdout)[0]) < 2.0
 

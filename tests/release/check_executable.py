@@ -23,6 +23,8 @@ from tests.e2e.http_calls import Http, wait_until
 from tests.formats.story import Caller
 from tests.harness.certificates import Authority
 from tests.harness.command_workers import command_worker, is_running, lines_of, output_of, wait_finished
+from tests.harness.inboxes import chat_server, mail_server
+from tests.harness.links import free_ports
 from tests.harness.process import NodeProcess
 from tests.harness.releases import ROOT
 from tests.harness.units import is_restarted
@@ -418,3 +420,10 @@ def test_an_unusable_directory_and_a_damaged_download_are_named(machine):
     assert "cannot trust the owner" in machine.run("version", 1)
     machine.write("/wheelsched", EXECUTABLE.read_bytes()[:-100])
     assert "this executable is damaged" in machine.run("version", 1, TMPDIR="/data")
+
+
+def test_a_check_delivers_through_apprise_s_plugins(machine):
+    with mail_server() as mail, chat_server() as chat:
+        machine.write("/urls", f"{mail.url}\n{chat.url}\n".encode())
+        machine.run(f"check --url http://127.0.0.1:{free_ports(1)[0]} --confirm 0 --state /data/check.json --notify-file /urls", code=5)
+    assert "no node is available" in mail.text and "no node is available" in chat.text

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e import http_calls
+from tests.harness.inboxes import mail_server
 from tests.harness.operators import Operator
 from tests.harness.pages import ROOT, Terminal, all_blocks_of
 from tests.harness.systemd_machines import DEBIAN, PATIENCE_S, open_machines
@@ -34,7 +35,8 @@ def block_with(page, text):
     return next(block.text for block in all_blocks_of(ROOT / "docs" / page) if text in block.text)
 
 
-VENV_LINES = re.search(r"python3 -m venv.*\n.*", block_with("deploying.md", "python3 -m venv"))[0]
+VENV_PATTERN = r"python3 -m venv.*\n.*"
+VENV_LINES = re.search(VENV_PATTERN, block_with("deploying.md", "python3 -m venv"))[0]
 INSTALLATIONS = {
     "venv": f"ln -s {VENV} $RELEASE",
     "executable": re.search(r"`(install -D build/bin/.*?)`", (ROOT / "docs/executable.md").read_text())[1],
@@ -64,7 +66,7 @@ class SystemdOperator(Operator):
 
     def adapt(self, commands):
         commands = commands.replace("subjectAltName=", f"subjectAltName=IP:{self.machines[0].address},")  # for the test's own client
-        return with_host_names(commands).replace(VENV_LINES, INSTALLATIONS[self._installation])
+        return re.sub(VENV_PATTERN, INSTALLATIONS[self._installation], with_host_names(commands))
 
     def status(self):
         with self.client("admin-token") as client:
@@ -143,6 +145,44 @@ def test_the_crontabs_unit_runs_a_line_as_its_user_and_a_stop_waits_for_it(opera
     assert machine.show("wheelsched-crontab", "Result") == "success"
     with operator.client("admin-token", tenant="acme") as client:
         assert list(client.jobs.list(queue="shop", status="SUCCEEDED"))
+
+
+def test_the_check_timer_mails_reports_and_its_unit_fails_only_if_a_delivery_does(operator):
+    def fail_a_job(queue):
+        with operator.client("admin-token", tenant="acme") as client:
+            client.jobs.create(queue)
+            (job,) = json.loads(client.request("POST", f"/v1/queues/{queue}:claim", {"wait_s": 20}))["jobs"]
+            client.attempts.complete(job["lease_token"], "fatal_failure", error="out of paper")
+
+    def outcome(command="systemctl start wheelsched-check || true"):
+        machine.run(command)
+        wait_until(lambda: machine.show("wheelsched-check", "ActiveState") != "activating")
+        return machine.show("wheelsched-check", "ActiveState"), machine.show("wheelsched-check", "ExecMainStatus")
+
+    (machine,) = operator.machines
+    fail_a_job("invoices")
+    with mail_server("192.0.2.2") as mail:
+        operator.run(block_with("deploying.md", "wheelsched-check.timer").replace("localhost", mail.address))
+        assert "test message" in mail.text
+        wait_until(lambda: "acme/invoices failed" in mail.text and "out of paper" in mail.text)
+        assert outcome("true") == ("inactive", "1")
+        wait_until(lambda: machine.show("wheelsched-check.timer", "SubState") == "waiting")
+
+        mail.is_down = True
+        fail_a_job("labels")
+        assert outcome() == ("failed", "6")
+        assert "line 1 (mailto://)" in machine.journal("wheelsched-check") and mail.address not in machine.journal("wheelsched-check")
+        assert machine.show("wheelsched-check.timer", "SubState") == "waiting"
+
+        mail.is_down = False
+        machine.run("sed -i '/CHECK_ARGS/s/$/ --confirm 1s/' /etc/wheelsched/check.env; systemctl stop wheelsched")
+        assert outcome() == ("inactive", "5")
+        assert "no node is available" in mail.messages[-1] and "acme/labels failed" in mail.messages[-1]
+
+        machine.run("cd /opt/wheelsched/bin; mv wheelsched intact; ln -s /bin/false wheelsched")
+        assert outcome()[0] == "failed"
+        machine.run("cd /opt/wheelsched/bin; mv intact wheelsched")
+        machine.run("systemctl disable --now wheelsched-check.timer; systemctl start wheelsched")
 
 
 def test_a_node_restarts_beside_a_hung_and_a_failed_share_and_backs_up_to_the_next_volume(operator):

@@ -22,7 +22,7 @@ ARCHITECTURE = ROOT.parent / "docs" / "architecture.md"
 LAYERS = ("cli", "api", "node", "services", "scheduler", "cluster", "store runtime cron", "engine raft", "model", "core")
 # The same rule within a package. "." stands for the modules that lie directly in it.
 SUBLAYERS = {
-    "cli": ("demo programs", "importing", "."),
+    "cli": ("check demo programs", "importing", "."),
     "api": (".", "handlers", "codec", "context console"),
     "services": ("backup diagnostics events", ". blobs broadcasts callbacks format0 tenants"),
     "scheduler": (
@@ -69,7 +69,7 @@ BESIDE = {
 }
 # Only these packages may import the two converters, which are not needed to serve jobs.
 RESTRICTED = {"cron.importers": {"cli", "commands"}, "services.format0": {"node", "services"}}
-PURE = ("engine", "raft", "model", "scheduler.structures", "core.schemas")
+PURE = ("engine", "raft", "model", "scheduler.structures", "core.schemas", "cli.check.findings", "cli.check.news")
 
 FORBIDDEN_MODULES = {"asyncio", "time", "random", "secrets", "uuid", "socket", "threading", "zoneinfo", "datetime", "pathlib"}
 FORBIDDEN_CALLS = {"open", "hash", "id", "input", "print"}

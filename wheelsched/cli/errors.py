@@ -8,6 +8,7 @@
 | 3 | not found: no such job or queue |
 | 4 | conflict: the resource's state does not allow the request |
 | 5 | unreachable or unavailable: nothing was done, or (`timeout`) the outcome is unknown; retry |
+| 6 | `check`: a report was not delivered, or the check itself failed |
 | 70 | `dev`, `serve`: a write or fsync failed, so the disk's contents are unknown, or the data directory is an older copy |
 | 124 | `jobs wait`: the job was still unfinished after `--timeout` |
 | 130 | interrupted |
@@ -32,6 +33,7 @@ USAGE: Final = 2
 NOT_FOUND: Final = 3
 CONFLICT: Final = 4
 UNREACHABLE: Final = 5
+UNDELIVERED: Final = 6
 TIMED_OUT: Final = 124
 INTERRUPTED: Final = 130
 

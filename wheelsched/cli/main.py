@@ -25,6 +25,7 @@ COMMANDS: Final = {
     "serve": ("serve", "serve", "Run a node from a configuration file."),
     "demo": ("demo.command", "demo", "Run jobs, kill the node midway, and check that none is lost."),
     "top": ("top", "top", "Show queues and their problems, live."),
+    "check": ("check.command", "check", "Report failures and problems, also by mail or chat."),
     "jobs": ("jobs", "jobs", "Create, inspect and change jobs."),
     "blobs": ("blobs", "blobs", "Upload and download large payloads."),
     "schedules": ("schedules", "schedules", "Manage recurring jobs."),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from email.utils import mktime_tz, parsedate_tz
 from typing import Any, Final, ParamSpec, TypeVar
 
 import msgspec
@@ -39,23 +40,25 @@ Params = Mapping[str, str | int | None]
 class _Transport(BlockingTransport):
     """A transport that keeps the body of the last successful response, and fails fast if no node was ever reachable.
 
-    `was_reachable` says whether any node has accepted a connection.
+    `was_reachable` says whether any node has accepted a connection, and `date` is the last response's Date header.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self.answer = b""
+        self.date = ""
         self.was_reachable = False
         self._refusals = 0
 
     async def exchange(self, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
-        self.answer = b""
+        self.answer, self.date = b"", ""
         try:
             status, headers, content = await super().exchange(address, request)
         except Unreachable as error:
             self._refusals += 1
             if self.was_reachable or self._refusals < len(self._addresses):
                 raise
+            self._refusals = 0  # A later call tries every node again.
             remedy = "start one with `wheelsched dev`, or set --url or WHEELSCHED_URL"
             if "certificate verify failed" in error.detail:
                 remedy = "specify the CA that signed its certificate with --ca-file or WHEELSCHED_CA_FILE"
@@ -66,6 +69,7 @@ class _Transport(BlockingTransport):
             self.was_reachable = True
             raise
         self.was_reachable = True
+        self.date = headers.get("Date") or ""
         if status < 300:
             self.answer = content
         return status, headers, content
@@ -93,12 +97,13 @@ class NodeConnection:
 
     def __init__(self, url: str, access: AccessOptions | None = None, *, timeout_s: float = TIMEOUT_S, retries: int | None = None) -> None:
         try:
+            self._access = Access(**(access or {}))
             self._transport = _Transport(
                 split_addresses(url) or [url],
                 timeout_s=timeout_s,
                 retries=RETRIES if retries is None else retries,
                 backoff=BACKOFF,
-                access=Access(**(access or {})),
+                access=self._access,
             )
         except ValueError as error:
             raise CommandFailed(str(error), exit_code=USAGE, code="usage") from None
@@ -121,7 +126,21 @@ class NodeConnection:
 
     @property
     def names_tenant(self) -> bool:
-        return bool((self._given[1] or {}).get("tenant") or os.environ.get("WHEELSCHED_TENANT"))
+        return bool(self.tenant)
+
+    @property
+    def tenant(self) -> str:
+        return (self._given[1] or {}).get("tenant") or os.environ.get("WHEELSCHED_TENANT", "")
+
+    @property
+    def token(self) -> str:
+        return self._access.token
+
+    @property
+    def node_time_ms(self) -> int | None:
+        """The time of the last response by its sender's clock, rounded down to a second, or None if there was no response."""
+        parsed = parsedate_tz(self._transport.date)
+        return None if parsed is None else mktime_tz(parsed) * 1000
 
     def with_tenant(self, tenant: str) -> NodeConnection:
         url, access = self._given

@@ -73,6 +73,21 @@ networkPolicy:
   clients:
     - podSelector: {}
 
+# A CronJob that sends failed jobs and the cluster's warnings to mail or chat; see docs/notifications.md.
+check:
+  enabled: false
+  secret: "" # a Secret whose key `token` holds a cluster token with the scope read, and whose key `urls` has one Apprise URL on each line
+  schedule: "*/5 * * * *"
+  args: [--all-tenants]
+  storage: {size: 1Gi, className: ""} # for the state file; the class defaults to the nodes'
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 512Mi}
+  env: []
+  # As for upgradeCheck, keep a service mesh's sidecar out of this pod.
+  podLabels: {}
+  podAnnotations: {}
+
 # These two need the Prometheus operator.
 podMonitor:
   enabled: false

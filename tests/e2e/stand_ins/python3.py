@@ -18,7 +18,7 @@ match sys.argv[1:]:
     case ["-m", "venv", folder]:
         venv.create(folder, symlinks=True)
         write_script(Path(folder, "bin/pip"), f'#!/bin/sh\nexec "{sys.executable}" "{__file__}" pip {folder} "$@"\n')
-    case ["pip", folder, "install", "-c", constraints, "."] if Path(constraints).exists():
+    case ["pip", folder, "install", "-c", constraints, "." | ".[notify]"] if Path(constraints).exists():
         (packages,) = Path(folder).glob("lib/*/site-packages")
         (packages / "wheelsched").symlink_to(Path("wheelsched").resolve())
         (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))

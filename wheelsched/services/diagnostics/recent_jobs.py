@@ -16,12 +16,14 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model import events, keys
 from wheelsched.model.rows import JobState, place_of
+from wheelsched.model.states import FINAL
 from wheelsched.runtime.pacer import paced
 from wheelsched.services.jobs import SCANNED_MAX, JobService
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
 
 # An event's sort key across all groups: (time in ms, group, the event's number in its group).
+# `wheelsched check` reads the time from a page's cursor to know when to stop, so it must stay in front.
 _SORT_KEY: Final = struct.Struct(">QHQ")
 _NEWEST: Final = (2**62, 0, 0)
 
@@ -70,6 +72,8 @@ class RecentJobLister:
         """
         if wanted.queue not in ("", state.queue) or wanted.job_key not in ("", state.job_key):
             return None
+        if wanted.statuses and state.status not in wanted.statuses and wanted.statuses <= FINAL:
+            return None  # A final status is stored, so most events need no lookup.
         # Look the job up by id: a run that starts late gets a new `fire_at` without a new version or event.
         current = self._jobs.state_here(wanted.tenant, state.job_id)
         if current is None or (current.serial, current.version) != (state.serial, state.version):

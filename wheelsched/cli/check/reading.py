@@ -1,0 +1,188 @@
+"""Asks the nodes for current problems and for failures. Whatever cannot be read becomes a problem itself."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from wheelsched.cli.check.failures import FailureScan
+from wheelsched.cli.check.findings import NOT_CHECKED, UNAVAILABLE, CheckFindings, ProblemKey
+from wheelsched.cli.check.news import CheckState, doubtful_problems
+from wheelsched.cli.check.tenant_api import Document, TenantApi
+from wheelsched.cli.errors import CommandFailed
+from wheelsched.cli.node_client import NodeConnection
+from wheelsched.core.errors import NotFound, OutcomeUnknown, Unauthenticated, Unavailable, WheelschedError
+
+_POLL_S: Final = 3.0
+# One problem can follow another, as in a rolling restart. A check waits for at most this many periods of `--confirm`.
+_CONFIRM_PERIODS_MAX: Final = 3
+_OVERVIEW_PROBLEMS_MAX: Final = 50
+# A pause is deliberate, and dead jobs are counted separately.
+_QUIET_CODES: Final = ("paused", "dying")
+_OUTAGE_ERRORS: Final = (CommandFailed, Unavailable, OutcomeUnknown)
+
+
+@dataclass(frozen=True, slots=True)
+class CheckSelection:
+    queues: tuple[str, ...]
+    all_tenants: bool
+    ignored: frozenset[str]
+    since_ms: int
+
+
+def read_findings(remote: NodeConnection, selection: CheckSelection, state: CheckState, confirm_s: float) -> CheckFindings:
+    """Read the problems, again and again until each doubtful one has cleared or lasted for `confirm_s`. Then read the failures."""
+    until_s = time.monotonic() + _CONFIRM_PERIODS_MAX * confirm_s
+    first_seen_s: dict[ProblemKey, float] = {}
+
+    def unconfirmed(found: CheckFindings) -> list[ProblemKey]:
+        now_s = time.monotonic()
+        return [key for key in doubtful_problems(state, found) if now_s - first_seen_s.setdefault(key, now_s) < confirm_s]
+
+    while True:
+        reader = _ClusterReader(remote, selection)
+        reader.read_problems()
+        found, is_last = reader.found, time.monotonic() >= until_s
+        if is_last or not unconfirmed(found):
+            reader.read_failures(state)
+            if is_last or not unconfirmed(found):
+                break
+        first_seen_s = {key: at_s for key, at_s in first_seen_s.items() if key in found.problems}
+        time.sleep(min(_POLL_S, confirm_s))
+    for key in unconfirmed(found):
+        if key.code != UNAVAILABLE:
+            del found.problems[key]
+    return found
+
+
+class _ClusterReader:
+    """Reads everything once. A *scope* is a tenant with one queue's name, or with an empty name for all of its queues."""
+
+    def __init__(self, remote: NodeConnection, selection: CheckSelection) -> None:
+        self._remote, self._selection = remote, selection
+        self._scopes: dict[tuple[str, str], set[str]] = {}  # with their paused queues
+        self.found = CheckFindings(now_ms=time.time_ns() // 1_000_000)
+
+    def read_problems(self) -> None:
+        cluster, selection = TenantApi(self._remote), self._selection
+        with self._noting_outage(), self._noting_rejection():
+            caller = self._read_caller(cluster)
+            is_restricted = caller["queues"] is not None
+            tenants = [self._remote.tenant or caller["tenant"] or "default"]
+            if not is_restricted:
+                self._read_overview(tenants[0])
+            if caller["auth"] == "none" or (caller["tenant"] is None and not is_restricted):
+                with self._noting_rejection():
+                    self._read_warnings(cluster.get("/v1/cluster"))
+            if selection.all_tenants:
+                tenants = [tenant["name"] for page in cluster.pages("/v1/tenants") for tenant in page["tenants"]]
+            for tenant in tenants:
+                for name in selection.queues or [""]:
+                    with self._noting_rejection(tenant, name):
+                        self._read_queues(TenantApi(self._remote, tenant), name, is_restricted)
+            self.found.sources.add("check")
+
+    def read_failures(self, state: CheckState) -> None:
+        found, selection = self.found, self._selection
+        if found.has_problem(UNAVAILABLE):
+            return
+        with self._noting_outage():
+            for (tenant, queue), paused in self._scopes.items():
+                with self._noting_rejection(tenant, queue):
+                    scope = f"{tenant}/{queue}"
+                    scan = FailureScan(TenantApi(self._remote, tenant), queue, found.now_ms, ignored=selection.ignored, paused=paused)
+                    found.positions[scope] = scan.run(state.position(scope, found.now_ms, selection.since_ms))
+                    found.failures |= scan.tallies
+                    if scan.is_cut_short:
+                        detail = "the period has too many jobs, so its oldest failures were not counted; check more often"
+                        found.problems[ProblemKey("check", NOT_CHECKED, tenant, queue)] = detail
+
+    def _read_caller(self, cluster: TenantApi) -> Document:
+        try:
+            caller = cluster.get("/v1/session")
+        finally:
+            self.found.now_ms = self._remote.node_time_ms or self.found.now_ms
+        if not isinstance(caller, dict) or "auth" not in caller:
+            raise CommandFailed(f"{self._remote.url} is not a wheelsched node; check --url")
+        return caller
+
+    def _read_overview(self, own_tenant: str) -> None:
+        selection = self._selection
+        problems = TenantApi(self._remote).get("/v1/overview", all_tenants=selection.all_tenants and "true")["trouble"]
+        for problem in problems:
+            code, queue, detail = problem["code"], problem["queue"], problem["detail"]
+            if not queue:
+                subject = detail if code == "node-down" else ""  # Only this sentence tells the nodes apart.
+                self._note(ProblemKey("overview", code, problem.get("tenant", ""), subject=subject), detail)
+            elif queue in selection.queues or not selection.queues:
+                self._note(self._queue_key(code, problem.get("tenant", own_tenant), queue), detail)
+        if len(problems) < _OVERVIEW_PROBLEMS_MAX:
+            self.found.sources.add("overview")
+
+    def _read_warnings(self, cluster: Document) -> None:
+        found = self.found
+        if "risks" not in cluster:  # release 0.6.0
+            for warning in set(cluster["warnings"]) - set(found.problems.values()):
+                self._note(ProblemKey("warnings", "cluster-warning", subject=re.sub(r"\b\d[\d.,]*", "N", warning)), warning)
+            found.sources.add("warnings")
+            return
+        # The overview has some of these too, but with only one node's view, and without a runbook.
+        codes = {"node-down", *(risk["code"] for risk in cluster["risks"])}
+        found.problems = {key: detail for key, detail in found.problems.items() if key.tenant or key.code not in codes}
+        for risk in cluster["risks"]:
+            subject = " ".join(filter(None, (risk.get("node"), risk.get("subject"))))
+            self._note(ProblemKey("risks", risk["code"], subject=subject), f"{risk['detail']} (see {risk['runbook']})")
+        found.sources.add("risks")
+        if not cluster["warnings"]:
+            found.sources.add("warnings")
+
+    def _read_queues(self, api: TenantApi, name: str, is_restricted: bool) -> None:
+        """Read the queues' own lists of problems, because the overview is limited in length and needs an unrestricted token."""
+        queues = [api.get(f"/v1/queues/{name}")] if name else [queue for page in api.pages("/v1/queues") for queue in page["queues"]]
+        for queue in queues:
+            detail = f"queued jobs: {sum(queue['depth']['QUEUED'].values()):,}"
+            if queue["oldest_ready_age_s"]:
+                detail += f"; the oldest has waited for {queue['oldest_ready_age_s']:,.0f} s"
+            for code in queue["trouble"]:
+                if (key := self._queue_key(code, api.tenant, queue["name"])) not in self.found.problems:
+                    self._note(key, detail)
+        self.found.sources.add(f"{api.tenant}/{name}")
+        paused = {queue["name"] for queue in queues if queue["paused"]}
+        for scope in [queue["name"] for queue in queues] if is_restricted else [name]:
+            self._scopes[api.tenant, scope] = paused
+
+    def _queue_key(self, code: str, tenant: str, queue: str) -> ProblemKey:
+        return ProblemKey(f"{tenant}/{queue if self._selection.queues else ''}", code, tenant, queue)
+
+    def _note(self, key: ProblemKey, detail: str) -> None:
+        if key.code not in _QUIET_CODES and key.code not in self._selection.ignored:
+            earlier = self.found.problems.get(key)
+            self.found.problems[key] = f"{earlier}; {detail}" if earlier else detail
+
+    @contextmanager
+    def _noting_outage(self) -> Iterator[None]:
+        """End the block at an error that every further request would get too."""
+        try:
+            yield
+        except Unauthenticated as error:
+            self.found.problems[ProblemKey("check", NOT_CHECKED)] = f"the token was rejected: {error.detail}"
+            self.found.sources.discard("check")
+        except _OUTAGE_ERRORS as error:
+            cause = error.__cause__ if isinstance(error.__cause__, WheelschedError) else error
+            self.found.problems[ProblemKey("check", UNAVAILABLE)] = f"no node is available, so jobs may not be running: {cause}"
+            self.found.sources.discard("check")
+
+    @contextmanager
+    def _noting_rejection(self, tenant: str = "", queue: str = "") -> Iterator[None]:
+        try:
+            yield
+        except WheelschedError as error:
+            if isinstance(error, (Unauthenticated, *_OUTAGE_ERRORS)):
+                raise
+            is_deleted_tenant = isinstance(error, NotFound) and tenant and self._selection.all_tenants
+            if not is_deleted_tenant:
+                self.found.problems[ProblemKey("check", NOT_CHECKED, tenant, queue)] = error.detail
