@@ -1,4 +1,4 @@
-"""Follows docs/on-call.md from a bad deployment to the last repaired job. Every id comes from what the guide's commands print."""
+"""Follows docs/on-call.md from a bad deployment to the last repaired job."""
 
 import re
 import shlex
@@ -47,8 +47,7 @@ class Operator:
         (command,) = {command for command in self._commands if re.search(pattern, command)}
         self.unused.discard(command)
         code, output, error = self._call(*(placeholders.get(word, word) for word in shlex.split(command)[1:]), *self._options)
-        print("$", command, f"\n{output}{error}")
-        assert code == exit_code
+        assert code == exit_code, (command, output, error)
         return output
 
 
