@@ -32,10 +32,10 @@ def test_a_field_that_is_appended_after_the_release_is_noticed(monkeypatch):
 
     class QueueSettings(rows.QueueSettings):
         __module__ = rows.__name__
-        max_backlog: int = -1
+        appended_later: int = -1
 
     monkeypatch.setattr(rows, "QueueSettings", QueueSettings)
-    with pytest.raises(AssertionError, match=rf"(?s)Open format {NEWEST_FORMAT + 1}.*max_backlog"):
+    with pytest.raises(AssertionError, match=rf"(?s)Open format {NEWEST_FORMAT + 1}.*appended_later"):
         check_unchanged(NEWEST_FORMAT, recorded)
 
 
