@@ -20,7 +20,14 @@ from tests.sim.simulate_node import quiet_logs
 
 def run_on_release(commit: str, sdk_tree: Path, arguments: list[str]) -> int:
     """Run this simulation on a release's server and test harness."""
-    code = f"import runpy, tests.sim; tests.sim.__path__.append({str(HERE.parent)!r}); runpy.run_module({__package__!r}, None, '__main__')"
+    # A release may have its own copy of this package, with other options.
+    code = f"""
+import runpy, tests.sim
+tests.sim.__path__.append({str(HERE.parent)!r})
+import {__package__} as package
+package.__path__[:] = [{str(HERE)!r}]
+runpy.run_module({__package__!r}, None, "__main__")
+"""
     command = [sys.executable, "-P", "-c", code, "--sdk", str(sdk_tree), *arguments]
     return subprocess.run(command, env=os.environ | {"PYTHONPATH": str(release_tree(commit))}, check=False).returncode
 
