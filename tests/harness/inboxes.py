@@ -28,7 +28,7 @@ class Inbox(socketserver.ThreadingTCPServer):
 
     def take(self):
         messages, self.messages = self.messages, []
-        return messages
+        return [message.replace("\r\n", "\n") for message in messages]
 
     def verify_request(self, request, client_address):
         self.responds.wait()

@@ -151,8 +151,8 @@ def test_the_check_timer_mails_reports_and_its_unit_fails_only_if_a_delivery_doe
     def fail_a_job(queue):
         with operator.client("admin-token", tenant="acme") as client:
             client.jobs.create(queue)
-            (job,) = json.loads(client.request("POST", f"/v1/queues/{queue}:claim", {"wait_s": 20}))["jobs"]
-            client.attempts.complete(job["lease_token"], "fatal_failure", error="out of paper")
+            (job,) = client.claim(queue, wait_s=20)
+            client.complete(job.lease_token, "fatal_failure", error="out of paper")
 
     def outcome(command="systemctl start wheelsched-check || true"):
         machine.run(command)

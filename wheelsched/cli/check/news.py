@@ -19,7 +19,18 @@ GROUPS_MAX: Final = 5_000
 _FORGET_MS: Final = 30 * 86_400_000
 # A restart, an election or the end of a pause causes these for a moment.
 _BRIEF_CODES: Final = frozenset(
-    {UNAVAILABLE, "node-down", "no-leader", "not-ready", "link-broken", "replica-behind", "incomplete", "dispatch-late", "late"}
+    {
+        UNAVAILABLE,
+        "node-down",
+        "no-leader",
+        "not-ready",
+        "link-broken",
+        "replica-behind",
+        "incomplete",
+        "dispatch-late",
+        "late",
+        "no-worker",
+    }
 )
 
 
@@ -102,12 +113,12 @@ def take_news(ledger: NoticeLedger, found: CheckFindings, repeat_ms: int) -> tup
     due = [(key, tally) for key, tally in ledger.unsent if key not in recent]
     failures = dict(sorted(due, key=lambda item: (-item[1].last_at_ms, item[0])))
     problems = {key: found.problems[key] for key, at_ms in ledger.problems if key in found.problems and is_due(at_ms)}
-    ended = {key for key, _ in ledger.problems if key not in found.problems and key.source in found.sources}
+    absent = [key for key, _ in ledger.problems if key not in found.problems and key.source in found.sources]
     # A problem that has only moved from the overview to the cluster's warnings has not cleared.
     warned = {key.code for key in found.problems if key.source == "risks"}
-    cleared = sorted(key for key in ended if key.source == "risks" or key.code not in warned)
-    remaining = {key: at_ms for key, at_ms in ledger.problems if key not in ended}
-    return CheckNews(failures, problems, cleared), replace(
+    cleared = {key for key in absent if key.source == "risks" or key.code not in warned}
+    remaining = {key: at_ms for key, at_ms in ledger.problems if key not in cleared}
+    return CheckNews(failures, problems, sorted(cleared)), replace(
         ledger,
         unsent=[(key, tally) for key, tally in ledger.unsent if key in recent],
         groups=list((recent | dict.fromkeys(failures, found.now_ms)).items()),

@@ -12,6 +12,7 @@ from wheelsched.core.instants import format_instant
 
 MESSAGE_ENTRIES_MAX: Final = 20
 _FOOTER_BYTES: Final = 80
+_BREAK_BYTES: Final = 4  # Apprise writes CRLF, and a blank line may follow.
 _OUTCOMES: Final = {"dead": "failed", "skipped": "never ran", "overlap": "never ran, because an earlier run had not finished"}
 
 _Entry = tuple[list[str], list[str], list[str]]  # the lines of the headline, the details and the log
@@ -54,7 +55,7 @@ class CheckReport:
             nonlocal room
             taken = []
             for line in map(inert, lines):
-                if (size := len(line.encode()) + 2) > room:
+                if (size := len(line.encode()) + _BREAK_BYTES) > room:
                     break
                 room -= size
                 taken.append(line)
