@@ -14,11 +14,9 @@ from tests.harness.http import call
 from tests.harness.pages import ROOT
 from tests.harness.socket_cluster import cluster_of, in_memory
 from wheelsched.cluster.membership.risks import RUNBOOKS
-from wheelsched.model import keys
 from wheelsched.node import canaries, certificate_watch, risk_monitor
 from wheelsched.node.certificate_watch import CertificateWatch
 from wheelsched.runtime.certificates import CertificateValidity
-from wheelsched.services.backup.backup_requests import DONE_KEY
 
 DAY_S = 86_400
 
@@ -101,5 +99,5 @@ async def test_only_the_newest_backup_of_all_nodes_counts(monkeypatch):
     async with cluster_of("n1", "n2", "n3") as cluster:
         for name, days, expected in (("n2", 3, ["the last backup, which n2 took, is 3 days old"]), ("n3", 1, [])):
             node = cluster.nodes[name]
-            node.store.write({keys.RAFT_META: {DONE_KEY: (node.clock.wall_ms() - days * DAY_S * 1_000).to_bytes(8, "big")}})
+            node.backups.done_at_ms = node.clock.wall_ms() - days * DAY_S * 1_000
             assert [risk.detail for risk in (await cluster.view()).risks] == expected

@@ -8,6 +8,7 @@ import tempfile
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Final, Literal
 
@@ -109,11 +110,12 @@ class BackupService:
         """Return the most recent backups, newest first. The first may still be running."""
         return list(reversed(self._recent))
 
-    @property
+    @cached_property
     def done_at_ms(self) -> int:
         """Return when this node last finished a backup, or 0 if it never has.
 
-        The time is stored, so that a restart does not clear the alert for missing backups.
+        The time is stored, so that a restart does not clear the alert for missing backups. It is read only once, because reading that
+        row flushes every group's write buffer.
         """
         return int.from_bytes(self._store.get(keys.RAFT_META, DONE_KEY) or b"", "big")
 
@@ -148,6 +150,7 @@ class BackupService:
         record.state, record.ended_at_ms = "done", self._clock.wall_ms()
         if not self._draining:  # while draining, the store may already be closed
             self._store.write({keys.RAFT_META: {DONE_KEY: record.ended_at_ms.to_bytes(8, "big")}})
+            self.done_at_ms = record.ended_at_ms
         log.info("backup_done", path=path, id=record.id, rows=record.progress.rows, bytes=record.progress.bytes)
         return record
 
