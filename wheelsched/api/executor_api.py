@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import count
 from typing import Final, TypeVar
@@ -52,6 +52,7 @@ from wheelsched.node import Node
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.scheduler.claims.crowd_stages import STAGE_TENANTS
 from wheelsched.scheduler.limits.queue_limits import UNLIMITED
 from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession, CallbackResult
 
@@ -93,6 +94,7 @@ class ExecutorRequestHandler:
     def __init__(self, node: Node, service: CallbackExecutorSession) -> None:
         self._node = node
         self._service = service
+        self._first_keys: set[asyncio.Task[object]] = set()
         self.counters = RequestMetrics(())
         self._request_ids = map("exec_{:x}".format, count())
         self._handlers: dict[str, Callable[[str, bytes], Awaitable[Response]]] = {
@@ -143,7 +145,7 @@ class ExecutorRequestHandler:
             jobs_max=claim.max, wait_ms=ms_of(claim.wait_s, 0), worker=claim.worker, precise_only=claim.precise_only is True
         )
         try:
-            signing = await self._signing_keys({job.state.tenant for job in jobs})
+            signing = await self._keys_for_claim(jobs)
         except BaseException:
             self._service.give_back(jobs)
             raise
@@ -198,19 +200,33 @@ class ExecutorRequestHandler:
                 for key in signing.get(call.tenant, ()):
                     host_secret(key.key, origin_of(call.url).host)
 
+    async def _keys_for_claim(self, jobs: Sequence[ClaimedJob]) -> dict[str, Sequence[SigningKey]]:
+        """Like `_signing_keys`, but many tenants' precise jobs do not wait for a few new keys. The jobs that need those come later."""
+        tenants = {job.state.tenant for job in jobs}
+        found = self._known_keys(tenants)
+        if not (missing := tenants - found.keys()):
+            return found
+        if len({job.state.tenant for job in jobs if not job.state.lane} - missing) < max(STAGE_TENANTS, len(missing)):
+            return found | await self._signing_keys(missing)
+        self._first_keys.add(task := asyncio.create_task(self._signing_keys(missing), name="first signing keys"))
+        task.add_done_callback(self._first_keys.discard)
+        return found
+
+    def _known_keys(self, tenants: Iterable[str]) -> dict[str, Sequence[SigningKey]]:
+        return {tenant: keys for tenant in tenants if (keys := self._node.signing.known(tenant))}
+
     async def _signing_keys(self, tenants: set[str]) -> dict[str, Sequence[SigningKey]]:
         """Return the keys with which these tenants' callbacks are signed. Omit any tenant whose keys are not available in time.
 
         A tenant's first key is created on demand, which needs a leader for the meta group (the Raft group for cluster-wide data). The
         timeout is short, so that one tenant's missing key cannot hold up the callbacks of the others.
         """
-        signing = self._node.signing
-        found: dict[str, Sequence[SigningKey]] = {tenant: keys for tenant in tenants if (keys := signing.known(tenant))}
+        found = self._known_keys(tenants)
         if missing := sorted(tenants - found.keys()):
             with suppress(TimeoutError, WheelschedError):
                 async with asyncio.timeout(_FIRST_KEY_S):
-                    await signing.create_first(missing)
-            found |= {tenant: keys for tenant in missing if (keys := signing.known(tenant))}
+                    await self._node.signing.create_first(missing)
+            found |= self._known_keys(missing)
         return found
 
     async def _heartbeat(self, _name: str, raw: bytes) -> Response:

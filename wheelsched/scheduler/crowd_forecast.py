@@ -1,12 +1,14 @@
 """Looks a few seconds ahead for *crowds*: seconds in which unusually many precise jobs are due.
 
 The executors connect to a crowd's hosts beforehand (`executor/connections/connect_ahead.py`), and a cluster books its waiting workers
-(`remote/offers.py`). A forecast reserves and changes no job, so a wrong or missing one costs only time.
+(`remote/offers.py`). The node reads the jobs' rows and their schedules' limits, and creates their routes. A forecast reserves and changes
+no job, so a wrong or missing one costs only time.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import AsyncIterator, Hashable, Sequence
@@ -25,9 +27,10 @@ from wheelsched.model import keys
 from wheelsched.model.rows import decode_header, decode_spec, split_job
 from wheelsched.model.states import TimingLane
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
-from wheelsched.runtime.pacer import pace
+from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.callbacks.callback_targets import CallbackTargetLimiter
 from wheelsched.scheduler.callbacks.circuit_breaker import WINDOW_FIRST
+from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.timers.wheels import Timers, starts_precise_job
@@ -70,6 +73,7 @@ class CrowdForecast:
         timers: Timers,
         queues: QueueRegistry,
         targets: CallbackTargetLimiter,
+        caps: ConcurrencyLimitRegistry,
         *,
         led: Sequence[int],
         group_count: int,
@@ -81,6 +85,8 @@ class CrowdForecast:
         self._timers = timers
         self._queues = queues
         self._targets = targets
+        self._caps = caps
+        self._prepared_caps: defaultdict[int, set[JobConcurrencyLimit]] = defaultdict(set)  # by Unix second
         self._led = led
         self._group_count = group_count
         self._executor_count = executor_count
@@ -108,6 +114,11 @@ class CrowdForecast:
             await asyncio.sleep((1_000 - (self._clock.wall_ms() - _PHASE_MS) % 1_000) / 1_000)
             before_s, now_s = now_s, self._clock.wall_ms() // 1_000
             self.crowds = {second: crowd for second, crowd in self.crowds.items() if now_s <= second <= now_s + max(LEADS_S)}
+            for second in [second for second in self._prepared_caps if abs(second - now_s) > max(LEADS_S)]:
+                async for cap in paced(self._prepared_caps.pop(second)):
+                    self._caps.forget_if_idle(cap)
+            if now_s + 1 in self.crowds:
+                gc.collect(0)  # or the crowd's own objects would trigger this, and its jobs would wait
             if self._is_outdated:
                 self._is_outdated = False
                 for second in [second for second in self.crowds if second > now_s]:
@@ -168,6 +179,8 @@ class CrowdForecast:
                     if of_key[queue, state.job_key] >= _key_starts_max(queue):
                         continue
                     of_key[queue, state.job_key] += 1
+                elif not state.job_key and (cap := self._caps.ensure(queue, state)) is not None:
+                    self._prepared_caps[second].add(cap)
                 of_queue[queue] += 1
                 crowd.first_ms, crowd.last_ms = min(crowd.first_ms, fire_at_ms), max(crowd.last_ms, fire_at_ms)
                 if not header.callback:
@@ -177,6 +190,7 @@ class CrowdForecast:
                 host = tenant, origin_of(target.url).name
                 if of_host[host] < self._targets.healthy_window(*host, queue.settings.max_concurrency):
                     of_host[host] += 1
+                    self._targets.prepare(tenant, origin_of(target.url), target.url)
                     call = ExpectedCall(tenant, target.url, connections.try_take(queue, host), target.authorization_secret)
                     calls.setdefault(tenant, []).append(call)
         by_turns = filter(None, chain.from_iterable(zip_longest(*calls.values())))

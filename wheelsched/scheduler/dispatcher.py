@@ -320,6 +320,7 @@ class Dispatcher:
             self.timers,
             self.queues,
             self.callbacks.targets,
+            self.caps,
             led=self.led,
             group_count=group_count,
             executor_count=executor_count,

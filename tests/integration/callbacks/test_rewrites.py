@@ -99,13 +99,13 @@ async def test_a_change_needs_read_and_operate_and_is_audited_in_full(tmp_path, 
 
 
 async def test_a_call_keeps_the_url_for_which_it_took_its_slot(monkeypatch):
-    signing_keys = ExecutorRequestHandler._signing_keys
+    signing_keys = ExecutorRequestHandler._keys_for_claim
 
-    async def remove_rules(handler, tenants):
+    async def remove_rules(handler, jobs):
         await api.call("PUT", "/v1/queues/hooks", {})
-        return await signing_keys(handler, tenants)
+        return await signing_keys(handler, jobs)
 
-    monkeypatch.setattr(ExecutorRequestHandler, "_signing_keys", remove_rules)
+    monkeypatch.setattr(ExecutorRequestHandler, "_keys_for_claim", remove_rules)
     async with serving() as api, executor(api) as socket:
         await api.call("GET", "/v1/signing-secrets?host=new.example")
         await create(api, target={"headers": {"authorization": "revoked", "X": "1"}})

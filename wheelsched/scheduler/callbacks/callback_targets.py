@@ -285,6 +285,10 @@ class CallbackTargetLimiter:
 
     # Calls.
 
+    def prepare(self, tenant: str, origin: CallbackUrlOrigin, url: str) -> None:
+        """Create the route of a call that is expected soon. If none comes, it is forgotten like any unused route."""
+        self._route(tenant, origin, url)
+
     def _route(self, tenant: str, origin: CallbackUrlOrigin, url: str) -> CallbackRouteState:
         host = self._hosts.get((tenant, origin.name))
         if host is None:

@@ -6,6 +6,7 @@ clock is set back, or the claim precedes its `Fire` and is rejected.
 
 A crowd (`scheduler/crowd_forecast.py`) takes the same path. The executors have opened more claims for it, and its workers have been booked.
 The tenants with the fewest due jobs go first, and a tenant with many is left to the usual path, which is cheaper for large batches.
+So are the callbacks beyond the first stage (`claims/crowd_stages.py`).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from wheelsched.engine import JobCache
 from wheelsched.model.rows import QUEUE_NUMBER_MAX, TIMER, TIMER_BYTES, JobState, ready_index_of
 from wheelsched.model.states import TimingLane
 from wheelsched.scheduler.claims.broker import SERVED_AT_ONCE, ClaimBroker
+from wheelsched.scheduler.claims.crowd_stages import is_stage
 from wheelsched.scheduler.limits.queue_limits import UNLIMITED
 from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
@@ -68,11 +70,15 @@ class ClaimOnFire:
             is_small = sum([len(due.records) for due in swept]) <= _FEW_BYTES
             takes_flexible = is_small and claims.budget.fire_delay_ms == 0
             queue_room = FEW_JOBS if is_small else SERVED_AT_ONCE
+            calling_tenants, call_count = set[str](), 0
             for queue, records in self._by_queue(b"".join([due.records for due in swept if takes_flexible or not due.lane])):
+                takes_calls = call_count < call_room and not is_stage(len(calling_tenants), call_count)
+                if not (takes_calls or queue.waiters or (booked and queue in booked)):
+                    continue
                 if queue.tenant in skipped_tenants or queue.may_take() != UNLIMITED or queue.settings.fair_keys:
                     continue
                 tasks, calls = self._copies(records)
-                if calls and not (call_room > 0 and self._is_next_to_call(queue)):
+                if calls and not (takes_calls and self._is_next_to_call(queue)):
                     calls = []
                 if booked and queue in booked and not queue.has_precise:
                     tasks.sort(key=lambda copy: (copy[0].lane, copy[0].priority, copy[0].fire_at_ms, copy[0].serial))
@@ -81,8 +87,10 @@ class ClaimOnFire:
                     queue_room -= 1
                 else:
                     tasks = []
+                if calls:
+                    calling_tenants.add(queue.tenant)
+                    call_count += len(calls)
                 if tasks or calls:
-                    call_room -= len(calls)
                     served.append(queue)
                     for state, copy in tasks + calls:
                         queue.requeue(state.lane, ready_index_of(state), copy)

@@ -3,7 +3,7 @@
 A job is checked against its cap between leaving a ready queue and being claimed. If the cap is full, the job is parked and returns when a
 lease ends, so a full cap costs one check per waiting job, not one per claim. The two kinds of cap differ only in where parked jobs wait: a
 schedule's runs in memory (`ScheduleConcurrencyLimit`), and a key's jobs in the key's index on disk (`job_key_concurrency.py`). A cap is in
-memory only while it has jobs that are reserved or parked.
+memory only while it has jobs that are reserved or parked, or a run in a coming crowd.
 """
 
 from __future__ import annotations
@@ -169,8 +169,8 @@ class ConcurrencyLimitRegistry:
     def ensure(self, queue: QueueState, state: JobState) -> JobConcurrencyLimit | None:
         """Return the concurrency limit of a job's schedule or key, creating it if necessary. Return None if the job has neither.
 
-        The caller must then use the limit, by parking or reserving a job or by calling `unpark`. A limit is removed from memory only after
-        it has been used, so an unused one would leak.
+        The caller must then use the limit, by parking or reserving a job or by calling `unpark` or `forget_if_idle`. A limit is removed
+        from memory only after it has been used, so an unused one would leak.
         """
         name = cap_name(state)
         if name is None or name in self._caps:
@@ -192,7 +192,7 @@ class ConcurrencyLimitRegistry:
         If it may, call `unreserve` when the claim has ended. If not, the job is set aside until the limit has room.
         """
         is_reserved = cap.reserve(queue, state, record)
-        self._forget_idle(cap)
+        self.forget_if_idle(cap)
         return is_reserved
 
     def unreserve(self, cap: JobConcurrencyLimit, job_id: bytes) -> list[QueueState]:
@@ -207,7 +207,7 @@ class ConcurrencyLimitRegistry:
         if cap is None:
             return []
         queues = cap.unpark()
-        self._forget_idle(cap)
+        self.forget_if_idle(cap)
         return queues
 
     def on_definition(self, tenant: str, schedule: str) -> list[QueueState]:
@@ -237,9 +237,9 @@ class ConcurrencyLimitRegistry:
         """
         for cap in [cap for cap in self._caps.values() if group in (None, cap.group)]:
             cap.forget_parked()
-            self._forget_idle(cap)
+            self.forget_if_idle(cap)
 
-    def _forget_idle(self, cap: JobConcurrencyLimit) -> None:
+    def forget_if_idle(self, cap: JobConcurrencyLimit) -> None:
         if cap.is_idle and self._caps.get(cap.name) is cap:
             del self._caps[cap.name]
             if self._of_schedules.pop(cap.name, None) is None:
