@@ -7,6 +7,8 @@
     ADDRESS work JOBS CONCURRENCY
         Prints "ready", and runs a worker until every job has started and the server has no unfinished job. Prints when each of these
         two things happened, as `last_start_s` and `end_s`.
+    ADDRESS lone JOBS
+        Runs a worker, and enqueues jobs with pauses between them. Prints the `median_ms` from calling the client until the handler starts.
 """
 
 from pathlib import Path

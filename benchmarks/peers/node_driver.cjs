@@ -93,6 +93,21 @@ const commands = {
     while (!lastStartS || (await queue.countUnfinished())) await sleep(POLL_MS);
     return { last_start_s: lastStartS, end_s: nowS() };
   },
+
+  async lone(jobs) {
+    const queue = await systems[system](1);
+    const tookMs = [];
+    let onStart;
+    await queue.work(() => onStart(performance.now()), 10);
+    for (let number = 0; number < jobs; number++) {
+      await sleep(100 + 100 * Math.random());
+      const started = new Promise((resolve) => (onStart = resolve));
+      const beganMs = performance.now();
+      await queue.add({ number, padding: PADDING }, 0);
+      tookMs.push((await started) - beganMs);
+    }
+    return { median_ms: tookMs.sort((a, b) => a - b)[jobs >> 1] };
+  },
 };
 
 commands[command](...numbers.map(Number)).then((result) => process.stdout.write(`${JSON.stringify(result)}\n`, () => process.exit(0)), fail);

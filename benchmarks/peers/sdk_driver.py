@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import random
 import secrets
 import sys
 import time
 from datetime import UTC, datetime
+from statistics import median_high
 from typing import Any, Final
 
 import structlog
@@ -66,9 +68,27 @@ async def work(url: str, jobs: int, concurrency: int) -> dict[str, float]:
     return {"last_start_s": last_start_s, "end_s": end_s}
 
 
+async def lone(url: str, jobs: int) -> dict[str, float]:
+    app, starts, took_ms = App(url), asyncio.Queue[float](), []
+
+    @app.task(QUEUE)
+    async def noop(_job: Job) -> None:
+        starts.put_nowait(time.perf_counter())
+
+    async with AsyncClient(url) as client, asyncio.TaskGroup() as tasks:
+        tasks.create_task(app.serve())
+        for number in range(jobs):
+            await asyncio.sleep(random.uniform(0.1, 0.2))
+            began_s = time.perf_counter()
+            await client.jobs.create(QUEUE, {"number": number, "padding": PADDING})
+            took_ms.append((await starts.get() - began_s) * 1000)
+        app.stop()
+    return {"median_ms": median_high(took_ms)}
+
+
 if __name__ == "__main__":
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING), logger_factory=structlog.PrintLoggerFactory(sys.stderr)
     )
     address, command, *numbers = sys.argv[1:]
-    print(json.dumps(uvloop.run({"enqueue": enqueue, "work": work}[command](address, *map(int, numbers)))))
+    print(json.dumps(uvloop.run({"enqueue": enqueue, "work": work, "lone": lone}[command](address, *map(int, numbers)))))

@@ -7,6 +7,8 @@
 `idle`      Compare the CPU time of idle nodes with 9,000 queues, each with a waiting worker, with that for 10 queues.
 `target`    One node's share of the target load: 3,000 tenants, 300,000 schedules, and nine HTTPS callbacks for each worker's job. Once a
             minute, 20,000 of the schedules are due at once. Find the highest rate of steady creates with precise p99 under a second.
+            Each step reports the crowd of precise runs, and the single and flexible jobs of the next 20 seconds, which are the flood.
+            With `--beside`, compare only the first step with another version's.
 
 Each measurement starts new nodes. `--scale 0.1` tries a part at a tenth of its size.
 """
@@ -18,14 +20,14 @@ import asyncio
 import math
 import random
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple, TypeVar
 
-from benchmarks.harness.client import instant, now_ms, run_loop, sleep_until
+from benchmarks.harness.client import instant, instant_ms, now_ms, run_loop, sleep_until
 from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, percentile, process_cpu_s, report, temporary_directory
 from benchmarks.harness.https_hosts import HttpsHosts
 from benchmarks.harness.served import built_tree, served_cluster
@@ -41,6 +43,8 @@ NAMED_KINDS: Final = ("https", *GUNICORN_KINDS)  # their hosts have names
 PRECISE_JOBS, BURST_JOBS = 1_500, 20_000
 TARGET_RATES: Final = (50, 100, 200, 400, 800, 1_600, 3_200)
 PERIOD_MS: Final = 60_000
+# Creates begin this long before a crowd, and continue through the flood of flexible runs that follows it.
+LEAD_MS, FLOOD_MS = 5_000, 20_000
 DAY_MS: Final = 86_400_000
 # More creates than this are never in flight. A producer that reaches the limit counts its job as rejected.
 CREATES_IN_FLIGHT_MAX: Final = 4_000
@@ -155,6 +159,15 @@ async def measure_burst(cluster: ClusterProcesses, load: TenantLoad, *, setup: S
     return BurstResult(percentile(late_ms, 0.99), cpu_us, total_rss_mib(cluster), load.connection_count, load.retried_count)
 
 
+def compared(name: str, unit: str, values: Sequence[float]) -> list[Figure]:
+    """Return the medians of two versions whose runs alternate in `values`, and their ratio."""
+    own, other = (
+        Figure(label, median(runs), unit, note=" ".join(f"{value:.0f}" for value in runs))
+        for label, runs in ((name, values[::2]), (f"{name}, the other version", values[1::2]))
+    )
+    return [own, other, Figure(f"{name}, ratio", own.value / other.value, "x")] if other.value else [own, other]
+
+
 def burst_beside(setup: Setup, kinds: list[str], rounds: int, other: Path) -> list[Figure]:
     """Run the burst of many tenants on this version and on the one in `other` by turns, and compare the medians."""
     tenants, figures = setup.scaled(1_000), []
@@ -166,9 +179,7 @@ def burst_beside(setup: Setup, kinds: list[str], rounds: int, other: Path) -> li
         figures.append(Figure(f"{kind}: callbacks that lost an attempt", sum(retried[::2]), "", 0, f"{sum(retried[1::2])} in the other"))
         for (name, unit), values in zip(rows, columns, strict=True):
             if any(values):
-                for label, runs in ((name, values[::2]), (f"{name}, the other version", values[1::2])):
-                    figures.append(Figure(f"{kind}: {label}", median(runs), unit, note=" ".join(f"{value:.0f}" for value in runs)))
-                figures.append(Figure(f"{kind}: {name}, ratio", figures[-2].value / figures[-1].value, "x"))
+                figures += compared(f"{kind}: {name}", unit, values)
     return figures
 
 
@@ -235,8 +246,39 @@ def idle(setup: Setup) -> list[Figure]:
     ]
 
 
-def target(setup: Setup, rates: list[int]) -> list[Figure]:
-    tenants, schedule_count, due_count = setup.scaled(3_000), setup.scaled(300_000), setup.scaled(BURST_JOBS)
+def crowd_and_flood(load: TenantLoad, run_kinds: dict[int, str], top_ms: int) -> list[Figure]:
+    """Describe the starts that followed the instant `top_ms`. `run_kinds` has the kind of each schedule's job, by its number."""
+    crowd_ms, single_ms, flexible_count = [], [], 0
+    for (number, fire_at), at_ms in load.started_at_ms.items():
+        if (due_ms := instant_ms(fire_at)) < top_ms or due_ms >= top_ms + FLOOD_MS:
+            continue
+        if number not in run_kinds:
+            single_ms.append(at_ms - due_ms)
+        elif run_kinds[number] == PRECISE:
+            crowd_ms.append(at_ms - due_ms)
+        else:
+            flexible_count += at_ms < top_ms + FLOOD_MS
+    if min(crowd_ms) < 0:
+        raise BenchmarkFailed(f"a run started {-min(crowd_ms):.1f} ms early")
+    return [
+        Figure("the crowd's first start", min(crowd_ms), "ms"),
+        Figure("the crowd's median start", median(crowd_ms), "ms"),
+        Figure("the crowd's p99", percentile(crowd_ms, 0.99), "ms"),
+        Figure("single jobs' p99 during the flood", percentile(single_ms, 0.99), "ms"),
+        Figure("flexible rate", flexible_count * 1000 / FLOOD_MS, "jobs/s"),
+    ]
+
+
+def target_beside(setup: Setup, measure: Callable[[Setup], list[Figure]], rounds: int, other: Path) -> list[Figure]:
+    """Run the target load on this version and on the one in `other` by turns, and compare the medians."""
+    runs = [measure(replace(setup, tree=tree)) for tree in (setup.tree, other) * rounds]
+    rows = zip(*runs, strict=True)
+    return [figure for row in rows for figure in compared(row[0].name, row[0].unit, [each.value for each in row])]
+
+
+def target(setup: Setup, rates: list[int], schedules: int) -> list[Figure]:
+    tenants, schedule_count, due_count = setup.scaled(3_000), setup.scaled(schedules), setup.scaled(BURST_JOBS)
+    run_kinds: dict[int, str] = {}
 
     def is_callback(tenant: int) -> bool:
         return tenant % 10 > 0
@@ -249,6 +291,7 @@ def target(setup: Setup, rates: list[int]) -> list[Figure]:
             async def add(tenant: int) -> None:
                 kinds = {number: PRECISE if number < setup.scaled(PRECISE_JOBS) else FLEXIBLE for number in numbers[tenant::tenants]}
                 templates = {number: load.template(tenant, kind, is_callback=is_callback(tenant)) for number, kind in kinds.items()}
+                run_kinds.update({job["payload"]["number"]: kinds[number] for number, job in templates.items() if number < due_count})
                 batch = [{"name": f"s{number}", "job_template": template, **timing(number)} for number, template in templates.items()]
                 await load.must("POST", "/v1/schedules:batch", tenant, {"schedules": batch})
 
@@ -269,21 +312,27 @@ def target(setup: Setup, rates: list[int]) -> list[Figure]:
             tenant = random.randrange(tenants)
             return load.try_create(tenant, load.job(tenant, PRECISE, now_ms() + 1_000, is_callback=is_callback(tenant)))
 
-        figures, best, expected = [], 0, 0
+        figures, best, expected, seconds = [], 0, 0, (LEAD_MS + FLOOD_MS) // 1000
         for rate in rates:
-            if now_ms() > top_ms - 5_000:
+            if now_ms() > top_ms - LEAD_MS:
                 break  # the nodes are still busy with the previous step
-            await sleep_until(top_ms - 5_000)
-            accepted = await create_steadily(load, rate, 25, create)
+            await sleep_until(top_ms - LEAD_MS)
+            accepted = await create_steadily(load, rate, seconds, create)
             expected += accepted + due_count
-            await load.wait_started(expected)
+            if setup.is_precise_only:
+                await load.wait_started(accepted + setup.scaled(PRECISE_JOBS), kind=PRECISE)
+            else:
+                await load.wait_started(expected)
+            details = crowd_and_flood(load, run_kinds, top_ms)
             late_ms, top_ms = load.take_lateness(), top_ms + PERIOD_MS
             p99_ms = percentile(late_ms[PRECISE], 0.99)
-            note = f"{rate * 25 - accepted:,} creates rejected; the last flexible job started after {max(late_ms[FLEXIBLE]) / 1000:.1f} s"
+            note = (
+                f"{rate * seconds - accepted:,} creates rejected; the last flexible job started after {max(late_ms[FLEXIBLE]) / 1000:.1f} s"
+            )
             note += "".join(f"; {count:,} x {reason}" for reason, count in load.rejected.items())
             load.rejected.clear()
-            figures.append(Figure(f"precise p99 at {rate:,} creates a second", p99_ms, "ms", note=note))
-            if p99_ms >= 1_000 or accepted < rate * 25:
+            figures += [Figure(f"precise p99 at {rate:,} creates a second", p99_ms, "ms", note=note), *details]
+            if p99_ms >= 1_000 or accepted < rate * seconds:
                 break
             best = rate
         highest = Figure("highest rate with precise p99 under a second", best, "creates/s")
@@ -304,10 +353,11 @@ def main() -> int:
     parser.add_argument("part", choices=PARTS)
     parser.add_argument("--nodes", type=int, nargs="+", default=[1], help="the sizes of cluster to measure")
     parser.add_argument("--kinds", nargs="+", choices=KINDS + GUNICORN_KINDS, default=KINDS, help="for burst")
-    parser.add_argument("--rounds", type=int, default=3, help="for burst: report the median of this many runs with many tenants")
+    parser.add_argument("--rounds", type=int, default=3, help="for burst, or with --beside: report the median of this many runs")
     parser.add_argument("--rates", type=int, nargs="+", default=TARGET_RATES, help="for target: the creates a second to try, a minute each")
+    parser.add_argument("--schedules", type=int, default=300_000, help="for target: all schedules, including the 20,000 that are due")
     parser.add_argument("--commit", help="run the nodes of this commit or built checkout instead of the working tree")
-    parser.add_argument("--beside", metavar="COMMIT", help="for burst: compare with this commit or built checkout")
+    parser.add_argument("--beside", metavar="COMMIT", help="for burst and target: compare with this commit or built checkout")
     parser.add_argument("--precise-only", action="store_true", help="with --beside: end each run once the precise jobs have started")
     parser.add_argument("--idle-s", type=float, help="HTTPS receivers close a connection that has been idle for this long")
     parser.add_argument("--slack", type=float, default=1.0, help="multiply the time allowed for creating the jobs or schedules")
@@ -318,9 +368,11 @@ def main() -> int:
         parser.error("--precise-only needs --beside")
     tree = tree_of(arguments.commit) if arguments.commit else ROOT
     bursts = partial(burst, kinds=arguments.kinds, rounds=arguments.rounds)
+    targets = partial(target, rates=arguments.rates[:1] if arguments.beside else arguments.rates, schedules=arguments.schedules)
     if arguments.beside:
+        targets = partial(target_beside, measure=targets, rounds=arguments.rounds, other=tree_of(arguments.beside))
         bursts = partial(burst_beside, kinds=arguments.kinds, rounds=arguments.rounds, other=tree_of(arguments.beside))
-    part = {"burst": bursts, "idle": idle, "target": partial(target, rates=arguments.rates)}[arguments.part]
+    part = {"burst": bursts, "idle": idle, "target": targets}[arguments.part]
     needs_hosts = arguments.part == "target" or (arguments.part == "burst" and any(kind in NAMED_KINDS for kind in arguments.kinds))
     with temporary_directory() as folder:
         hosts = HttpsHosts(folder) if needs_hosts else None

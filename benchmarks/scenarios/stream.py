@@ -29,7 +29,7 @@ from benchmarks.harness.aged import aged_cluster
 from benchmarks.harness.client import now_ms, run_loop, sleep_until
 from benchmarks.harness.common import ROOT, Figure, percentile, report
 from benchmarks.harness.served import served_cluster
-from benchmarks.harness.tenant_load import PRECISE, SETTINGS, Credentials, TenantLoad, open_load
+from benchmarks.harness.tenant_load import PRECISE, SETTINGS, Credentials, TenantLoad, for_each, open_load
 from benchmarks.scenarios.many_tenants import CREATES_IN_FLIGHT_MAX, cpu_s, largest_rss_mib, tree_of
 from benchmarks.scenarios.peers import positive
 from tests.harness.calling import on_virtual_loop
@@ -134,11 +134,13 @@ async def saturated(arguments: argparse.Namespace, cluster: ClusterProcesses, lo
         for _ in range(arguments.callers):
             callers.create_task(call())
         await asyncio.sleep(ramp_ms / 1000)
+        purged_before, run_before = await count_purged(load, arguments.tenants)
         before_s, began_ms, started, memory_mib = cpu_s(cluster), now_ms(), load.started_count, []
         for _ in range(MEMORY_SAMPLES):
             await asyncio.sleep(arguments.seconds / MEMORY_SAMPLES)
             memory_mib.append(largest_rss_mib(cluster))
         used_s, took_ms, count = cpu_s(cluster) - before_s, now_ms() - began_ms, load.started_count - started
+        purged, run = await count_purged(load, arguments.tenants)
         is_over = True
     await load.wait_started(earlier + len(accepted_at_ms))
     third = MEMORY_SAMPLES // 3
@@ -147,18 +149,29 @@ async def saturated(arguments: argparse.Namespace, cluster: ClusterProcesses, lo
     return [
         Figure("saturated rate", count * 1000 / took_ms, "jobs/s", note=f"{load.rejected.total():,} requests rejected"),
         Figure("CPU per job", used_s * 1000 / max(count, 1), "ms"),
+        Figure("purged for each job that ran", (purged - purged_before) / max(run - run_before, 1), "jobs"),
         Figure("memory of the largest node", last_mib, "MiB"),
         Figure("memory growth", last_mib / middle_mib, "x", growth_max, "the last third of the run, to the middle third"),
     ]
 
 
-async def purged_share(load: TenantLoad, tenants: int) -> Figure:
-    """Report how many of all the jobs are gone. A build that falls behind with purging would otherwise just seem fast."""
-    stored = 0
-    for tenant in range(tenants):
+async def count_purged(load: TenantLoad, tenants: int) -> tuple[int, int]:
+    """Return how many jobs have been purged, and how many have started. A build that falls behind with purging would just seem fast."""
+    counts = []
+
+    async def count(tenant: int) -> None:
         for queue in (await load.must("GET", "/v1/queues", tenant, None))["queues"]:
-            stored += sum(sum(by_priority.values()) for by_priority in queue["depth"].values())
-    return Figure("jobs purged", 100 - 100 * stored / load.started_count, "%")
+            counts.extend(sum(queue["depth"].get(status, {}).values()) for status in ("RUNNING", "SUCCEEDED"))
+
+    before = load.started_count
+    await for_each(range(tenants), count)
+    started = (before + load.started_count) // 2
+    return started - sum(counts), started
+
+
+async def purged_share(load: TenantLoad, tenants: int) -> Figure:
+    purged, started = await count_purged(load, tenants)
+    return Figure("jobs purged", 100 * purged / started, "%")
 
 
 def on_real_nodes(arguments: argparse.Namespace, build: Build) -> list[Figure]:

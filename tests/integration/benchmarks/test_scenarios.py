@@ -148,8 +148,15 @@ RUNS = [
     Run("many_tenants idle --scale 0.01", measured("idle CPU of a node, 90 queues", "memory, 90 queues"), soak=True),
     Run(
         "many_tenants target --scale 0.01 --rates 10",
-        measured("precise p99 at 10 creates a second", "memory of the largest node"),
+        measured("precise p99 at 10 creates a second", "the crowd's first start", "flexible rate", "memory of the largest node"),
         soak=True,
+    ),
+    Run("many_tenants target --scale 0.01 --rates 10 --rounds 1 --beside . --precise-only", measured("the crowd's p99, ratio"), soak=True),
+    Run(
+        "small_team --seconds 1 --jobs 3",
+        measured("one node: idle CPU", "three nodes: memory", "BullMQ: from enqueue to start"),
+        soak=True,
+        need=need_peers,
     ),
     Run(
         "peers --rounds 1 --jobs 1000 --single-jobs 100 --burst-jobs 100",
