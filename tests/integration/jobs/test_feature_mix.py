@@ -32,7 +32,7 @@ def test_a_short_story_keeps_every_promise() -> None:
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_one_node_and_three_keep_every_promise_and_tell_the_same_story(seed: int) -> None:
     one, three = run_seed(seed), run_seed(seed, node_count=3)
-    assert one.broken == three.broken == {}, f"python -m tests.sim.feature_mix --seed {seed} --transcript"
+    assert one.broken == three.broken == {}, f"python -m tests.sim.feature_mix --range {seed} {seed + 1} --transcript"
     assert one.transcript == three.transcript
     # A cluster needs an object store for `payload_ref`.
     assert set().union(*one.options) == set(JobCreate.__struct_fields__) - {"payload_ref"}
@@ -41,7 +41,19 @@ def test_one_node_and_three_keep_every_promise_and_tell_the_same_story(seed: int
 @pytest.mark.slow
 @pytest.mark.parametrize("node_count", [1, pytest.param(3, marks=pytest.mark.soak)])
 def test_the_compiled_and_the_python_code_tell_the_same_story(node_count: int) -> None:
-    command = [sys.executable, "-m", "tests.sim.feature_mix", "--seed", "4", "--steps", "150", "--nodes", str(node_count), "--transcript"]
+    command = [
+        sys.executable,
+        "-m",
+        "tests.sim.feature_mix",
+        "--range",
+        "4",
+        "5",
+        "--steps",
+        "150",
+        "--nodes",
+        str(node_count),
+        "--transcript",
+    ]
     compiled, pure = (
         subprocess.run(command, env=os.environ | {"WHEELSCHED_PURE": pure}, capture_output=True, text=True, check=True).stdout.splitlines()
         for pure in "01"

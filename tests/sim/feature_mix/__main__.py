@@ -22,6 +22,7 @@ def run_seed(seed: int, *, node_count: int = 1, step_count: int = STEPS_DEFAULT,
 def main() -> int:
     parser = argparse.ArgumentParser("python -m tests.sim.feature_mix", description="Combine features at random, and check their promises.")
     add_seed_options(parser)
+    parser.add_argument("--range", type=int, nargs=2, help=argparse.SUPPRESS)  # The tests of 0.6.0 pass FROM and TO.
     parser.add_argument("--nodes", type=int, nargs="+", default=(1, 3), help="the cluster sizes, whose transcripts must be equal")
     parser.add_argument("--steps", type=int, default=STEPS_DEFAULT)
     parser.add_argument("--format-max", type=int, default=0, help="hold the cluster at the rules of this format")
@@ -29,7 +30,8 @@ def main() -> int:
     given = parser.parse_args()
     quiet_logs()
     failures = 0
-    for seed in seeds_of(given):
+    seeds = range(*given.range) if given.range else seeds_of(given)
+    for seed in seeds:
         first, *others = [run_seed(seed, node_count=count, step_count=given.steps, format_max=given.format_max) for count in given.nodes]
         problems = [f"{promise}: {detail}" for outcome in (first, *others) for promise, detail in outcome.broken.items()]
         for other in others:
@@ -38,7 +40,7 @@ def main() -> int:
         for line in [*(first.transcript if given.transcript else ()), *(f"seed {seed}: {problem}" for problem in dict.fromkeys(problems))]:
             print(line)
         failures += bool(problems)
-    print(f"{len(seeds_of(given))} seeds, {failures} failed", file=sys.stderr)
+    print(f"{len(seeds)} seeds, {failures} failed", file=sys.stderr)
     return int(failures > 0)
 
 
