@@ -53,6 +53,30 @@ async def test_a_backlog_stays_on_disk_and_in_order_while_another_key_gets_the_n
         assert len(rest) == 14 or not large, "a key that is alone fills every claim"
 
 
+async def test_a_refill_passes_over_known_keys_in_long_strides_and_adds_new_keys_in_short_ones(monkeypatch):
+    monkeypatch.setattr(fair_keys, "LINES_TOTAL", 20)
+    known, new = [f"key-{number % 60}" for number in range(1_200)] + ["large"] * 1_800, [f"new-{number}" for number in range(600)]
+    async with open_test_node(settings=make_settings(ready_queue_max=50)) as node:
+        keys = [*known, *new, ""]
+        for start in range(0, len(keys), 600):
+            jobs = [job for key in keys[start : start + 600] for job in jobs_of(key, 1)]
+            await Callers(node).ok("POST", "/v1/jobs:batch", {"jobs": jobs}, token=None)
+            await node.advance(ms=1)
+        refill, added_counts = node.node.dispatcher.loader.refill, []
+
+        def count_added_keys(queue, *arguments, **options):
+            before = queue.key_count(0)
+            batch = refill(queue, *arguments, **options)
+            added_counts.append(queue.key_count(0) - before)
+            return batch
+
+        monkeypatch.setattr(node.node.dispatcher.loader, "refill", count_added_keys)
+        await Callers(node).ok("PUT", "/v1/queues/q", FAIR, token=None)
+        await node.advance(s=1)
+        assert added_counts.count(0) <= len(known) / 200 and max(added_counts) <= 128, added_counts
+        assert {job.job_key or "" for _ in range(7) for job in await node.client.claim("q", jobs_max=100)} == set(keys)
+
+
 @pytest.mark.parametrize("settings", [{}, FAIR, {"ordered_keys": True}], ids=["both", "ordered", "fair"])
 async def test_turning_a_setting_off_moves_many_keys_in_slices_and_loses_no_job(settings, monkeypatch):
     monkeypatch.setattr(fair_keys, "DRAINED_AT_ONCE", 4)

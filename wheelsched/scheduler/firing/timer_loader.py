@@ -53,6 +53,7 @@ SLICES_PER_YIELD = 4
 Range = tuple[bytes, bytes]  # the unread keys of a group and lane: start <= key < end
 Mark = tuple[int, int]  # (fire_at ms, serial): where the spilled part of a ready queue begins
 _JobFilter = Callable[[QueueState, JobState], bool]
+_StopCondition = Callable[[JobState], bool]
 
 
 class TimerLoader:
@@ -374,25 +375,33 @@ class TimerLoader:
     # Refilling spilled ready queues from the queue's index rows.
 
     def refill(
-        self, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int, skips: _JobFilter | None = None
+        self,
+        queue: QueueState,
+        lane: int,
+        ready_index: int,
+        mark: Mark,
+        rows_max: int,
+        skips: _JobFilter | None = None,
+        stops_at: _StopCondition | None = None,
     ) -> tuple[bytes, Mark | None]:
         """Read back from disk the jobs that did not fit in one ready queue, scanning about `rows_max` index rows.
 
         `mark` is the (fire_at, serial) to start from. Return (the jobs' packed records, the position to continue from). That position is
-        None once all the ready queue's jobs have been read. `skips` replaces the constructor's `parks`.
+        None once all the ready queue's jobs have been read. `skips` replaces the constructor's `parks`. A group's scan ends early,
+        before a job for which `stops_at` is true.
         """
         skips = skips or self._parks
         found: list[tuple[Mark, int]] = []
         complete_below: Mark | None = None
         of_group_max = rows_max // max(len(self._led), 1) + min(rows_max // 32 + 1, 8)
-        parts = {group: self._refill_group(group, queue, lane, ready_index, mark, of_group_max, skips) for group in self._led}
+        parts = {group: self._refill_group(group, queue, lane, ready_index, mark, of_group_max, skips, stops_at) for group in self._led}
         stride = rows_max // max(sum(reached is not None and not records for records, reached in parts.values()), 1) or 1
         for group, part in parts.items():
             records, reached = part
             if reached is not None and not records and (queue.settings.limits_keys or queue.settings.fair_keys):
                 # Probably the backlog of one large key, all of it in this group: pass over it in longer strides.
                 # Such groups share one budget, because in a fair queue every group can look like this.
-                records, reached = self._refill_group(group, queue, lane, ready_index, reached, stride, skips)
+                records, reached = self._refill_group(group, queue, lane, ready_index, reached, stride, skips, stops_at)
             found += records
             if reached is not None:
                 complete_below = reached if complete_below is None else min(complete_below, reached)
@@ -404,14 +413,24 @@ class TimerLoader:
         return b"".join(TIMER.pack(at_ms, low, version, flags) for (at_ms, low), version in sorted(found)), complete_below
 
     def _refill_group(
-        self, group: int, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int, skips: _JobFilter
+        self,
+        group: int,
+        queue: QueueState,
+        lane: int,
+        ready_index: int,
+        mark: Mark,
+        rows_max: int,
+        skips: _JobFilter,
+        stops_at: _StopCondition | None,
     ) -> tuple[list[tuple[Mark, int]], Mark | None]:
         states, reached = self.scan_queued(group, keys.INDEX, queue.index_prefix(group), mark, rows_max)
-        records = [
-            ((state.fire_at_ms, state.serial), state.version)
-            for state in states
-            if state.lane == lane and ready_index_of(state) == ready_index and (state.run is None or not skips(queue, state))
-        ]
+        records: list[tuple[Mark, int]] = []
+        for state in states:
+            if state.lane == lane and ready_index_of(state) == ready_index:
+                if stops_at is not None and stops_at(state):
+                    return records, (state.fire_at_ms, state.serial)
+                if state.run is None or not skips(queue, state):
+                    records.append(((state.fire_at_ms, state.serial), state.version))
         return records, reached
 
     def scan_queued(self, group: int, family: str, prefix: bytes, mark: Mark, rows_max: int) -> tuple[list[JobState], Mark | None]:

@@ -106,6 +106,9 @@ class FairReadyQueue:
     def _share(self) -> int:
         return max(LINES_TOTAL // (len(self._lines) or 1), LINE_MIN)
 
+    def has_line(self, key: str) -> bool:
+        return key in self._lines
+
     # Adding and removing jobs.
 
     def push_batch(self, records: bytes) -> None:

@@ -6,11 +6,12 @@ A ready queue holds a bounded number of records. Once it is full it *spills*: la
 from __future__ import annotations
 
 import asyncio
+from weakref import WeakSet
 
-from wheelsched.model.rows import CALLBACK_INDEX_BASE
+from wheelsched.model.rows import CALLBACK_INDEX_BASE, JobState
 from wheelsched.runtime.pacer import pace
 from wheelsched.scheduler.claims.broker import ClaimBroker
-from wheelsched.scheduler.firing.timer_loader import TimerLoader
+from wheelsched.scheduler.firing.timer_loader import Mark, TimerLoader
 from wheelsched.scheduler.parking.job_key_concurrency import JobKeyBacklogParker
 from wheelsched.scheduler.ready.fair_keys import FairReadyQueue
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
@@ -23,6 +24,8 @@ from wheelsched.scheduler.upkeep.fair_key_reader import FairKeyReader
 REFILL_ROWS = 512
 # In a fair queue, the first row of each key costs a read of that key's index. With this many keys, a refill reads only this many rows.
 REFILL_KEYS = 48
+# After a refill that met at most this many new keys, the next has the full length again, but stops at `REFILL_KEYS` new keys.
+FEW_NEW_KEYS = 2
 REFILL_INTERVAL_S = 0.02
 # The interval while no ready queue has overflowed. It must stay well below `lease_deadline_stash.STALL_MS`.
 IDLE_INTERVAL_S = 0.06
@@ -50,6 +53,7 @@ class ReadyQueueRefiller:
         self._fair_keys = fair_keys
         self._claims = claims
         self._suspended = suspended
+        self._among_known_keys: WeakSet[FairReadyQueue] = WeakSet()
 
     async def run(self) -> None:
         """Keep reading jobs back from disk into the ready queues that have overflowed, until cancelled.
@@ -83,11 +87,32 @@ class ReadyQueueRefiller:
         ready = queue.ready_queue(lane, ready_index)
         if (mark := ready.spilled_from) is None:
             return  # a concurrent `run_once` has finished the refill
-        may_have_many_keys = isinstance(ready, FairReadyQueue) and (mark == (0, 0) or ready.key_count >= REFILL_KEYS)
-        records, reached = self._loader.refill(queue, lane, ready_index, mark, REFILL_KEYS if may_have_many_keys else REFILL_ROWS)
+        if isinstance(ready, FairReadyQueue) and (mark == (0, 0) or ready.key_count >= REFILL_KEYS):
+            records, reached = self._read_many_keys(queue, lane, ready_index, ready, mark)
+        else:
+            records, reached = self._loader.refill(queue, lane, ready_index, mark, REFILL_ROWS)
         queue.note_refill(lane, ready_index, reached, records)
         unpark_keys(self._large_keys, self._claims)
         self._claims.serve(queue)
+
+    def _read_many_keys(
+        self, queue: QueueState, lane: int, ready_index: int, ready: FairReadyQueue, mark: Mark
+    ) -> tuple[bytes, Mark | None]:
+        """Read a batch for a fair queue that may have many keys: a short one among new keys, and a long one among known keys."""
+        is_long = ready in self._among_known_keys
+        new_keys: set[str] = set()
+
+        def is_over_budget(state: JobState) -> bool:
+            if (key := state.job_key) and not ready.has_line(key):
+                new_keys.add(key)
+            return is_long and len(new_keys) > REFILL_KEYS
+
+        batch = self._loader.refill(queue, lane, ready_index, mark, REFILL_ROWS if is_long else REFILL_KEYS, stops_at=is_over_budget)
+        if len(new_keys) <= FEW_NEW_KEYS:
+            self._among_known_keys.add(ready)
+        else:
+            self._among_known_keys.discard(ready)
+        return batch
 
 
 def unpark_keys(large_keys: JobKeyBacklogParker, claims: ClaimBroker) -> None:
