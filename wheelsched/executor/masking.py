@@ -49,7 +49,7 @@ def _forms_of(secret: str) -> dict[str, None]:
     """Return a secret as it is, as the JSON encoders of PHP, .NET and Gson write it, and as part of a URL."""
     in_json = json.dumps(secret)[1:-1]
     escaped = [in_json.replace(*pair) for pair in (("/", r"\/"), ("+", r"\u002B"), ("=", r"\u003d"))]
-    return dict.fromkeys([secret, in_json, *escaped, quote(secret, safe="")])
+    return dict.fromkeys([secret, in_json, *escaped, quote(secret, safe=""), quote(secret)])
 
 
 def _mask_text(text: str, secret: bytes) -> str:
