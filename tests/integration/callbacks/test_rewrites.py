@@ -46,6 +46,21 @@ def test_only_the_first_matching_rule_is_applied():
     assert rewrite_target(StoredCallbackTarget("http://a/"), rules).url == "http://b/"
 
 
+async def test_a_rule_that_would_rewrite_its_own_destination_gets_a_warning():
+    old, new = "https://a/hooks", "https://A:443/hooks/v2"
+    async with open_test_node() as node:
+        for rules, is_warned in (
+            ([(old, new)], True),
+            ([(old, new), (new, new)], True),
+            ([(new, new), (old, new)], False),
+            ([(old, f"{old}/")], False),
+            ([(old, f"{old}2")], False),
+            ([(new, old)], False),
+        ):
+            queue = await node.client.queues.set("q", callback_rewrites=[{"from": source, "to": to} for source, to in rules])
+            assert [f"to {new}/v2; put a rule" in warning for warning in queue.warnings or ()] == [True] * is_warned, rules
+
+
 def test_an_error_has_room_for_the_new_origin():
     record_rewrite(report := end_of("t", CallbackHttpResponse(500, b"x" * 5_000), retry_on=(), now_s=0, jitter=0), "https://b:443")
     assert (report.error["rewritten_to"], len(msgspec.json.encode(report.error))) == ("https://b:443", ERROR_BYTES_MAX)

@@ -92,6 +92,15 @@ def _header_faults(rule: CallbackRewrite) -> Iterator[tuple[str, str]]:
         seen.add(name.lower())
 
 
+def rewrite_warnings(rules: StoredRewrites) -> Iterator[str]:
+    """Yield a warning for each rule that would also change the URL that it leads to."""
+    for index, (old, new, _) in enumerate(rules):
+        is_below = path_of(new).removesuffix("/") != path_of(old).removesuffix("/")
+        is_covered = any(_rewrite_url(new, earlier, to) is not None for earlier, to, _ in rules[:index])
+        if is_below and not is_covered and (twice := _rewrite_url(new, old, new)) is not None:
+            yield f"the callback rewrite from {old} also sends jobs for {new} to {twice}; put a rule from {new} to itself before it"
+
+
 def rewrite_target(target: StoredCallbackTarget, rules: StoredRewrites) -> StoredCallbackTarget:
     """Apply the first rule that matches a job's target. If none does, return the same object."""
     for old, new, secrets in rules:

@@ -213,7 +213,8 @@ class Queue(ResponseModel, kw_only=True):
     trouble: list[TroubleCode]
     settings: QueueSettingsInfo
     warnings: (
-        Annotated[list[str], Meta(description="The settings that have no effect, and why. Omitted if there are none.")] | UnsetType
+        Annotated[list[str], Meta(description="The settings that have no effect or an unintended one, and why. Omitted if there are none.")]
+        | UnsetType
     ) = UNSET
 
 

@@ -1381,7 +1381,7 @@ export interface Queue {
   emptyInS: number | null;
   trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "undecodable" | "zone-risk">;
   settings: QueueSettingsInfo;
-  /** The settings that have no effect, and why. Omitted if there are none. */
+  /** The settings that have no effect or an unintended one, and why. Omitted if there are none. */
   warnings?: Array<string>;
 }
 
