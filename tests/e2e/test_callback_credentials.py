@@ -22,13 +22,15 @@ ENCODED = b64encode(f"ada:{PASSWORD}".encode()).decode()
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(("count", "spread_s"), [(50, 0), pytest.param(5_000, 120, marks=pytest.mark.soak)])
-def test_callbacks_outlast_their_tokens_and_no_credential_is_stored(make_node, collector, tmp_path, count, spread_s):  # noqa: F811
-    tokens, secrets = TokenServer(lifetime_s=20), tmp_path / "secrets"
+@pytest.mark.parametrize(
+    ("count", "spread_s", "method"), [(50, 0, "basic"), (50, 0, "post"), pytest.param(5_000, 120, "basic", marks=pytest.mark.soak)]
+)
+def test_callbacks_outlast_their_tokens_and_no_credential_is_stored(make_node, collector, tmp_path, count, spread_s, method):  # noqa: F811
+    tokens, secrets = TokenServer(20, f"client_secret_{method}"), tmp_path / "secrets"
 
     def issue(request):
         if request.path == "/echo":
-            return answer(400, json.dumps({"error": CLIENT_SECRET, "error_description": request.headers["Authorization"]}).encode())
+            return answer(400, json.dumps({"error": CLIENT_SECRET, "error_description": repr(request)}).encode())
         return tokens.create_token_response(request)
 
     def receive(request):
@@ -44,6 +46,8 @@ def test_callbacks_outlast_their_tokens_and_no_credential_is_stored(make_node, c
         https_server("127.0.0.3", receive, Authority(tmp_path, "b"), secrets) as receiver,
     ):
         client = {"token_url": f"{issuer.url}/token", "client_id": CLIENT_ID, "client_secret": CLIENT_SECRET, "params": {"scope": "hooks"}}
+        if method == "post":
+            client["auth_method"] = "client_secret_post"
         (clients := secrets / "default/127.0.0.3/oauth2").mkdir()
         for name, changes in {"api": {}, "echo": {"token_url": f"{issuer.url}/echo"}, "scope": {"params": {"scope": "all"}}}.items():
             (clients / f"{name}.json").write_text(json.dumps(client | changes))
@@ -57,10 +61,10 @@ def test_callbacks_outlast_their_tokens_and_no_credential_is_stored(make_node, c
                 target = {"type": "http", "url": receiver.url, "headers": {"Authorization": {"secret": name}}}
                 return {"queue": "q", "target": target, "retry": {"initial_backoff_s": 0.1, **retry}}
 
-            def run(body):
+            def run(body, until):
                 path = "/v1/jobs/" + http.call("POST", "/v1/jobs", body, {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}).body["job_id"]
-                wait_until(lambda: http.get(path)["status"] in ("SUCCEEDED", "DEAD"), timeout_s=60, every_s=0.1)
-                return http.get(path) | http.get(f"{path}/attempts")
+                wait_until(lambda: until in repr(http.get(f"{path}/attempts")), timeout_s=60, every_s=0.1)
+                return http.get(path) | http.get(f"{path}/attempts") | {"why": http.get(f"{path}/waiting")}
 
             def is_empty():
                 return not any(any(cells.values()) for status, cells in http.get("/v1/queues/q")["depth"].items() if status != "SUCCEEDED")
@@ -75,10 +79,13 @@ def test_callbacks_outlast_their_tokens_and_no_credential_is_stored(make_node, c
             assert len(issuer.received) <= 15
 
             tokens.expiries = dict.fromkeys(tokens.expiries, 0)
-            ends = revoked, echoed, rejected = run(job()), run(job("echo", max_attempts=1)), run(job("scope", max_attempts=1))
+            ends = revoked, echoed, rejected = run(job(), "succeeded"), run(job("echo"), "released"), run(job("scope"), "released")
             assert revoked["status"] == "SUCCEEDED" and revoked["result"]["body"].startswith("you sent ****")
-            assert echoed["last_error"] == {"type": "token", "message": "cannot get an OAuth token: the token server returned 400"}
-            assert rejected["last_error"]["message"].endswith("400 invalid_scope")
+            assert echoed["attempts"][0]["error"] == {
+                "type": "token",
+                "message": "cannot get an OAuth token: the token server returned 400",
+            }
+            assert rejected["attempts"][0]["error"]["message"].endswith("400 invalid_scope")
             responses = [ends, *map(http.get, ("/v1/targets", "/v1/jobs", "/v1/dead-letters"))]
         node.terminate()
 
@@ -87,5 +94,8 @@ def test_callbacks_outlast_their_tokens_and_no_credential_is_stored(make_node, c
     assert '"token"' in repr(collector.spans)
     with closing(RocksStore(node.data_dir, StoreSettings())) as store:  # a backup copies these rows
         seen = repr((responses, collector.spans, all_rows(store))) + node.log_path.read_text() + node.out_path.read_text()
-    basic = issuer.received[0].headers["Authorization"].removeprefix("Basic ")
-    assert not [secret for secret in (*tokens.expiries, CLIENT_SECRET[-11:], basic, PASSWORD, ENCODED) if secret in seen]
+    assert "oauth_request_failed" in seen
+    request = issuer.received[0]
+    assert ("Authorization" in request.headers, b"client_secret" in request.body) == (method == "basic", method == "post")
+    sent = request.headers["Authorization"].removeprefix("Basic ") if method == "basic" else request.body.decode().rpartition("=")[2]
+    assert not [secret for secret in (*tokens.expiries, CLIENT_SECRET[-11:], sent, PASSWORD, ENCODED) if secret in seen]

@@ -16,6 +16,7 @@ from tests.harness.node import make_settings
 from tests.harness.virtual_loop import LoopClock, VirtualLoop
 from wheelsched.core.ids import group_of
 from wheelsched.core.schemas.callbacks import StoredCallbackTarget, decode_target, origin_of
+from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Create, ExpireAttempt
 from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
@@ -48,6 +49,7 @@ OK: Final = Answer(0.1, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED)
 FAILS: Final = Answer(0.1, CircuitBreakerCallOutcome.FAILURE, Outcome.RETRYABLE_FAILURE)
 DOWN: Final = Answer(0.1, CircuitBreakerCallOutcome.UNAVAILABLE, Outcome.RETRYABLE_FAILURE)
 REFUSED: Final = DOWN._replace(error_type="connection")
+NO_TOKEN: Final = DOWN._replace(error_type="token")
 GONE: Final = Answer(0.1, CircuitBreakerCallOutcome.ALIVE, Outcome.FATAL_FAILURE)
 HANGS: Final = Answer(30, CircuitBreakerCallOutcome.FAILURE, Outcome.TIMED_OUT)
 
@@ -96,10 +98,12 @@ class Calling:
         window_s: float = 0,
         task: bool = False,
         path: str = "/",
+        secret: str = "",
         **spec: Any,
     ) -> list[bytes]:
         """Create `count` callback jobs for a host and return their ids. With `task`, create jobs for workers instead."""
-        target = b"" if task else encode(StoredCallbackTarget(f"http://{host}{path}"))
+        headers: dict[str, str | SecretHeader] = {"Authorization": SecretHeader(secret=secret)} if secret else {}
+        target = b"" if task else encode(StoredCallbackTarget(f"http://{host}{path}", headers=headers))
         row = encode_spec(JobSpec(window_ms=int(window_s * 1000), target=target, **{"timeout_ms": 60_000, **spec}))
         made = [
             Create(
@@ -138,7 +142,8 @@ class Calling:
         self.in_flight_max = max(self.in_flight_max, self.in_flight)
         state = job.state
         if answer.after_s > FIRST_BEAT_S:
-            self._loop.call_later(FIRST_BEAT_S, self.service.on_running, state.job_id, state.fencing)
+            on_beat = self.service.on_waiting_for_token if answer.error_type == "token" else self.service.on_running
+            self._loop.call_later(FIRST_BEAT_S, on_beat, state.job_id, state.fencing)
         await asyncio.sleep(answer.after_s)
         self.in_flight -= 1
         self.calls.append(Made(at_s, self.now_s, host, state.job_id, state.attempt, answer))

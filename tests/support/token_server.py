@@ -14,12 +14,19 @@ from tests.support.receivers import answer
 CLIENT_ID, CLIENT_SECRET = "jobs:1", "the client's+secret:%41"
 
 
+class _Grant(ClientCredentialsGrant):
+    TOKEN_ENDPOINT_AUTH_METHODS = ("client_secret_basic", "client_secret_post")
+
+
 class _Client(ClientMixin):
+    def __init__(self, auth_method):
+        self.auth_method = auth_method
+
     def check_client_secret(self, client_secret):
         return client_secret == CLIENT_SECRET
 
     def check_endpoint_auth_method(self, method, endpoint):
-        return method == "client_secret_basic"
+        return method == self.auth_method
 
     def check_grant_type(self, grant_type):
         return grant_type == "client_credentials"
@@ -37,14 +44,14 @@ class _FormRequest(OAuth2Request):
 class TokenServer(AuthorizationServer):
     """`create_token_response` turns a `Received` into a whole response. `expiries` has each issued token's Unix time of expiry."""
 
-    def __init__(self, lifetime_s):
+    def __init__(self, lifetime_s, auth_method="client_secret_basic"):
         super().__init__(scopes_supported=["hooks"])
-        self.expiries = {}
-        self.register_grant(ClientCredentialsGrant)
+        self.expiries, self.auth_method = {}, auth_method
+        self.register_grant(_Grant)
         self.register_token_generator("default", BearerTokenGenerator(lambda **_: secrets.token_urlsafe(), expires_generator=lifetime_s))
 
     def query_client(self, client_id):
-        return _Client() if client_id == CLIENT_ID else None
+        return _Client(self.auth_method) if client_id == CLIENT_ID else None
 
     def save_token(self, token, request):
         self.expiries[token["access_token"]] = time.time() + token["expires_in"]

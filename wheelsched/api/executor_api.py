@@ -219,7 +219,9 @@ class ExecutorRequestHandler:
         for beat, (job_id, _, fencing) in zip(beats, tokens, strict=True):
             if isinstance(beat.progress, float):
                 self._service.on_sent(job_id, fencing, beat.progress)
-            if beat.progress:
+            if beat.progress == "token":
+                self._service.on_waiting_for_token(job_id, fencing)
+            elif beat.progress:
                 self._service.on_running(job_id, fencing)
             elif beat.progress is not None:
                 self._service.on_connecting(job_id, fencing)

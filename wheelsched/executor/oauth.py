@@ -1,36 +1,27 @@
-"""Gets and caches OAuth 2.0 bearer tokens with the client credentials grant (RFC 6749, sections 4.4 and 5).
-
-A token server may echo credentials anywhere in its response, so an error repeats only its status and a known error code.
-"""
+"""Gets and caches OAuth 2.0 bearer tokens with the client credentials grant (RFC 6749, section 4.4). `oauth_rules.py` decides when."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-import re
+import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
-import msgspec
+import structlog
 
 from wheelsched.executor.oauth_clients import OAuthClient
+from wheelsched.executor.oauth_responses import read_token
+from wheelsched.executor.oauth_rules import OAuthClientState, ReceiverResponded, TokenRefused, decide
 from wheelsched.executor.outcomes import CallbackHttpResponse, CallbackTransportFailure
 
-TOKEN_REQUEST_S: Final = 10.0
-TOKEN_RESPONSE_BYTES_MAX: Final = 64 * 1024
-_TOKEN: Final = re.compile(r"[!-~]{1,16384}")
-# A token is used for this share of its lifetime, or for this long if the server states none.
-_LIFETIME_SHARE, _DEFAULT_USE_S = 0.9, 300.0
-# A failure is remembered for this long, and tokens are dropped no more often, so that failing calls cannot flood the token server.
-_PAUSE_S: Final = 1.0
+log = structlog.get_logger("wheelsched.executor")
+
+# Some servers revoke a token when they issue the next. So calls wait for the start of a renewal although their token is valid: for this
+# long, or this share of their `timeout_s`.
+_RENEWAL_WAIT_S, _RENEWAL_WAIT_SHARE = 0.5, 0.25
 _KNOWN_MAX: Final = 10_000
-# The codes of section 5.2, and those of section 4.1.2.1 that token servers use too.
-_ERROR_CODES: Final = frozenset({
-    "invalid_request", "invalid_client", "invalid_grant", "unauthorized_client", "unsupported_grant_type", "invalid_scope",
-    "access_denied", "server_error", "temporarily_unavailable",
-})  # fmt: skip
 
 TokenKey = tuple[str, str, str]  # the tenant, the receiver's host and the secret's name
 _Result = CallbackHttpResponse | CallbackTransportFailure
@@ -40,30 +31,12 @@ class TokenUnavailable(Exception):
     """The token server issued no usable token. The message may be stored with a job."""
 
 
-class _TokenResponse(msgspec.Struct):
-    access_token: str
-    token_type: str = "bearer"
-    expires_in: float | None = None
-
-
-class _TokenErrorResponse(msgspec.Struct):
-    error: str
-
-
 @dataclass(slots=True, repr=False)
 class _CachedToken:
-    """A client's token or, if that is empty, its latest failure. Either is good until `until_s`.
-
-    A token that cannot be renewed then is kept until `expires_at_s`.
-    """
-
     client: OAuthClient
-    token: str = ""
-    failure: str = ""
-    until_s: float = -math.inf
-    expires_at_s: float = -math.inf
-    dropped_at_s: float = -math.inf
+    state: OAuthClientState = field(default_factory=OAuthClientState)
     request: asyncio.Task[None] | None = None
+    requested_at_s: float = -math.inf
 
 
 class OAuthTokenCache:
@@ -80,26 +53,40 @@ class OAuthTokenCache:
             request.cancel()
         await asyncio.gather(*self._requests, return_exceptions=True)
 
-    async def get(self, key: TokenKey, client: OAuthClient) -> str:
-        """Return a token, or raise `TokenUnavailable`. Concurrent callers share one request, which outlives any that gives up."""
+    def forget(self) -> None:
+        """Drop all tokens, failures and pauses."""
+        self._known = {}
+
+    async def get(self, key: TokenKey, client: OAuthClient, timeout_s: float = math.inf) -> str:
+        """Return a token for a call that may take `timeout_s`, or raise `TokenUnavailable`.
+
+        Concurrent callers share one request, which outlives any that gives up.
+        """
         cached = self._ensure(key, client)
-        if cached.until_s <= self._loop.time():
-            await asyncio.shield(self._start_request(key, cached))
-        if not cached.token:
-            raise TokenUnavailable(cached.failure)
-        return cached.token
+        if cached.state.next_request_at_s <= self._loop.time():
+            request = self._start_request(key, cached)
+            wait_s = min(cached.requested_at_s + _RENEWAL_WAIT_S - self._loop.time(), timeout_s * _RENEWAL_WAIT_SHARE)
+            if wait_s > 0 and self._is_usable(cached) and not cached.state.failure:
+                await asyncio.wait([request], timeout=wait_s)
+            if not self._is_usable(cached):
+                await asyncio.shield(request)
+        if cached.state.failure and not self._is_usable(cached):
+            raise TokenUnavailable(cached.state.failure)
+        return cached.state.token
 
     def fetch_ahead(self, key: TokenKey, client: OAuthClient, needed_in_s: float) -> None:
-        """Request a token in the background, unless the cached one will last for `needed_in_s`."""
+        """Request a token in the background, unless the cached one will last for `needed_in_s`, or a request has just failed."""
         cached = self._ensure(key, client)
-        if cached.until_s <= self._loop.time() + needed_in_s:
+        early_s = 0 if cached.state.failure else needed_in_s
+        if cached.state.next_request_at_s <= self._loop.time() + early_s:
             self._start_request(key, cached)
 
-    def on_rejected(self, key: TokenKey, token: str) -> None:
-        """Stop using a token that got 401, unless it has been replaced already."""
-        cached, now_s = self._known.get(key), self._loop.time()
-        if cached is not None and cached.token == token and cached.dropped_at_s + _PAUSE_S <= now_s:
-            cached.until_s = cached.expires_at_s = cached.dropped_at_s = now_s
+    def on_response(self, key: TokenKey, response: ReceiverResponded) -> None:
+        if (cached := self._known.get(key)) is not None:
+            cached.state = decide(cached.state, response, self._loop.time())
+
+    def _is_usable(self, cached: _CachedToken) -> bool:
+        return self._loop.time() < cached.state.usable_until_s
 
     def _ensure(self, key: TokenKey, client: OAuthClient) -> _CachedToken:
         cached = self._known.pop(key, None)
@@ -112,49 +99,18 @@ class OAuthTokenCache:
 
     def _start_request(self, key: TokenKey, cached: _CachedToken) -> asyncio.Task[None]:
         if cached.request is None:
-            cached.request = self._loop.create_task(self._renew(key[0], cached), name="token request")
+            cached.requested_at_s = self._loop.time()
+            cached.request = self._loop.create_task(self._renew(key, cached), name="token request")
             self._requests.add(cached.request)
             cached.request.add_done_callback(self._requests.discard)
         return cached.request
 
-    async def _renew(self, tenant: str, cached: _CachedToken) -> None:
-        asked_at_s = self._loop.time()
+    async def _renew(self, key: TokenKey, cached: _CachedToken) -> None:
+        tenant, host, name = key
         try:
-            cached.token, use_s, lifetime_s = _read_token(await self._send(tenant, cached.client))
-            cached.until_s, cached.expires_at_s = asked_at_s + use_s, asked_at_s + lifetime_s
-        except TokenUnavailable as error:
-            cached.until_s = max(cached.until_s, self._loop.time() + _PAUSE_S)
-            if cached.expires_at_s < cached.until_s:
-                cached.token, cached.failure = "", str(error)
+            response = read_token(await self._send(tenant, cached.client), asked_at_s=cached.requested_at_s, wall_s=time.time())
         finally:
             cached.request = None
-
-
-def _read_token(result: _Result) -> tuple[str, float, float]:
-    """Return the token in a token server's response, the seconds until its renewal, and its lifetime, or raise `TokenUnavailable`."""
-    if isinstance(result, CallbackTransportFailure):
-        raise TokenUnavailable(_describe_failure(result))
-    if not 200 <= result.status < 300:
-        raise TokenUnavailable(f"the token server returned {result.status} {_error_code(result.body)}".rstrip())
-    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
-        issued = msgspec.json.decode(result.body, type=_TokenResponse, strict=False)  # some servers send `expires_in` as a string
-        if issued.token_type.lower() == "bearer" and _TOKEN.fullmatch(issued.access_token):
-            if issued.expires_in is not None and 0 < issued.expires_in < math.inf:
-                return issued.access_token, issued.expires_in * _LIFETIME_SHARE, issued.expires_in
-            return issued.access_token, _DEFAULT_USE_S, _DEFAULT_USE_S
-    raise TokenUnavailable(f"the token server returned {result.status} without a valid bearer token")
-
-
-def _describe_failure(failure: CallbackTransportFailure) -> str:
-    if failure.trouble == "timeout":
-        return f"the token server did not respond within {TOKEN_REQUEST_S:g} s"
-    if failure.is_unsent or failure.trouble in ("address-refused", "secret-missing"):
-        return failure.text
-    return "the token server's response was incomplete or not valid HTTP"
-
-
-def _error_code(body: bytes) -> str:
-    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
-        if (code := msgspec.json.decode(body, type=_TokenErrorResponse).error) in _ERROR_CODES:
-            return code
-    return ""
+        if isinstance(response, TokenRefused) and response.reason != cached.state.failure:
+            log.warning("oauth_request_failed", tenant=tenant, host=host, client=name, error=response.reason)
+        cached.state = decide(cached.state, response, self._loop.time())

@@ -11,6 +11,8 @@ import msgspec
 from wheelsched.core.schemas.callbacks import origin_of
 
 CLIENT_FILE_BYTES_MAX: Final = 16 * 1024
+_BASIC: Final = "client_secret_basic"
+_POST: Final = "client_secret_post"
 
 
 class OAuthClient(msgspec.Struct, frozen=True):
@@ -20,22 +22,24 @@ class OAuthClient(msgspec.Struct, frozen=True):
     client_id: str
     client_secret: str
     params: dict[str, str] = {}
+    auth_method: str = _BASIC
 
     def __repr__(self) -> str:
         return f"OAuthClient({self.client_id!r})"
 
     def request_headers(self) -> dict[str, str]:
-        # A space becomes %20, which even a server that does not decode a plus sign understands.
-        credentials = f"{quote(self.client_id, safe='')}:{quote(self.client_secret, safe='')}"
-        return {
-            "Authorization": f"Basic {b64encode(credentials.encode()).decode()}",
-            "Content-Type": "application/x-www-form-urlencoded",
-            "Accept": "application/json",
-            "Accept-Encoding": "identity",
-        }
+        headers = {"Content-Type": "application/x-www-form-urlencoded", "Accept": "application/json", "Accept-Encoding": "identity"}
+        if self.auth_method == _BASIC:
+            # A space becomes %20, which even a server that does not decode a plus sign understands.
+            credentials = f"{quote(self.client_id, safe='')}:{quote(self.client_secret, safe='')}"
+            headers["Authorization"] = f"Basic {b64encode(credentials.encode()).decode()}"
+        return headers
 
     def request_body(self) -> bytes:
-        return urlencode({"grant_type": "client_credentials", **self.params}).encode()
+        form = {"grant_type": "client_credentials", **self.params}
+        if self.auth_method == _POST:
+            form |= {"client_id": self.client_id, "client_secret": self.client_secret}
+        return urlencode(form).encode()
 
 
 def parse_client(data: bytes) -> OAuthClient:
@@ -53,7 +57,9 @@ def parse_client(data: bytes) -> OAuthClient:
     if not _is_https_url(client.token_url):
         raise ValueError("token_url must be an https URL without a user name, password or fragment")
     if client.params.keys() & {"grant_type", "client_secret"}:
-        raise ValueError("params must not include grant_type or client_secret")
+        raise ValueError(f"params must not include grant_type or client_secret; to send the secret in the form, set auth_method to {_POST}")
+    if client.auth_method not in (_BASIC, _POST):
+        raise ValueError(f"auth_method must be {_BASIC} or {_POST}")
     return client
 
 

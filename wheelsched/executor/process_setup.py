@@ -73,7 +73,7 @@ async def _run(settings: ExecutorStartupMessage) -> None:
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(report_loop_error)
     loop.add_signal_handler(signal.SIGTERM, executor.stop)
-    loop.add_signal_handler(signal.SIGHUP, hosts.forget)
+    loop.add_signal_handler(signal.SIGHUP, caller.reload)
     # Ctrl-C reaches every process of the terminal. Ignore it, because the node sends SIGTERM when the executor should stop.
     loop.add_signal_handler(signal.SIGINT, lambda: None)
     await executor.run()

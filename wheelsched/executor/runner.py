@@ -93,6 +93,13 @@ class _InFlightCallback:
             return None
         return time.time() - (time.monotonic() - self.progress.connected_at_s)
 
+    @property
+    def reported_progress(self) -> bool | float | str | None:
+        """The `progress` of its `CallbackHeartbeat`."""
+        if self.task is not None and self.progress.is_waiting_for_token:
+            return "token"
+        return self.is_connected and (self.sent_at_s or True)
+
 
 class Executor:
     """A worker that claims callback jobs from its node and sends their HTTP requests. `run` does so until `stop` is called.
@@ -269,7 +276,7 @@ class Executor:
                     await self._beat(due, now_s)
 
     async def _beat(self, calls: list[_InFlightCallback], now_s: float) -> None:
-        beats = [Heartbeat(call.job.lease_token, progress=call.is_connected and (call.sent_at_s or True)) for call in calls]
+        beats = [Heartbeat(call.job.lease_token, progress=call.reported_progress) for call in calls]
         for call, renewal in zip(calls, map(judge_renewal, await self._client.heartbeat_many(beats)), strict=True):
             if renewal.state is LeaseState.LOST:
                 # The node has ended this attempt and reused its slot, so nobody needs the response.

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from multidict import CIMultiDict
 from yarl import URL
 
-from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingWebhookRequest, origin_of
+from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingWebhookRequest, origin_of, path_pattern_of
 from wheelsched.core.schemas.executor import ClaimedCallback, ExpectedCall
 from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.core.tracebacks import without_frames
@@ -32,14 +32,18 @@ from wheelsched.executor.exchange import HttpExchanger
 from wheelsched.executor.failures import failure_of, refusal_of
 from wheelsched.executor.host_secrets import CallbackHostCredentials, CallbackHostSecretCache, CallbackSecretError
 from wheelsched.executor.masking import mask_secrets, secrets_to_mask
-from wheelsched.executor.oauth import TOKEN_REQUEST_S, TOKEN_RESPONSE_BYTES_MAX, OAuthTokenCache, TokenKey
+from wheelsched.executor.oauth import OAuthTokenCache, TokenKey
 from wheelsched.executor.oauth_clients import OAuthClient
+from wheelsched.executor.oauth_responses import TOKEN_REQUEST_S, TOKEN_RESPONSE_BYTES_MAX
+from wheelsched.executor.oauth_rules import ReceiverResponded
 from wheelsched.executor.outcomes import CallbackHttpResponse, CallbackTransportFailure
 from wheelsched.executor.request_headers import build_headers
 from wheelsched.webhooks import Signer
 
 _NULL_HINT: Final = "the body was null because the job has no payload, and some JSON parsers reject that; try the payload {}"
 _PROXY_HINT: Final = "executor.proxy rejected this node; check executor.proxy_auth_file"
+_OAUTH_401_HINT: Final = "it rejected the OAuth token or the signature; if this continues, check the receiver's signing secret"
+_OAUTH_403_HINT: Final = "if the OAuth client lacks a permission, grant it, and send each node SIGHUP to drop the old token"
 
 
 class CallbackSender:
@@ -85,6 +89,11 @@ class CallbackSender:
         self._names.close()
         if self._blobs is not None:
             await self._blobs.close()
+
+    def reload(self) -> None:
+        """Make the next calls read their secret files again, and get new OAuth tokens."""
+        self._hosts.forget()
+        self._tokens.forget()
 
     def key_ahead(self, call: ExpectedCall) -> ConnectionKey | None:
         """Return the pool's key for the connection that a call will need, or None if none may be opened ahead."""
@@ -175,8 +184,8 @@ class CallbackSender:
         progress.blob = body if isinstance(body, BlobBody) else None
         headers.update(signer.headers())
         response = await self._http.send(job.target.method, place, headers, body, None if host is None else host.tls)
-        if progress.token and response.status == 401:
-            self._tokens.on_rejected((job.tenant, place.host, job.target.authorization_secret), progress.token)
+        if progress.token and response.status is not None:
+            self._judge_token(job, place, progress.token, response.status)
         if isinstance(response, CallbackHttpResponse) and response.status >= 400:
             return self._explain(response, job, host, body)
         return response
@@ -193,8 +202,14 @@ class CallbackSender:
         name = job.target.authorization_secret
         if isinstance(client := host.oauth_clients.get(name), OAuthClient):
             progress.is_waiting_for_token = True
-            progress.token = await self._tokens.get((job.tenant, place.host, name), client)
+            progress.token = await self._tokens.get((job.tenant, place.host, name), client, job.timeout_s)
             progress.is_waiting_for_token = False
+
+    def _judge_token(self, job: OutgoingWebhookRequest, place: Destination, token: str, status: int) -> None:
+        route = origin_of(job.target.url).name + path_pattern_of(job.target.url)
+        retries_403 = 403 in job.target.retry_on or not isinstance(job, ClaimedCallback)  # a sink retries every status
+        key = job.tenant, place.host, job.target.authorization_secret
+        self._tokens.on_response(key, ReceiverResponded(token, route, status, retries_403))
 
     def fetch_token_ahead(self, key: TokenKey, needed_in_s: float) -> None:
         """Start to get the token that a call will need, if its secret names an OAuth client."""
@@ -215,7 +230,7 @@ class CallbackSender:
         except Exception as error:
             failure = failure_of(error, progress, TOKEN_REQUEST_S)
             without_frames(error)
-            return failure
+            return self._mask(failure, progress)
 
     def _mask(
         self, result: CallbackHttpResponse | CallbackTransportFailure, progress: HttpRequestProgress
@@ -237,9 +252,11 @@ class CallbackSender:
         if response.status == 407 and self._proxy.url_for(place) is not None and place.url.scheme == "http":
             # The proxy may only be relaying the handler's response, so this uses an attempt. For https, the CONNECT fails instead.
             return replace(response, hint=_PROXY_HINT, is_retryable=True)
+        if response.status == 403 and host is not None and job.target.authorization_secret in host.oauth_clients:
+            return replace(response, hint=_OAUTH_403_HINT)
         if response.status == 401 and host is not None:
             if job.target.authorization_secret in host.oauth_clients:
-                return replace(response, hint="it rejected the OAuth token", is_retryable=True)
+                return replace(response, hint=_OAUTH_401_HINT, is_retryable=True)
             names = [value.secret for value in job.target.headers.values() if isinstance(value, SecretHeader)]
             current = self._hosts.reread(job.tenant, place.host) if names else host
             if any(current.values.get(name) != host.values[name] for name in names):

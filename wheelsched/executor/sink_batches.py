@@ -49,5 +49,7 @@ def _report(number: int, response: CallbackHttpResponse | CallbackTransportFailu
     if isinstance(response, CallbackTransportFailure):
         return msgspec.json.encode(SinkDeliveryReport(number, f"{response.trouble}: {response.text[:200]}"))
     error = "" if response.status < 300 else f"http-status: the server returned {response.status}"
+    if response.hint:
+        error += f"; {response.hint}"
     wait_s = requested_wait_s(response, now_s=time.time()) or 0
     return msgspec.json.encode(SinkDeliveryReport(number, error, response.status, wait_s))

@@ -120,6 +120,15 @@ async def test_a_401_is_retried_with_a_new_token(shop):
     assert len(issuer.received) == 2
 
 
+@pytest.mark.parametrize(("retry_on", "outcome", "token_count"), [([], "fatal_failure", 1), ([403], "retryable_failure", 2)])
+async def test_a_403_drops_the_token_only_if_it_is_retried(shop, retry_on, outcome, token_count):
+    async with gateway(shop, reply=answer(403)) as (sender, issuer, receiver):
+        job = a_callback(expected(receiver).url, headers={"Authorization": secret("api")}, retry_on=retry_on, timeout_s=60)
+        end = report_of(await sender.call(job), retry_on=retry_on)
+        await sender.call(job)
+    assert (end.outcome, len(issuer.received)) == (outcome, token_count) and "SIGHUP" in end.error["message"]
+
+
 @pytest.mark.parametrize(
     "reply",
     [answer(200, TOKEN.encode(), Content_Type=TOKEN), answer(302, Location=f"/?{TOKEN}"), TOKEN.encode() + b"\r\n\r\n"],

@@ -2,12 +2,14 @@
 
 import asyncio
 import json
+from itertools import cycle
 
 import pytest
 from msgspec.structs import replace
 
 from wheelsched.executor.oauth import OAuthTokenCache, TokenUnavailable
 from wheelsched.executor.oauth_clients import OAuthClient, parse_client
+from wheelsched.executor.oauth_rules import ReceiverResponded
 from wheelsched.executor.outcomes import CallbackHttpResponse
 
 pytestmark = pytest.mark.virtual_time
@@ -19,16 +21,20 @@ class Issuer:
 
     def __init__(self, **fields):
         self.fields, self.count, self.status = fields, 0, 200
+        self.delay_s, self.retry_after = 0.1, ()
         self.cache = OAuthTokenCache(self._send)
 
     async def _send(self, _tenant, _client):
         self.count += 1
         body = json.dumps({"access_token": str(self.count), "token_type": "BEARER", **self.fields})
-        return await asyncio.sleep(0.1, CallbackHttpResponse(self.status, body.encode()))
+        return await asyncio.sleep(self.delay_s, CallbackHttpResponse(self.status, body.encode(), retry_after=self.retry_after))
 
     async def get(self, after_s=0):
         await asyncio.sleep(after_s)
         return await self.cache.get(KEY, CLIENT)
+
+    def respond(self, token, status=401, route="/", retries_403=False):
+        self.cache.on_response(KEY, ReceiverResponded(token, route, status, retries_403))
 
 
 @pytest.mark.parametrize(("fields", "use_s"), [({"expires_in": 20}, 18), ({"expires_in": "20"}, 18), ({}, 300), ({"expires_in": 0}, 300)])
@@ -49,7 +55,7 @@ async def test_a_401_drops_only_the_token_that_was_sent_and_at_most_once_a_secon
     await issuer.get()
     for after_s, rejected, expected in ((0, "1", "2"), (0, "2", "2"), (2, "1", "2"), (0, "2", "3")):
         await asyncio.sleep(after_s)
-        issuer.cache.on_rejected(KEY, rejected)
+        issuer.respond(rejected)
         assert await issuer.get() == expected
 
 
@@ -82,7 +88,7 @@ async def test_a_token_that_cannot_be_renewed_is_used_until_it_expires():
     issuer = Issuer(expires_in=100)
     await issuer.get()
     issuer.status = 503
-    assert [await issuer.get(after_s) for after_s in (91, 0.5, 6)] == list("111")
+    assert [await issuer.get(after_s) for after_s in (91, 0.5, 6, 0.1)] == list("1111")
     assert issuer.count == 3
     with pytest.raises(TokenUnavailable):
         await issuer.get(2.5)
@@ -90,9 +96,86 @@ async def test_a_token_that_cannot_be_renewed_is_used_until_it_expires():
 
 async def test_a_rejected_token_is_not_used_during_an_outage():
     issuer = Issuer(expires_in=100)
-    issuer.cache.on_rejected(KEY, await issuer.get())
+    issuer.respond(await issuer.get())
     issuer.status = 503
     with pytest.raises(TokenUnavailable):
+        await issuer.get()
+
+
+DAYS = {
+    "one URL": [(401, "/")],
+    "many URLs": [(401, f"/{number}") for number in range(100)],
+    "beside a healthy URL": [(200, "/good"), (401, "/")],
+    "among other errors": [(502, "/"), (401, "/")],
+    "retried 403s among successes": [(200, "/"), (403, "/")],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lifetime_s", [900, 86_400])
+@pytest.mark.parametrize("responses", DAYS.values(), ids=DAYS)
+async def test_a_day_of_rejections_makes_few_token_requests_and_a_revocation_is_still_repaired(responses, lifetime_s):
+    issuer = Issuer(expires_in=lifetime_s)
+    for after_s, response in zip([0.5] * 1_200 + [20] * 4_290, cycle(responses)):
+        issuer.respond(await issuer.get(after_s), *response, retries_403=True)
+    print(f"{issuer.count} token requests")
+    assert 90 <= issuer.count <= 120
+    for _ in range(5):
+        issuer.respond(token := await issuer.get(2), 200, "/good")
+        issuer.respond(token, 401, "/good")
+        assert await issuer.get() != token
+
+
+async def test_a_success_of_the_route_that_rejected_tokens_ends_the_pause():
+    issuer = Issuer()
+    for _ in range(100):
+        issuer.respond(await issuer.get(1))
+    issuer.respond(token := await issuer.get(1), 204)
+    issuer.respond(token)
+    assert await issuer.get() != token
+
+
+@pytest.mark.parametrize(("retry_after", "wait_s"), [("30", 30), ("86400", 60)])
+async def test_a_token_server_s_retry_after_is_honoured_for_up_to_a_minute(retry_after, wait_s):
+    issuer = Issuer()
+    issuer.status, issuer.retry_after = 429, [retry_after]
+    for after_s in (0, wait_s - 1):
+        with pytest.raises(TokenUnavailable, match="returned 429"):
+            await issuer.get(after_s)
+        issuer.status = 200
+        issuer.cache.fetch_ahead(KEY, CLIENT, 100)
+    assert await issuer.get(1.1) == "2"
+
+
+async def test_a_renewal_that_hangs_continues_in_the_background_until_the_token_is_about_to_expire():
+    issuer = Issuer(expires_in=200)
+    await issuer.get()
+    issuer.status, issuer.delay_s = 504, 10
+    for after_s, timeout_s, wait_s in ((181, 0.2, 0.06), (0, 5, 0.5), (1, 5, 0.001), (11, 5, 0.001)):
+        await asyncio.sleep(after_s)
+        assert await asyncio.wait_for(issuer.cache.get(KEY, CLIENT, timeout_s), wait_s) == "1"
+    assert issuer.count == 3
+    with pytest.raises(TokenUnavailable):
+        await issuer.get(5)
+
+
+@pytest.mark.parametrize("token_type", ["BearerToken", None])
+async def test_other_names_for_a_bearer_token_are_accepted(token_type):
+    assert await Issuer(token_type=token_type, expires_in="1799").get() == "1"
+
+
+@pytest.mark.parametrize(
+    ("field", "code"),
+    [
+        *(("error", code) for code in ("invalid_target", "invalid_dpop_proof", "invalid_resource", "too_many_requests")),
+        ("errorCode", "invalid_client"),
+        ("ErrorCode", "invalid_client"),
+    ],
+)
+async def test_a_provider_s_error_code_is_reported(field, code):
+    issuer = Issuer(**{"error": {}, field: code})
+    issuer.status = 400
+    with pytest.raises(TokenUnavailable, match=f"returned 400 {code}$"):
         await issuer.get()
 
 
@@ -104,6 +187,7 @@ BAD_FILES = {
     "JSON object with token_url": b'"hush"',
     "client_id is missing": FILE.replace(b"client_id", b"clientId"),
     "client_id must be a string": FILE.replace(b'"jobs"', b"17"),
+    "auth_method must be": FILE.replace(b"}", b', "auth_method": ["hush"]}'),
     "unknown field": FILE.replace(b"}", b', "hush": ""}'),
     "params must be an object of strings": FILE.replace(b"}", b', "params": {"scope": ["hush"]}}'),
 }

@@ -54,6 +54,7 @@ _REFUSED: Final = frozenset(
     }
 )
 _REFUSED_PREFIXES: Final = ("webhook-", "wheelsched-")
+_ID_OR_QUERY: Final = re.compile(r"\?.*|(?<=/)(?!v[0-9]+/)[^/?0-9]*[0-9][^/?]*")
 
 
 class CallbackUrlOrigin(NamedTuple):
@@ -145,6 +146,11 @@ def origin_of(url: str) -> CallbackUrlOrigin:
     except ValueError:
         raise ValueError(f"has an invalid IPv6 address, {shown(address)}") from None
     return CallbackUrlOrigin(f"{scheme}://[{host}]:{port}", host)
+
+
+def path_pattern_of(url: str) -> str:
+    """Return a URL's path without its query, and without the segments that look like ids because they have digits."""
+    return _ID_OR_QUERY.sub("", "/" + url.partition("://")[2].partition("/")[2])
 
 
 def path_of(url: str) -> str:

@@ -142,11 +142,12 @@ class CallbackCompletionBatchRequest(msgspec.Struct, forbid_unknown_fields=True)
 class CallbackHeartbeat(msgspec.Struct, forbid_unknown_fields=True):
     """The renewal of one callback's lease. `progress` says whether its request has a connection, or is None if it needs none now.
 
-    Instead of True, it can be the Unix time at which the request was sent.
+    Instead of True, it can be the Unix time at which the request was sent. Instead of False, it is "token" while the call waits for an
+    OAuth token.
     """
 
     token: str
-    progress: bool | float | None = None
+    progress: bool | float | Literal["token"] | None = None
 
 
 class CallbackHeartbeatBatchRequest(msgspec.Struct, forbid_unknown_fields=True):

@@ -413,14 +413,16 @@ class CallbackJobDispatcher:
             self._parked_surplus[queue.tenant] -= 1
             return False
         rewrites = queue.settings.callback_rewrites
-        url = rewrite_target(decode_target(decode_spec(split_job(job.row)[0]).target), rewrites).url
-        origin = origin_of(url)
-        call = self.targets.begin(queue.tenant, origin, url, queue.settings.max_concurrency)
+        target = rewrite_target(decode_target(decode_spec(split_job(job.row)[0]).target), rewrites)
+        url, origin, secret = target.url, origin_of(target.url), target.authorization_secret
+        call = self.targets.begin(queue.tenant, origin, url, queue.settings.max_concurrency, secret)
         if call is None:
             if not self._has_fired(state):
                 return False  # this is a copy from `claim_on_fire.py`, and the original is still to come
             ref = ReadyQueueRef(queue, job.lane, ready_index_of_flags(TIMER.unpack(job.record)[3]), is_untried=not state.fencing)
-            self.targets.park(queue.tenant, origin, ref, job.record, url, state.job_key if queue.settings.fair_keys else None)
+            self.targets.park(queue.tenant, origin, ref, job.record, url, state.job_key if queue.settings.fair_keys else None, secret)
+            if self.targets.token_gate(queue.tenant, origin.name, secret) is not None:
+                self._unpark_soon()  # its route may have capacity for another client's job
             return False
         call.rewrites = rewrites
         self._chosen[job.job_id] = call
@@ -494,6 +496,16 @@ class CallbackJobDispatcher:
             self.targets.on_running(call)
             self._unpark_soon()
 
+    def on_waiting_for_token(self, job_id: bytes, fencing: int) -> None:
+        """Note that a call's token server is slow, so that its client's other jobs wait without holding up their routes."""
+        if (call := self._calls.get((job_id, fencing))) is not None:
+            self.targets.on_waiting_for_token(call)
+            self._unpark_soon()
+
+    def is_waiting_for_token(self, job_id: bytes, fencing: int) -> bool:
+        """Return whether a call in flight is known to have no OAuth token yet."""
+        return (call := self._calls.get((job_id, fencing))) is not None and call.gate is not None
+
     def record_reachability(self, job_id: bytes, fencing: int, *, is_reached: bool) -> None:
         """Note that a call in flight has got a response from its host, or that it has no connection."""
         if (call := self._calls.get((job_id, fencing))) is not None:
@@ -514,22 +526,32 @@ class CallbackJobDispatcher:
         *,
         retry_after_ms: int = -1,
         error: str = "",
+        error_type: str = "",
     ) -> tuple[bool, int]:
         """Free the slot of a call that has ended or will not be made, and update its endpoint's circuit breakers.
 
         Return (whether the attempt counts against the job's attempt limit, the call's duration in milliseconds). The attempt does not count
-        if the call was a probe that found its endpoint unavailable. Ending the same call again has no effect.
+        if the call was a probe that found its endpoint unavailable, or if it got no OAuth token. Ending the same call again has no effect.
         """
         call = self._calls.pop((job_id, fencing), None)
         if call is None:
             return True, 0
         self.on_sent(job_id, fencing, None)
         self._ending_on_beat.discard(call)
-        return self._end(call, endpoint, retry_after_ms, error), self.now_ms() - call.began_at_ms
+        return self._end(call, endpoint, retry_after_ms, error, error_type), self.now_ms() - call.began_at_ms
 
-    def _end(self, call: CallbackConcurrencySlot, endpoint: CircuitBreakerCallOutcome, retry_after_ms: int = -1, error: str = "") -> bool:
+    def _end(
+        self,
+        call: CallbackConcurrencySlot,
+        endpoint: CircuitBreakerCallOutcome,
+        retry_after_ms: int = -1,
+        error: str = "",
+        error_type: str = "",
+    ) -> bool:
         epochs = [(breaker, breaker.epoch) for breaker in (call.target.breaker, call.target.host.breaker)]
-        counts = self.targets.end(call, endpoint, retry_after_ms=retry_after_ms, error=error)
+        counts = self.targets.end(call, endpoint, retry_after_ms=retry_after_ms, error=error, error_type=error_type)
+        if call.gate is not None:
+            self._arm_probe(call.gate, call.gate.breaker)
         for breaker, epoch in epochs:
             if breaker.epoch != epoch:
                 self._arm_probe(call.target, breaker)

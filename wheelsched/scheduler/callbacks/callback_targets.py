@@ -14,6 +14,9 @@ A tenant's *unresponsive* targets, which have not responded yet or recently, cou
 ten calls each before their breakers open, and fill the tenant's half. While another tenant is also making calls, calls to unresponsive
 targets are paced: calls that begin together also time out together, which would occupy the executor for tenths of a second.
 
+While an OAuth client gets no token, its calls must also pass an `OAuthTokenGate`. The breakers of their routes and host ignore those
+failures, so that other callbacks to the same URLs are not held up.
+
 A parked job returns to its ready queue when a call to its target ends. All state here is local to this node and covers the calls that it
 handed out, even if their groups have since moved. Times are real monotonic milliseconds.
 """
@@ -29,7 +32,7 @@ from typing import Final
 
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.schemas.callback_rewrites import StoredRewrites
-from wheelsched.core.schemas.callbacks import CallbackUrlOrigin
+from wheelsched.core.schemas.callbacks import CallbackUrlOrigin, path_pattern_of
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES
 from wheelsched.model.states import TimingLane
 from wheelsched.scheduler.callbacks.circuit_breaker import (
@@ -83,7 +86,7 @@ SUSPECT_ROUTES_MAX: Final = 8
 _BYPASSED: Final = -1
 # An error may quote a URL, as in "(redirect to URL); ". A private queue hides the query, but a host's last error is shown to every reader.
 _QUOTED_QUERY: Final = re.compile(r"\?\S+?(?=\); |\s|$)")
-_ID_OR_QUERY: Final = re.compile(r"\?.*|(?<=/)(?!v[0-9]+/)[^/?0-9]*[0-9][^/?]*")
+_SLOW_TOKEN: Final = "cannot get an OAuth token: the token server has not responded yet"
 
 _QueueFilter = Callable[[QueueState], bool]
 
@@ -94,15 +97,16 @@ class CallbackHostState:
     A *route* (`CallbackRouteState`) is one URL, or a pattern for URLs that differ only in ids.
 
     `routes` is keyed by URL or pattern, least recently called first. `failed` has the keys of the routes that have failed since the host
-    last responded.
+    last responded. `gates` is keyed by the name of the client's secret, and its values are also in `routes`.
     """
 
-    __slots__ = ("breaker", "failed", "in_flight", "last_error", "name", "routes")
+    __slots__ = ("breaker", "failed", "gates", "in_flight", "last_error", "name", "routes")
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.breaker = CircuitBreaker()
         self.routes: dict[str, CallbackRouteState] = {}
+        self.gates: dict[str, OAuthTokenGate] = {}
         self.failed: set[str] = set()
         self.in_flight = 0
         self.last_error = ""
@@ -116,10 +120,10 @@ class CallbackHostState:
         """
         if (route := self.routes.get(url)) is not None:
             return url, route.pattern
-        pattern = _ID_OR_QUERY.sub("", "/" + url.partition("://")[2].partition("/")[2]) + " *"
+        pattern = path_pattern_of(url) + " *"
         if pattern in self.routes:
             return pattern, pattern
-        if len(self.routes) >= ROUTES_MAX:
+        if len(self.routes) - len(self.gates) >= ROUTES_MAX:
             return " *", " *"
         return (url if sum(route.pattern == pattern for route in self.routes.values()) < OWN_ROUTES else pattern), pattern
 
@@ -192,19 +196,50 @@ class CallbackRouteState:
         return self.tenant, self.answers
 
 
+class OAuthTokenGate(CallbackRouteState):
+    """The route on which an OAuth client's jobs are parked while it gets no token. It exists only for that time.
+
+    Its breaker decides when one of them may probe the token server. That call then takes a slot of its URL's route, like any other.
+    """
+
+    __slots__ = ("error", "secret")
+
+    def __init__(self, route: CallbackRouteState, secret: str, now_ms: int) -> None:
+        super().__init__(route.tenant, route.name, now_ms, answers=route.answers, host=route.host)
+        self.key = f"oauth2/{secret}"
+        self.secret = secret
+        self.error = _SLOW_TOKEN
+        self.breaker.trip(now_ms)
+
+
 class CallbackConcurrencySlot:
     """One of the node's limited slots for concurrent HTTP calls, held from when a job is chosen until its outcome is reported."""
 
-    __slots__ = ("began_at_ms", "epoch", "host_epoch", "is_probe", "is_running", "is_trial", "rewrites", "target", "url")
+    __slots__ = (
+        "began_at_ms",
+        "epoch",
+        "gate",
+        "gate_epoch",
+        "host_epoch",
+        "is_probe",
+        "is_running",
+        "is_trial",
+        "rewrites",
+        "secret",
+        "target",
+        "url",
+    )
 
-    def __init__(self, target: CallbackRouteState, url: str, began_at_ms: int) -> None:
+    def __init__(self, target: CallbackRouteState, url: str, began_at_ms: int, secret: str) -> None:
         self.target = target
         self.url = url
         self.rewrites: StoredRewrites = ()  # the queue's rules at the time when `url` was decided
-        self.epoch = self.host_epoch = _BYPASSED
+        self.secret = secret  # the name of the secret in its Authorization header, which may be an OAuth client
+        self.gate: OAuthTokenGate | None = None  # set while the call is known to lack a token
+        self.epoch = self.host_epoch = self.gate_epoch = _BYPASSED
         self.is_trial = False  # whether the call bypassed a host's breaker that is not closed
         self.is_probe = False  # whether it tests a route or host whose breaker is not closed
-        self.is_running = False  # whether `on_running` has been called
+        self.is_running = False  # whether its windows have been widened for it
         self.began_at_ms = began_at_ms
 
 
@@ -220,7 +255,7 @@ class CallbackTargetLimiter:
         self._now_ms = now_ms
         self._hosts: dict[tuple[str, str], CallbackHostState] = {}
         self._known: dict[CallbackRouteState, None] = {}  # least recently called or checked first
-        self._unsorted: list[CallbackRouteState] = []  # shared routes that a URL has left; their jobs are to be assigned to routes again
+        self._unsorted: list[CallbackRouteState] = []  # split routes and removed gates, whose jobs are to be assigned to routes again
         self._held: Counter[str] = Counter()  # slots held, by tenant
         self._unanswered: Counter[str] = Counter()  # slots held by unresponsive targets, by tenant
         self._touched: dict[CallbackRouteState, None] = {}  # targets that may have capacity again
@@ -301,22 +336,32 @@ class CallbackTargetLimiter:
         self._known[target] = None
         return target
 
-    def begin(self, tenant: str, origin: CallbackUrlOrigin, url: str = "", window: int = -1) -> CallbackConcurrencySlot | None:
+    def begin(
+        self, tenant: str, origin: CallbackUrlOrigin, url: str = "", window: int = -1, secret: str = ""
+    ) -> CallbackConcurrencySlot | None:
         """Take a slot for a call to `url`, to be freed with `end`. Return None if a circuit breaker or a lack of slots forbids the call.
 
         `window` is the `max_concurrency` of the job's queue, or -1. A target that is not failing is allowed that many calls at once.
+        `secret` names the secret in the call's Authorization header.
         """
         target = self._route(tenant, origin, url)
         if window > 0:
             target.breaker.widen(window)
             target.host.breaker.widen(window)
         if target.returning:
-            target.returning -= 1
-            self._returning[tenant] = max(self._returning[tenant] - 1, 0)
+            self._note_return(target)
+        if (gate := target.host.gates.get(secret)) is not None:
+            if gate.returning:
+                self._note_return(gate)
+            if not gate.breaker.capacity(0, self._now_ms()):
+                self._touched[target] = None
+                return None
         if self._capacity(target) <= 0:
             return None
         now_ms = target.called_at_ms = self._now_ms()
-        host, call = target.host, CallbackConcurrencySlot(target, url, now_ms)
+        host, call = target.host, CallbackConcurrencySlot(target, url, now_ms, secret)
+        if gate is not None:
+            call.gate, call.gate_epoch = gate, gate.breaker.begin(now_ms)
         # After a day of failures attempts count again. A breaker in that state overrides the other, which would keep jobs waiting.
         if host.breaker.state is not BreakerState.FAILING:
             call.epoch = target.breaker.begin(now_ms)
@@ -334,8 +379,17 @@ class CallbackTargetLimiter:
             self._paced[tenant] += 1
         return call
 
+    def _note_return(self, target: CallbackRouteState) -> None:
+        target.returning -= 1
+        self._returning[target.tenant] = max(self._returning[target.tenant] - 1, 0)
+
     def on_running(self, call: CallbackConcurrencySlot) -> None:
-        """Make room for another call, because this one has a connection but no response yet. This has an effect once for each call."""
+        """Note that a call has a connection but no response yet."""
+        self._on_token(call)
+        self._make_room(call)
+
+    def _make_room(self, call: CallbackConcurrencySlot) -> None:
+        """Make room for another call, because this one is taking its time. This has an effect once for each call."""
         if not call.is_running:
             call.is_running = True
             call.target.breaker.on_running(call.epoch)
@@ -417,17 +471,33 @@ class CallbackTargetLimiter:
             return left
         return min(left, max(UNPACED - held, PACE_CALLS + self._answered[target.tenant] - self._paced[target.tenant]))
 
-    def end(self, call: CallbackConcurrencySlot, endpoint: CircuitBreakerCallOutcome, *, retry_after_ms: int = -1, error: str = "") -> bool:
+    def end(
+        self,
+        call: CallbackConcurrencySlot,
+        endpoint: CircuitBreakerCallOutcome,
+        *,
+        retry_after_ms: int = -1,
+        error: str = "",
+        error_type: str = "",
+    ) -> bool:
         """Free a call's slot, and report its outcome to the circuit breakers of its URL and of its host.
 
         Return whether the attempt counts against the job's attempt limit. It does, unless the call was a probe that found the target
-        unavailable.
+        unavailable, or it got no OAuth token and its client has been without one for less than a day.
         """
         target, host = call.target, call.target.host
         self._hold(target, -1)
         if error:
             host.last_error = _QUOTED_QUERY.sub("?hidden", error)[:ERROR_LENGTH_MAX]
         now_ms = target.called_at_ms = self._now_ms()
+        # A mistake in the file that replaces an expired secret must not kill the jobs that are waiting for it.
+        if error_type == "token" or (error_type == "secret-missing" and call.gate is not None):
+            return self._end_without_token(call, now_ms)
+        if call.gate is not None:
+            if endpoint is CircuitBreakerCallOutcome.UNKNOWN:
+                call.gate.breaker.end(call.gate_epoch, endpoint, now_ms)
+            else:
+                self._on_token(call)
         has_failed = endpoint >= CircuitBreakerCallOutcome.FAILURE
         # A handler that fails shows that its host is up.
         of_host = CircuitBreakerCallOutcome.ALIVE if endpoint is CircuitBreakerCallOutcome.FAILURE else endpoint
@@ -505,6 +575,8 @@ class CallbackTargetLimiter:
         if host is not None:
             host.breaker.reset()
             host.failed.clear()
+            for gate in list(host.gates.values()):
+                self._remove_gate(gate)
             for target in host.routes.values():
                 target.breaker.reset()
                 self._touched[target] = None
@@ -521,16 +593,73 @@ class CallbackTargetLimiter:
     def _forget(self, target: CallbackRouteState) -> None:
         del self._known[target], target.host.routes[target.key]
         target.host.failed.discard(target.key)
+        if isinstance(target, OAuthTokenGate):
+            del target.host.gates[target.secret]
         if not target.host.routes:
             del self._hosts[target.tenant, target.name]
+
+    # OAuth clients without a token.
+
+    def token_gate(self, tenant: str, name: str, secret: str) -> OAuthTokenGate | None:
+        """Return the gate of a host's secret, if that is an OAuth client which gets no token."""
+        host = self._hosts.get((tenant, name))
+        return None if host is None else host.gates.get(secret)
+
+    def on_waiting_for_token(self, call: CallbackConcurrencySlot) -> None:
+        """Hold back the other jobs of a client whose token server is slow, and let other clients have this call's place in its windows."""
+        if call.gate is None and call.target in self._known:
+            call.gate = self._ensure_gate(call)
+            call.target.host.last_error = call.gate.error
+            self._make_room(call)
+
+    def _end_without_token(self, call: CallbackConcurrencySlot, now_ms: int) -> bool:
+        """Count a failure against the call's client instead of its receiver. Return whether the call uses an attempt."""
+        target, host = call.target, call.target.host
+        target.breaker.end(call.epoch, CircuitBreakerCallOutcome.UNKNOWN, now_ms)
+        host.breaker.end(call.host_epoch, CircuitBreakerCallOutcome.UNKNOWN, now_ms)
+        if target not in self._known:  # its tenant was deleted
+            return False
+        if call.gate is not None:
+            call.gate.breaker.end(call.gate_epoch, CircuitBreakerCallOutcome.UNAVAILABLE, now_ms)
+        gate = call.gate = self._ensure_gate(call)
+        gate.error, gate.called_at_ms = host.last_error, now_ms
+        self._touched[target] = None
+        return gate.breaker.state is BreakerState.FAILING
+
+    def _on_token(self, call: CallbackConcurrencySlot) -> None:
+        if call.gate is not None and call.gate in self._known:
+            self._remove_gate(call.gate)
+        call.gate = None
+
+    def _ensure_gate(self, call: CallbackConcurrencySlot) -> OAuthTokenGate:
+        host = call.target.host
+        if (gate := host.gates.get(call.secret)) is None:
+            gate = host.gates[call.secret] = OAuthTokenGate(call.target, call.secret, self._now_ms())
+            host.routes[gate.key] = gate
+            self._known[gate] = None
+        return gate
+
+    def _remove_gate(self, gate: OAuthTokenGate) -> None:
+        self._forget(gate)
+        self._unsorted.append(gate)
+        self._touched[gate] = None
 
     # Parked jobs.
 
     def park(
-        self, tenant: str, origin: CallbackUrlOrigin, ref: ReadyQueueRef, record: bytes, url: str = "", job_key: str | None = None
+        self,
+        tenant: str,
+        origin: CallbackUrlOrigin,
+        ref: ReadyQueueRef,
+        record: bytes,
+        url: str = "",
+        job_key: str | None = None,
+        secret: str = "",
     ) -> None:
         """Set a callback job aside because its endpoint has no capacity. `unpark` later returns its `record` to the ready queue `ref`."""
         target = self._route(tenant, origin, url)
+        if (gate := target.host.gates.get(secret)) is not None and not gate.breaker.capacity(0, self._now_ms()):
+            target = gate
         target.parked.add(ref, record, job_key)
         self._parked[target] = None
         self._parked_count += 1

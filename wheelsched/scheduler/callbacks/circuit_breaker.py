@@ -80,6 +80,11 @@ class CircuitBreaker:
         self._open_count = 0
         self._retry_after: tuple[int, ...] = ()  # the Retry-After times of the last `FAILURES_MAX` consecutive failures; -1 if absent
 
+    def trip(self, now_ms: int) -> None:
+        """Open the breaker after a single failure, because further calls are known to fail in the same way."""
+        self._unavailable_count = UNAVAILABLE_MAX
+        self._fail(CircuitBreakerCallOutcome.UNAVAILABLE, now_ms, -1)
+
     def _enter(self, state: BreakerState) -> None:
         self.state = state
         self.epoch += 1

@@ -115,6 +115,11 @@ class CallbackExecutorSession:
         """Note that a callback still has no connection, a second or more after it began."""
         self._callbacks.record_reachability(job_id, fencing, is_reached=False)
 
+    def on_waiting_for_token(self, job_id: bytes, fencing: int) -> None:
+        """Note that a callback still has no OAuth token, and so no connection, about a second after it began."""
+        self._callbacks.on_waiting_for_token(job_id, fencing)
+        self.on_connecting(job_id, fencing)
+
     def _end_forgotten(self) -> None:
         """Stop counting a callback as in flight if the executor has sent no heartbeat for it in `SILENT_S_MAX` seconds.
 
@@ -131,7 +136,7 @@ class CallbackExecutorSession:
         """Record the results of callbacks and return the replies in order.
 
         A probe is a callback sent to test whether a target has recovered. One that finds the target unavailable does not count as an
-        attempt, so its job is released instead of completed, and keeps its start deadline.
+        attempt, so its job is released instead of completed, and keeps its start deadline. The same goes for a call without a token.
         """
         may_wait = all(end.outcome == Outcome.SUCCEEDED and self._callbacks.may_end_on_beat(end.job_id, end.fencing) for end in ends)
         commands: list[AnyCommand] = []
@@ -169,9 +174,8 @@ class CallbackExecutorSession:
             self.on_sent(*key, end.sent_at_s)
         if (is_reached := end.kind in _RESPONSE_KINDS) or end.endpoint is CircuitBreakerCallOutcome.UNAVAILABLE:
             self._callbacks.record_reachability(*key, is_reached=is_reached)
-        counts = (
-            self._finish_request(*key, end.endpoint, retry_after_ms=end.retry_after_ms, error=end.message) and key not in self._uncounted
-        )
+        counts = self._finish_request(*key, end.endpoint, retry_after_ms=end.retry_after_ms, error=end.message, error_type=end.kind)
+        counts = counts and key not in self._uncounted
         if not counts:
             self._uncounted.add(key)
         self._metrics.callbacks[end.outcome if counts else Outcome.RELEASED] += 1
@@ -185,8 +189,9 @@ class CallbackExecutorSession:
         *,
         retry_after_ms: int = -1,
         error: str = "",
+        error_type: str = "",
     ) -> bool:
-        counts, took_ms = self._callbacks.end(job_id, fencing, endpoint, retry_after_ms=retry_after_ms, error=error)
+        counts, took_ms = self._callbacks.end(job_id, fencing, endpoint, retry_after_ms=retry_after_ms, error=error, error_type=error_type)
         if self._held.pop((job_id, fencing), None) is not None:
             self._metrics.callback_time.observe(took_ms / 1000)
         return counts

@@ -15,7 +15,7 @@ from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import format_job_id, group_of
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.callback_rewrites import rewrite_target
-from wheelsched.core.schemas.callbacks import decode_target, origin_of
+from wheelsched.core.schemas.callbacks import StoredCallbackTarget, decode_target, origin_of
 from wheelsched.core.schemas.enums import WaitCode
 from wheelsched.model.fan_out import is_open_parent, is_waiting_parent
 from wheelsched.model.flows import is_parked_flow
@@ -91,7 +91,7 @@ class WaitExplainer:
             return None
         wait = await self._explain(tenant, record)
         if wait is not None and wait.reasons and record.state.callback:
-            host = origin_of(self._callback_url(record)).name
+            host = origin_of(self._callback_target(record).url).name
             if self._dispatcher.callbacks.reachability.is_unreachable_here((tenant, host)):
                 # This has no code of its own, because the node that asked may run a release that could not decode one.
                 code, detail = wait.reasons[-1]
@@ -130,7 +130,9 @@ class WaitExplainer:
         if (lease := self._dispatcher.find_lease(state.job_id)) is None:
             return "its tasks are in progress"
         until = format_instant(self._clock.wall_ms() + lease.deadline_ms - self._clock.mono_ms())
-        return f"attempt {state.attempt} is running on {state.worker or 'an unnamed worker'}, with a lease until {until}"
+        is_unsent = self._dispatcher.callbacks.is_waiting_for_token(state.job_id, state.fencing)
+        activity = "waiting for an OAuth token" if is_unsent else "running"
+        return f"attempt {state.attempt} is {activity} on {state.worker or 'an unnamed worker'}, with a lease until {until}"
 
     def _timing_reasons(self, state: JobState, status: Status) -> Iterator[_Reason]:
         now_ms, due = self._clock.wall_ms(), format_instant(due_at_ms(state))
@@ -208,13 +210,17 @@ class WaitExplainer:
             return
         yield "key-busy", f"its job key is held by {held_by} (ordered_keys)"
 
-    def _callback_url(self, record: JobRecord) -> str:
+    def _callback_target(self, record: JobRecord) -> StoredCallbackTarget:
         queue = self._dispatcher.queues.get(record.state.tenant, record.state.queue)
-        return rewrite_target(decode_target(record.spec.target), () if queue is None else queue.settings.callback_rewrites).url
+        return rewrite_target(decode_target(record.spec.target), () if queue is None else queue.settings.callback_rewrites)
 
     def _target_reasons(self, record: JobRecord) -> Iterator[_Reason]:
-        url = self._callback_url(record)
-        name = origin_of(url).name
+        stored = self._callback_target(record)
+        url, name = stored.url, origin_of(stored.url).name
+        gate = self._dispatcher.callbacks.targets.token_gate(record.state.tenant, name, stored.authorization_secret)
+        if gate is not None and gate.breaker.state is not BreakerState.FAILING:
+            yield "breaker-open", f"it is waiting for an OAuth token for {name}, and uses no attempts meanwhile ({gate.error})"
+            return
         if (target := self._dispatcher.callbacks.targets.get(record.state.tenant, name, url)) is None:
             return
         if target.breaker.state in (BreakerState.OPEN, BreakerState.PROBING):
