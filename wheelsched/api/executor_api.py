@@ -167,8 +167,12 @@ class ExecutorRequestHandler:
 
     def _may_wait(self, job: ClaimedJob) -> bool:
         """Return whether a short delay after the claim is harmless: the job is flexible, and has no start deadline and no limit."""
+        return bool(job.state.lane) and self._is_unconstrained(job)
+
+    def _is_unconstrained(self, job: ClaimedJob) -> bool:
+        """Return whether a job has no start deadline, and no limit of its queue, tenant or key."""
         state = job.state
-        if not state.lane or state.start_deadline_ms >= 0 or (queue := self._node.dispatcher.queues.get(state.tenant, state.queue)) is None:
+        if state.start_deadline_ms >= 0 or (queue := self._node.dispatcher.queues.get(state.tenant, state.queue)) is None:
             return False
         return queue.may_take() == UNLIMITED and not queue.settings.limits_keys
 
@@ -206,7 +210,9 @@ class ExecutorRequestHandler:
         found = self._known_keys(tenants)
         if not (missing := tenants - found.keys()):
             return found
-        if len({job.state.tenant for job in jobs if not job.state.lane} - missing) < max(STAGE_TENANTS, len(missing)):
+        are_many_ready = len({job.state.tenant for job in jobs if not job.state.lane} - missing) >= max(STAGE_TENANTS, len(missing))
+        # A job that is given back could miss its start deadline, or have to wait for its rate limit again.
+        if not (are_many_ready and all(self._is_unconstrained(job) for job in jobs if job.state.tenant in missing)):
             return found | await self._signing_keys(missing)
         self._first_keys.add(task := asyncio.create_task(self._signing_keys(missing), name="first signing keys"))
         task.add_done_callback(self._first_keys.discard)

@@ -71,21 +71,23 @@ async def test_outcomes_wait_for_the_last_stage_but_only_for_a_while(monkeypatch
         assert {(await calling.job(*each)).status.name for each in owners.items()} == {"SUCCEEDED"}
 
 
-async def test_a_new_tenants_signing_key_holds_up_no_crowd_and_costs_no_attempt():
+@pytest.mark.parametrize(("settings", "spec"), [({}, {}), ({"rate_per_s": 0.1}, {}), ({}, {"start_deadline_ms": 200})])
+async def test_a_crowd_waits_for_a_new_tenants_signing_key_only_if_requeuing_its_job_could_do_harm(settings, spec):
     async with open_calling(lambda *_: OK, claims=0) as calling:
         open_api(node := calling.node)
         known, executor = [f"t{number}" for number in range(20)], ExecutorRequestHandler(node, calling.service)
         for tenant in (*known, "new"):
             await call(node, "PUT", f"/v1/tenants/{tenant}", {})
-            await calling.create(tenant=tenant)
+            await call(node, "PUT", "/v1/queues/q", settings, **{"Wheelsched-Tenant": tenant})
+            await calling.create(tenant=tenant, **spec)
         await node.signing.create_first(known)
 
         async def claim():
             response, _ = await executor.handle("POST", "/v1/claims", {}, Body(b'{"max": 100, "wait_s": 1, "worker": "executor"}'))
             return {(job["tenant"], job["attempt"], len(job["signing_secrets"])) for job in json.loads(response.body)["jobs"]}
 
-        assert await claim() == {(tenant, 1, 1) for tenant in known}
-        assert await claim() == {("new", 1, 1)}
+        for tenants in [[*known, "new"]] if settings or spec else [known, ["new"]]:
+            assert await claim() == {(tenant, 1, 1) for tenant in tenants}
 
 
 async def test_changes_of_schedules_just_before_the_instant_take_effect():
