@@ -1,9 +1,11 @@
 """Real nodes whose token server or receiver refuses them."""
 
 import json
+import re
 import signal
 from collections import Counter
 from contextlib import contextmanager
+from functools import partial
 from threading import Event
 
 import pytest
@@ -68,7 +70,7 @@ def run(http, body):
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.soak)])
-def test_one_attempt_jobs_run_once_and_in_order_after_an_outage_a_restart_and_an_expired_secret(tmp_path, request, size):
+def test_one_attempt_jobs_run_once_and_in_order_after_an_outage_a_restart_and_an_expired_secret(tmp_path, request, call, size):
     with open_gateway(tmp_path) as gateway:
         settings = {"executor.secrets_dir": gateway.secrets, "executor.allow_networks": '["127.0.0.0/8"]'}
         cluster = ClusterProcesses(tmp_path / "nodes", size, settings=settings)
@@ -99,9 +101,12 @@ def test_one_attempt_jobs_run_once_and_in_order_after_an_outage_a_restart_and_an
             gateway.is_down = False
             cluster.wait_ready()
             wait_for_reason("invalid_client")
+            for options in (), ("--all-tenants",):
+                check = partial(call, "check", "--url", node.url, *options)
+                wait_until(lambda check=check: re.search("Problem callback-failing.*invalid_client", check()[1]), timeout_s=60, every_s=0.5)
             gateway.write_client("api")
             wait_until(lambda: len(http.get("/v1/jobs?queue=api&status=SUCCEEDED&limit=300")["jobs"]) == 300, timeout_s=90, every_s=0.5)
-    numbers = [int(call.body) for call in gateway.receiver.received if call.headers["Wheelsched-Queue"] == "api"]
+    numbers = [int(each.body) for each in gateway.receiver.received if each.headers["Wheelsched-Queue"] == "api"]
     assert Counter(numbers) == Counter(range(300))
     assert all([number for number in numbers if number % 30 == key] == list(range(key, 300, 30)) for key in range(30))
 

@@ -9,7 +9,7 @@ import structlog
 from aiohttp.http_exceptions import HttpProcessingError
 from msgspec.structs import replace
 
-from wheelsched.core.schemas.callbacks import OutgoingWebhookRequest
+from wheelsched.core.schemas.callbacks import NO_TOKEN, OutgoingWebhookRequest
 from wheelsched.executor.blobs import BlobUnavailable
 from wheelsched.executor.connections import dialer
 from wheelsched.executor.connections.progress import HttpRequestProgress
@@ -31,7 +31,7 @@ def failure_of(
         return CallbackTransportFailure("secret-missing", str(error))
     if progress.is_waiting_for_token:
         reason = str(error) or f"the token server did not respond within {timeout_s:g} s (timeout_s)"
-        return CallbackTransportFailure("token", f"cannot get an OAuth token: {reason}", is_unsent=True)
+        return CallbackTransportFailure("token", f"{NO_TOKEN}: {reason}", is_unsent=True)
     if job is not None and (progress.is_signing_blob or isinstance(error.__cause__, BlobUnavailable)):
         reason = str(error.__cause__ or error) or "the read timed out"
         return CallbackTransportFailure("blob-unavailable", f"{job.payload_ref} cannot be read: {reason}")

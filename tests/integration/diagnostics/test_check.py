@@ -123,6 +123,22 @@ async def test_a_failure_arrives_after_three_hours_without_the_mail_server_and_t
     assert failed_counts(site.mail) == failed_counts(site.chat) == [1] and "declined" in site.mail.text
 
 
+async def test_an_outage_that_could_not_be_delivered_is_explained_when_it_clears(site):
+    await site.node.crash()
+    site.mail.is_down = True
+    assert await site.check() == 6
+    await site.node.open()
+    site.mail.is_down = False
+    await site.check()
+    assert "could not deliver" in site.mail.text and "could not deliver" not in site.chat.text
+
+
+async def test_a_url_in_json_loses_its_path_but_not_the_text_after_it(site):
+    await site.fail(log=[r'{"u":"http:\/\/127.0.0.1\/S7","error":"disk_full"}', "\x1b]0;title\x07done"])
+    await site.check()
+    assert '| {"u":"127.0.0.1/…","error":"disk_full"}\n  | done' in site.out
+
+
 @pytest.mark.parametrize("has_state", [True, False])
 async def test_a_failure_arrives_after_three_hours_without_the_node(site, has_state):
     if has_state:
@@ -317,6 +333,7 @@ async def test_a_damaged_state_falls_back_to_since(site, content):
     await site.fail()
     site.state.write_bytes(content)
     assert await site.check() == 1 and "is damaged" in site.err
+    assert site.state.with_suffix(".json.damaged").read_bytes() == content
     assert (await site.check(), site.err, failed_counts(site.mail)) == (0, "", [1])
 
 

@@ -72,6 +72,8 @@ def check(
         raise click.UsageError("--test needs --notify-file")
     if (state := options["state_path"]) and state.exists() and (not state.is_file() or _is_same_file(state, notify_file)):
         raise click.UsageError(f"--state would replace {state}; give it a file of its own")
+    if options["console_url"] and not options["console_url"].startswith(("http://", "https://")):
+        raise click.UsageError("--console-url must begin with http:// or https://")
     for queue in queues:
         check_name(queue, "QUEUE", "queue")
     try:

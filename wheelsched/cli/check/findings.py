@@ -8,6 +8,7 @@ import msgspec
 
 # The codes of the check's own problems.
 UNAVAILABLE: Final = "unavailable"
+CALLBACK_FAILING: Final = "callback-failing"
 NOT_CHECKED: Final = "not-checked"
 
 FailureKind = Literal["dead", "skipped", "overlap"]

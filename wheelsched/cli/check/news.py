@@ -11,7 +11,16 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from wheelsched.cli.check.findings import NOT_CHECKED, UNAVAILABLE, CheckFindings, FailureKey, FailureTally, ProblemKey, ReadPosition
+from wheelsched.cli.check.findings import (
+    CALLBACK_FAILING,
+    NOT_CHECKED,
+    UNAVAILABLE,
+    CheckFindings,
+    FailureKey,
+    FailureTally,
+    ProblemKey,
+    ReadPosition,
+)
 
 # A job gets its finishing time before that is committed, and from another node's clock. So periods overlap by this much.
 OVERLAP_MS: Final = 60_000
@@ -21,6 +30,7 @@ _FORGET_MS: Final = 30 * 86_400_000
 _BRIEF_CODES: Final = frozenset(
     {
         UNAVAILABLE,
+        CALLBACK_FAILING,
         "node-down",
         "no-leader",
         "not-ready",
@@ -69,6 +79,7 @@ class CheckNews(msgspec.Struct, frozen=True):
     failures: dict[FailureKey, FailureTally]
     problems: dict[ProblemKey, str]
     cleared: list[ProblemKey]
+    undelivered: frozenset[ProblemKey] = frozenset()  # the problems of which the destination has never heard
 
     def __bool__(self) -> bool:
         return bool(self.failures or self.problems or self.cleared)
@@ -118,7 +129,8 @@ def take_news(ledger: NoticeLedger, found: CheckFindings, repeat_ms: int) -> tup
     warned = {key.code for key in found.problems if key.source == "risks"}
     cleared = {key for key in absent if key.source == "risks" or key.code not in warned}
     remaining = {key: at_ms for key, at_ms in ledger.problems if key not in cleared}
-    return CheckNews(failures, problems, sorted(cleared)), replace(
+    undelivered = frozenset(key for key, at_ms in ledger.problems if at_ms is None)
+    return CheckNews(failures, problems, sorted(cleared), undelivered), replace(
         ledger,
         unsent=[(key, tally) for key, tally in ledger.unsent if key in recent],
         groups=list((recent | dict.fromkeys(failures, found.now_ms)).items()),

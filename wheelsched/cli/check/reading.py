@@ -8,14 +8,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
+from urllib.parse import urlsplit
 
 from wheelsched.cli.check.failures import FailureScan
-from wheelsched.cli.check.findings import NOT_CHECKED, UNAVAILABLE, CheckFindings, ProblemKey
+from wheelsched.cli.check.findings import CALLBACK_FAILING, NOT_CHECKED, UNAVAILABLE, CheckFindings, ProblemKey
 from wheelsched.cli.check.news import CheckState, doubtful_problems
 from wheelsched.cli.check.tenant_api import Document, TenantApi
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.node_client import NodeConnection
 from wheelsched.core.errors import NotFound, OutcomeUnknown, Unauthenticated, Unavailable, WheelschedError
+from wheelsched.core.schemas.callbacks import NO_TOKEN
 
 _POLL_S: Final = 3.0
 # One problem can follow another, as in a rolling restart. A check waits for at most this many periods of `--confirm`.
@@ -23,6 +25,7 @@ _CONFIRM_PERIODS_MAX: Final = 3
 _OVERVIEW_PROBLEMS_MAX: Final = 50
 # A pause is deliberate, and dead jobs are counted separately.
 _QUIET_CODES: Final = ("paused", "dying")
+_REJECTED_TOKEN: Final = "the token was rejected, or none was given; pass a valid one with --token-file or WHEELSCHED_TOKEN_FILE"
 _OUTAGE_ERRORS: Final = (CommandFailed, Unavailable, OutcomeUnknown)
 
 
@@ -84,6 +87,9 @@ class _ClusterReader:
                 for name in selection.queues or [""]:
                     with self._noting_rejection(tenant, name):
                         self._read_queues(TenantApi(self._remote, tenant), name, is_restricted)
+                if not (is_restricted or selection.queues):
+                    with self._noting_rejection(tenant):
+                        self._read_targets(TenantApi(self._remote, tenant))
             self.found.sources.add("check")
 
     def read_failures(self, state: CheckState) -> None:
@@ -155,6 +161,22 @@ class _ClusterReader:
         for scope in [queue["name"] for queue in queues] if is_restricted else [name]:
             self._scopes[api.tenant, scope] = paused
 
+    def _read_targets(self, api: TenantApi) -> None:
+        """Note the hosts that hold back callbacks. Only the overview of all tenants has that problem, and it does not give the cause."""
+        in_overview = self.found.problems.pop(ProblemKey("overview", CALLBACK_FAILING, api.tenant), None)
+        if in_overview or not self._selection.all_tenants:
+            for target in (target for page in api.pages("/v1/targets") for target in page["targets"]):
+                name, waiting, error = target["target"], target["waiting"] + target["in_flight"], target["last_error"] or ""
+                host = urlsplit(name)
+                if target["state"] != "closed" and waiting and self._selection.ignored.isdisjoint((host.netloc, host.hostname)):
+                    # Any other error may quote a receiver's response.
+                    cause = error if error.startswith(NO_TOKEN) else f"its circuit breaker is {target['state']}"
+                    key = ProblemKey(f"targets of {api.tenant}", CALLBACK_FAILING, api.tenant, subject=name)
+                    self._note(key, f"callbacks waiting for {name}: {waiting:,}; {cause}")
+        elif "overview" not in self.found.sources:
+            return
+        self.found.sources.add(f"targets of {api.tenant}")
+
     def _queue_key(self, code: str, tenant: str, queue: str) -> ProblemKey:
         return ProblemKey(f"{tenant}/{queue if self._selection.queues else ''}", code, tenant, queue)
 
@@ -168,8 +190,8 @@ class _ClusterReader:
         """End the block at an error that every further request would get too."""
         try:
             yield
-        except Unauthenticated as error:
-            self.found.problems[ProblemKey("check", NOT_CHECKED)] = f"the token was rejected: {error.detail}"
+        except Unauthenticated:
+            self.found.problems[ProblemKey("check", NOT_CHECKED)] = _REJECTED_TOKEN
             self.found.sources.discard("check")
         except _OUTAGE_ERRORS as error:
             cause = error.__cause__ if isinstance(error.__cause__, WheelschedError) else error

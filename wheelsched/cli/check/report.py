@@ -27,7 +27,7 @@ class CheckReport:
         self.document = {
             "problems": [self._problem(key) | {"detail": self._clean(detail)} for key, detail in news.problems.items()],
             "failures": [self._failure(key, tally, details[key]) for key, tally in news.failures.items()],
-            "cleared": [self._problem(key) for key in news.cleared],
+            "cleared": [self._problem(key) | {"was_reported": key not in news.undelivered} for key in news.cleared],
         }
 
     @property
@@ -83,7 +83,8 @@ class CheckReport:
             yield [headline], [f"  {name}: {text}" for name, text in fields.items() if text], [f"  | {line}" for line in group["log"]]
         for problem in self.document["cleared"]:
             subject = f" ({problem['subject']})" if problem["subject"] else ""
-            yield [f"Cleared: {problem['code']}{_place(problem)}{subject}"], [], []
+            notes = [] if problem["was_reported"] else ["  An earlier check found this problem, but could not deliver its report here."]
+            yield [f"Cleared: {problem['code']}{_place(problem)}{subject}"], notes, []
 
     def _problem(self, key: ProblemKey) -> dict[str, Any]:
         return {"code": key.code, "tenant": key.tenant or None, "queue": key.queue or None, "subject": self._clean(key.subject)}

@@ -7,9 +7,10 @@ from collections.abc import Iterable
 from typing import Final
 
 LINE_LENGTH_MAX: Final = 300
-_COLOUR: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+_COLOUR: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)")
 _TOKEN: Final = re.compile(r"wst_[\w-]{20,}|(?<=Bearer )[\w.~+/=-]{16,}")
-_URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+]{0,30}://\S*[^\s\"'),.:;]")
+# A URL ends at a space, or at the end of a JSON string.
+_URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+]{0,30}://(?:(?!\"[,}\]])\S)*[^\s\"'),.:;]")
 _WEB_URL: Final = re.compile(r"https?://([\w.-]+(?::\d+)?)([/?#][^@]*)?")
 _LOOKALIKES: Final = str.maketrans({"@": "\N{FULLWIDTH COMMERCIAL AT}", "<": "\N{FULLWIDTH LESS-THAN SIGN}", "`": "'"})
 
@@ -18,6 +19,7 @@ def clean(text: str, secrets: Iterable[str]) -> str:
     """Return one short line without control characters, tokens or URLs. Of a web URL, the host remains."""
     text = re.sub(r"\s", " ", _COLOUR.sub("", text))
     text = "".join(filter(str.isprintable, text))
+    text = re.sub(r"\\{1,8}/", "/", text) if re.search(r":\\+/", text) else text  # Some JSON encoders escape a URL's slashes.
     for secret in filter(None, secrets):
         text = text.replace(secret, "(hidden)")
     text = _URL.sub(_host_only, _TOKEN.sub("(hidden)", text))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -36,7 +37,8 @@ def locked_state(path: Path) -> Iterator[CheckState]:
                 raise _unusable(path, error) from None
             state = new_state()
         except (ValueError, msgspec.DecodeError, RecursionError):
-            print_notice(f"warning: {path} is damaged, so this check covers the period of --since")
+            _keep_copy(path)
+            print_notice(f"warning: {path} is damaged, so this check covers the period of --since; {path}.damaged has its content")
             state = new_state()
         yield state
 
@@ -49,6 +51,15 @@ def save_state(path: Path, state: CheckState) -> None:
             file.flush()
             os.fsync(file.fileno())
         os.replace(file.name, path)
+    except OSError as error:
+        raise _unusable(path, error) from None
+
+
+def _keep_copy(path: Path) -> None:
+    """Save a file that is about to be replaced, because it may be something else that was named by mistake."""
+    try:
+        with open(path, "rb") as source, open(f"{path}.damaged", "wb", opener=_open_private) as copy:
+            shutil.copyfileobj(source, copy)
     except OSError as error:
         raise _unusable(path, error) from None
 

@@ -32,6 +32,7 @@ _VISIBLE: Final = re.compile(r"[!-~]+\Z")
 _PORTS: Final = {"http": 80, "https": 443}
 _PORT_MAX: Final = 65_535
 
+NO_TOKEN: Final = "cannot get an OAuth token"  # how every error of the type `token` begins
 METHODS_WITHOUT_BODY: Final = frozenset({"GET", "DELETE"})
 
 _TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+\Z")  # RFC 9110, 5.6.2

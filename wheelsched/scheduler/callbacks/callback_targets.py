@@ -32,7 +32,7 @@ from typing import Final
 
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.schemas.callback_rewrites import StoredRewrites
-from wheelsched.core.schemas.callbacks import CallbackUrlOrigin, path_pattern_of
+from wheelsched.core.schemas.callbacks import NO_TOKEN, CallbackUrlOrigin, path_pattern_of
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES
 from wheelsched.model.states import TimingLane
 from wheelsched.scheduler.callbacks.circuit_breaker import (
@@ -86,7 +86,7 @@ SUSPECT_ROUTES_MAX: Final = 8
 _BYPASSED: Final = -1
 # An error may quote a URL, as in "(redirect to URL); ". A private queue hides the query, but a host's last error is shown to every reader.
 _QUOTED_QUERY: Final = re.compile(r"\?\S+?(?=\); |\s|$)")
-_SLOW_TOKEN: Final = "cannot get an OAuth token: the token server has not responded yet"
+_SLOW_TOKEN: Final = f"{NO_TOKEN}: the token server has not responded yet"
 
 _QueueFilter = Callable[[QueueState], bool]
 
