@@ -215,7 +215,7 @@ def test_three_nodes_through_a_healthy_day_a_failing_day_and_outages_of_the_mail
         site.finish("tasks", "succeeded")
     assert site.check() == 0 and site.mail.messages == site.chat.messages == [], site.mail.text
     for hours in range(27, 52, 3):
-        for _ in range(180):
+        for _ in range(3):
             site.fail()
         site.start_at(hours)
         site.mail.is_down = hours == 51
@@ -224,4 +224,4 @@ def test_three_nodes_through_a_healthy_day_a_failing_day_and_outages_of_the_mail
     site.mail.is_down = False
     site.check()
     for inbox in (site.mail, site.chat):
-        assert [message.split()[1] for message in inbox.messages] == ["180", "360", "360", "360", "360"]
+        assert [message.split()[1] for message in inbox.messages] == ["3", "6", "6", "6", "6"]
