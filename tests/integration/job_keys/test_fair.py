@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from itertools import accumulate
 
 import pytest
 
@@ -73,8 +74,24 @@ async def test_a_refill_passes_over_known_keys_in_long_strides_and_adds_new_keys
         monkeypatch.setattr(node.node.dispatcher.loader, "refill", count_added_keys)
         await Callers(node).ok("PUT", "/v1/queues/q", FAIR, token=None)
         await node.advance(s=1)
-        assert added_counts.count(0) <= len(known) / 200 and max(added_counts) <= 128, added_counts
+        among_known = sum(total <= len(set(known)) for total in accumulate(added_counts))
+        assert among_known <= len(known) / 150 and max(added_counts) <= 128, added_counts
         assert {job.job_key or "" for _ in range(7) for job in await node.client.claim("q", jobs_max=100)} == set(keys)
+
+
+async def test_a_refill_examines_few_keys_even_if_it_knows_them_all(monkeypatch):
+    async with open_test_node(settings=make_settings(ready_queue_max=50)) as node:
+        for _ in range(2):
+            jobs = [job for number in range(600) for job in jobs_of(f"key-{number}", 1)]
+            await Callers(node).ok("POST", "/v1/jobs:batch", {"jobs": jobs}, token=None)
+            await node.advance(ms=1)
+        loader, examined = node.node.dispatcher.loader, []
+        refill, parks = loader.refill, loader._parks
+        monkeypatch.setattr(loader, "refill", lambda *arguments, **options: examined.append(set()) or refill(*arguments, **options))
+        monkeypatch.setattr(loader, "_parks", lambda queue, state: examined[-1].add(state.job_key) or parks(queue, state))
+        await Callers(node).ok("PUT", "/v1/queues/q", FAIR, token=None)
+        await node.advance(s=1)
+        assert len(set().union(*examined)) == 600 and max(map(len, examined)) <= 144
 
 
 @pytest.mark.parametrize("settings", [{}, FAIR, {"ordered_keys": True}], ids=["both", "ordered", "fair"])

@@ -26,6 +26,8 @@ REFILL_ROWS = 512
 REFILL_KEYS = 48
 # After a refill that met at most this many new keys, the next has the full length again, but stops at `REFILL_KEYS` new keys.
 FEW_NEW_KEYS = 2
+# A known key's first row can cost such a read too, so a long refill also stops at this many keys in all.
+LONG_REFILL_KEYS = 2 * REFILL_KEYS
 REFILL_INTERVAL_S = 0.02
 # The interval while no ready queue has overflowed. It must stay well below `lease_deadline_stash.STALL_MS`.
 IDLE_INTERVAL_S = 0.06
@@ -100,15 +102,16 @@ class ReadyQueueRefiller:
     ) -> tuple[bytes, Mark | None]:
         """Read a batch for a fair queue that may have many keys: a short one among new keys, and a long one among known keys."""
         is_long = ready in self._among_known_keys
-        new_keys: set[str] = set()
+        all_keys, new_keys = set[str](), set[str]()
 
         def is_over_budget(state: JobState) -> bool:
-            if (key := state.job_key) and not ready.has_line(key):
+            all_keys.add(key := state.job_key)
+            if key and not ready.has_line(key):
                 new_keys.add(key)
-            return is_long and len(new_keys) > REFILL_KEYS
+            return is_long and (len(new_keys) > REFILL_KEYS or len(all_keys) > LONG_REFILL_KEYS)
 
         batch = self._loader.refill(queue, lane, ready_index, mark, REFILL_ROWS if is_long else REFILL_KEYS, stops_at=is_over_budget)
-        if len(new_keys) <= FEW_NEW_KEYS:
+        if len(new_keys) <= FEW_NEW_KEYS and len(all_keys) <= LONG_REFILL_KEYS:
             self._among_known_keys.add(ready)
         else:
             self._among_known_keys.discard(ready)
