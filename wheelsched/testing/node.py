@@ -113,6 +113,7 @@ class TestNode(EarlierTestNode):
         self.client = AsyncClient(transport=DirectTransport(self))
         self._serve = serve
         self._port = 0
+        self._closed_store: MemoryStore | None = None
         self._server: HttpServer | None = None
         self._node: Node | None = None
         self._running: asyncio.Task[None] | None = None
@@ -154,6 +155,8 @@ class TestNode(EarlierTestNode):
             settle: Wait until everything that is due has fired. If False, schedules make their decisions when the clock next moves.
             load: Wait until the node has loaded its jobs.
         """
+        if self.store is self._closed_store:
+            self.store = self.store.crash(1.0)  # A closed store rejects everything, so continue with a full copy.
         self._node = await self._open_node()
         self._node.blobs.objects = self._blobs = self._blobs or self._node.blobs.objects  # in memory, yet they outlast a restart
         self._running = asyncio.create_task(self._node.run(settles=False), name="test node")
@@ -187,6 +190,7 @@ class TestNode(EarlierTestNode):
         try:
             await self._running
         finally:
+            self._closed_store = self.store
             await self._forget()
 
     async def crash(self, *, keep_bytes_fraction: float = 0.0) -> None:
@@ -212,8 +216,6 @@ class TestNode(EarlierTestNode):
     async def graceful_restart(self) -> None:
         """Stop the node cleanly and start it again with the same data."""
         await self.close()
-        # A closed store refuses everything: what it held is what the next one opens on.
-        self.store = self.store.crash(1.0)
         self.restart_count += 1
         await self.open()
 

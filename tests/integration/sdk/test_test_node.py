@@ -227,3 +227,11 @@ async def test_a_stepped_clock_wakes_sleepers_by_monotonic_time() -> None:
     assert not sleeper.done()
     clock.advance(ms=1_000)
     await sleeper
+
+
+async def test_a_node_can_be_opened_again_after_it_was_closed():
+    async with open_test_node() as node:
+        job = await node.client.jobs.create("q", 1)
+        await node.close()
+        await node.open()
+        assert (await node.client.jobs.get(job.job_id)).payload == 1
