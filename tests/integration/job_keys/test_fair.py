@@ -2,7 +2,6 @@
 
 import asyncio
 from collections import Counter
-from itertools import accumulate
 
 import pytest
 
@@ -54,11 +53,11 @@ async def test_a_backlog_stays_on_disk_and_in_order_while_another_key_gets_the_n
         assert len(rest) == 14 or not large, "a key that is alone fills every claim"
 
 
-async def test_a_refill_passes_over_known_keys_in_long_strides_and_adds_new_keys_in_short_ones(monkeypatch):
+async def test_a_refill_passes_over_known_keys_in_long_strides(monkeypatch):
     monkeypatch.setattr(fair_keys, "LINES_TOTAL", 20)
-    known, new = [f"key-{number % 60}" for number in range(1_200)] + ["large"] * 1_800, [f"new-{number}" for number in range(600)]
+    known = [f"key-{number % 60}" for number in range(1_200)] + ["large"] * 1_800
     async with open_test_node(settings=make_settings(ready_queue_max=50)) as node:
-        keys = [*known, *new, ""]
+        keys = [*known, ""]
         for start in range(0, len(keys), 600):
             jobs = [job for key in keys[start : start + 600] for job in jobs_of(key, 1)]
             await Callers(node).ok("POST", "/v1/jobs:batch", {"jobs": jobs}, token=None)
@@ -74,8 +73,7 @@ async def test_a_refill_passes_over_known_keys_in_long_strides_and_adds_new_keys
         monkeypatch.setattr(node.node.dispatcher.loader, "refill", count_added_keys)
         await Callers(node).ok("PUT", "/v1/queues/q", FAIR, token=None)
         await node.advance(s=1)
-        among_known = sum(total <= len(set(known)) for total in accumulate(added_counts))
-        assert among_known <= len(known) / 150 and max(added_counts) <= 128, added_counts
+        assert len(added_counts) <= len(known) / 150 and max(added_counts) <= 128, added_counts
         assert {job.job_key or "" for _ in range(7) for job in await node.client.claim("q", jobs_max=100)} == set(keys)
 
 

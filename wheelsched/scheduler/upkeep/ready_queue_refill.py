@@ -6,7 +6,7 @@ A ready queue holds a bounded number of records. Once it is full it *spills*: la
 from __future__ import annotations
 
 import asyncio
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, JobState
 from wheelsched.runtime.pacer import pace
@@ -28,6 +28,8 @@ REFILL_KEYS = 48
 FEW_NEW_KEYS = 2
 # A known key's first row can cost such a read too, so a long refill also stops at this many keys in all.
 LONG_REFILL_KEYS = 2 * REFILL_KEYS
+# A refill that stops there may make no progress, so this many short ones follow it.
+SHORT_REFILLS_AFTER_STOP = 32
 REFILL_INTERVAL_S = 0.02
 # The interval while no ready queue has overflowed. It must stay well below `lease_deadline_stash.STALL_MS`.
 IDLE_INTERVAL_S = 0.06
@@ -55,7 +57,7 @@ class ReadyQueueRefiller:
         self._fair_keys = fair_keys
         self._claims = claims
         self._suspended = suspended
-        self._among_known_keys: WeakSet[FairReadyQueue] = WeakSet()
+        self._short_refills_left: WeakKeyDictionary[FairReadyQueue, int] = WeakKeyDictionary()
 
     async def run(self) -> None:
         """Keep reading jobs back from disk into the ready queues that have overflowed, until cancelled.
@@ -101,7 +103,8 @@ class ReadyQueueRefiller:
         self, queue: QueueState, lane: int, ready_index: int, ready: FairReadyQueue, mark: Mark
     ) -> tuple[bytes, Mark | None]:
         """Read a batch for a fair queue that may have many keys: a short one among new keys, and a long one among known keys."""
-        is_long = ready in self._among_known_keys
+        left = self._short_refills_left.get(ready, 1)
+        is_long = left == 0
         all_keys, new_keys = set[str](), set[str]()
 
         def is_over_budget(state: JobState) -> bool:
@@ -111,10 +114,12 @@ class ReadyQueueRefiller:
             return is_long and (len(new_keys) > REFILL_KEYS or len(all_keys) > LONG_REFILL_KEYS)
 
         batch = self._loader.refill(queue, lane, ready_index, mark, REFILL_ROWS if is_long else REFILL_KEYS, stops_at=is_over_budget)
-        if len(new_keys) <= FEW_NEW_KEYS and len(all_keys) <= LONG_REFILL_KEYS:
-            self._among_known_keys.add(ready)
+        if is_long and len(all_keys) > LONG_REFILL_KEYS:
+            self._short_refills_left[ready] = SHORT_REFILLS_AFTER_STOP
+        elif len(new_keys) <= FEW_NEW_KEYS and len(all_keys) <= LONG_REFILL_KEYS:
+            self._short_refills_left[ready] = max(left - 1, 0)
         else:
-            self._among_known_keys.discard(ready)
+            self._short_refills_left[ready] = max(left, 1)
         return batch
 
 
