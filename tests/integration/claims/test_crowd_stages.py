@@ -58,6 +58,19 @@ async def test_each_stage_gets_a_limited_head_start(monkeypatch, tenants, commit
         assert {made.attempt for made in calling.calls} == {1}
 
 
+async def test_a_small_claim_that_goes_first_does_not_prevent_the_first_stage(monkeypatch):
+    slow_claims(monkeypatch, 0.02)
+    async with open_calling(lambda *_: OK, claims=0) as calling:
+        for number in range(100):
+            await calling.create(tenant=f"t{number}", count=2, delay_s=DUE_S)
+
+        async def claim(jobs_max):
+            jobs = await calling.service.claim(jobs_max=jobs_max, wait_ms=5_000, worker="executor")
+            return len(jobs), round(calling.now_s - DUE_S, 2)
+
+        assert await asyncio.gather(*map(claim, (10, 100, 100))) == [(10, 0.02), (90, 0.02), (100, 0.04)]
+
+
 @pytest.mark.parametrize(("wait_s", "status"), [(0.5, "RUNNING"), (0.03, "SUCCEEDED")])
 async def test_outcomes_wait_for_the_last_stage_but_only_for_a_while(monkeypatch, wait_s, status):
     slow_claims(monkeypatch, 0.04)

@@ -13,6 +13,8 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 STAGE_TENANTS, FIRST_STAGE_JOBS = 16, 200
+# The executor's small claim may take a few of the first stage's jobs, so a claim needs only this share of them.
+_CLAIMED_SHARE: Final = 0.75
 # A head start ends after this many timers of a millisecond, so that a slow disk or a sick group does not cost each stage a round trip.
 # One long timer would also count the time in which the event loop is busy with the stage itself.
 HEAD_START_TICKS, _TICK_S = 50, 0.001
@@ -20,9 +22,13 @@ HEAD_START_TICKS, _TICK_S = 50, 0.001
 OUTCOMES_WAIT_S: Final = 0.5
 
 
-def is_stage(tenant_count: int, job_count: int, *, follows_stage: bool = False) -> bool:
-    """Return whether this many precise callbacks make a stage. A crowd's last stage may be smaller than its first."""
-    return tenant_count >= STAGE_TENANTS and (follows_stage or job_count >= FIRST_STAGE_JOBS)
+def fills_first_stage(tenant_count: int, job_count: int) -> bool:
+    return tenant_count >= STAGE_TENANTS and job_count >= FIRST_STAGE_JOBS
+
+
+def is_stage(tenant_count: int, job_count: int, *, follows_stage: bool) -> bool:
+    """Return whether a claim of this many precise callbacks is a stage. A crowd's last stage may be smaller than its first."""
+    return tenant_count >= STAGE_TENANTS and (follows_stage or job_count >= FIRST_STAGE_JOBS * _CLAIMED_SHARE)
 
 
 class CrowdStages:
