@@ -21,7 +21,9 @@ _REWORDINGS: Final = {
     r"or import the output of": "or use the output of",
     r"are imported without": "run without",
     r"store large arguments elsewhere and pass a reference": "move the command, its input or its variables into a script",
-    r"a handler's result and error are kept with the job": "a command's output is kept in its job's log",
+    r"a handler's result and error are kept with the job": (
+        "a command's output is kept in its job's log, and wheelsched check can mail failures"
+    ),
     r"; the names are numbered in file order": "; a line that already has a schedule keeps that name, whatever its number here",
     r"payload\.stdin": "its standard input",
     r"the start of the old scheduler, but every_s counts from the import": "when its schedule is stored",

@@ -195,8 +195,7 @@ def _set_variable(collector: ImportPlanBuilder, reading: _ParserState, place: st
         reading.delay_s = int(value) * 60 or None
         collector.note(place, f"RANDOM_DELAY={value} becomes jitter_s {int(value) * 60}: the same delay at every run of a schedule")
     elif name in _MAIL:
-        remedy = "a handler's result and error are kept with the job, and wheelsched check can mail failures"
-        collector.note(place, f"{name}={value} is ignored: no mail is sent", remedy)
+        collector.note(place, f"{name}={value} is ignored: no mail is sent", "a handler's result and error are kept with the job")
     else:
         reading.env[name] = value
         collector.note(place, f"{name}={value} is kept in payload.env of the entries below it")
