@@ -38,6 +38,7 @@ from tests.harness.callers import ADMIN
 from tests.harness.links import free_ports
 from tests.harness.process import size
 from tests.harness.socket_cluster import SocketCluster, cluster_of, in_memory, member
+from tests.harness.virtual_loop import LoopClock
 from wheelsched.api import serve
 from wheelsched.api.routes import ROUTES
 from wheelsched.client import AsyncClient
@@ -100,6 +101,8 @@ async def user(request: pytest.FixtureRequest, node: TestNode, page: Page) -> As
 async def cluster(page: Page, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SocketCluster]:
     """Of three; the page is at /ui/ of n1."""
     in_memory(monkeypatch)
+    clock = LoopClock()  # On a real loop, separate clocks would differ by the time that each node takes to start.
+    monkeypatch.setattr("wheelsched.node.build.open_real_clock", lambda _settings: clock)
     async with cluster_of("n1", "n2", "n3") as cluster, AsyncExitStack() as stack:
         server = await serve(cluster.nodes["n1"], host="127.0.0.1", port=0)
         stack.push_async_callback(server.close)
