@@ -186,7 +186,13 @@ def check_timers_fired_once(api, held):
 
 
 def check_applications_finish(api, held):
-    programs = {"parents": "application.py", "numbered": "application_4.py", "ledger": "application_5.py", "spread": "application_6.py"}
+    programs = {
+        "parents": "application.py",
+        "numbered": "application_4.py",
+        "ledger": "application_5.py",
+        "spread": "application_6.py",
+        "lines": "application_7.py",
+    }
     for added_with_it, program in programs.items():
         if added_with_it in held:
             api.run_application("finish", program=program)

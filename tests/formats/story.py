@@ -119,6 +119,9 @@ def write_story(api: Caller, format_version: int, tree: Path | None, *, halfway:
     if format_version >= 6:
         _write_format_6(api, held)
         api.run_application("start", tree, "application_6.py")
+    if format_version >= 7:
+        api.run_application("start", tree, "application_7.py")
+        held["lines"] = [each["name"] for each in api.ok("GET", "/v1/schedules?queue=lines")["schedules"]]
     return held
 
 
@@ -282,4 +285,6 @@ def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[s
             "/v1/queues/moved",
             *(f"/v1/schedules/{each['name']}" for each in api.ok("GET", "/v1/schedules?queue=crontab")["schedules"]),
         ]
+    if format_version >= 7:
+        paths += [f"/v1/schedules/{name}" for name in held["lines"]]
     return {path: api.ok("GET", path) for path in paths}
