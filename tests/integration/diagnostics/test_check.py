@@ -78,6 +78,14 @@ def failed_counts(inbox):
     return [int(count) for count in re.findall(r"wheelsched: (\d+) failed", inbox.text)]
 
 
+async def test_the_error_of_several_jobs_is_marked_as_the_latest(site):
+    await site.fail(error="no tax rate")
+    await site.node.advance(s=1)
+    await site.fail(error="card blocked")
+    assert await site.check() == 1
+    assert "2 jobs of task pay in queue shop failed\n  latest error: card blocked" in site.mail.take()[0]
+
+
 @pytest.mark.parametrize("interval_min", [60, pytest.param(5, marks=pytest.mark.soak)])
 async def test_a_healthy_day_sends_nothing(site, interval_min):
     await site.schedule("*/5 * * * *" if interval_min == 5 else "0 * * * *", overlap="forbid")

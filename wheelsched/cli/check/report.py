@@ -79,7 +79,8 @@ class CheckReport:
             work = f" of {group['work']}" if group["work"] else ""
             headline = f"{_counted(group['count'], 'job')}{work}{_place(group)} {_OUTCOMES[group['kind']]}"
             times = " to ".join(dict.fromkeys(f"{group[name][:19]}Z" for name in ("first_at", "last_at")))
-            fields = {"command": group["command"], "error": group["error"], "when": times, "job": group["link"]}
+            error_label = "error" if group["count"] == 1 else "latest error"
+            fields = {"command": group["command"], error_label: group["error"], "when": times, "job": group["link"]}
             yield [headline], [f"  {name}: {text}" for name, text in fields.items() if text], [f"  | {line}" for line in group["log"]]
         for problem in self.document["cleared"]:
             subject = f" ({problem['subject']})" if problem["subject"] else ""
