@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import time
 from contextlib import ExitStack
 from functools import partial
 
@@ -156,6 +157,7 @@ def test_the_guide_repairs_a_bad_deployment_and_changes_no_other_job(make_node, 
         for text in ("no template", "/paid"):
             assert "would redrive 2 jobs" in operator.run("redrive.*--dry-run", GROUP=groups[text])
             operator.run("redrive.*--yes", GROUP=groups[text])
+        assert max(client.jobs.get(job_id).fire_at.timestamp() for job_id in mails | calls) <= time.time() + 10
         operator.run("copy", JOB_ID=misspelt)
         operator.run("schedules run", NAME=first_cells(operator.run("schedules list"), "echo")[0])
         operator.run("jobs discard", GROUP=groups["127 ("])

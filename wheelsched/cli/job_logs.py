@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 from wheelsched.cli.options import CommandContext, remote_options
+from wheelsched.cli.output import print_notice
 from wheelsched.cli.short_ids import full_id, in_any_tenant
 from wheelsched.core.schemas.enums import FINAL
 
@@ -48,6 +49,8 @@ def logs(session: CommandContext, job_id: str, follow: bool) -> None:
         time.sleep(FOLLOW_INTERVAL_S)
     if not printed:
         output.say(f"{job_id} is {response['status']} and has no log; by default, workers send one only when an attempt fails")
+        if response["status"] in ("DEAD", "RETRYING"):
+            print_notice(f"a callback, a lost worker or a handler that logs nothing leaves no log; see: wheelsched jobs get {job_id}")
 
 
 def _new_items(log: dict[str, Any], last_number: int) -> Iterator[dict[str, Any]]:

@@ -33,6 +33,12 @@ def test_a_log_is_printed_as_text_with_its_gaps(call, fake):
     )
 
 
+def test_a_failed_job_without_a_log_points_to_its_error(call, fake):
+    fake.answers["GET", f"/v1/jobs/{JOB_ID}/logs"] = (200, {"status": "DEAD", "attempts": []})
+    code, _, error = call("jobs", "logs", JOB_ID, "--url", fake.url)
+    assert code == 0 and f"wheelsched jobs get {JOB_ID}" in error
+
+
 def test_an_empty_log_is_explained(call, fake):
     fake.answers["GET", f"/v1/jobs/{JOB_ID}/logs"] = (200, {"status": "SUCCEEDED", "attempts": []})
     assert "only when an attempt fails" in call("jobs", "logs", JOB_ID, "--url", fake.url)[1]
