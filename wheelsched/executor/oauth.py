@@ -20,7 +20,7 @@ log = structlog.get_logger("wheelsched.executor")
 
 # Some servers revoke a token when they issue the next. So calls wait for the start of a renewal although their token is valid: for this
 # long, or this share of their `timeout_s`.
-_RENEWAL_WAIT_S, _RENEWAL_WAIT_SHARE = 0.5, 0.25
+_RENEWAL_WAIT_S, _RENEWAL_WAIT_SHARE = 3.0, 0.25
 _KNOWN_MAX: Final = 10_000
 
 TokenKey = tuple[str, str, str]  # the tenant, the receiver's host and the secret's name
@@ -53,9 +53,12 @@ class OAuthTokenCache:
             request.cancel()
         await asyncio.gather(*self._requests, return_exceptions=True)
 
-    def forget(self) -> None:
-        """Drop all tokens, failures and pauses."""
-        self._known = {}
+    def renew_all(self) -> None:
+        """Forget all failures and pauses, and make each client's next call renew its token."""
+        self._known = {
+            key: _CachedToken(cached.client, OAuthClientState(cached.state.token, usable_until_s=cached.state.usable_until_s))
+            for key, cached in self._known.items()
+        }
 
     async def get(self, key: TokenKey, client: OAuthClient, timeout_s: float = math.inf) -> str:
         """Return a token for a call that may take `timeout_s`, or raise `TokenUnavailable`.

@@ -2,9 +2,9 @@
 
 A call is sent, and so can use an attempt, only with a usable token. Without one it ends with the error `token`, and the node requeues it.
 
-A 401 does not say whether the token was at fault. If a token that has worked gets one, it was probably revoked, which is routine with a
-server that allows one live token for each client. If a new token gets one, or the same route rejects token after token, more tokens would
-only use up the client's quota.
+A 401 does not say whether the token was at fault. If one follows a success, the token was probably revoked, which is routine with a
+server that allows one live token for each client. If the next is rejected too, or the same route rejects token after token, more tokens
+would only use up the client's quota.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class OAuthClientState:
     asked_at_s: float = -math.inf
     usable_until_s: float = -math.inf
     next_request_at_s: float = -math.inf
-    has_worked: bool = False  # whether the token has got a 2xx
+    has_worked: bool = False  # whether a call has got a 2xx since a token last seemed revoked
     dropped_at_s: float = -math.inf
     pause_s: float = 0.0  # how old a rejected token must be to be dropped, unless it seems to have been revoked
     rejecting_routes: tuple[str, ...] = ()  # those whose 401 has dropped a token, and that have not returned 2xx since
@@ -96,7 +96,6 @@ def _adopt(state: OAuthClientState, issued: TokenIssued) -> OAuthClientState:
         asked_at_s=issued.asked_at_s,
         usable_until_s=issued.asked_at_s + usable_s,
         next_request_at_s=issued.asked_at_s + renew_after_s,
-        has_worked=False,
     )
 
 
@@ -109,15 +108,19 @@ def _accept(state: OAuthClientState, route: str) -> OAuthClientState:
 def _reject(state: OAuthClientState, response: ReceiverResponded, now_s: float) -> OAuthClientState:
     if now_s < state.dropped_at_s + _PAUSE_S_MIN:
         return state
+    if response.status == 403 and (state.failure or state.next_request_at_s <= now_s):
+        return state  # the token is being renewed already
     # A 403 among successes is usually about one object or a rate limit, so it never counts as a revocation.
     is_first_401 = response.status == 401 and response.route not in state.rejecting_routes
     seems_revoked = is_first_401 and state.has_worked
     if seems_revoked:
-        state = replace(state, pause_s=0.0)
+        state = replace(state, pause_s=0.0, has_worked=False)
     elif now_s < state.asked_at_s + state.pause_s:
         return state
     else:
         state = replace(state, pause_s=min(max(2 * state.pause_s, _REJECTED_PAUSE_S_FIRST), _REJECTED_PAUSE_S_MAX))
+    if response.status == 403:  # other routes may accept the token, so it stays usable until it is replaced
+        return replace(state, next_request_at_s=now_s, dropped_at_s=now_s)
     if is_first_401:
         state = replace(state, rejecting_routes=(*state.rejecting_routes, response.route)[-_REJECTING_ROUTES_MAX:])
     next_request_at_s = state.next_request_at_s if state.failure else now_s

@@ -93,7 +93,7 @@ class CallbackSender:
     def reload(self) -> None:
         """Make the next calls read their secret files again, and get new OAuth tokens."""
         self._hosts.forget()
-        self._tokens.forget()
+        self._tokens.renew_all()
 
     def key_ahead(self, call: ExpectedCall) -> ConnectionKey | None:
         """Return the pool's key for the connection that a call will need, or None if none may be opened ahead."""

@@ -151,12 +151,42 @@ async def test_a_renewal_that_hangs_continues_in_the_background_until_the_token_
     issuer = Issuer(expires_in=200)
     await issuer.get()
     issuer.status, issuer.delay_s = 504, 10
-    for after_s, timeout_s, wait_s in ((181, 0.2, 0.06), (0, 5, 0.5), (1, 5, 0.001), (11, 5, 0.001)):
+    for after_s, timeout_s, wait_s in ((181, 0.2, 0.06), (0, 60, 3), (1, 5, 0.001), (8.5, 5, 0.001)):
         await asyncio.sleep(after_s)
         assert await asyncio.wait_for(issuer.cache.get(KEY, CLIENT, timeout_s), wait_s) == "1"
     assert issuer.count == 3
     with pytest.raises(TokenUnavailable):
         await issuer.get(5)
+
+
+async def test_calls_wait_for_a_slow_renewal_because_it_may_revoke_their_token():
+    issuer = Issuer(expires_in=200)
+    await issuer.get()
+    issuer.delay_s = 2.5
+    assert await asyncio.gather(*map(issuer.get, (181, 182, 183))) == list("222")
+
+
+@pytest.mark.parametrize("cause", ["403", "SIGHUP"])
+async def test_a_valid_token_is_used_until_it_can_be_replaced(cause):
+    issuer = Issuer(expires_in=200)
+    token = await issuer.get()
+    issuer.status = 503
+    if cause == "403":
+        issuer.respond(token, 403, retries_403=True)
+    else:
+        issuer.cache.renew_all()
+    assert await issuer.get() == token
+    issuer.status = 200
+    await issuer.get(2)
+    assert await issuer.get(1) == "3"
+
+
+async def test_a_revocation_is_repaired_although_only_a_broken_route_has_used_the_token():
+    issuer = Issuer(expires_in=3_600)
+    for number in range(100):
+        issuer.respond(token := await issuer.get(1), *((200, "/good") if number == 5 else (401, "/broken")))
+    issuer.respond(token, 401, "/good")
+    assert await issuer.get() != token
 
 
 @pytest.mark.parametrize("token_type", ["BearerToken", None])
