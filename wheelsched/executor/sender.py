@@ -43,7 +43,7 @@ from wheelsched.webhooks import Signer
 _NULL_HINT: Final = "the body was null because the job has no payload, and some JSON parsers reject that; try the payload {}"
 _PROXY_HINT: Final = "executor.proxy rejected this node; check executor.proxy_auth_file"
 _OAUTH_401_HINT: Final = "it rejected the OAuth token or the signature; if this continues, check the receiver's signing secret"
-_OAUTH_403_HINT: Final = "if the OAuth client lacks a permission, grant it, and send each node SIGHUP to drop the old token"
+_OAUTH_403_HINT: Final = "if the OAuth client lacks a permission, grant it, and send each node SIGHUP to replace the old token"
 
 
 class CallbackSender:
