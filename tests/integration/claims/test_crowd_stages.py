@@ -58,6 +58,17 @@ async def test_each_stage_gets_a_limited_head_start(monkeypatch, tenants, commit
         assert {made.attempt for made in calling.calls} == {1}
 
 
+@pytest.mark.parametrize(("deadline_ms", "stage_count"), [(100, 1), (60_000, 4)])
+async def test_no_job_misses_its_start_deadline_by_waiting_for_a_stage(monkeypatch, deadline_ms, stage_count):
+    slow_claims(monkeypatch, 0.04)
+    async with open_calling(lambda *_: OK, claims=6) as calling:
+        for number in range(180):
+            await calling.create(tenant=f"t{number}", count=2, delay_s=DUE_S, start_deadline_ms=deadline_ms)
+        await asyncio.sleep(5)
+        assert len(calling.calls) == 360
+        assert len({round(made.at_s, 2) for made in calling.calls}) == stage_count
+
+
 async def test_a_small_claim_that_goes_first_does_not_prevent_the_first_stage(monkeypatch):
     slow_claims(monkeypatch, 0.02)
     async with open_calling(lambda *_: OK, claims=0) as calling:

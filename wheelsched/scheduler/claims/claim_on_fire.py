@@ -19,7 +19,7 @@ from wheelsched.engine import JobCache
 from wheelsched.model.rows import QUEUE_NUMBER_MAX, TIMER, TIMER_BYTES, JobState, ready_index_of
 from wheelsched.model.states import TimingLane
 from wheelsched.scheduler.claims.broker import SERVED_AT_ONCE, ClaimBroker
-from wheelsched.scheduler.claims.crowd_stages import fills_first_stage
+from wheelsched.scheduler.claims.crowd_stages import CrowdStages, fills_first_stage
 from wheelsched.scheduler.limits.queue_limits import UNLIMITED
 from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
@@ -38,6 +38,8 @@ _Copy = tuple[JobState, bytes]
 
 class CallbackDemand(Protocol):
     """The part of `CallbackJobDispatcher` that says which callbacks the executors are waiting for."""
+
+    stages: CrowdStages
 
     @property
     def wanted_jobs(self) -> int: ...
@@ -72,7 +74,8 @@ class ClaimOnFire:
             queue_room = FEW_JOBS if is_small else SERVED_AT_ONCE
             calling_tenants, call_count = set[str](), 0
             for queue, records in self._by_queue(b"".join([due.records for due in swept if takes_flexible or not due.lane])):
-                takes_calls = call_count < call_room and not fills_first_stage(len(calling_tenants), call_count)
+                is_stage_full = fills_first_stage(len(calling_tenants), call_count) and not self._callbacks.stages.is_deadline_near()
+                takes_calls = call_count < call_room and not is_stage_full
                 if not (takes_calls or queue.waiters or (booked and queue in booked)):
                     continue
                 if queue.tenant in skipped_tenants or queue.may_take() != UNLIMITED or queue.settings.fair_keys:

@@ -3,12 +3,14 @@
 The executor has several claims waiting for a crowd. If they all chose their jobs at once, none would be committed until the last had
 chosen. So a claim that takes the precise jobs of many tenants gets a head start on the next one. A few tenants' backlogs form no stage,
 because they are cheap to choose from, and must not delay another tenant's job.
+
+There are no stages while a start deadline is near. Only a claim meets that deadline, so a job in a later stage could be skipped.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
@@ -20,6 +22,8 @@ _CLAIMED_SHARE: Final = 0.75
 HEAD_START_TICKS, _TICK_S = 50, 0.001
 # How long the outcomes of calls may wait for the remaining stages.
 OUTCOMES_WAIT_S: Final = 0.5
+# This is well above the time that all the stages of a crowd take on a busy node.
+NEAR_DEADLINE_MS: Final = 10_000
 
 
 def fills_first_stage(tenant_count: int, job_count: int) -> bool:
@@ -35,6 +39,7 @@ class CrowdStages:
     """Lets one stage at a time go through the log."""
 
     def __init__(self) -> None:
+        self.is_deadline_near: Callable[[], bool] = lambda: False  # set by the dispatcher
         self._ended = asyncio.Event()
         self._ended.set()
 
@@ -54,9 +59,9 @@ class CrowdStages:
 
     @contextmanager
     def head_start(self) -> Iterator[None]:
-        """Make other claims wait until the block ends, or for `HEAD_START_TICKS`."""
+        """Make other claims wait until the block ends, or for `HEAD_START_TICKS`, unless a start deadline is near."""
         ended = self._ended = asyncio.Event()
-        _count_down(ended, HEAD_START_TICKS)
+        _count_down(ended, 0 if self.is_deadline_near() else HEAD_START_TICKS)
         try:
             yield
         finally:
