@@ -16,7 +16,7 @@ from tests.harness.virtual_zones import VirtualZones, open_zones
 from tests.harness.world import SlowStore
 from tests.sim.scale_sim import Client, Executor, Load, OwnKeyClient, Tenant, TenantLoad
 from wheelsched.client import Completion
-from wheelsched.core.errors import BY_CODE
+from wheelsched.core.errors import BY_CODE, Unavailable
 from wheelsched.executor.held_reports import HeldReports
 from wheelsched.leasing.reporter import Reporter
 
@@ -40,7 +40,7 @@ class StreamExecutor(Executor):
         super().__init__(load, cluster, name)
         self.request_count = 0
         self._rng = random.Random(name)
-        self._job_ids: dict[str, str] = {}  # by lease token
+        self._jobs: dict[str, dict[str, Any]] = {}  # by lease token
         self._reporter = Reporter(self._send, self)
         self._held = HeldReports(self._reporter.submit, cluster.clock.wall_ms)
 
@@ -51,7 +51,7 @@ class StreamExecutor(Executor):
     async def _call(self, jobs: list[dict[str, Any]]) -> None:
         self._load.running.subtract(job["tenant"] for job in jobs)
         for job in jobs:
-            self._job_ids[job["lease_token"]] = job["job_id"]
+            self._jobs[job["lease_token"]] = job
             end = Completion(job["lease_token"], "succeeded")
             self._cluster.loop.call_later(self._rng.uniform(0.05, 0.3), self._held.add, end, job["beat_ms"])
 
@@ -64,14 +64,26 @@ class StreamExecutor(Executor):
         self.request_count += 1
         with suppress(Down, Gone):
             return await super()._post(path, body)
+        for completion in body.get("completions", ()):
+            self._load.spawn(self._confirm(self._jobs[completion["token"]]))
         await asyncio.Event().wait()  # an executor ends with its node
+
+    async def _confirm(self, job: dict[str, Any]) -> None:
+        """Ask a surviving node whether a job has succeeded, because a report can be committed although its response is lost."""
+        job_id = job["job_id"]
+        while job_id not in self._load.completed:
+            await asyncio.sleep(1)
+            with suppress(Unavailable):
+                stored = await self._cluster.call(min(self._cluster.nodes), "GET", f"/v1/jobs/{job_id}", Wheelsched_Tenant=job["tenant"])
+                if stored["status"] == "SUCCEEDED":
+                    self._load.completed.add(job_id)
 
     def is_held(self, token: str) -> bool:
         return False
 
     def on_reported(self, completion: Completion, answer: object) -> None:
         if isinstance(answer, dict):
-            self._load.completed.add(self._job_ids[completion.token])
+            self._load.completed.add(self._jobs[completion.token]["job_id"])
 
 
 class StreamLoad(TenantLoad):

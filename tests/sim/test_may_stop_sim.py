@@ -22,7 +22,7 @@ def test_release_0_6_approves_stops_that_end_writes(tmp_path):
     shutil.copytree(ROOT / "tests", tmp_path / "tests")
     (tmp_path / "wheelsched").symlink_to(release_tree("66ac82d8") / "wheelsched")
     output = subprocess.run(
-        [sys.executable, "-m", "tests.sim.may_stop_sim", "0", "28"], cwd=tmp_path, capture_output=True, text=True
+        [sys.executable, "-m", "tests.sim.may_stop_sim", "--seed=0", "--seeds=28"], cwd=tmp_path, capture_output=True, text=True
     ).stdout
     print(output)
     assert any("writes_continue" in line and "cut_link" in line for line in output.splitlines())

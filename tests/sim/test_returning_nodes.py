@@ -125,4 +125,4 @@ def test_release_0_5_breaks_the_promise(tmp_path):
 
     stories = run("pytest", "--tb=short", "--show-capture=no", "-m", "not soak", "-k", "a_node_obeys", "tests/sim/test_returning_nodes.py")
     assert len(re.findall(r"^E .*changes_are_obeyed", stories, re.MULTILINE)) == 4
-    assert "changes_are_obeyed" in run("tests.sim.membership_sim", "10000", "10")
+    assert "changes_are_obeyed" in run("tests.sim.membership_sim", "--seed=10000", "--seeds=10")
