@@ -14,7 +14,8 @@ DEBIAN = ROOT / "build/systemd/debian"
 PATIENCE_S = 600
 _ENVIRONMENT = ("HOME=/root", "LANG=C.UTF-8", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin")
 # The kernel itself changes these.
-_VOLATILE_SETTINGS = ("ns_last_pid", "perf_event_max_sample_rate", "stat_refresh")
+# The kernel counts `hung_task_warnings` down when a process waits for a hung share.
+_VOLATILE_SETTINGS = ("hung_task_warnings", "ns_last_pid", "perf_event_max_sample_rate", "stat_refresh")
 
 
 class SystemdMachine:
