@@ -156,6 +156,21 @@ def test_a_cold_shutdown_returns_a_task_that_was_waiting_for_a_new_process(shop,
     assert not shop.runs()["second"]
 
 
+@pytest.mark.parametrize("task", ["hold", "hold_late"])
+def test_a_warm_shutdown_returns_a_task_that_no_thread_had_picked_up(shop, client, task):
+    shop.settings["worker_pool"] = "tests.support.celery_app:StalledThreads"
+    worker = shop.start_worker(concurrency=1)
+    shop.let_go("waiting")
+    result = shop.send(task, "waiting")
+    wait_for((shop.folder / "submitted").exists)
+    final_job(client, shop.app.send_task("unknown"))  # Until its next report, the sender's last batch refers to the task.
+    worker.terminate()
+    assert worker.wait(WAIT_S) == 0 and not shop.runs()["waiting"]
+    shop.start_worker(pool="threads")
+    job = final_job(client, result)
+    assert (job.status, job.attempt, shop.runs()["waiting"]) == ("SUCCEEDED", 1, 1)
+
+
 @pytest.mark.parametrize("pool", ["solo", pytest.param("threads", marks=pytest.mark.soak)])
 def test_a_task_that_has_returned_is_recorded_before_the_next_can_crash_the_worker(shop, client, proxy, pool):
     worker = shop.start_worker(pool=pool, concurrency=1, url=proxy.url)

@@ -1,15 +1,18 @@
 """A Celery application for tests. Its tasks append a line to a file whenever they start, so that a test can count runs."""
 
 import ctypes
+import gc
 import importlib
 import json
 import os
 import signal
+import threading
 import time
 from pathlib import Path
 
 from celery import Celery, Task, signals, states
 from celery.backends.filesystem import FilesystemBackend
+from celery.concurrency import thread
 from celery.exceptions import Ignore, Reject
 from celery.worker.request import Request
 from kombu import Queue
@@ -49,6 +52,24 @@ class ResultFiles(FilesystemBackend):
 
     def get(self, key):
         return super().get(key + b".success") or super().get(key)
+
+
+class StalledThreads(thread.TaskPool):
+    """A pool of one thread that picks up no task before the worker stops. The garbage collector runs as soon as the pool has stopped."""
+
+    def on_start(self):
+        self._has_stopped = threading.Event()
+        self.executor.submit(self._has_stopped.wait)
+
+    def on_apply(self, *args, **kwargs):
+        result = super().on_apply(*args, **kwargs)
+        Path(os.environ["TEST_CELERY_FOLDER"], "submitted").touch()
+        return result
+
+    def on_stop(self):
+        self.executor.shutdown(wait=False, cancel_futures=True)
+        self._has_stopped.set()
+        gc.collect()
 
 
 def make_app(url, folder, **settings):

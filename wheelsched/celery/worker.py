@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import time
-import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
@@ -67,7 +66,8 @@ class WheelschedStep(bootsteps.StartStopStep):
             follow_outcomes()
         self._broker: Broker = consumer.conninfo.transport.broker
         self._consumers: list[JobConsumer] = []  # The last is current. The tasks of earlier ones may still be running.
-        self._executions: weakref.WeakValueDictionary[Delivery, Execution] = weakref.WeakValueDictionary()
+        # A pool that stops may drop a task without any callback. Only its execution then knows that it never started.
+        self._executions: dict[Delivery, Execution] = {}
         self._conf = consumer.app.conf
         self._controller = consumer.controller
         self._revocations = StoredRevocations(self._broker)
@@ -150,9 +150,13 @@ class WheelschedStep(bootsteps.StartStopStep):
         message = getattr(request, "message", None)
         if not isinstance(message, messages.Message) or message.delivery is None:  # A broadcast task has no job.
             return self._pool_apply_async(target, **options)
-        execution = self._executions[message.delivery] = Execution(request, target, options, self._starter.on_end)
+        execution = self._executions[message.delivery] = Execution(request, target, options, self._on_end)
         self._starter.add(execution)
         return None
+
+    def _on_end(self, execution: Execution) -> None:
+        self._executions.pop(execution.delivery, None)
+        self._starter.on_end(execution)
 
     def _free_slots(self) -> int | None:
         if self._may_prefetch:
