@@ -65,7 +65,8 @@ def await_program_in_own_loop(job: Job) -> None:
 
 
 def read_from_own_program(job: Job) -> None:
-    with job.own(subprocess.Popen(["sh", "-c", script(job)], stdout=subprocess.PIPE)) as program:
+    with job.own(subprocess.Popen(["sh", "-c", f"read _; {script(job)}"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)) as program:
+        program.stdin.close()  # The script writes its file only once the job owns it.
         program.stdout.read()
 
 

@@ -29,7 +29,7 @@ from tests.unit.worker.test_worker import WAIT_S, Run, app_of, running, wait
 from wheelsched.worker import App, Job, RestartNeeded
 from wheelsched.worker.attempt import scope
 from wheelsched.worker.execution import leftovers, pool
-from wheelsched.worker.host import system
+from wheelsched.worker.host import system, waits
 from wheelsched.worker.host.default_executor import DefaultExecutor
 from wheelsched.worker.running import attempts, runner
 
@@ -51,6 +51,12 @@ def until(condition: Callable[[], object]) -> None:
 
 def is_gone(pid: int | str) -> bool:
     return not system.is_running(system.identify(int(pid)))
+
+
+def is_waiting_for_program(thread: threading.Thread) -> bool:
+    found = waits.Waits()
+    found.add_thread(thread)
+    return thread.name.startswith("wheelsched handler") and bool(found.programs or found.pids)
 
 
 def cancel(server: FakeServer, job: FakeJob) -> dict[str, Any]:
@@ -120,6 +126,8 @@ def test_stopping_a_handler_stops_its_programs(
     job = server.add("mail", str(pid))
     with running(app):
         until(pid.exists)
+        if handler in (unruly_tasks.run_shell, unruly_tasks.run_in_child):  # On a busy machine, the program can get ahead of its handler.
+            until(lambda: any(map(is_waiting_for_program, threading.enumerate())))
     assert (server.released, job.reports) == ([job.job_id], [])
     until(lambda: is_gone(pid.read_text()))
 
