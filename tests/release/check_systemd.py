@@ -189,7 +189,8 @@ def test_a_node_restarts_beside_a_hung_and_a_failed_share_and_backs_up_to_the_ne
     (machine,) = operator.machines
     for signal in ("STOP", "KILL"):
         machine.run(f"systemctl kill -s {signal} share; sleep 2; ! timeout -s KILL 2 ls /mnt/backups")
-        machine.run("timeout 240 systemctl restart wheelsched")
+        # A process that was inside a call to the share survives SIGKILL, and systemd waits a minute in each of its four stages.
+        machine.run("timeout 360 systemctl restart wheelsched")
         operator.check_that_a_job_runs()
     wait_until(lambda: "backup-behind" in operator.risk_codes())
     pid = machine.show("wheelsched", "MainPID")
