@@ -154,6 +154,7 @@ async def test_a_renewal_that_hangs_continues_in_the_background_until_the_token_
     for after_s, timeout_s, wait_s in ((181, 0.2, 0.06), (0, 60, 3), (1, 5, 0.001), (8.5, 5, 0.001)):
         await asyncio.sleep(after_s)
         assert await asyncio.wait_for(issuer.cache.get(KEY, CLIENT, timeout_s), wait_s) == "1"
+    await asyncio.sleep(0.001)  # The last call returned before its background request had started.
     assert issuer.count == 3
     with pytest.raises(TokenUnavailable):
         await issuer.get(5)
