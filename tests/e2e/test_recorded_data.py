@@ -133,7 +133,11 @@ def check_work_goes_on(api, held):
     if "ledger" in held:
         api.end(held["holders"]["bob"], "succeeded")
         check_key_runs_in_order(api, held["ledger"]["bob"][1:])  # Ada's retry still holds her key.
-        turns = [api.claim("fair")[0]["job_key"] for _ in range(22)]
+        turns = []
+        for _ in range(22):
+            turns.append(api.claim("fair")[0]["job_key"])
+            if not {"small", "tiny"} <= set(turns):
+                time.sleep(0.25)  # Nodes report their waiting keys this often, and the whole backlog could be claimed between two reports.
         assert {"small", "tiny"} <= set(turns[:-2]), turns  # Without fair turns, these would be the last two.
     if "spread" in held:
         held["spread"].append(api.create("spread", job_key="ada"))
