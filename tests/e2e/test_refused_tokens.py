@@ -51,8 +51,8 @@ class Gateway:
 
 
 @contextmanager
-def open_gateway(folder):
-    gateway = Gateway(folder)
+def open_gateway(folder, gateway_class=Gateway):
+    gateway = gateway_class(folder)
     with (
         https_server("127.0.0.2", gateway.issue, Authority(folder, "a"), gateway.secrets) as gateway.issuer,
         https_server("127.0.0.3", gateway.receive, Authority(folder, "b"), gateway.secrets) as gateway.receiver,

@@ -281,6 +281,7 @@ def _render_callback(
     target = rewrite_target(stored, rewrites)
     rewritten_to = msgspec.UNSET if target is stored else origin_of(target.url).name
     attempts_left = state.attempt_base + state.max_attempts - state.attempt
+    has_period = state.max_attempts == RETRY_PERIOD_ATTEMPTS
     if settings.retry_on:
         target = msgspec.structs.replace(target, retry_on=[*target.retry_on, *settings.retry_on])
     host = origin_of(target.url).host
@@ -291,7 +292,8 @@ def _render_callback(
         may_wait=may_wait,
         reports_send_time=job.state.attempt == 1,
         count_every_response=settings.count_every_response,
-        attempts_left=None if state.max_attempts == RETRY_PERIOD_ATTEMPTS else max(attempts_left, 0),
+        attempts_left=None if has_period else max(attempts_left, 0),
+        is_period_over=state.started_at_ms >= state.first_started_at_ms + job.spec.retry_for_ms if has_period else msgspec.UNSET,
         rewritten_to=rewritten_to,
         signing_secrets=[host_secret(key.key, host) for key in signing],
         **responses.claimed_fields(job),

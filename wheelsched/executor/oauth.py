@@ -13,7 +13,7 @@ import structlog
 
 from wheelsched.executor.oauth_clients import OAuthClient
 from wheelsched.executor.oauth_responses import read_token
-from wheelsched.executor.oauth_rules import OAuthClientState, ReceiverResponded, TokenRefused, decide
+from wheelsched.executor.oauth_rules import CallBegins, OAuthClientState, ReceiverResponded, TokenRefused, decide
 from wheelsched.executor.outcomes import CallbackHttpResponse, CallbackTransportFailure
 
 log = structlog.get_logger("wheelsched.executor")
@@ -22,6 +22,7 @@ log = structlog.get_logger("wheelsched.executor")
 # long, or this share of their `timeout_s`.
 _RENEWAL_WAIT_S, _RENEWAL_WAIT_SHARE = 3.0, 0.25
 _KNOWN_MAX: Final = 10_000
+_ANY_CALL: Final = CallBegins()
 
 TokenKey = tuple[str, str, str]  # the tenant, the receiver's host and the secret's name
 _Result = CallbackHttpResponse | CallbackTransportFailure
@@ -60,22 +61,31 @@ class OAuthTokenCache:
             for key, cached in self._known.items()
         }
 
-    async def get(self, key: TokenKey, client: OAuthClient, timeout_s: float = math.inf) -> str:
+    async def get(
+        self, key: TokenKey, client: OAuthClient, timeout_s: float = math.inf, call: CallBegins = _ANY_CALL, *, may_overtake: bool = True
+    ) -> str:
         """Return a token for a call that may take `timeout_s`, or raise `TokenUnavailable`.
 
-        Concurrent callers share one request, which outlives any that gives up.
+        Concurrent callers share one request, which outlives any that gives up. Without `may_overtake`, the call waits for the
+        whole of a renewal even if the old token is valid.
         """
         cached = self._ensure(key, client)
+        cached.state = decide(cached.state, call, self._loop.time())
         if cached.state.next_request_at_s <= self._loop.time():
             request = self._start_request(key, cached)
             wait_s = min(cached.requested_at_s + _RENEWAL_WAIT_S - self._loop.time(), timeout_s * _RENEWAL_WAIT_SHARE)
             if wait_s > 0 and self._is_usable(cached) and not cached.state.failure:
                 await asyncio.wait([request], timeout=wait_s)
-            if not self._is_usable(cached):
+            if not (may_overtake and self._is_usable(cached)):
                 await asyncio.shield(request)
         if cached.state.failure and not self._is_usable(cached):
             raise TokenUnavailable(cached.state.failure)
         return cached.state.token
+
+    def is_renewing(self, key: TokenKey) -> bool:
+        """Return whether a client's token is due for replacement, and the request for that is in flight."""
+        cached = self._known.get(key)
+        return cached is not None and cached.request is not None and cached.state.next_request_at_s <= self._loop.time()
 
     def fetch_ahead(self, key: TokenKey, client: OAuthClient, needed_in_s: float) -> None:
         """Request a token in the background, unless the cached one will last for `needed_in_s`, or a request has just failed."""

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from multidict import CIMultiDict
 from yarl import URL
 
-from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingWebhookRequest, origin_of, path_pattern_of
+from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, NO_TOKEN, OutgoingWebhookRequest, origin_of, path_pattern_of
 from wheelsched.core.schemas.executor import ClaimedCallback, ExpectedCall
 from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.core.tracebacks import without_frames
@@ -35,15 +35,19 @@ from wheelsched.executor.masking import mask_secrets, secrets_to_mask
 from wheelsched.executor.oauth import OAuthTokenCache, TokenKey
 from wheelsched.executor.oauth_clients import OAuthClient
 from wheelsched.executor.oauth_responses import TOKEN_REQUEST_S, TOKEN_RESPONSE_BYTES_MAX
-from wheelsched.executor.oauth_rules import ReceiverResponded
+from wheelsched.executor.oauth_rules import CallBegins, ReceiverResponded
 from wheelsched.executor.outcomes import CallbackHttpResponse, CallbackTransportFailure
 from wheelsched.executor.request_headers import build_headers
 from wheelsched.webhooks import Signer
 
 _NULL_HINT: Final = "the body was null because the job has no payload, and some JSON parsers reject that; try the payload {}"
 _PROXY_HINT: Final = "executor.proxy rejected this node; check executor.proxy_auth_file"
-_OAUTH_401_HINT: Final = "it rejected the OAuth token or the signature; if this continues, check the receiver's signing secret"
+_OAUTH_401_HINT: Final = (
+    "it rejected the OAuth token or the signature; if this continues, check the receiver's signing secret, "
+    "or send each node SIGHUP to replace the token"
+)
 _OAUTH_403_HINT: Final = "if the OAuth client lacks a permission, grant it, and send each node SIGHUP to replace the old token"
+_REVOKED_BY_RENEWAL: Final = CallbackTransportFailure("token", f"{NO_TOKEN}: the old one got 401 while it was being renewed", 401)
 
 
 class CallbackSender:
@@ -185,7 +189,9 @@ class CallbackSender:
         headers.update(signer.headers())
         response = await self._http.send(job.target.method, place, headers, body, None if host is None else host.tls)
         if progress.token and response.status is not None:
-            self._judge_token(job, place, progress.token, response.status)
+            judged = self._judge_token(job, place, progress, response.status)
+            if judged.blames_renewal and isinstance(job, ClaimedCallback):
+                return _REVOKED_BY_RENEWAL
         if isinstance(response, CallbackHttpResponse) and response.status >= 400:
             return self._explain(response, job, host, body)
         return response
@@ -201,15 +207,22 @@ class CallbackSender:
         """Set `progress.token` if the request's Authorization header names an OAuth client."""
         name = job.target.authorization_secret
         if isinstance(client := host.oauth_clients.get(name), OAuthClient):
+            key = job.tenant, place.host, name
+            call = CallBegins(_route_of(job), isinstance(job, ClaimedCallback) and job.is_last_attempt)
+            may_overtake = not (isinstance(job, ClaimedCallback) and job.count_every_response)
             progress.is_waiting_for_token = True
-            progress.token = await self._tokens.get((job.tenant, place.host, name), client, job.timeout_s)
+            progress.token = await self._tokens.get(key, client, job.timeout_s, call, may_overtake=may_overtake)
+            progress.overtook_renewal = may_overtake and self._tokens.is_renewing(key)
             progress.is_waiting_for_token = False
 
-    def _judge_token(self, job: OutgoingWebhookRequest, place: Destination, token: str, status: int) -> None:
-        route = origin_of(job.target.url).name + path_pattern_of(job.target.url)
+    def _judge_token(
+        self, job: OutgoingWebhookRequest, place: Destination, progress: HttpRequestProgress, status: int
+    ) -> ReceiverResponded:
         retries_403 = 403 in job.target.retry_on or not isinstance(job, ClaimedCallback)  # a sink retries every status
         key = job.tenant, place.host, job.target.authorization_secret
-        self._tokens.on_response(key, ReceiverResponded(token, route, status, retries_403))
+        response = ReceiverResponded(progress.token, _route_of(job), status, retries_403, progress.overtook_renewal)
+        self._tokens.on_response(key, response)
+        return response
 
     def fetch_token_ahead(self, key: TokenKey, needed_in_s: float) -> None:
         """Start to get the token that a call will need, if its secret names an OAuth client."""
@@ -273,3 +286,7 @@ class CallbackSender:
         size = await self._blobs.read_to_sign(job.tenant, job.payload_ref, signer.update, timeout_s=job.timeout_s)
         progress.is_signing_blob = False
         return BlobBody(partial(self._blobs.upload, job.tenant, job.payload_ref, origin_of(job.target.url).name), size)
+
+
+def _route_of(job: OutgoingWebhookRequest) -> str:
+    return origin_of(job.target.url).name + path_pattern_of(job.target.url)

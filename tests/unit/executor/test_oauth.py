@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from wheelsched.executor.oauth import OAuthTokenCache, TokenUnavailable
 from wheelsched.executor.oauth_clients import OAuthClient, parse_client
-from wheelsched.executor.oauth_rules import ReceiverResponded
+from wheelsched.executor.oauth_rules import CallBegins, ReceiverResponded
 from wheelsched.executor.outcomes import CallbackHttpResponse
 
 pytestmark = pytest.mark.virtual_time
@@ -29,9 +29,9 @@ class Issuer:
         body = json.dumps({"access_token": str(self.count), "token_type": "BEARER", **self.fields})
         return await asyncio.sleep(self.delay_s, CallbackHttpResponse(self.status, body.encode(), retry_after=self.retry_after))
 
-    async def get(self, after_s=0):
+    async def get(self, after_s=0, route="/", is_last_attempt=False):
         await asyncio.sleep(after_s)
-        return await self.cache.get(KEY, CLIENT)
+        return await self.cache.get(KEY, CLIENT, call=CallBegins(route, is_last_attempt))
 
     def respond(self, token, status=401, route="/", retries_403=False):
         self.cache.on_response(KEY, ReceiverResponded(token, route, status, retries_403))
@@ -112,18 +112,54 @@ DAYS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lifetime_s", [900, 86_400])
+@pytest.mark.parametrize(("lifetime_s", "is_last"), [(900, False), (900, True), (86_400, False), (86_400, True)])
 @pytest.mark.parametrize("responses", DAYS.values(), ids=DAYS)
-async def test_a_day_of_rejections_makes_few_token_requests_and_a_revocation_is_still_repaired(responses, lifetime_s):
+async def test_a_day_of_rejections_makes_few_token_requests_and_a_revocation_is_still_repaired(responses, lifetime_s, is_last):
     issuer = Issuer(expires_in=lifetime_s)
     for after_s, response in zip([0.5] * 1_200 + [20] * 4_290, cycle(responses)):
-        issuer.respond(await issuer.get(after_s), *response, retries_403=True)
+        issuer.respond(await issuer.get(after_s, response[1], is_last), *response, retries_403=True)
     print(f"{issuer.count} token requests")
     assert 90 <= issuer.count <= 120
     for _ in range(5):
         issuer.respond(token := await issuer.get(2), 200, "/good")
         issuer.respond(token, 401, "/good")
         assert await issuer.get() != token
+
+
+async def reject_for_100_seconds(issuer):
+    for _ in range(100):
+        issuer.respond(token := await issuer.get(1))
+    return token
+
+
+async def test_a_token_that_was_rejected_during_the_pause_is_not_sent_after_it():
+    issuer = Issuer(expires_in=86_400)
+    rejected = await reject_for_100_seconds(issuer)
+    assert await issuer.get() == rejected != await issuer.get(100)
+
+
+@pytest.mark.parametrize("route", ["/", "/not-called-before"])
+async def test_a_last_attempt_gets_a_new_token_after_each_outage(route):
+    issuer = Issuer(expires_in=86_400)
+    for _ in range(3):
+        rejected = await reject_for_100_seconds(issuer)
+        token = await issuer.get(0, route, is_last_attempt=True)
+        assert token != rejected
+        issuer.respond(token, 200, route)
+        issuer.respond(token, 200)
+
+
+async def test_a_healthy_route_leaves_the_extra_token_for_the_route_that_needs_it():
+    issuer = Issuer(expires_in=86_400)
+    issuer.respond(rejected := await reject_for_100_seconds(issuer), 200, "/good")
+    assert await issuer.get(0, "/good", is_last_attempt=True) == rejected != await issuer.get(is_last_attempt=True)
+
+
+async def test_a_401_that_uses_no_attempt_drops_the_token_despite_the_pause():
+    issuer = Issuer(expires_in=86_400)
+    rejected = await reject_for_100_seconds(issuer)
+    issuer.cache.on_response(KEY, ReceiverResponded(rejected, "/", 401, overtook_renewal=True))
+    assert await issuer.get() != rejected
 
 
 async def test_a_success_of_the_route_that_rejected_tokens_ends_the_pause():

@@ -18,6 +18,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 JOB_COUNT = 1_500
 
 
+def released_cache_class():
+    return runpy.run_path(str(release_tree("66ac82d8") / "wheelsched/executor/oauth.py"))["OAuthTokenCache"]
+
+
 async def run_jobs(cache_class, executor_count, rate_per_s, route_count, seed=0):
     """Run jobs with six attempts each. Return how many calls got 401, and how many jobs died."""
     live = rejected_count = 0
@@ -53,7 +57,7 @@ async def run_jobs(cache_class, executor_count, rate_per_s, route_count, seed=0)
 @pytest.mark.parametrize("route_count", [1, 20, pytest.param(10**6, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("rate_per_s", [0.1, 2, pytest.param(30, marks=pytest.mark.soak), pytest.param(200, marks=pytest.mark.soak)])
 async def test_three_executors_do_as_well_as_the_release_that_never_paused_for_longer_than_a_second(rate_per_s, route_count):
-    released = runpy.run_path(str(release_tree("66ac82d8") / "wheelsched/executor/oauth.py"))["OAuthTokenCache"]
+    released = released_cache_class()
     totals = []
     for cache_class in (released, OAuthTokenCache):
         runs = [await run_jobs(cache_class, 3, rate_per_s, route_count, seed) for seed in range(share(6))]

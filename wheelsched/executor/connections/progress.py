@@ -49,6 +49,7 @@ class HttpRequestProgress:
     status: int | None = None
     kept_bytes_max: int = KEPT_BYTES_MAX  # of the response's body
     token: str = field(default="", repr=False)  # the OAuth token that the request carries
+    overtook_renewal: bool = False  # whether that token was being replaced when the request took it
     secret_headers: Sequence[tuple[str, str]] = field(default=(), repr=False)  # its headers from secret files, with their values
     blob: BlobBody | None = None
 

@@ -1,0 +1,71 @@
+"""Jobs whose OAuth token is revoked at the worst moment succeed, as they did on 0.6.0."""
+
+import signal
+import time
+
+import pytest
+from http_calls import Http, wait_until
+
+from tests.e2e.test_refused_tokens import Gateway, open_gateway, run
+from tests.support.receivers import answer
+from tests.support.token_server import TokenServer
+
+
+class SlowRevokingGateway(Gateway):
+    """A renewal revokes the old token at once, and takes four seconds."""
+
+    def issue(self, request):
+        if self.tokens.expiries:
+            self.reject_issued_tokens(401)
+            time.sleep(4)
+        return super().issue(request)
+
+
+class BrokenGateway(Gateway):
+    """A token that is issued while `is_broken` never works."""
+
+    is_broken = True
+
+    def issue(self, request):
+        response = super().issue(request)
+        if self.is_broken:
+            self.reject_issued_tokens(401)
+        return response
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("cause", ["SIGHUP", pytest.param("age", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("count_every_response", [False, True])
+def test_a_slow_renewal_that_revokes_the_old_token_kills_no_job(make_node, tmp_path, count_every_response, cause):
+    with open_gateway(tmp_path, SlowRevokingGateway) as gateway:
+        gateway.tokens = TokenServer(60)
+        node = make_node(settings={"executor.secrets_dir": gateway.secrets})
+        with Http(node.start()) as http:
+            assert http.call("PUT", "/v1/queues/api", {"count_every_response": count_every_response}).status < 300
+            assert run(http, gateway.job())["status"] == "SUCCEEDED"
+            if cause == "SIGHUP":
+                node.signal(signal.SIGHUP)
+            else:
+                time.sleep(max(gateway.tokens.expiries.values()) - 6 - time.time())
+            while len(gateway.tokens.expiries) < 2:
+                call_count = len(gateway.receiver.received)
+                assert run(http, gateway.job())["status"] == "SUCCEEDED"
+    responses = [gateway.receive(request) for request in gateway.receiver.received[call_count:]]
+    assert responses == [answer(200)] or (responses == [answer(401), answer(200)] and not count_every_response)
+
+
+@pytest.mark.parametrize("retry", [{"for_s": 1}, pytest.param({"max_attempts": 1}, marks=pytest.mark.soak)], ids=["period", "one attempt"])
+def test_a_job_survives_the_token_that_an_outage_left_behind(make_node, tmp_path, retry):
+    with (
+        open_gateway(tmp_path, BrokenGateway) as gateway,
+        Http(make_node(settings={"executor.secrets_dir": gateway.secrets}).start()) as http,
+    ):
+        http.post("/v1/jobs", gateway.job(retry={"for_s": 600, "initial_backoff_s": 0.2, "max_backoff_s": 0.2}))
+        wait_until(lambda: len(gateway.statuses) >= 6, timeout_s=60, every_s=0.1)  # the pause is now 4.8 seconds
+        gateway.is_broken = False
+        time.sleep(1)  # A 401 has no effect within a second of the previous token's.
+        call_count = len(gateway.receiver.received)
+        wait_until(lambda: len(gateway.receiver.received) >= call_count + 2 or http.get("/v1/jobs?queue=api&status=SUCCEEDED")["jobs"])
+        # The long backoff puts the only retry at the end of the period.
+        job = gateway.job(retry={**retry, "initial_backoff_s": 86_400, "max_backoff_s": 86_400})
+        assert run(http, job)["status"] == "SUCCEEDED"
