@@ -32,6 +32,11 @@ class BrokenGateway(Gateway):
             self.reject_issued_tokens(401)
         return response
 
+    def receive(self, request):
+        if request.body == b'"slow"':
+            time.sleep(0.6)  # A second attempt would start within a period of one second, and end after it.
+        return super().receive(request)
+
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("cause", ["SIGHUP", pytest.param("age", marks=pytest.mark.soak)])
@@ -66,6 +71,5 @@ def test_a_job_survives_the_token_that_an_outage_left_behind(make_node, tmp_path
         time.sleep(1)  # A 401 has no effect within a second of the previous token's.
         call_count = len(gateway.receiver.received)
         wait_until(lambda: len(gateway.receiver.received) >= call_count + 2 or http.get("/v1/jobs?queue=api&status=SUCCEEDED")["jobs"])
-        # The long backoff puts the only retry at the end of the period.
-        job = gateway.job(retry={**retry, "initial_backoff_s": 86_400, "max_backoff_s": 86_400})
+        job = gateway.job(payload="slow", retry={**retry, "initial_backoff_s": 0})
         assert run(http, job)["status"] == "SUCCEEDED"

@@ -83,9 +83,10 @@ class OAuthTokenCache:
         return cached.state.token
 
     def is_renewing(self, key: TokenKey) -> bool:
-        """Return whether a client's token is due for replacement, and the request for that is in flight."""
-        cached = self._known.get(key)
-        return cached is not None and cached.request is not None and cached.state.next_request_at_s <= self._loop.time()
+        """Return whether the request for a client's next token has failed, or is due and in flight."""
+        if (cached := self._known.get(key)) is None:
+            return False
+        return bool(cached.state.failure) or (cached.request is not None and cached.state.next_request_at_s <= self._loop.time())
 
     def fetch_ahead(self, key: TokenKey, client: OAuthClient, needed_in_s: float) -> None:
         """Request a token in the background, unless the cached one will last for `needed_in_s`, or a request has just failed."""

@@ -112,12 +112,12 @@ DAYS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("lifetime_s", "is_last"), [(900, False), (900, True), (86_400, False), (86_400, True)])
+@pytest.mark.parametrize(("lifetime_s", "dying_from_token"), [(900, 0), (900, 50), (86_400, 0), (86_400, 1_000)])
 @pytest.mark.parametrize("responses", DAYS.values(), ids=DAYS)
-async def test_a_day_of_rejections_makes_few_token_requests_and_a_revocation_is_still_repaired(responses, lifetime_s, is_last):
+async def test_a_day_of_rejections_makes_few_token_requests_and_a_revocation_is_still_repaired(responses, lifetime_s, dying_from_token):
     issuer = Issuer(expires_in=lifetime_s)
     for after_s, response in zip([0.5] * 1_200 + [20] * 4_290, cycle(responses)):
-        issuer.respond(await issuer.get(after_s, response[1], is_last), *response, retries_403=True)
+        issuer.respond(await issuer.get(after_s, response[1], issuer.count >= dying_from_token), *response, retries_403=True)
     print(f"{issuer.count} token requests")
     assert 90 <= issuer.count <= 120
     for _ in range(5):
@@ -153,6 +153,23 @@ async def test_a_healthy_route_leaves_the_extra_token_for_the_route_that_needs_i
     issuer = Issuer(expires_in=86_400)
     issuer.respond(rejected := await reject_for_100_seconds(issuer), 200, "/good")
     assert await issuer.get(0, "/good", is_last_attempt=True) == rejected != await issuer.get(is_last_attempt=True)
+
+
+async def test_a_healthy_route_keeps_its_token_when_the_pause_ends_while_the_token_server_is_down():
+    issuer = Issuer(expires_in=86_400)
+    issuer.respond(token := await reject_for_100_seconds(issuer), 200, "/good")
+    issuer.status = 503
+    assert await issuer.get(100, "/good") == token
+
+
+async def test_a_renewal_is_unfinished_until_it_succeeds():
+    issuer = Issuer(expires_in=200)
+    await issuer.get()
+    issuer.status = 503
+    assert await issuer.get(181) == "1" and issuer.cache.is_renewing(KEY)
+    issuer.status = 200
+    await issuer.get(2)
+    assert await issuer.get(1) == "3" and not issuer.cache.is_renewing(KEY)
 
 
 async def test_a_401_that_uses_no_attempt_drops_the_token_despite_the_pause():

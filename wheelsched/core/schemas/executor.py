@@ -63,11 +63,11 @@ class ClaimedCallback(OutgoingWebhookRequest, frozen=True, kw_only=True):
     count_every_response: bool = False
     attempts_left: int | None = None
     rewritten_to: str = ""
-    is_period_over: bool = False
+    is_period_ending: bool = False
 
     @property
     def is_last_attempt(self) -> bool:
-        return self.attempts_left == 0 or self.is_period_over
+        return self.attempts_left == 0 or self.is_period_ending
 
 
 class ClaimedCallbackInfo(ClaimedJobInfo, kw_only=True):
@@ -81,7 +81,7 @@ class ClaimedCallbackInfo(ClaimedJobInfo, kw_only=True):
     reports_send_time: bool = False  # whether the node needs to know when the request was sent, to measure the job's lateness
     count_every_response: bool = False
     attempts_left: int | None = None  # after this one; None if the job is retried for a period
-    is_period_over: bool | UnsetType = UNSET  # set only for such a job
+    is_period_ending: bool | UnsetType = UNSET  # set only for such a job
     rewritten_to: str | UnsetType = UNSET  # the origin of `target`, if one of the queue's rules has been applied to it
 
 
