@@ -75,7 +75,7 @@ def under_load(cluster):
     load = Load(cluster)
     load.start()
     try:
-        yield
+        yield load
     finally:
         load.is_over.set()
         load.join()
@@ -90,18 +90,25 @@ def under_load(cluster):
     wait_until(lambda: all(api.ok("GET", f"/v1/jobs/{job_id}")["status"] == "SUCCEEDED" or load.work(api) for job_id in load.created))
 
 
-# CI upgrades only the latest release under load. `test_upgrade_requests.py` upgrades every release without load.
-*OLDER, LATEST = ROLLING_RELEASES
+# CI switches the format under load only from the last release that has an older one. `test_upgrade_requests.py` upgrades every release
+# without load, and `test_rollback.py` covers the last release.
+*OLDER, LATEST = (commit for commit in ROLLING_RELEASES if FORMAT_OF_RELEASE[commit] < NEWEST_FORMAT)
 
 
 @pytest.fixture(params=[*(pytest.param(commit, marks=pytest.mark.soak) for commit in OLDER), LATEST])
 def previous(request, tmp_path):
-    """Three nodes of an earlier release, with two data groups."""
-    tree = release_tree(request.param)
+    with cluster_of_release(request.param, tmp_path) as cluster:
+        yield cluster
+
+
+@contextmanager
+def cluster_of_release(commit, tmp_path, node_count=3, settings=None):
+    """Start nodes of an earlier release, with two data groups."""
+    tree = release_tree(commit)
     (tmp_path / "site").mkdir()
     (tmp_path / "site/sitecustomize.py").write_text(SITE)
-    cluster = ClusterProcesses(tmp_path / "cluster", group_count=2)
-    cluster.site, cluster.previous, cluster.previous_format = tmp_path / "site", tree, FORMAT_OF_RELEASE[request.param]
+    cluster = ClusterProcesses(tmp_path / "cluster", node_count, group_count=2, settings=settings)
+    cluster.site, cluster.previous, cluster.previous_format = tmp_path / "site", tree, FORMAT_OF_RELEASE[commit]
     cluster.needs_entries = threading.Event()  # While this is set, the load runs without pauses.
     for name in cluster.names:
         run_as(cluster, name, tree)

@@ -701,7 +701,7 @@ def main() -> None:
         from wheelsched.model.formats import NEWEST_FORMAT as format_version
     target = FOLDER / str(format_version) / "golden.msgpack.xz"
     if target.exists() and target.with_name("single.tar.xz").exists():
-        sys.exit(f"Format {format_version} is released, so its log cannot change. Open a new one; see docs/contributing/releasing.md.")
+        sys.exit(f"Format {format_version} is released, so its log cannot change. Open a new one; see docs/contributing/formats.md.")
     writer = Writer(format_version)
     writer.write()
     unused = {kind.__name__ for kind in c.AnyCommand.__args__ if kind not in writer.effective}

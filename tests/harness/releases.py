@@ -14,7 +14,16 @@ import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 # The commit of each release, and the newest format that it writes.
-FORMAT_OF_RELEASE: Final = {"84557fa": 0, "9f19729": 1, "489d8e74": 2, "7bbb9fb4": 3, "7d1717f1": 4, "0e3c9c55": 5, "66ac82d8": 6}
+FORMAT_OF_RELEASE: Final = {
+    "84557fa": 0,
+    "9f19729": 1,
+    "489d8e74": 2,
+    "7bbb9fb4": 3,
+    "7d1717f1": 4,
+    "0e3c9c55": 5,
+    "66ac82d8": 6,
+    "ce998c4c": 7,
+}
 RELEASES: Final = tuple(FORMAT_OF_RELEASE)
 # These can run beside today's code in one cluster.
 ROLLING_RELEASES: Final = tuple(commit for commit, version in FORMAT_OF_RELEASE.items() if version > 0)

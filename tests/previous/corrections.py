@@ -4,6 +4,7 @@ A better default or a new name is no reason for an entry. A Python test is writt
 """
 
 CORRECTIONS = {
+    "ce998c4c": {},
     "66ac82d8": {
         "A result that fits the payload limit as plain text was dropped once a codec had encoded it.": [
             "test_codec.py::test_a_result_that_cannot_be_encoded_or_is_then_too_large_costs_only_that_result"
