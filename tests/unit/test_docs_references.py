@@ -24,7 +24,9 @@ LOOK_UPS = {
     "DST": "schedules",
     "transaction": "frameworks",
     "result": "jobs",
-    "rate limit": "workers",
+    "rate limit": "queues",
+    "dead letter": "retries",
+    "checkpoint": "steps",
 }
 
 

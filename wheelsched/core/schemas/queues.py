@@ -51,7 +51,7 @@ class QueuePut(RequestModel, kw_only=True):
     rate_burst: Annotated[int, setting(
         "How many jobs may start at once under `rate_per_s`, which it requires. With 1, starts are evenly spaced.",
         title="Starts at once", hint="1 spaces starts evenly", flag="--burst", ge=1, le=limits.RATE_BURST_MAX, since=2,
-        default_text="one second's worth", details="The default is at least 1. See [Strict rates](workers.md#strict-rates).",
+        default_text="one second's worth", details="The default is at least 1. See [Strict rates](queues.md#strict-rates).",
     )] | UnsetType | None = UNSET
     lease_s: Annotated[float, setting(
         "The length of a lease if the claim does not specify one.",
