@@ -28,8 +28,10 @@ from wheelsched.client.calls import BatchFailed
 from wheelsched.client.cluster import PromotedGroup, Promotion
 from wheelsched.client.codec import Codec, CodecError
 from wheelsched.client.events import FeedEvent, Sink
+from wheelsched.client.fan_out import FanOut
 from wheelsched.client.insight import BulkResult, DeadLetterGroup, DeadLetterSummary, History, JobMatches, Overview, Trouble, Waiting
-from wheelsched.client.jobs import FanOut, JobFailed, JobOptions, NewJob, RetryPolicy
+from wheelsched.client.job_options import JobOptions, NewJob, RetryPolicy
+from wheelsched.client.jobs import JobFailed
 from wheelsched.client.schedules import NewSchedule
 from wheelsched.client.sync import Client
 from wheelsched.client.tasks import TaskDuration, TaskSummary

@@ -9,7 +9,9 @@ from typing import Any, Concatenate, ParamSpec, Self
 
 from wheelsched.client.blocking_methods import Blocking
 from wheelsched.client.blocking_transport import finished
-from wheelsched.client.jobs import FanOut, Jobs, NewJob
+from wheelsched.client.fan_out import FanOut
+from wheelsched.client.job_options import NewJob
+from wheelsched.client.jobs import Jobs
 from wheelsched.client.types import Job
 
 P = ParamSpec("P")

@@ -16,7 +16,8 @@ from msgspec import UNSET
 from wheelsched.client.blocking_methods import Blocking, blocking, blocking_iterator
 from wheelsched.client.calls import BatchFailed, Calls, at_version, decoded, given, item_error, paging
 from wheelsched.client.encoding import decode_json, encode_json, encode_object, format_instant, path_segment
-from wheelsched.client.jobs import Jobs, Listed, NewJob, RetryPolicy
+from wheelsched.client.job_options import NewJob, RetryPolicy
+from wheelsched.client.jobs import Jobs, Listed
 from wheelsched.client.queues import DeadLetters, Queues
 from wheelsched.client.schedules import Schedules
 from wheelsched.client.types import Attempt, Backfilled, Job, Page, Queue, Runs

@@ -5,67 +5,59 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from itertools import count, islice
 from operator import attrgetter
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 
 import msgspec
 
 from wheelsched import tracing
-from wheelsched.client import quotas
 from wheelsched.client.blobs import as_sent, by_reference, holding
 from wheelsched.client.bulk_order import in_key_order
-from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, paging
-from wheelsched.client.codec import Codec, seal_request, unseal, unseal_or_keep
+from wheelsched.client.codec import seal_request, unseal, unseal_or_keep
 from wheelsched.client.codec_repeats import original_job, resolve_repeats, seal_new_payload
 from wheelsched.client.creating import create_alone, create_in_batches
-from wheelsched.client.durations import Seconds, in_seconds, seconds
-from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, header_value, path_segment
+from wheelsched.client.durations import Seconds, seconds
+from wheelsched.client.encoding import encode_json, encode_object, format_instant, header_value, path_segment
+from wheelsched.client.fan_out import FanOut
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
+from wheelsched.client.job_options import WORK, JobOptions, NewJob, RetryPolicy, Work, WorkOptions, payload_of, time_of, work_of
 from wheelsched.client.key_conflicts import KeyConflicts, task_in
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page, SearchProgress
 from wheelsched.core.attempt_headers import LEASE_HEADER
 from wheelsched.core.error_line import error_line
-from wheelsched.core.errors import (
-    IdempotencyKeyReused,
-    InvalidRequest,
-    JobFinished,
-    NotFound,
-    OutcomeUnknown,
-    QuotaExceeded,
-    Unavailable,
-    WheelschedError,
-)
-from wheelsched.core.limits import BATCH_ITEMS_MAX, CLOSE_WITHIN_S_DEFAULT, PAGE_MAX, PAYLOAD_BYTES_DEFAULT
-from wheelsched.core.placed_keys import new_keys
-from wheelsched.core.schemas.enums import BulkVerb, OnConflictName, PriorityName
+from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, NotFound, OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX, PAYLOAD_BYTES_DEFAULT
+from wheelsched.core.schemas.enums import BulkVerb, PriorityName
 
 if TYPE_CHECKING:
     from wheelsched.client.auto_batch import AutoBatcher
 
+# Programs and pickles from earlier releases also find the job options and `FanOut` here.
+__all__ = [
+    "WORK",
+    "Chosen",
+    "FanOut",
+    "JobChanges",
+    "JobFailed",
+    "JobOptions",
+    "Jobs",
+    "Listed",
+    "NewJob",
+    "RetryPolicy",
+    "Work",
+    "WorkOptions",
+    "job_page",
+    "payload_of",
+    "time_of",
+    "work_of",
+]
+
 log = logging.getLogger("wheelsched.client")
-
-
-class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """How a job is retried after a failed attempt. A field that is None uses the server's default.
-
-    Attributes:
-        max_attempts: The total number of attempts, including the first. The default is 6.
-        initial_backoff_s: The longest wait before the first retry. The limit doubles with each retry. The default is 10.
-        max_backoff_s: The longest wait before any retry. The default is 600.
-        for_s: Retry for this long after the first attempt starts, however many attempts that takes. It replaces `max_attempts`.
-    """
-
-    max_attempts: int | None = None
-    initial_backoff_s: Seconds | None = None
-    max_backoff_s: Seconds | None = None
-    for_s: Seconds | None = None
 
 
 class JobFailed(WheelschedError):
@@ -84,61 +76,6 @@ class JobFailed(WheelschedError):
 
     def __reduce__(self) -> tuple[type[JobFailed], tuple[Job]]:
         return type(self), (self.job,)
-
-
-class WorkOptions(TypedDict, total=False):
-    """Options for a job, or for each run of a schedule. None uses the server's default.
-
-    Attributes:
-        payload_ref: A blob from `put_blob`, to use instead of a payload.
-        window_s: Lets the job start at any time within this many seconds after it is due.
-        priority: `critical`, `default` or `bulk`.
-        target: Calls a URL instead of waiting for a worker, as in `{"type": "http", "url": "https://example.com/paid"}`. Add `body` to
-            send that text instead of a payload.
-        tasks: Makes the job a flow. Maps each task's name to its `after`, `when`, `queue`, `payload` and any of these options.
-        retry: A `RetryPolicy`, or a mapping with the same fields.
-        timeout_s: The time limit for one attempt. The default is 3,600, or 30 for a callback.
-        start_deadline_s: The job becomes SKIPPED if its first attempt has not started this long after it was due.
-        labels: Up to 16 pairs of strings to search by.
-    """
-
-    payload_ref: str | None  # instead of a payload: what `put_blob` gave
-    window_s: Seconds | None
-    priority: PriorityName | None
-    target: Mapping[str, Any] | None
-    tasks: Mapping[str, Mapping[str, Any]] | None
-    retry: RetryPolicy | Mapping[str, Any] | None
-    timeout_s: Seconds | None
-    start_deadline_s: Seconds | None
-    labels: Mapping[str, str] | None
-
-
-class JobOptions(WorkOptions, total=False):
-    """Options for creating a job, in addition to `WorkOptions`. Without `run_at` or `delay_s`, the job is due at once.
-
-    Attributes:
-        run_at: When the job is due, as a datetime or RFC 3339 string with a time zone.
-        delay_s: Seconds until the job is due. Pass this or `run_at`, not both.
-        idempotency_key: Makes the job unique: a repeated create with this key returns the first job. This is not the `job.idempotency_key`
-            that a handler sees.
-        job_key: Your name for what the job is about, such as `invoice-7`. It is scoped to the queue.
-        on_conflict: What to do if an unfinished job has this `job_key`. `allow` (the default) adds another job, `keep` returns the existing
-            one, `replace` cancels the waiting ones, and `replace_payload` also keeps their earliest `fire_at`.
-        max_delay_s: With `on_conflict="replace"`, the job is due at most this long after the first request that it replaces.
-        parent: Makes the job a child of the job with this id. Its `idempotency_key` is then scoped to that parent.
-        wait_for_children: Makes the job a parent, which is due once it is closed and none of its children is unfinished.
-        close_within_s: A parent becomes DEAD unless it is closed within this many seconds. The default is 3,600.
-    """
-
-    run_at: datetime | str | None
-    delay_s: Seconds | None
-    idempotency_key: str | None
-    job_key: str | None
-    on_conflict: OnConflictName | None
-    max_delay_s: Seconds | None
-    parent: str | None
-    wait_for_children: bool | None
-    close_within_s: Seconds | None
 
 
 class JobChanges(TypedDict, total=False):
@@ -221,87 +158,7 @@ class Chosen(_Filter, total=False):
     job_keys: Sequence[str] | None
 
 
-class Work(msgspec.Struct, frozen=True, kw_only=True):
-    """The fields of `WorkOptions`. None uses the server's default."""
-
-    payload_ref: str | None = None
-    window_s: Seconds | None = None
-    priority: PriorityName | None = None
-    target: Mapping[str, Any] | None = None
-    tasks: Mapping[str, Mapping[str, Any]] | None = None
-    retry: RetryPolicy | Mapping[str, Any] | None = None
-    timeout_s: Seconds | None = None
-    start_deadline_s: Seconds | None = None
-    labels: Mapping[str, str] | None = None
-
-
-class _TimedWork(Work, frozen=True, kw_only=True):
-    run_at: datetime | str | None = None
-    delay_s: Seconds | None = None
-    idempotency_key: str | None = None
-    job_key: str | None = None
-    on_conflict: OnConflictName | None = None
-    max_delay_s: Seconds | None = None
-    parent: str | None = None
-    wait_for_children: bool | None = None
-    close_within_s: Seconds | None = None
-
-
-class NewJob(_TimedWork, frozen=True):
-    """One job to create with `jobs.create_many`. The keyword arguments are described in `JobOptions` and `WorkOptions`.
-
-    Attributes:
-        queue: The queue to add the job to.
-        payload: Any JSON value.
-    """
-
-    queue: str
-    payload: Any = None
-
-    def body(self) -> dict[str, Any]:
-        """Return the fields of the request, without the idempotency key. Raises ValueError or TypeError for an invalid field."""
-        return self._options() | payload_of(self.payload)
-
-    @property
-    def payload_raw(self) -> bytes:
-        """The payload as the JSON that will be sent."""
-        return encode_json(self.payload)
-
-    def replace(self, **changes: Any) -> NewJob:
-        """Return a copy in which the fields named in `changes` have new values."""
-        return msgspec.structs.replace(self, **changes)
-
-    @property
-    def _codec(self) -> Codec | None:
-        """The codec that has already encoded the job's payloads, if a task has made it."""
-        return None
-
-    def _options(self) -> dict[str, Any]:
-        members = {"queue": self.queue}
-        if self.run_at is not None or self.delay_s is not None:
-            members |= time_of(self.run_at, self.delay_s)
-        if self.job_key is not None or self.on_conflict is not None or self.max_delay_s is not None:
-            members |= given(job_key=self.job_key, on_conflict=self.on_conflict, max_delay_s=self.max_delay_s)
-        if self.parent is not None or self.wait_for_children or self.close_within_s is not None:
-            members |= given(parent=self.parent, wait_for_children=self.wait_for_children, close_within_s=self.close_within_s)
-        if (work := _work_values(self)) != _NO_WORK:
-            options = {name: value for name, value in zip(WORK, work, strict=True) if value is not None}
-            if self.target is not None or self.tasks is not None:
-                warn_of_unsendable(options | {"payload": self.payload})
-            members |= work_of(options)
-        return members
-
-    def _encode(self) -> bytes:
-        """Return `body()` as JSON."""
-        members = self._options()
-        if self.payload is not None:
-            members["payload"] = self.payload
-        return encode_plain_object(members) or encode_object(members | payload_of(self.payload))
-
-
-WORK: Final = Work.__struct_fields__
 _job_key_of = attrgetter("job_key")
-_work_values, _NO_WORK = attrgetter(*WORK), (None,) * len(WORK)
 # At a rate, so many seconds' worth are sent at a time: whoever stops leaves the rest as it is.
 _RATE_STEP_S: Final = 10
 _ERROR_SHOWN_MAX: Final = 500
@@ -309,45 +166,11 @@ _ERROR_SHOWN_MAX: Final = 500
 _WAIT_STEP_S: Final = 20.0
 _WAIT_FAILURES_BEFORE_WARNING: Final = 5
 _WAIT_GRACE_S: Final = 2.0
-# The pause before children that a quota has rejected are sent again. It grows by this much each time, up to five times as long.
-_ROOM_PAUSE_S: Final = 0.5
 _DEFAULTS: Final = {"window_s": 0, "priority": "default", "labels": {}}
 
 
 def _order_key_of(job: NewJob) -> str | None:
     return f"{job.queue}\0{job.job_key}" if job.job_key else None
-
-
-def time_of(run_at: datetime | str | None, delay_s: Seconds | None) -> dict[str, Any]:
-    if run_at is None:
-        return {} if delay_s is None else {"delay_s": seconds(delay_s)}
-    if delay_s is not None:
-        raise ValueError("pass either run_at or delay_s, not both")
-    return {"run_at": format_instant(run_at)}
-
-
-def payload_of(payload: Any) -> dict[str, Any]:
-    return {} if payload is None else {"payload": msgspec.Raw(encode_json(payload))}
-
-
-def work_of(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The contract's members of `WorkOptions`; what is None is left out."""
-    body = given(**options)
-    if (window_s := body.pop("window_s", None)) is not None:
-        body["timing"] = {"class": "flexible", "window_s": window_s} if window_s else {"class": "precise"}
-    if isinstance(retry := body.get("retry"), RetryPolicy):
-        body["retry"] = given(**{name: getattr(retry, name) for name in RetryPolicy.__struct_fields__})
-    elif isinstance(retry, Mapping):
-        body["retry"] = in_seconds(retry)
-    if "tasks" in body:
-        body["tasks"] = msgspec.Raw(encode_object({name: _task(task) for name, task in body["tasks"].items()}))
-    return body
-
-
-def _task(task: Mapping[str, Any]) -> msgspec.Raw:
-    # A payload of None is one: left out, the task would have the flow's.
-    payload = {"payload": msgspec.Raw(encode_json(task["payload"]))} if "payload" in task else {}
-    return msgspec.Raw(encode_object(work_of(task) | payload))
 
 
 class _JobPage(msgspec.Struct):
@@ -379,135 +202,6 @@ def _lease_headers(lease_token: str | None) -> dict[str, str] | None:
 
 def _path(job_id: str) -> str:
     return "/v1/jobs/" + path_segment(job_id)
-
-
-class FanOut:
-    """A parent job and the means to add its children, for use in `async with`. `jobs.fan_out` and a task's `fan_out` return one.
-
-    Entering the block creates the parent, and leaving it closes the parent. After an exception in the block, a parent with an
-    `idempotency_key` stays open, so that running the block again continues it. A parent without one is cancelled with its children,
-    unless the exception comes from a quota.
-
-    Attributes:
-        job: The parent as it was created or, after the block, as it was closed.
-    """
-
-    job: Job
-
-    def __init__(self, parent: NewJob, send: Callable[[Callable[[Jobs], Coroutine[Any, Any, Any]]], Awaitable[Any]]) -> None:
-        """`send(call)` must run `call` with a `client.jobs`, and return its result."""
-        if parent.on_conflict == "keep":
-            raise ValueError("fan_out cannot be used with on_conflict='keep', because it might close or cancel another producer's parent")
-        self._parent = parent.replace(wait_for_children=True)
-        self._send = send
-        self._close_by_s = 0.0
-        self._lend_slot: quotas.SlotLender | None = None
-
-    @property
-    def job_id(self) -> str:
-        """The parent's id. Any job that is created with it as its `parent` becomes a child."""
-        return self.job.job_id
-
-    async def __aenter__(self) -> Self:
-        within_s = seconds(self._parent.close_within_s) or CLOSE_WITHIN_S_DEFAULT
-        self._lend_slot = None if quotas.find_slot_lender is None else quotas.find_slot_lender()
-        # In a handler the parent waits too, or the job would use up its attempts while other fan-outs fill the quota.
-        self._close_by_s = 0.0 if self._lend_slot is None else time.monotonic() + within_s
-        self.job = await self._create_when_room(self._parent)
-        self._close_by_s = time.monotonic() + within_s
-        return self
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if error is None:
-            self.job = await self._send(lambda jobs: jobs.close(self.job_id))
-            return
-        if self._parent.idempotency_key is not None:
-            return
-        if _is_over_quota(error):
-            error.add_note(f"the parent {self.job_id} was not closed, and keeps the children that were accepted")
-            return
-        try:
-            await self._send(lambda jobs: jobs.cancel(self.job_id))
-        except JobFinished:
-            pass
-        except Exception as failure:  # the block's own exception matters more, and an open parent never runs
-            error.add_note(f"cancelling the parent {self.job_id} failed too, so it will become DEAD at its close deadline: {failure}")
-
-    async def add(self, child: NewJob) -> Job:
-        """Create one `child`, given as a `NewJob` or as the result of a task's `new`, and return it. It waits for room like `add_many`."""
-        return await self._create_when_room(self._as_child(child).replace(parent=self.job_id))
-
-    async def _create_when_room(self, new: NewJob) -> Job:
-        tries = count(1)
-        while True:
-            try:
-                return await self._create(new)
-            except QuotaExceeded as error:
-                if not self._can_wait(new, error):
-                    raise
-                await self._wait_for_room(error, next(tries), [new])
-
-    async def add_many(self, children: Iterable[NewJob | Mapping[str, Any]]) -> int:
-        """Create any number of `children`, and return how many. They are read and sent 1,000 at a time, so a generator needs little memory.
-
-        If the tenant has reached its quota of pending jobs or of jobs per second or minute, this waits for room, up to the parent's
-        `close_within_s`. Raises `BatchFailed` if a child was not created.
-        """
-        added, remaining = 0, map(self._as_child, children)
-        while batch := list(islice(remaining, BATCH_ITEMS_MAX)):
-            # Each child has a key from its first try, because a batch that is sent again may have been stored in part.
-            keyed = zip(batch, new_keys("", len(batch)), strict=True)
-            await self._add_batch([new.replace(parent=self.job_id, idempotency_key=_key_of(new, key)) for new, key in keyed])
-            added += len(batch)
-        return added
-
-    async def _add_batch(self, batch: Sequence[NewJob]) -> None:
-        results = list(await self._create_many(batch))
-        for tries in count(1):
-            errors = {index: result for index, result in enumerate(results) if isinstance(result, WheelschedError)}
-            if not errors:
-                return
-            if not all(self._can_wait(batch[index], error) for index, error in errors.items()):
-                raise BatchFailed(results)
-            await self._wait_for_room(next(iter(errors.values())), tries, batch)
-            for index, result in zip(errors, await self._create_many([batch[index] for index in errors]), strict=True):
-                results[index] = result
-
-    def _can_wait(self, child: NewJob, error: WheelschedError) -> bool:
-        """Return whether `error` is a quota that may have room for `child` before the parent must be closed."""
-        if not isinstance(error, QuotaExceeded) or time.monotonic() >= self._close_by_s:
-            return False
-        is_short_lived = error.quota in ("max_pending", "creates_per_s", "max_due_per_minute")
-        return is_short_lived and not quotas.stays_full(error, has_fixed_time=child.run_at is not None)
-
-    async def _wait_for_room(self, error: WheelschedError, tries: int, jobs: Sequence[NewJob]) -> None:
-        if tries == 1:
-            log.warning("the fan-out of %s is waiting for room: %s", jobs[0].parent or jobs[0].queue, error.detail)
-        wait_s = _ROOM_PAUSE_S * min(tries, 5)
-        if self._lend_slot is not None and isinstance(error, QuotaExceeded) and error.quota == "max_pending":
-            self._lend_slot(frozenset(job.queue for job in jobs), wait_s)
-        await self._send(lambda jobs: jobs._calls.transport.pause(wait_s))
-
-    def _as_child(self, child: NewJob | Mapping[str, Any]) -> NewJob:
-        return child if isinstance(child, NewJob) else NewJob(**child)
-
-    async def _create(self, new: NewJob) -> Job:
-        job: Job = await self._send(lambda jobs: jobs.create(**{name: getattr(new, name) for name in new.__struct_fields__}))
-        return job
-
-    async def _create_many(self, batch: Sequence[NewJob]) -> Sequence[Job | WheelschedError]:
-        results: Sequence[Job | WheelschedError] = await self._send(lambda jobs: jobs.create_many(batch, return_errors=True))
-        return results
-
-
-def _key_of(child: NewJob, automatic: str) -> str:
-    return automatic if child.idempotency_key is None else child.idempotency_key
-
-
-def _is_over_quota(error: BaseException) -> bool:
-    if isinstance(error, BatchFailed):
-        return all(isinstance(result, Job | QuotaExceeded) for result in error.results)
-    return isinstance(error, QuotaExceeded)
 
 
 class Jobs:

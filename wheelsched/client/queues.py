@@ -14,7 +14,8 @@ from wheelsched.client.durations import Seconds
 from wheelsched.client.earlier_calls import CallableDeadLetters, CallableQueues
 from wheelsched.client.encoding import encode_object, path_segment
 from wheelsched.client.insight import DeadLetterSummary, History
-from wheelsched.client.jobs import RetryPolicy, job_page, work_of
+from wheelsched.client.job_options import RetryPolicy, work_of
+from wheelsched.client.jobs import job_page
 from wheelsched.client.types import Job, Page, Queue
 from wheelsched.core.errors import NotFound
 from wheelsched.core.limits import BATCH_ITEMS_MAX

@@ -16,7 +16,7 @@ from wheelsched.client.codec import seal_request
 from wheelsched.client.codec_repeats import keep_unchanged_payloads, original_job, seal_new_payload
 from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
-from wheelsched.client.jobs import WORK, Work, WorkOptions, payload_of, time_of, work_of
+from wheelsched.client.job_options import WORK, Work, WorkOptions, payload_of, time_of, work_of
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Backfilled, Job, Page, Preview, Runs, Schedule
 from wheelsched.core.errors import IdempotencyKeyReused, NotFound, OutcomeUnknown, VersionMismatch, WheelschedError

@@ -42,7 +42,7 @@ def collect(title: str) -> list:
 
 
 async def test_a_handler_fans_out_and_the_parent_reads_every_page_of_results(monkeypatch):
-    monkeypatch.setattr("wheelsched.client.jobs.BATCH_ITEMS_MAX", 2)
+    monkeypatch.setattr("wheelsched.client.fan_out.BATCH_ITEMS_MAX", 2)
     monkeypatch.setattr("wheelsched.worker.attempt.job.PAGE_MAX", 2)
     async with open_test_node(settings=SMALL) as node:
         job = await node.client.jobs.create("starts", [3, -1, 9, 2, 1])

@@ -72,7 +72,7 @@ async def test_a_quota_that_will_never_have_room_leaves_the_accepted_children_to
 
 @pytest.mark.slow
 async def test_the_wait_ends_at_the_parents_deadline(monkeypatch):
-    monkeypatch.setattr("wheelsched.client.jobs._ROOM_PAUSE_S", 0.05)
+    monkeypatch.setattr("wheelsched.client.fan_out._ROOM_PAUSE_S", 0.05)
     async with open_test_node(settings=ONE_GROUP) as node:
         with pytest.raises(BatchFailed, match="max_due_per_minute"):
             async with asyncio.timeout(60), node.client.jobs.fan_out("parents", close_within_s=1) as parent:

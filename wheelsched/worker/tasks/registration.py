@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from wheelsched.client import NewSchedule
 from wheelsched.client.durations import Seconds
-from wheelsched.client.jobs import WorkOptions, work_of
+from wheelsched.client.job_options import WorkOptions, work_of
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.core.limits import NAME_PATTERN
 from wheelsched.worker.attempt.retry_rules import RetryRules

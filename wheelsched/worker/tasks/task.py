@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from wheelsched.client import AsyncClient, BlockingFanOut, ClaimedJob, FanOut, JobOptions, NewJob, NewSchedule
 from wheelsched.client.blocking_transport import finished
 from wheelsched.client.durations import Seconds, seconds
-from wheelsched.client.jobs import work_of
+from wheelsched.client.job_options import work_of
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
 from wheelsched.worker.attempt.job import Job

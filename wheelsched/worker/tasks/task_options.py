@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 
 from wheelsched.client import RetryPolicy
 from wheelsched.client.durations import Seconds, in_seconds, seconds
-from wheelsched.client.jobs import work_of
+from wheelsched.client.job_options import work_of
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.core.limits import ATTEMPTS_MAX, BACKOFF_S_MAX, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 

@@ -1,0 +1,202 @@
+"""The options of a new job, `NewJob`, and their form in a request."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from operator import attrgetter
+from typing import Any, Final, TypedDict
+
+import msgspec
+
+from wheelsched.client.callback_warnings import warn_of_unsendable
+from wheelsched.client.calls import given
+from wheelsched.client.codec import Codec
+from wheelsched.client.durations import Seconds, in_seconds, seconds
+from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant
+from wheelsched.core.schemas.enums import OnConflictName, PriorityName
+
+
+class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """How a job is retried after a failed attempt. A field that is None uses the server's default.
+
+    Attributes:
+        max_attempts: The total number of attempts, including the first. The default is 6.
+        initial_backoff_s: The longest wait before the first retry. The limit doubles with each retry. The default is 10.
+        max_backoff_s: The longest wait before any retry. The default is 600.
+        for_s: Retry for this long after the first attempt starts, however many attempts that takes. It replaces `max_attempts`.
+    """
+
+    max_attempts: int | None = None
+    initial_backoff_s: Seconds | None = None
+    max_backoff_s: Seconds | None = None
+    for_s: Seconds | None = None
+
+
+class WorkOptions(TypedDict, total=False):
+    """Options for a job, or for each run of a schedule. None uses the server's default.
+
+    Attributes:
+        payload_ref: A blob from `put_blob`, to use instead of a payload.
+        window_s: Lets the job start at any time within this many seconds after it is due.
+        priority: `critical`, `default` or `bulk`.
+        target: Calls a URL instead of waiting for a worker, as in `{"type": "http", "url": "https://example.com/paid"}`. Add `body` to
+            send that text instead of a payload.
+        tasks: Makes the job a flow. Maps each task's name to its `after`, `when`, `queue`, `payload` and any of these options.
+        retry: A `RetryPolicy`, or a mapping with the same fields.
+        timeout_s: The time limit for one attempt. The default is 3,600, or 30 for a callback.
+        start_deadline_s: The job becomes SKIPPED if its first attempt has not started this long after it was due.
+        labels: Up to 16 pairs of strings to search by.
+    """
+
+    payload_ref: str | None  # instead of a payload: what `put_blob` gave
+    window_s: Seconds | None
+    priority: PriorityName | None
+    target: Mapping[str, Any] | None
+    tasks: Mapping[str, Mapping[str, Any]] | None
+    retry: RetryPolicy | Mapping[str, Any] | None
+    timeout_s: Seconds | None
+    start_deadline_s: Seconds | None
+    labels: Mapping[str, str] | None
+
+
+class JobOptions(WorkOptions, total=False):
+    """Options for creating a job, in addition to `WorkOptions`. Without `run_at` or `delay_s`, the job is due at once.
+
+    Attributes:
+        run_at: When the job is due, as a datetime or RFC 3339 string with a time zone.
+        delay_s: Seconds until the job is due. Pass this or `run_at`, not both.
+        idempotency_key: Makes the job unique: a repeated create with this key returns the first job. This is not the `job.idempotency_key`
+            that a handler sees.
+        job_key: Your name for what the job is about, such as `invoice-7`. It is scoped to the queue.
+        on_conflict: What to do if an unfinished job has this `job_key`. `allow` (the default) adds another job, `keep` returns the existing
+            one, `replace` cancels the waiting ones, and `replace_payload` also keeps their earliest `fire_at`.
+        max_delay_s: With `on_conflict="replace"`, the job is due at most this long after the first request that it replaces.
+        parent: Makes the job a child of the job with this id. Its `idempotency_key` is then scoped to that parent.
+        wait_for_children: Makes the job a parent, which is due once it is closed and none of its children is unfinished.
+        close_within_s: A parent becomes DEAD unless it is closed within this many seconds. The default is 3,600.
+    """
+
+    run_at: datetime | str | None
+    delay_s: Seconds | None
+    idempotency_key: str | None
+    job_key: str | None
+    on_conflict: OnConflictName | None
+    max_delay_s: Seconds | None
+    parent: str | None
+    wait_for_children: bool | None
+    close_within_s: Seconds | None
+
+
+class Work(msgspec.Struct, frozen=True, kw_only=True):
+    """The fields of `WorkOptions`. None uses the server's default."""
+
+    payload_ref: str | None = None
+    window_s: Seconds | None = None
+    priority: PriorityName | None = None
+    target: Mapping[str, Any] | None = None
+    tasks: Mapping[str, Mapping[str, Any]] | None = None
+    retry: RetryPolicy | Mapping[str, Any] | None = None
+    timeout_s: Seconds | None = None
+    start_deadline_s: Seconds | None = None
+    labels: Mapping[str, str] | None = None
+
+
+class _TimedWork(Work, frozen=True, kw_only=True):
+    run_at: datetime | str | None = None
+    delay_s: Seconds | None = None
+    idempotency_key: str | None = None
+    job_key: str | None = None
+    on_conflict: OnConflictName | None = None
+    max_delay_s: Seconds | None = None
+    parent: str | None = None
+    wait_for_children: bool | None = None
+    close_within_s: Seconds | None = None
+
+
+class NewJob(_TimedWork, frozen=True):
+    """One job to create with `jobs.create_many`. The keyword arguments are described in `JobOptions` and `WorkOptions`.
+
+    Attributes:
+        queue: The queue to add the job to.
+        payload: Any JSON value.
+    """
+
+    queue: str
+    payload: Any = None
+
+    def body(self) -> dict[str, Any]:
+        """Return the fields of the request, without the idempotency key. Raises ValueError or TypeError for an invalid field."""
+        return self._options() | payload_of(self.payload)
+
+    @property
+    def payload_raw(self) -> bytes:
+        """The payload as the JSON that will be sent."""
+        return encode_json(self.payload)
+
+    def replace(self, **changes: Any) -> NewJob:
+        """Return a copy in which the fields named in `changes` have new values."""
+        return msgspec.structs.replace(self, **changes)
+
+    @property
+    def _codec(self) -> Codec | None:
+        """The codec that has already encoded the job's payloads, if a task has made it."""
+        return None
+
+    def _options(self) -> dict[str, Any]:
+        members = {"queue": self.queue}
+        if self.run_at is not None or self.delay_s is not None:
+            members |= time_of(self.run_at, self.delay_s)
+        if self.job_key is not None or self.on_conflict is not None or self.max_delay_s is not None:
+            members |= given(job_key=self.job_key, on_conflict=self.on_conflict, max_delay_s=self.max_delay_s)
+        if self.parent is not None or self.wait_for_children or self.close_within_s is not None:
+            members |= given(parent=self.parent, wait_for_children=self.wait_for_children, close_within_s=self.close_within_s)
+        if (work := _work_values(self)) != _NO_WORK:
+            options = {name: value for name, value in zip(WORK, work, strict=True) if value is not None}
+            if self.target is not None or self.tasks is not None:
+                warn_of_unsendable(options | {"payload": self.payload})
+            members |= work_of(options)
+        return members
+
+    def _encode(self) -> bytes:
+        """Return `body()` as JSON."""
+        members = self._options()
+        if self.payload is not None:
+            members["payload"] = self.payload
+        return encode_plain_object(members) or encode_object(members | payload_of(self.payload))
+
+
+WORK: Final = Work.__struct_fields__
+_work_values, _NO_WORK = attrgetter(*WORK), (None,) * len(WORK)
+
+
+def time_of(run_at: datetime | str | None, delay_s: Seconds | None) -> dict[str, Any]:
+    if run_at is None:
+        return {} if delay_s is None else {"delay_s": seconds(delay_s)}
+    if delay_s is not None:
+        raise ValueError("pass either run_at or delay_s, not both")
+    return {"run_at": format_instant(run_at)}
+
+
+def payload_of(payload: Any) -> dict[str, Any]:
+    return {} if payload is None else {"payload": msgspec.Raw(encode_json(payload))}
+
+
+def work_of(options: Mapping[str, Any]) -> dict[str, Any]:
+    """The contract's members of `WorkOptions`; what is None is left out."""
+    body = given(**options)
+    if (window_s := body.pop("window_s", None)) is not None:
+        body["timing"] = {"class": "flexible", "window_s": window_s} if window_s else {"class": "precise"}
+    if isinstance(retry := body.get("retry"), RetryPolicy):
+        body["retry"] = given(**{name: getattr(retry, name) for name in RetryPolicy.__struct_fields__})
+    elif isinstance(retry, Mapping):
+        body["retry"] = in_seconds(retry)
+    if "tasks" in body:
+        body["tasks"] = msgspec.Raw(encode_object({name: _task(task) for name, task in body["tasks"].items()}))
+    return body
+
+
+def _task(task: Mapping[str, Any]) -> msgspec.Raw:
+    # A payload of None is one: left out, the task would have the flow's.
+    payload = {"payload": msgspec.Raw(encode_json(task["payload"]))} if "payload" in task else {}
+    return msgspec.Raw(encode_object(work_of(task) | payload))
