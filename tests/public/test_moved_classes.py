@@ -10,6 +10,7 @@ from wheelsched.client import NewJob, RetryPolicy
 MOVED = [
     ("client.jobs", "client.job_options", "JobOptions NewJob RetryPolicy Work WorkOptions"),
     ("client.jobs", "client.fan_out", "FanOut"),
+    ("worker.attempt.job", "worker.attempt.state", "Link Signs"),
 ]
 
 

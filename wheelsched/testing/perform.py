@@ -19,9 +19,10 @@ from wheelsched.testing.threads import TestThreads
 from wheelsched.worker.attempt import hazards
 from wheelsched.worker.attempt.ending import ending_of, predict_outcome
 from wheelsched.worker.attempt.hooks import Hooks
-from wheelsched.worker.attempt.job import Job, Signs, mono_ms
+from wheelsched.worker.attempt.job import Job, mono_ms
 from wheelsched.worker.attempt.links import LocalLink
 from wheelsched.worker.attempt.phases import Phase
+from wheelsched.worker.attempt.state import Signs
 from wheelsched.worker.execution.handlers import Coroutines, Starter
 from wheelsched.worker.outcomes import Postponement, StopReason
 from wheelsched.worker.running.attempts import ABANDON_S, timeout_of

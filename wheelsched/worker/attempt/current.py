@@ -13,9 +13,10 @@ import msgspec
 
 from wheelsched.client import ClaimedJob, NewJob
 from wheelsched.client.encoding import encode_json
-from wheelsched.worker.attempt.job import Job, Signs
+from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.links import LocalLink
 from wheelsched.worker.attempt.scope import running_job
+from wheelsched.worker.attempt.state import Signs
 
 # Set where a job runs without a scope of its own: in eager mode, or when a test calls a function's task.
 CURRENT: Final[ContextVar[Job[Any] | None]] = ContextVar("wheelsched_current_job", default=None)

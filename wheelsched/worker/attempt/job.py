@@ -1,4 +1,4 @@
-"""The `Job` that a handler receives, and the signals that tell it to stop."""
+"""The `Job` that a handler receives."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, get_args, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, get_args, overload
 from zoneinfo import ZoneInfo
 
 from msgspec import Raw
@@ -23,14 +23,16 @@ from wheelsched.client import Children, ClaimedJob, DataInterval
 from wheelsched.client.encoding import encode_json
 from wheelsched.core.limits import PAGE_MAX, PROGRESS_BYTES_MAX
 from wheelsched.core.schemas.enums import LogLevelName
-from wheelsched.leasing.clock import mono_ms as mono_ms
+from wheelsched.leasing.clock import mono_ms
 from wheelsched.leasing.retries import send_patiently
 from wheelsched.worker.attempt import hazards
 from wheelsched.worker.attempt.checkpoints import Checkpoints
-from wheelsched.worker.attempt.phases import NEXT_PHASES, Phase, ShutdownStage
-from wheelsched.worker.attempt.steps import ENCLOSING, PATIENCE_S_MAX, RunningStep, Steps
+from wheelsched.worker.attempt.phases import Phase
+from wheelsched.worker.attempt.state import Link, Signs
+from wheelsched.worker.attempt.step_admission import admit, running_step
+from wheelsched.worker.attempt.steps import RunningStep
 from wheelsched.worker.host.waits import PROGRAMS
-from wheelsched.worker.outcomes import SoftTimeout, Stopped, StopReason
+from wheelsched.worker.outcomes import Stopped
 from wheelsched.worker.payloads.checkpoint_codec import CheckpointCodec, encoded_part
 from wheelsched.worker.payloads.producer import Call, Producer
 from wheelsched.worker.payloads.results import Child, as_child, encode_step_result, step_result, upstream_result
@@ -38,8 +40,6 @@ from wheelsched.worker.payloads.schema import Schema
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
-
-    from wheelsched.worker.attempt.job_log import JobLog
 
     P_co = TypeVar("P_co", covariant=True, default=Any)
 else:  # Before Python 3.13, a type variable cannot have a default at run time.
@@ -49,145 +49,13 @@ else:  # Before Python 3.13, a type variable cannot have a default at run time.
 
 T = TypeVar("T")
 
+# Programs from earlier releases also find `Link` and `Signs` here.
+__all__ = ["Job", "Link", "Signs", "mono_ms"]
+
 _OWNABLE: Final = (asyncio.Future, concurrent.futures.Future, threading.Thread, multiprocessing.pool.Pool, *PROGRAMS)
-_LOOK_AGAIN_S: Final = 0.05
 _OWNING: Final = threading.Lock()
 _CREATING_CHECKPOINTS: Final = threading.Lock()
 _LOG_LEVELS: Final = get_args(LogLevelName)
-
-
-class Link(Protocol):
-    """A job's way to its node. Any thread may use it."""
-
-    lease_s: float  # 0 if no worker holds a lease
-
-    @property
-    def lend_slot(self) -> Callable[[Job, frozenset[str], float], None] | None:
-        """Tells the worker that the job waits so many seconds for room for children in these queues. None if there are no slots."""
-        ...
-
-    def send(self, job: Job, checkpoint: bytes | None) -> concurrent.futures.Future[None]:
-        """Start to store a checkpoint, or with None to acknowledge the attempt. The future raises `Stopped` if the handler must stop."""
-        ...
-
-    def would_deadlock(self) -> bool:
-        """Return whether the calling thread is the one that has to complete such a future."""
-        ...
-
-    def has_context(self, job: Job) -> bool:
-        """Return whether the calling code has inherited the job's context variables, which a plain thread has not."""
-        ...
-
-    def is_handler(self) -> bool:
-        """Return whether the caller is a coroutine handler's own task or a pool handler's own thread, and not one that it has started."""
-        ...
-
-    def refuses_late_steps(self) -> bool:
-        """Return whether the calling handler must start no step late in a shutdown."""
-        ...
-
-    def on_step_refused(self) -> None:
-        """Cancel the calling handler if it is a coroutine. It may end before this returns."""
-
-    def refresh(self, job: Job) -> None:
-        """Bring the job's `Signs.shutdown` up to date for a handler in a thread or a pool process."""
-
-    def log(self, job: Job, level: str, message: str) -> None: ...
-
-
-class Signs:
-    """What the worker knows about an attempt, and has done to it. Any thread may read this.
-
-    Most attempts change little of it, so the defaults are class attributes.
-    """
-
-    phase = Phase.RUNNING
-    shutdown = ShutdownStage.NONE
-    # Why the worker first asked the handler to stop.
-    stopped_for: StopReason | None = None
-    is_acknowledged = False
-    cancel_requested = False
-    lease_lost = False
-    # Whether a program was terminated while a handler in a thread ran. What the handler makes of that is not a real outcome.
-    lost_programs = False
-    soft_deadline_ms: int | None = None
-    had_soft_timeout = False
-    # Whether `soft_timeout.py` raises the soft timeout in the handler, so that no step has to.
-    is_interruptible = False
-    has_warned_of_transaction = False
-    log: JobLog | None = None
-    steps: Steps | None = None
-    # Called in the handler's thread before each save.
-    on_save: Callable[[Job], object] | None = None
-    # What the handler has passed to `Job.own`.
-    owned: list[Any] | None = None
-    on_unsaved: Callable[[frozenset[str | None]], object] | None = None
-
-    def __init__(
-        self, deadline_ms: int | None = None, on_progress: Callable[[bytes], None] | None = None, link: Link | None = None
-    ) -> None:
-        self.link = link
-        self.deadline_ms = deadline_ms
-        self.on_progress = on_progress
-        # The steps that have run but whose results could not be saved, and None if the latest `save_checkpoint` has failed.
-        self.unsaved: set[str | None] = set()
-
-    def enter(self, phase: Phase) -> None:
-        assert phase in NEXT_PHASES[self.phase], f"an attempt cannot go from {self.phase.name} to {phase.name}"
-        self.phase = phase
-
-    @contextmanager
-    def saving(self, step: str | None) -> Iterator[None]:
-        """Note whether the block, which saves a step or with None the whole state, fails. An interruption does not stop the save."""
-        try:
-            yield
-        except (Stopped, SoftTimeout):
-            raise
-        except Exception:
-            self._note_saved(step, is_saved=False)
-            raise
-        if step in self.unsaved:
-            self._note_saved(step, is_saved=True)
-
-    def _note_saved(self, step: str | None, *, is_saved: bool) -> None:
-        (self.unsaved.discard if is_saved else self.unsaved.add)(step)
-        if self.on_unsaved is not None:
-            self.on_unsaved(frozenset(self.unsaved))
-
-    def stop_reason(self, now_ms: int) -> StopReason | None:
-        """Return why the handler must stop. It can see that before the worker's loop does, which it may be blocking."""
-        if self.lease_lost:
-            return StopReason.LOST
-        if self.stopped_for is not None:
-            return self.stopped_for
-        if self.cancel_requested:
-            return StopReason.CANCEL
-        if self.deadline_ms is not None and self.deadline_ms <= now_ms:
-            return StopReason.TIMEOUT
-        return StopReason.SHUTDOWN if self.shutdown and self.shutdown is ShutdownStage.GRACE_OVER else None
-
-    def is_stopping(self) -> bool:
-        return self.stop_reason(mono_ms()) is not None
-
-    def live_steps(self) -> list[RunningStep]:
-        return [] if self.steps is None else self.steps.live()
-
-    def has_handler_ended(self) -> bool:
-        """Return whether the handler and its `around` hooks have ended."""
-        return self.phase is not Phase.RUNNING
-
-    def has_skipped_steps(self) -> bool:
-        return self.steps is not None and bool(self.steps.skipped)
-
-    def take_soft_timeout(self) -> bool:
-        """Clear the soft deadline, and return whether there was one. `SoftTimeout` is raised only once, so that the cleanup can finish."""
-        deadline_ms, self.soft_deadline_ms = self.soft_deadline_ms, None
-        self.had_soft_timeout |= deadline_ms is not None
-        return deadline_ms is not None
-
-    def is_past_soft_deadline(self) -> bool:
-        """Return whether the soft timeout has passed, even if the handler has not noticed."""
-        return self.had_soft_timeout or (self.soft_deadline_ms is not None and self.soft_deadline_ms <= mono_ms())
 
 
 class _Told:
@@ -425,10 +293,7 @@ class Job(Generic[P_co]):
 
         The first call after the task's `soft_timeout_s` raises `SoftTimeout`.
         """
-        if self.should_stop:
-            raise Stopped
-        if (soft_ms := self._signs.soft_deadline_ms) is not None and soft_ms <= mono_ms() and self._signs.take_soft_timeout():
-            raise SoftTimeout
+        self._signs.raise_if_stopped()
 
     def own(self, work: T) -> T:
         """Make `work` end with this attempt, however the attempt ends, and return it. Do not pass anything that other jobs share.
@@ -558,8 +423,8 @@ class Job(Generic[P_co]):
             if self._codec is not None:
                 await self._codec.prepare()
             try:
-                with self._running_step(name) as step:
-                    for pause_s in self._admit(step, may_wait=True):
+                with running_step(self, self._signs, name) as step:
+                    for pause_s in admit(self, self._signs, step, may_wait=True):
                         await asyncio.sleep(pause_s)
                     result = await step.guard(run(step))
             except (Stopped, asyncio.CancelledError) as error:
@@ -581,94 +446,12 @@ class Job(Generic[P_co]):
                 return step_result(name, encode_json(results[name]), schema)
             if self._codec is not None:
                 self._codec.prepare_blocking()
-            with self._running_step(name) as step:
-                for pause_s in self._admit(step, may_wait=asyncio._get_running_loop() is None):
+            with running_step(self, self._signs, name) as step:
+                for pause_s in admit(self, self._signs, step, may_wait=asyncio._get_running_loop() is None):
                     time.sleep(pause_s)
                 with self._saving_step(step, self._call_step(name, function), schema) as result:
                     checkpoints.save_step(name, result, self._send).result()
             return step_result(name, result, schema)
-
-    @contextmanager
-    def _running_step(self, name: str) -> Iterator[RunningStep]:
-        """Make the attempt own a step, and take note if the worker interrupts it."""
-        signs = self._signs
-        with _OWNING:
-            steps = signs.steps = signs.steps or Steps(signs.deadline_ms)
-        step = RunningStep(name, steps, signs.is_stopping)
-        step.outer_steps = enclosing = [outer for outer in ENCLOSING.get() if outer in steps.running]
-        if signs.link is not None and not signs.link.has_context(self):
-            # Any of the handler's steps may have started this thread.
-            step.has_context = False
-            step.outer_steps = enclosing + [other for other in steps.live() if other.has_context and not other.is_waiting]
-        # This comes before `_admit`, so that an attempt which is just ending either waits for the step or refuses it.
-        steps.running.append(step)
-        ENCLOSING.set((*enclosing, step))
-        try:
-            yield step
-            steps.soft_timed_out.discard(name)
-        except BaseException as error:
-            if signs.is_stopping():
-                self._note_skipped(step, steps)
-            elif signs.had_soft_timeout and isinstance(error, SoftTimeout | asyncio.CancelledError) and not step.is_saving:
-                steps.soft_timed_out.add(name)
-            if step.is_refused or not isinstance(error, asyncio.CancelledError):
-                steps.failure_count += 1
-            if step.is_refused and signs.link is not None:
-                signs.link.on_step_refused()  # This comes last, because the handler's loop may be in another thread.
-            raise
-        finally:
-            steps.running.remove(step)
-            ENCLOSING.set(tuple(enclosing))
-
-    def _note_skipped(self, step: RunningStep, steps: Steps) -> None:
-        if not self._signs.has_handler_ended():  # A handler that has ended did not need the step.
-            steps.skipped.add(step.name)
-        for outer in step.outer_steps:
-            outer.has_skipped_inner_step = True
-
-    def _admit(self, step: RunningStep, *, may_wait: bool) -> Iterator[float]:
-        """Yield pauses until a step may start, or raise if it must not."""
-        signs, link = self._signs, self._signs.link
-        # The soft timeout is raised only once. In a task or thread that the handler has started, it might never reach the handler.
-        leaves_soft_timeout = may_wait and signs.is_interruptible and link is not None and not link.is_handler()
-        if leaves_soft_timeout and signs.is_past_soft_deadline() and not signs.had_soft_timeout:
-            yield from self._hold_back(step)
-        if not step.outer_steps:  # Refusing an inner step would cut the outer one in half.
-            if link is not None:
-                link.refresh(self)
-                if signs.shutdown >= ShutdownStage.LATE and not signs.is_acknowledged and link.refuses_late_steps():
-                    yield from self._refuse(step, link, may_wait=may_wait)
-            if signs.has_handler_ended():
-                raise Stopped
-        if self.should_stop or not leaves_soft_timeout:
-            self.raise_if_stopped()
-
-    def _hold_back(self, step: RunningStep) -> Iterator[float]:
-        """Yield pauses while the soft timeout is on its way to the handler or its hooks."""
-        signs, steps = self._signs, self._signs.steps
-        assert steps is not None
-        step.is_waiting = step.is_late = True
-        while (soft_ms := signs.soft_deadline_ms) is not None and not (signs.is_stopping() or signs.has_handler_ended()):
-            if mono_ms() > soft_ms + PATIENCE_S_MAX * 1000 and any(not other.is_late for other in steps.progressing()):
-                break  # The step that delays the soft timeout may be waiting for this one.
-            yield _LOOK_AGAIN_S
-        else:
-            yield _LOOK_AGAIN_S  # They need a moment to end, or to cancel their tasks.
-        step.is_waiting = False
-
-    def _refuse(self, step: RunningStep, link: Link, *, may_wait: bool) -> Iterator[float]:
-        """Yield pauses while other steps are running, and then raise. The exception may cancel them, or close what they are using."""
-        signs, steps = self._signs, self._signs.steps
-        assert steps is not None
-        self._note_skipped(step, steps)
-        step.is_waiting = True
-        # A running step may be waiting for the handler's clean-up, and then needs some of the grace period after that.
-        last_stage = ShutdownStage.LAST_QUARTER if link.is_handler() else ShutdownStage.GRACE_OVER
-        while may_wait and steps.progressing() and signs.shutdown < last_stage and not signs.is_stopping():
-            yield _LOOK_AGAIN_S
-            link.refresh(self)
-        step.is_refused = True
-        raise asyncio.CancelledError  # `except Exception` must not take it for a failure.
 
     def _call_step(self, name: str, function: Callable[[], Any]) -> Any:
         """Call a step's function, even if only its save has failed before. The handler may now be asking for a smaller result."""

@@ -18,10 +18,11 @@ from wheelsched.core.job_logs import fitted
 from wheelsched.leasing.report import is_temporary
 from wheelsched.leasing.retries import RETRY_INTERVAL_S
 from wheelsched.worker.attempt import scope
-from wheelsched.worker.attempt.job import Job, Signs
+from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.job_log import JobLog
 from wheelsched.worker.attempt.log_capture import capture_logging
 from wheelsched.worker.attempt.phases import Phase
+from wheelsched.worker.attempt.state import Signs
 from wheelsched.worker.attempt.steps import cancel_between_steps
 from wheelsched.worker.outcomes import Stopped
 

@@ -11,7 +11,8 @@ from collections.abc import Coroutine, Generator, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from wheelsched.worker.attempt.job import Signs, mono_ms
+from wheelsched.worker.attempt.job import mono_ms
+from wheelsched.worker.attempt.state import Signs
 from wheelsched.worker.outcomes import SoftTimeout
 
 _SIGNAL: Final = signal.SIGUSR1
