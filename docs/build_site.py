@@ -22,7 +22,7 @@ from wheelsched import __version__
 ROOT = Path(__file__).resolve().parents[1]
 BUILD = ROOT / "build"
 SOURCE = BUILD / "pages"
-REDIRECTS = ("docs/reference/node.md",)  # These only keep a released path working, so the navigation omits them.
+REDIRECTS = ("docs/importing.md", "docs/reference/node.md")  # These only keep a released path working, so the navigation omits them.
 SETTINGS = {
     "project": "wheelsched",
     "version": __version__,

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.drill.audit import RULES
+from tests.harness.releases import RELEASES, release_tree
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "tests/cases.md", *ROOT.glob("examples/*/*.md"), *sorted((ROOT / "docs").rglob("*.md"))]
@@ -27,6 +28,13 @@ LOOK_UPS = {
     "rate limit": "queues",
     "dead letter": "retries",
     "checkpoint": "steps",
+}
+
+# These releases name pages that have since been renamed, but only in comments, module docstrings and a contributor's tool.
+RENAMED_PAGES = {
+    "84557fa": {"cron", "decisions/0008-cron-of-our-own"},
+    "9f19729": {"console", "first-start", "metrics", "raft", "traces", "decisions/0008-cron-of-our-own"},
+    "489d8e74": {"formats", "metrics", "python", "raft", "decisions/0008-cron-of-our-own"},
 }
 
 
@@ -56,6 +64,25 @@ def test_every_link_and_anchor_resolves(page: Path) -> None:
         target = page.parent / name if name else page
         if not target.exists() or (anchor and anchor not in anchors_of(target)):
             broken.append(link)
+    assert not broken
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", [*RELEASES, "today"])
+def test_pages_and_anchors_that_a_release_names_still_exist(release: str) -> None:
+    """Installed nodes, commands and alerts keep sending their users to these places."""
+    tree = ROOT if release == "today" else release_tree(release)
+    patterns = ("wheelsched/**/*.py", "wheelsched/**/*.js", "sdk/typescript/src/**/*.ts", "conf/**/*.*")
+    source = "\n".join(path.read_text(encoding="utf-8") for pattern in patterns for path in tree.glob(pattern))
+    links = set(re.findall(r"(?:docs/|\]\()([\w/-]+)\.md(?:#([\w-]+))?", source))
+    assert links
+    broken = []
+    for name, anchor in sorted(links):
+        if name in RENAMED_PAGES.get(release, ()):
+            continue
+        page = ROOT / f"docs/{name}.md"
+        if not page.exists() or (anchor and anchor not in anchors_of(page)):
+            broken.append((name, anchor))
     assert not broken
 
 
@@ -105,7 +132,7 @@ def test_the_readme_lists_every_page() -> None:
     """Its table is the navigation of the site. It omits a page that only keeps a released path working."""
     table = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Documentation\n")[2]
     pages = [page.relative_to(ROOT) for pattern in ("docs/*.md", "docs/*/*.md") for page in ROOT.glob(pattern)]
-    assert [str(page) for page in pages if f"({page})" not in table] == ["docs/reference/node.md"]
+    assert [str(page) for page in pages if f"({page})" not in table] == ["docs/importing.md", "docs/reference/node.md"]
 
 
 @pytest.mark.slow
