@@ -2,11 +2,13 @@
 
 import signal
 import time
+from collections import Counter
 
 import pytest
 from http_calls import Http, wait_until
 
 from tests.e2e.test_refused_tokens import Gateway, open_gateway, run
+from tests.harness.cluster_process import ClusterProcesses
 from tests.support.receivers import answer
 from tests.support.token_server import TokenServer
 
@@ -34,7 +36,7 @@ class BrokenGateway(Gateway):
 
     def receive(self, request):
         if request.body == b'"slow"':
-            time.sleep(0.6)  # A second attempt would start within a period of one second, and end after it.
+            time.sleep(3.1)  # The first attempt ends after a retry period of three seconds.
         return super().receive(request)
 
 
@@ -59,7 +61,7 @@ def test_a_slow_renewal_that_revokes_the_old_token_kills_no_job(make_node, tmp_p
     assert responses == [answer(200)] or (responses == [answer(401), answer(200)] and not count_every_response)
 
 
-@pytest.mark.parametrize("retry", [{"for_s": 1}, pytest.param({"max_attempts": 1}, marks=pytest.mark.soak)], ids=["period", "one attempt"])
+@pytest.mark.parametrize("retry", [{"for_s": 3}, pytest.param({"max_attempts": 1}, marks=pytest.mark.soak)], ids=["period", "one attempt"])
 def test_a_job_survives_the_token_that_an_outage_left_behind(make_node, tmp_path, retry):
     with (
         open_gateway(tmp_path, BrokenGateway) as gateway,
@@ -73,3 +75,35 @@ def test_a_job_survives_the_token_that_an_outage_left_behind(make_node, tmp_path
         wait_until(lambda: len(gateway.receiver.received) >= call_count + 2 or http.get("/v1/jobs?queue=api&status=SUCCEEDED")["jobs"])
         job = gateway.job(payload="slow", retry={**retry, "initial_backoff_s": 0})
         assert run(http, job)["status"] == "SUCCEEDED"
+
+
+def run_together(http, body, count):
+    """Run several such jobs, and return their final statuses."""
+    paths = ["/v1/jobs/" + http.post("/v1/jobs", body)["job_id"] for _ in range(count)]
+    for path in paths:
+        wait_until(lambda path=path: http.get(path)["status"] in ("SUCCEEDED", "DEAD"), timeout_s=60, every_s=0.1)
+    return Counter(http.get(path)["status"] for path in paths)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    ("size", "outage_s", "attempts"),
+    [(1, 12, 1), *(pytest.param(size, 42, attempts, marks=pytest.mark.soak) for size, attempts in ((1, 2), (3, 1), (3, 2)))],
+)
+def test_jobs_stop_dying_once_the_receiver_is_repaired(tmp_path, request, size, outage_s, attempts):
+    with open_gateway(tmp_path, BrokenGateway) as gateway:
+        settings = {"executor.secrets_dir": gateway.secrets, "executor.allow_networks": '["127.0.0.0/8"]'}
+        cluster = ClusterProcesses(tmp_path / "nodes", size, settings=settings)
+        request.addfinalizer(cluster.kill)
+        cluster.start()
+        job = gateway.job(retry={"max_attempts": attempts, "initial_backoff_s": 0.1})
+        with Http(cluster.nodes["n1"].url) as http:
+            repair_at_s = time.monotonic() + outage_s
+            while time.monotonic() < repair_at_s:
+                assert run_together(http, job, size) == {"DEAD": size}
+                time.sleep(0.3)
+            gateway.is_broken = False
+            time.sleep(1)
+            run_together(http, job, 10 * size)  # Jobs keep arriving, so each executor learns that its last token is bad.
+            assert run_together(http, job, 32) == {"SUCCEEDED": 32}
+    assert max(Counter(call.headers["webhook-id"] for call in gateway.receiver.received).values()) == attempts

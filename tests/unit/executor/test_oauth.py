@@ -112,14 +112,15 @@ DAYS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("lifetime_s", "dying_from_token"), [(900, 0), (900, 50), (86_400, 0), (86_400, 1_000)])
+@pytest.mark.parametrize(("lifetime_s", "dying_count"), [(900, 0), (900, 50), (86_400, 0), (86_400, 50)])
 @pytest.mark.parametrize("responses", DAYS.values(), ids=DAYS)
-async def test_a_day_of_rejections_makes_few_token_requests_and_a_revocation_is_still_repaired(responses, lifetime_s, dying_from_token):
+async def test_a_day_of_rejections_makes_few_token_requests_and_a_revocation_is_still_repaired(responses, lifetime_s, dying_count):
     issuer = Issuer(expires_in=lifetime_s)
-    for after_s, response in zip([0.5] * 1_200 + [20] * 4_290, cycle(responses)):
-        issuer.respond(await issuer.get(after_s, response[1], issuer.count >= dying_from_token), *response, retries_403=True)
+    last_attempts = range(0, 101 * dying_count, 101)
+    for number, (after_s, response) in enumerate(zip([0.5] * 1_200 + [20] * 4_290, cycle(responses))):
+        issuer.respond(await issuer.get(after_s, response[1], number in last_attempts), *response, retries_403=True)
     print(f"{issuer.count} token requests")
-    assert 90 <= issuer.count <= 120
+    assert 90 <= issuer.count <= 120 + dying_count
     for _ in range(5):
         issuer.respond(token := await issuer.get(2), 200, "/good")
         issuer.respond(token, 401, "/good")
@@ -147,6 +148,23 @@ async def test_a_last_attempt_gets_a_new_token_after_each_outage(route):
         assert token != rejected
         issuer.respond(token, 200, route)
         issuer.respond(token, 200)
+
+
+async def test_every_last_attempt_in_an_outage_gets_a_new_token():
+    issuer = Issuer(expires_in=86_400)
+    tokens = [await reject_for_100_seconds(issuer)]
+    for _ in range(10):
+        tokens.append(await issuer.get(1, is_last_attempt=True))
+        issuer.respond(tokens[-1])
+    assert len(set(tokens)) == len(tokens)
+
+
+async def test_a_flood_of_last_attempts_costs_at_most_a_token_a_second():
+    issuer, loop = Issuer(expires_in=86_400), asyncio.get_running_loop()
+    end_s = loop.time() + 30
+    while loop.time() < end_s:
+        issuer.respond(await issuer.get(0.05, is_last_attempt=True))
+    assert 20 < issuer.count <= 31
 
 
 async def test_a_healthy_route_leaves_the_extra_token_for_the_route_that_needs_it():
