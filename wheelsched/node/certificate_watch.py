@@ -66,14 +66,21 @@ class CertificateWatch:
             for path in Path(self._secrets_dir).glob(pattern):
                 with suppress(OSError):
                     key = path, path.stat().st_ctime_ns
-                    self._parsed[key] = earlier.get(key) or read_validities(str(path))
-        return _select_overdue(certificate for parsed in self._parsed.values() for certificate in parsed)
+                    self._parsed[key] = earlier.get(key) or read_validities(str(path), is_authority=path.name == "ca.pem")
+        return _select_overdue([certificate for parsed in self._parsed.values() for certificate in parsed])
 
 
-def _select_overdue(certificates: Iterable[CertificateValidity]) -> list[CertificateValidity]:
+def _select_overdue(certificates: list[CertificateValidity]) -> list[CertificateValidity]:
     """Return the overdue certificate that expires first in each file, for the `FILES_MAX` most urgent files."""
     now_s = time()
     by_file: dict[str, CertificateValidity] = {}
-    for certificate in sorted((each for each in certificates if each.is_renewal_overdue(now_s)), key=lambda each: each.end_s):
+    in_use = _without_retired(certificates, now_s)
+    for certificate in sorted((each for each in in_use if each.is_renewal_overdue(now_s)), key=lambda each: each.end_s):
         by_file.setdefault(certificate.file, certificate)
     return list(by_file.values())[:FILES_MAX]
+
+
+def _without_retired(certificates: list[CertificateValidity], now_s: float) -> list[CertificateValidity]:
+    """Leave out each expired CA that another in its file has outlived. A bundle needs one valid CA, but a chain needs all its links."""
+    last_end_s = {each.file: each.end_s for each in sorted(certificates, key=lambda each: each.end_s) if each.is_authority}
+    return [each for each in certificates if not each.is_authority or each.end_s >= min(now_s, last_end_s[each.file])]

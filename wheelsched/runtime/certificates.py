@@ -21,11 +21,12 @@ _PEM_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 class CertificateValidity(NamedTuple):
-    """The period in which one of a file's certificates is valid, in Unix seconds."""
+    """The period in which one of a file's certificates is valid, in Unix seconds. `is_authority` says that the file lists trusted CAs."""
 
     file: str
     start_s: int
     end_s: int
+    is_authority: bool = False
 
     def is_renewal_overdue(self, now_s: float) -> bool:
         return self.end_s - now_s < min(NOTICE_S, NOTICE_SHARE_MAX * max(self.end_s - self.start_s, 0))
@@ -36,7 +37,7 @@ def earliest_end_s(certificates: Iterable[CertificateValidity]) -> int:
     return min((each.end_s for each in certificates), default=0)
 
 
-def read_validities(file: str) -> tuple[CertificateValidity, ...]:
+def read_validities(file: str, *, is_authority: bool = False) -> tuple[CertificateValidity, ...]:
     """Return the validity of each certificate in a PEM file, skipping whatever cannot be read."""
     try:
         text = read_bytes(file, bytes_max=_PEM_BYTES_MAX).decode("latin-1")
@@ -45,7 +46,7 @@ def read_validities(file: str) -> tuple[CertificateValidity, ...]:
     found = []
     for pem in re.findall(f"{ssl.PEM_HEADER}[^-]*{ssl.PEM_FOOTER}", text):
         with suppress(ValueError, IndexError):
-            found.append(CertificateValidity(file, *_parse_validity(pem)))
+            found.append(CertificateValidity(file, *_parse_validity(pem), is_authority))
     return tuple(found)
 
 

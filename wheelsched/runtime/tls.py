@@ -36,8 +36,8 @@ class ExpiringTlsContext(ssl.SSLContext):
     def end_s(self) -> int:
         return earliest_end_s(self.certificates)
 
-    def note_expiry(self, file: str) -> None:
-        self.certificates += read_validities(file)
+    def note_expiry(self, file: str, *, is_authority: bool = False) -> None:
+        self.certificates += read_validities(file, is_authority=is_authority)
 
 
 def client_port_context(settings: HttpTlsSettings) -> ExpiringTlsContext:
@@ -58,7 +58,7 @@ def client_port_context(settings: HttpTlsSettings) -> ExpiringTlsContext:
 
 def load_authority(context: ExpiringTlsContext, setting: str, file: str) -> None:
     """Make `context` trust the certificate authority in `file`. `setting` names the file's setting in errors."""
-    context.note_expiry(file)
+    context.note_expiry(file, is_authority=True)
     try:
         context.load_verify_locations(file)
     except (OSError, ssl.SSLError) as error:
