@@ -212,6 +212,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
             release=__version__,
             nodes=settings.cluster.nodes,
             health=node.health,
+            on_backup=node.backups.remember,
             format_max=offered_format(settings),
             node=settings.node,
             roster=roster,

@@ -56,7 +56,7 @@ class GaugeCollector:
         yield "archive_dropped_total", (), node.archive.dropped_count if node.archive else 0
         yield "time_zone_data_info", (node.zones.version,), 1
         yield "certificate_end_timestamp_seconds", (), earliest_end_s(node.certificates.of_ports())
-        if done_at_ms := node.backups.done_at_ms:
+        if done_at_ms := node.backups.last_known().at_ms:
             yield "backup_success_timestamp_seconds", (), done_at_ms / 1000
         yield from node.continuous_backups.samples()
 

@@ -341,6 +341,7 @@ class Node(NodeComponents):
         free_bytes = self.store.statistics().disk_free_bytes
         lag_ms = self.dispatcher.firing.lag_ms()
         grace_ms = 1_000 * max(self.settings.executor.grace_s, self.settings.http.drain_s)
+        last_backup = self.backups.last_known()
         return NodeHealthReport(
             self.readiness().reasons,
             free_bytes,
@@ -352,11 +353,12 @@ class Node(NodeComponents):
             self.dispatcher.callbacks.targets.in_flight > 0 and self.clock.mono_ms() - self.stepped_down_mono_ms < grace_ms,
             self.risks,
             self.vitals.recent_fsync_ms(),
-            self._backup_age_ms(),
+            self._backup_age_ms(self.backups.done_at_ms),
+            last_backup,
+            self._backup_age_ms(last_backup.at_ms),
         )
 
-    def _backup_age_ms(self) -> int | None:
-        done_at_ms = self.backups.done_at_ms
+    def _backup_age_ms(self, done_at_ms: int) -> int | None:
         return self.clock.wall_ms() - done_at_ms if done_at_ms and not self.continuous_backups.is_on else None
 
 

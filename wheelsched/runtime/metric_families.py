@@ -115,7 +115,7 @@ SECTIONS: Final = {
         MetricFamily("gauge", "store_damaged", "1 if the background check has found damage in this node's stored data."),
         MetricFamily("gauge", "store_bytes", "Size of the data on disk."),
         MetricFamily("gauge", "disk_free_bytes", "Free space on the disk that holds the data directory."),
-        MetricFamily("gauge", "backup_success_timestamp_seconds", "When this node last finished a backup; absent before the first."),
+        MetricFamily("gauge", "backup_success_timestamp_seconds", "When any node last finished a backup; absent before the first."),
         MetricFamily("gauge", "certificate_end_timestamp_seconds", "Earliest expiry of this node's TLS certificates; 0 if it has none."),
         MetricFamily(
             "gauge",

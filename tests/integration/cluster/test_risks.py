@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from tests.harness.certificates import Authority
 from tests.harness.http import call
 from tests.harness.pages import ROOT
-from tests.harness.socket_cluster import cluster_of, in_memory
+from tests.harness.socket_cluster import cluster_of, in_memory, metrics_of
 from wheelsched.cluster.membership.risks import RUNBOOKS
 from wheelsched.node import canaries, certificate_watch, risk_monitor
 from wheelsched.node.certificate_watch import CertificateWatch
@@ -101,3 +101,46 @@ async def test_only_the_newest_backup_of_all_nodes_counts(monkeypatch):
             node = cluster.nodes[name]
             node.backups.done_at_ms = node.clock.wall_ms() - days * DAY_S * 1_000
             assert [risk.detail for risk in (await cluster.view()).risks] == expected
+
+
+async def old_backups(cluster, name):
+    return [risk.detail for risk in (await cluster.view(name)).risks if risk.code == "backup-old"]
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_an_old_backup_is_reported_while_its_node_is_down_and_after_that_is_replaced(monkeypatch):
+    in_memory(monkeypatch).kept.update(n2=None, n3=None)
+    names, expected = ("n1", "n2", "n3"), ["the last backup, which n1 took, is 3 days old"]
+    async with cluster_of(*names, spare=["n4"]) as cluster:
+        at_ms = cluster.nodes["n1"].backups.done_at_ms = cluster.nodes["n1"].clock.wall_ms() - 3 * DAY_S * 1_000
+        await asyncio.sleep(3)
+        await cluster.kill("n1")
+        assert await old_backups(cluster, "n2") == expected
+
+        for name in names[1:]:
+            await cluster.kill(name)
+        await asyncio.gather(*(cluster.start(name, names) for name in names[1:]))
+        await asyncio.sleep(15)
+        assert await old_backups(cluster, "n3") == expected
+
+        await cluster.add("n4", through="n2")
+        await call(cluster.nodes["n2"], "DELETE", "/v1/cluster/nodes/n1?force=true")
+        await asyncio.sleep(10)
+        assert await old_backups(cluster, "n4") == expected
+        assert [(await metrics_of(node))["backup_success_timestamp_seconds"] for node in cluster.nodes.values()] == [at_ms / 1_000] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_a_recent_backup_still_counts_when_its_node_is_down_but_one_from_the_future_does_not_spread(monkeypatch):
+    in_memory(monkeypatch)
+    async with cluster_of("n1", "n2", "n3") as cluster:
+        now_ms = cluster.nodes["n1"].clock.wall_ms()
+        for name, days in (("n1", 0), ("n2", -3), ("n3", 100)):
+            cluster.nodes[name].backups.done_at_ms = now_ms + days * DAY_S * 1_000
+        await asyncio.sleep(3)
+        for name in ("n1", "n3"):
+            await cluster.kill(name)
+        assert await old_backups(cluster, "n2") == []
+        assert (await metrics_of(cluster.nodes["n2"]))["backup_success_timestamp_seconds"] == now_ms / 1_000

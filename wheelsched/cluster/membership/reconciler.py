@@ -33,7 +33,15 @@ from wheelsched.cluster.membership.planner import (
     plan_transfer,
 )
 from wheelsched.cluster.membership.replication_factor import new_replication_factor
-from wheelsched.cluster.membership.rpcs import ORDER, REPORT, MembershipRpcHandler, MembershipStep, NodeStatusReport
+from wheelsched.cluster.membership.rpcs import (
+    LAST_BACKUP,
+    ORDER,
+    REPORT,
+    LastBackup,
+    MembershipRpcHandler,
+    MembershipStep,
+    NodeStatusReport,
+)
 from wheelsched.cluster.membership.standby import is_switching
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
@@ -85,6 +93,7 @@ class MembershipReconciler:
         removed_because: Callable[[], str] = str,
         is_connected: Callable[[int], bool] = lambda _node: True,
         replace_after_ms: int = 0,
+        on_backup: Callable[[LastBackup], None] = lambda _backup: None,
     ) -> None:
         """Create the reconciler.
 
@@ -96,6 +105,7 @@ class MembershipReconciler:
         """
         self._table = table
         self._identity = identity
+        self._on_backup = on_backup
         self._local = local
         self._ask = ask
         self._propose = propose
@@ -143,6 +153,7 @@ class MembershipReconciler:
         elapsed_ms, self._asked_mono_ms = now_ms - self._asked_mono_ms, now_ms
         reports = await self.reports()
         await self._judge_health(reports, elapsed_ms)
+        await self._share_last_backup(reports)
         state = self.plan_input(reports)
         if await self._record(state):
             state = self.plan_input(state.reports)
@@ -199,14 +210,27 @@ class MembershipReconciler:
         earlier, state = self.health.records, self.plan_input({})
         drained = [node for node in state.expected() if state.must_leave(node)]
         records = judge_health(earlier, state.active(), vitals, elapsed_ms, drained)
+        if records or earlier:
+            self.health.update(records)
+            others = [node for node in vitals if node != self._identity.raft_id]
+            await self._send_to(others, HEALTH_RECORDS.name, HEALTH_RECORDS.encode((records,)))
+
+    async def _share_last_backup(self, reports: Mapping[int, NodeStatusReport]) -> None:
+        """Send the latest backup that any node knows of to those that do not. Older releases report none, and get none."""
+        known = {node: report.health.last_backup for node, report in reports.items() if report.health and report.health.last_backup}
+        latest = max(known.values(), default=LastBackup())
+        self._on_backup(latest)
+        behind = [node for node, backup in known.items() if backup < latest and node != self._identity.raft_id]
+        await self._send_to(behind, LAST_BACKUP.name, LAST_BACKUP.encode((latest,)))
+
+    async def _send_to(self, nodes: Iterable[int], name: str, body: bytes) -> None:
+        """Send a request to several nodes. A failure is ignored, because the next pass sends it again."""
 
         async def send(node: int) -> None:
             with suppress(WheelschedError):
-                await self._ask(node, HEALTH_RECORDS.name, HEALTH_RECORDS.encode((records,)), INTERVAL_MS)
+                await self._ask(node, name, body, INTERVAL_MS)
 
-        if records or earlier:
-            self.health.update(records)
-            await asyncio.gather(*(send(node) for node in vitals if node != self._identity.raft_id))
+        await asyncio.gather(*map(send, nodes))
 
     def describe_degraded(self) -> dict[int, str]:
         """Return a sentence for the operator about each degraded node."""

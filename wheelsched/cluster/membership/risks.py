@@ -101,6 +101,9 @@ def node_risks(name: str, health: NodeHealthReport, *, may_be_unready: bool) -> 
 
 def old_backup_risks(healths: Mapping[str, NodeHealthReport]) -> Iterator[Risk]:
     ages = [(health.backup_age_ms, name) for name, health in healths.items() if health.backup_age_ms is not None]
+    for health in healths.values():
+        if health.last_backup is not None and health.last_backup_age_ms is not None:
+            ages.append((health.last_backup_age_ms, health.last_backup.node))
     age_ms, name = min(ages, default=(0, ""))
     if age_ms > BACKUP_OLD_MS:
         yield Risk("backup-old", f"the last backup, which {name} took, is {age_ms // _DAY_MS} days old", name)

@@ -101,6 +101,13 @@ class Risk(msgspec.Struct, array_like=True, frozen=True, gc=False):
     subject: str = ""
 
 
+class LastBackup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
+    """When the cluster's latest backup ended, or 0 if none is known, and the name of the node that took it."""
+
+    at_ms: int = 0
+    node: str = ""
+
+
 class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A node's own assessment of its health.
 
@@ -112,6 +119,8 @@ class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `risks`: those that only the node itself can see.
     `recent_fsync_ms`: how long its fsyncs took when it last wrote.
     `backup_age_ms`: the age of the last backup that it took, or None if it has taken none or backs up continuously.
+    `last_backup`: the latest backup of any node that it knows of, or None from an older release.
+    `last_backup_age_ms`: like `backup_age_ms`, for that backup.
     """
 
     reasons: tuple[str, ...]
@@ -125,6 +134,8 @@ class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     risks: tuple[Risk, ...] = ()
     recent_fsync_ms: int = 0
     backup_age_ms: int | None = None
+    last_backup: LastBackup | None = None
+    last_backup_age_ms: int | None = None
 
 
 class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -199,6 +210,7 @@ class MembershipStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 REPORT: Final[Rpc[NodeStatusReport]] = BareRpc("member-report", None, NodeStatusReport)
 ORDER: Final[Rpc[None]] = BareRpc("member-change", MembershipStep, None)
+LAST_BACKUP: Final[Rpc[None]] = BareRpc("last-backup", LastBackup, None)
 
 
 class MembershipRpcHandler:

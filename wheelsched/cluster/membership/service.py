@@ -11,7 +11,7 @@ from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor, Propose
 from wheelsched.cluster.membership.placement_risks import PlacementRisk, find_risks
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
-from wheelsched.cluster.membership.rpcs import MembershipRpcHandler, NodeHealthReport
+from wheelsched.cluster.membership.rpcs import LAST_BACKUP, LastBackup, MembershipRpcHandler, NodeHealthReport
 from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.membership.standby_lag import StandbyLagMonitor
 from wheelsched.cluster.replication.multi_raft import MultiRaft
@@ -52,6 +52,7 @@ class MembershipService:
         standby_lag_max_s: int = 0,
         replication_factor: int = 0,
         replace_after_s: int = 0,
+        on_backup: Callable[[LastBackup], None] = lambda _backup: None,
     ) -> None:
         """Build the components, and set the transport's peers from the member table. From now on, new nodes can join through this node.
 
@@ -63,6 +64,7 @@ class MembershipService:
         `roster`: this node's record of the standby nodes, which the service updates whenever the member table changes.
         """
         self._identity = identity
+        self._on_backup = on_backup
         self._transport = transport
         self.table = MemberTable(store)
         self._nodes = nodes
@@ -98,6 +100,7 @@ class MembershipService:
             removed_because=lambda: transport.removed_because,
             is_connected=self._is_connected,
             replace_after_ms=replace_after_s * 1_000,
+            on_backup=on_backup,
         )
         offsets = transport.offsets
         self.admin = ClusterAdmin(
@@ -119,6 +122,7 @@ class MembershipService:
     def register(self, server: RpcServer) -> None:
         self.local.register(server)
         server.serve(HEALTH_RECORDS, self.reconciler.health.update)
+        server.serve(LAST_BACKUP, self._on_backup)
 
     def _is_connected(self, node: int) -> bool:
         return node == self._identity.raft_id or self._transport.is_connected(node)

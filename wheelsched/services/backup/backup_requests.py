@@ -12,9 +12,11 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final, Literal
 
+import msgspec
 import structlog
 
 from wheelsched import __version__
+from wheelsched.cluster.membership.rpcs import LastBackup
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock, Rng
@@ -38,6 +40,8 @@ from wheelsched.store.scratch import SCRATCH_NAME
 RECENT_MAX: Final = 20
 MIB: Final = 1024 * 1024
 DONE_KEY: Final = b"B"  # the key in raft_meta for the time of this node's last successful backup
+# The key in raft_meta for the latest backup that this node was told of. It is not replicated, and earlier releases never read it.
+HEARD_KEY: Final = b"Bh"
 
 READ_BACKUP: Final[Rpc[BackupSnapshotReadResponse]] = Rpc("read_backup", tuple[int, bytes, int], BackupSnapshotReadResponse)
 
@@ -118,6 +122,25 @@ class BackupService:
         row flushes every group's write buffer.
         """
         return int.from_bytes(self._store.get(keys.RAFT_META, DONE_KEY) or b"", "big")
+
+    @cached_property
+    def _heard(self) -> LastBackup:
+        row = self._store.get(keys.RAFT_META, HEARD_KEY)
+        return msgspec.msgpack.decode(row, type=LastBackup) if row else LastBackup()
+
+    def last_known(self) -> LastBackup:
+        """Return the latest backup that this node took or was told of.
+
+        A time in the future comes from a wrong clock. It does not count, because it would hide all later backups from every node.
+        """
+        known = (LastBackup(self.done_at_ms, self._settings.node.id), self._heard)
+        return max((backup for backup in known if 0 < backup.at_ms <= self._clock.wall_ms()), default=LastBackup())
+
+    def remember(self, backup: LastBackup) -> None:
+        """Store the time of another node's backup, so that it outlives that node."""
+        if backup > self.last_known() and backup.at_ms <= self._clock.wall_ms() and not self._draining:
+            self._store.write({keys.RAFT_META: {HEARD_KEY: msgspec.msgpack.encode(backup)}})
+            self._heard = backup
 
     def drain(self) -> None:
         """Abort any running backup, because the node is about to stop."""
