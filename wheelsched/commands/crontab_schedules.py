@@ -13,7 +13,7 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, NewSchedule, Schedule
-from wheelsched.commands.crontab_file import CrontabFile, CrontabVersion
+from wheelsched.commands.crontab_file import CrontabFile, CrontabLine, CrontabVersion
 from wheelsched.commands.crontab_identity import (
     IDENTITY_LABELS,
     REMOVED_LABEL,
@@ -23,7 +23,7 @@ from wheelsched.commands.crontab_identity import (
     family_of,
     line_id,
 )
-from wheelsched.commands.crontab_warnings import describe_rejection, warn_of_locks, warn_of_lost_settings
+from wheelsched.commands.crontab_warnings import describe_rejection, warn_of_locks, warn_of_lost_run, warn_of_lost_settings, warn_of_pauses
 from wheelsched.core.errors import (
     CredentialInPayload,
     Forbidden,
@@ -94,6 +94,11 @@ class CrontabSchedules:
     def last_bindings(self) -> Mapping[str, LineBinding]:
         return self._assignment.bindings
 
+    async def paused_lines(self, crontab: CrontabVersion) -> dict[str, CrontabLine]:
+        """Return the lines that were paused when the schedules were last read, by schedule name."""
+        bindings = await self.bindings(crontab)
+        return {name: bindings[name].line for name, stored in self._stored.items() if stored.paused and name in bindings}
+
     async def get(self, name: str) -> Schedule | None:
         with suppress(NotFound):
             return await self._client.schedules.get(name)
@@ -120,6 +125,7 @@ class CrontabSchedules:
         self._differences = set()
         overlapping = {name for name, stored in self._stored.items() if _allows_overlap(stored)}
         warn_of_locks(binding.line for name, binding in changes.bindings.items() if name in overlapping)
+        warn_of_pauses(await self.paused_lines(crontab))
         log.info("crontab_stored", schedules=len(crontab.schedules), changed=len(changes.to_store))
 
     async def delete_resumed(self, crontab: CrontabVersion) -> None:
@@ -233,6 +239,7 @@ class CrontabSchedules:
             with suppress(NotFound):
                 await self._client.schedules.delete(schedule.name)
                 log.info("schedule_deleted", schedule=schedule.name, was_paused=schedule.paused)
+                warn_of_lost_run(schedule)
                 warn_of_lost_settings(schedule, self._file)
 
     def _on_failures(self, failures: list[tuple[str, WheelschedError]], bindings: Mapping[str, LineBinding], *, is_first: bool) -> None:

@@ -1,9 +1,10 @@
-"""Explains the surprises in storing a crontab: local lock files, lost settings and rejected lines."""
+"""Explains the surprises in storing a crontab: local lock files, paused lines, lost runs and settings, and rejected lines."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+import time
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import structlog
@@ -35,6 +36,19 @@ def warn_of_locks(overlapping: Iterable[CrontabLine]) -> None:
     if places := [line.place for line in overlapping if _LOCK_PROGRAM.search(line.entry.command)]:
         remedy = "a lock file does not stop a run on another machine; give every worker --overlap forbid"
         log.warning("crontab_lock_is_local", lines=places, remedy=remedy)
+
+
+def warn_of_pauses(paused: Mapping[str, CrontabLine]) -> None:
+    for name, line in paused.items():
+        log.warning("crontab_line_paused", line=line.place, schedule=name, remedy=f"to let it run: wheelsched schedules resume {name}")
+
+
+def warn_of_lost_run(deleted: Schedule) -> None:
+    """Warn if a schedule was deleted between an occurrence and its delayed start. A new schedule begins with the next occurrence."""
+    is_delayed = bool(deleted.jitter_s or deleted.window_s) and not (deleted.paused or deleted.shadow)
+    if is_delayed and deleted.next_runs and deleted.next_runs[0].timestamp() <= time.time():
+        remedy = "if its command was only edited, start the new schedule with wheelsched schedules run"
+        log.warning("crontab_run_lost", schedule=deleted.name, scheduled_for=deleted.next_runs[0].isoformat(), remedy=remedy)
 
 
 def warn_of_lost_settings(deleted: Schedule, file: CrontabFile) -> None:

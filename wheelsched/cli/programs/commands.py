@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -112,6 +113,7 @@ def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: f
     # `exec` starts faster without the importers.
     from wheelsched.commands.crontab_app import crontab_app
     from wheelsched.commands.crontab_file import CrontabFile
+    from wheelsched.commands.crontab_table import plan_with_pauses
     from wheelsched.commands.machine_zone import machine_zone
     from wheelsched.cron import ZoneData
 
@@ -120,7 +122,7 @@ def crontab(output: Output, queue: str, path: Path, zone: str | None, lease_s: f
         file = CrontabFile(path=path, queue=queue, zone=zone or machine_zone(ZoneData.of_package()), **reading)
         first = file.parse(file.read())
         output.say(f"reading {path} in the time zone {file.zone}")
-        print_plan(output, first.plan)
+        print_plan(output, asyncio.run(plan_with_pauses(file, first, WorkerOptions.of(options))))
         problems = [str(problem) for problem in first.plan.problems]
         output.result({"queues": [queue], "zone": file.zone, "schedules": list(first.entries), "problems": problems})
         if file.strict and problems:
