@@ -18,6 +18,8 @@ def native_modules() -> list[Extension]:
     # The records are little endian on the wire and in memory alike; a big-endian machine keeps the twins.
     if cythonize is None or sys.byteorder != "little":
         return []
+    if sys.platform == "win32":  # It is supported only for development, and the sources are written for GCC and Clang.
+        return []
     sources = [
         Extension(f"wheelsched._native.{name}", [f"native/{name}.pyx"], extra_compile_args=OPTIMISATION)
         for name in ("wheel", "ready", "batches", "rows", "heads")

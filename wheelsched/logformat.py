@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import logging
+import sys
 import textwrap
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -82,8 +83,9 @@ def _rendering(format: str, stream: TextIO, to_json: JsonWriter) -> list[Process
     def render_json(_logger: WrappedLogger, _method: str, event: EventDict) -> str:
         return to_json(event)
 
+    colors = sys.platform != "win32" and stream.isatty()  # On Windows, structlog needs colorama for them.
     # Plain tracebacks: structlog's default prints local variables, and with them payloads, into the log.
-    return [structlog.processors.format_exc_info, render_json if format == "json" else _TextRenderer(colors=stream.isatty())]
+    return [structlog.processors.format_exc_info, render_json if format == "json" else _TextRenderer(colors=colors)]
 
 
 class _TextRenderer:

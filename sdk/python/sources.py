@@ -8,6 +8,7 @@ from pathlib import Path
 
 OWN = (
     "__init__",
+    "__main__",
     "celery",
     "client",
     "django",

@@ -90,7 +90,7 @@ PACKAGES = sorted({*DEPTH, *BESIDE, *LEAVES, "testing"})
 FILES = {
     ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): file
     for file in sorted(ROOT.rglob("*.py"))
-    if file != ROOT / "__init__.py"
+    if file not in (ROOT / "__init__.py", ROOT / "__main__.py")
 }
 
 

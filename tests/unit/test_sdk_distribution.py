@@ -65,7 +65,7 @@ def test_the_sdk_has_its_packages_and_only_the_shared_files_that_they_need() -> 
 
 
 def test_the_sdks_dependencies_have_lower_bounds_and_no_caps() -> None:
-    assert all(re.fullmatch(r"[\w-]+>=[\d.]+", line) for line in REQUIREMENTS)
+    assert all(re.fullmatch(r"[\w-]+>=[\d.]+(; sys_platform == 'win32')?", line) for line in REQUIREMENTS)
 
 
 def modules_after(code: str) -> set[str]:
@@ -115,3 +115,7 @@ def test_tasks_can_be_tested_with_the_sdks_files_alone(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", TEST_PROGRAM], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.stdout == "3 7\n", done.stderr
     assert "ImportError: SyncTestNode needs the full package" in done.stderr
+
+    done = subprocess.run([sys.executable, "-S", "-m", "wheelsched", "dev"], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 2
+    assert "`python -m wheelsched.worker MODULE:APP`, or install the full package" in done.stderr

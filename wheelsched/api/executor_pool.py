@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,8 +13,9 @@ import msgspec
 import structlog
 
 import wheelsched
-from wheelsched.api.server import HttpServer, serve_executor
+from wheelsched.api.server import HttpServer, serve_executor, serve_executor_on_loopback
 from wheelsched.core.ids import group_of
+from wheelsched.core.platforms import IS_WINDOWS
 from wheelsched.core.schemas.executor import ExecutorStartupMessage
 from wheelsched.model.commands import ExpireAttempt
 from wheelsched.node import Node
@@ -59,13 +61,7 @@ class ExecutorProcessPool:
         node = self._node
         service = CallbackExecutorSession(node, node.dispatcher.callbacks, node.metrics, self._expire)
         self._sessions.append(service)
-        name = f".executor-{number}.sock"
-        path = self._path(name) or _spare_path(name, folders)
-        try:
-            server = await serve_executor(node, service, path)
-        except OSError:  # the file system does not support sockets
-            path = _spare_path(name, folders)
-            server = await serve_executor(node, service, path)
+        server, address, token = await self._listen(service, number, folders)
         self._servers.append(server)
 
         def on_end() -> None:
@@ -75,9 +71,25 @@ class ExecutorProcessPool:
         def on_restart() -> None:
             node.metrics.executor_restarts += 1
 
-        process = ExecutorSupervisor(self._settings(path), on_end, lambda: service.request_count, on_restart)
+        process = ExecutorSupervisor(self._settings(address, token), on_end, lambda: service.request_count, on_restart)
         self._processes.append(process)
         return process
+
+    async def _listen(self, service: CallbackExecutorSession, number: int, folders: ExitStack) -> tuple[HttpServer, str, str]:
+        """Start an executor's server. Return it with its address and the token that it requires, if any."""
+        node = self._node
+        if IS_WINDOWS:
+            token = secrets.token_hex()
+            server = await serve_executor_on_loopback(node, service, token)
+            return server, f"http://{server.host}:{server.port}", token
+        name = f".executor-{number}.sock"
+        path = self._path(name) or _spare_path(name, folders)
+        try:
+            server = await serve_executor(node, service, path)
+        except OSError:  # the file system does not support sockets
+            path = _spare_path(name, folders)
+            server = await serve_executor(node, service, path)
+        return server, path, ""
 
     def _path(self, name: str) -> str:
         """Return the socket's path in the data directory, or an empty string if there is no such directory or the path is too long."""
@@ -88,12 +100,13 @@ class ExecutorProcessPool:
                 return path
         return ""
 
-    def _settings(self, path: str) -> dict[str, Any]:
-        """Return the fields of `ExecutorStartupMessage` for the process that uses the socket at `path`."""
+    def _settings(self, address: str, token: str) -> dict[str, Any]:
+        """Return the fields of `ExecutorStartupMessage` for the process that connects to `address`."""
         settings = self._node.settings
         executor = settings.executor
         process_settings = ExecutorStartupMessage(
-            socket=path,
+            socket=address,
+            token=token,
             node=settings.node.id,
             max_concurrency=executor.max_concurrency,
             allow_networks=executor.allow_networks,

@@ -65,6 +65,13 @@ async def serve_executor(node: Node, service: CallbackExecutorSession, path: str
     return server
 
 
+async def serve_executor_on_loopback(node: Node, service: CallbackExecutorSession, token: str) -> HttpServer:
+    """Start serving one executor on a free loopback port that requires `token`. The caller must `close` the result."""
+    server = HttpServer(node, ExecutorRequestHandler(node, service, token), service)
+    await server._listen_loopback()
+    return server
+
+
 def _tls_required(headers: Mapping[str, str]) -> InvalidRequest | Unavailable:
     """Return the error for plain HTTP on a TLS port. If that is a proxy's mistake, the client should retry until it has been repaired."""
     if came_through_proxy(headers):
@@ -148,6 +155,11 @@ class HttpServer:
 
     def _handshake_capacity(self) -> int:
         return self.connections_max + self._refused_max - len(self._connections) + len(self._over_limit)
+
+    async def _listen_loopback(self) -> None:
+        self._listeners.append(await self._loop.create_server(lambda: HttpConnection(self, self._loop), "127.0.0.1", 0, backlog=_BACKLOG))
+        self.host, self.port = self._listeners[-1].sockets[0].getsockname()
+        self._sweep_handle = self._loop.call_later(_SWEEP_S, self._sweep)
 
     async def _listen_unix(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):

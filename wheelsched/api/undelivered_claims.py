@@ -49,6 +49,7 @@ KEEPALIVE_PROBE_COUNT: Final = 4
 JUDGE_AFTER_S: Final = 0.25
 
 # State of a TCP connection after a reset, the first byte of `struct tcp_info` (Linux, include/net/tcp_states.h).
+_AF_UNIX: Final[int | None] = getattr(socket, "AF_UNIX", None)
 _TCP_CLOSE: Final = 7
 _TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None)
 # macOS has the same option under another name.
@@ -136,7 +137,7 @@ def probe_while_silent(transport: asyncio.Transport) -> None:
     `TCP_USER_TIMEOUT` is not used, because it would also disconnect a live worker that is slow to read a large response.
     """
     sock = transport.get_extra_info("socket")
-    if sock is None or sock.family == socket.AF_UNIX:
+    if sock is None or sock.family == _AF_UNIX:
         return
     with suppress(OSError):  # the connection has just ended
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

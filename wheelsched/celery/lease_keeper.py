@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from wheelsched.client import Client, Heartbeat
+from wheelsched.core.platforms import available_signals
 from wheelsched.leasing.clock import mono_ms
 from wheelsched.leasing.lease import HeldLease, judge_renewal
 
@@ -86,7 +87,7 @@ class LeaseKeeper:
         if self._process is not None:
             try:
                 self._write(line)
-            except BrokenPipeError:
+            except OSError:  # Windows reports a broken pipe as EINVAL.
                 self.stop()
                 self.start()
 
@@ -112,7 +113,7 @@ def _is_stopped(pid: int) -> bool:
 
 def _main() -> None:
     # A service manager signals every process, and the worker's tasks run on during its warm shutdown.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP):
+    for number in available_signals("SIGINT", "SIGTERM", "SIGQUIT", "SIGHUP"):
         signal.signal(number, signal.SIG_IGN)
     worker_pid, settings = os.getppid(), json.loads(sys.stdin.readline())
     lease_s = settings.pop("lease_s")

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
-from urllib.parse import unquote, urlsplit
 
 import click
 
@@ -17,6 +16,7 @@ from wheelsched.cli.options import CommandContext, json_option, remote_options
 from wheelsched.cli.output import Output, advancer
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.instants import format_instant
+from wheelsched.core.platforms import path_of_file_url
 from wheelsched.core.progress import describe_remaining, percent_done
 from wheelsched.core.settings import Settings
 from wheelsched.core.urls import check_store_url
@@ -176,7 +176,7 @@ def is_continuous(path: str) -> bool:
     async def look(objects: ObjectStore) -> bool:
         return bool(await timeline_ids(objects)) and await objects.size(MANIFEST) is None
 
-    if path.startswith("file:///") and not (folder := Path(unquote(urlsplit(path).path))).is_dir():
+    if path.startswith("file:///") and not (folder := path_of_file_url(path)).is_dir():
         raise CommandFailed(f"{folder} is not a directory")  # opening it as a store would create it
     with reporting_errors(path):
         return ("://" in path or Path(path).is_dir()) and asyncio.run(look(open_store(path)))

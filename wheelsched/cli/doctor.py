@@ -23,6 +23,7 @@ from wheelsched.cli.errors import FAILURE, OK
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 from wheelsched.core import distributions
+from wheelsched.core.platforms import IS_WINDOWS, REUSE_ADDRESS
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import data_dir, load_settings
 from wheelsched.runtime.system_calls import allow_open_files
@@ -133,6 +134,8 @@ def is_python_unoptimised() -> bool:
 def _check_native(_settings: Settings) -> Finding:
     if not (missing := missing_modules()):
         return Finding("native", "good", "all compiled modules in use")
+    if IS_WINDOWS:
+        return Finding("native", "good", "Windows uses the Python fallback")
     if os.environ.get("WHEELSCHED_PURE") == "1":
         return Finding("native", "warning", "WHEELSCHED_PURE=1: using the slower Python fallback", "unset WHEELSCHED_PURE for full speed")
     found = f"not built: {', '.join(missing)}; using the slower Python fallback"
@@ -252,7 +255,7 @@ def _check_port(settings: Settings) -> Finding:
         return Finding("port", "good", "0: a free port will be chosen")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, REUSE_ADDRESS)
         try:
             probe.bind((host.strip("[]"), port))
         except OSError as error:

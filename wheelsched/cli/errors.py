@@ -26,6 +26,7 @@ import click
 
 from wheelsched.cli.output import printable_lines
 from wheelsched.core.errors import WheelschedError
+from wheelsched.core.platforms import IS_WINDOWS
 
 OK: Final = 0
 FAILURE: Final = 1
@@ -48,6 +49,12 @@ class CommandFailed(Exception):
         self.message = message
         self.exit_code = exit_code
         self.code = code
+
+
+def reject_on_windows(feature: str) -> None:
+    """Raise `CommandFailed` on Windows, which is supported only for development."""
+    if IS_WINDOWS:
+        raise CommandFailed(f"{feature} does not run on Windows; use Linux, WSL or the container image", exit_code=USAGE, code="usage")
 
 
 def exit_code_of(error: WheelschedError) -> int:

@@ -16,8 +16,9 @@ import click
 from click.shell_completion import CompletionItem
 
 import wheelsched
-from wheelsched.cli.errors import FAILURE, run_and_report
+from wheelsched.cli.errors import FAILURE, reject_on_windows, run_and_report
 from wheelsched.cli.output import Output
+from wheelsched.core.platforms import use_utf8_output
 
 # name -> (module, attribute, one line of help)
 COMMANDS: Final = {
@@ -55,6 +56,7 @@ COMMANDS: Final = {
     "completion": ("completion", "completion", "Print the completion script for bash, zsh or fish."),
     "version": ("version", "version", "Print the version."),
 }
+_POSIX_COMMANDS: Final = ("serve", "restore", "exec", "crontab")
 
 
 class _LazyGroup(click.Group):
@@ -68,6 +70,8 @@ class _LazyGroup(click.Group):
             from wheelsched.cli.earlier import top_level_command
 
             return top_level_command(self, ctx, cmd_name)
+        if cmd_name in _POSIX_COMMANDS:
+            reject_on_windows(f"`wheelsched {cmd_name}`")
         module, attribute, _ = COMMANDS[cmd_name]
         command = getattr(importlib.import_module(f"wheelsched.cli.{module}"), attribute)
         assert isinstance(command, click.Command)
@@ -89,7 +93,8 @@ class _LazyGroup(click.Group):
 @click.group(
     cls=_LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
-    epilog="Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 conflict, 5 unreachable or unavailable, 130 interrupted.",
+    epilog="Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 conflict, 5 unreachable or unavailable, "
+    "6 report not delivered or check failed (check), 70 storage failure (dev, serve), 124 timed out (jobs wait), 130 interrupted.",
 )
 @click.version_option(wheelsched.__version__, message="wheelsched %(version)s")
 def cli() -> None:
@@ -106,6 +111,7 @@ def cli() -> None:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the CLI, and exit with one of the codes in `errors.py`."""
     given = list(sys.argv[1:] if arguments is None else arguments)
+    use_utf8_output()
     for stream in (sys.stdout, sys.stderr):
         # Payloads and errors may contain text that cannot be encoded, such as a lone surrogate. Print an escape instead of a traceback.
         if isinstance(stream, io.TextIOWrapper):

@@ -25,13 +25,14 @@ import structlog
 
 import wheelsched
 from wheelsched import tracing
-from wheelsched.cli.errors import FAILURE, INTERRUPTED, OK, CommandFailed
+from wheelsched.cli.errors import FAILURE, INTERRUPTED, OK, CommandFailed, reject_on_windows
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 from wheelsched.cli.processes.preflight import check_no_data_left_out, prepare_machine
 from wheelsched.cli.processes.supervisor import ProcessSupervisor
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.node_process_layout import own_http_port, process_names, split_process_name
+from wheelsched.core.platforms import call_on_signal
 from wheelsched.core.settings import ClockKind, LogFormat, LogLevel, Settings, own_address
 from wheelsched.node.config_reload import ConfigReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
@@ -99,7 +100,10 @@ def dev(
     overrides = {name: value for name, value in given.items() if value is not None}
     overrides["cluster.processes"] = 1  # whatever the environment says for `serve`
     load = partial(load_settings, None, overrides=overrides)
-    return run_node(load(), load, output)
+    settings = load()
+    if settings.cluster.nodes or settings.http.tls.cert_file or settings.backups.url:
+        reject_on_windows("a node with cluster.nodes, http.tls or backups.url")
+    return run_node(settings, load, output)
 
 
 @click.command()
@@ -374,7 +378,7 @@ class _StopSignal:
     def listen(self) -> None:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._on_signal, number)
+            call_on_signal(loop, number.name, partial(self._on_signal, number))
 
     async def wait_or(self, running: asyncio.Task[Any]) -> bool:
         """Wait for a signal or for `running` to end. Return True if a signal arrived."""

@@ -34,8 +34,11 @@ class BlobReadsBusy(Exception):
 class ExecutorBlobReader:
     """A reader of any tenant's blobs over the node's socket. It must be created on the event loop."""
 
-    def __init__(self, socket: str) -> None:
-        self._session = aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket, limit=0), timeout=aiohttp.ClientTimeout())
+    def __init__(self, address: str, token: str = "") -> None:
+        self._url = address if token else "http://node"
+        connector = aiohttp.TCPConnector(limit=0) if token else aiohttp.UnixConnector(address, limit=0)
+        headers = {"Authorization": f"Bearer {token}"} if token else None
+        self._session = aiohttp.ClientSession(connector=connector, headers=headers, timeout=aiohttp.ClientTimeout())
         self._slots: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
         self._admission: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -67,7 +70,7 @@ class ExecutorBlobReader:
 
     async def _pieces(self, tenant: str, ref: str, start: int = 0) -> AsyncGenerator[bytes, None]:
         """Yield a blob from the offset `start`, or raise `BlobUnavailable`."""
-        async with self._session.get(f"http://node/v1/blobs/{ref}", headers={"Wheelsched-Tenant": tenant}) as response:
+        async with self._session.get(f"{self._url}/v1/blobs/{ref}", headers={"Wheelsched-Tenant": tenant}) as response:
             if response.status != 200:
                 raise BlobUnavailable((await response.json(content_type=None))["detail"])
             try:

@@ -8,6 +8,7 @@ import aiohttp
 import msgspec
 
 from wheelsched.client import AsyncClient, Backoff
+from wheelsched.client.access import Access
 from wheelsched.client.async_transport import PooledTransport
 from wheelsched.client.calls import decoded
 from wheelsched.client.transport import Repeat
@@ -60,13 +61,17 @@ def _decode_one(raw: msgspec.Raw) -> ClaimedCallback | UndecodableCallbackJob:
 
 
 class ParentNodeHttpTransport(PooledTransport):
-    """An SDK transport that sends requests to the parent node over its Unix socket."""
+    """An SDK transport that sends requests to the parent node over its Unix socket, or with `token` to its loopback URL."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, address: str, token: str = "") -> None:
         # Retry only briefly: the node is on this machine, so it either responds or has exited.
         backoff = Backoff(initial_s=0.05, cap_s=0.5)
-        super().__init__(["http://this-node"], timeout_s=10.0, retries=2, backoff=backoff, connections_max=CONNECTIONS_MAX)
-        self._path = path
+        url = address if token else "http://this-node"
+        access = Access(token=token or None, environment={})
+        super().__init__([url], access=access, timeout_s=10.0, retries=2, backoff=backoff, connections_max=CONNECTIONS_MAX)
+        self._path = None if token else address
 
     def _connector(self) -> aiohttp.BaseConnector:
+        if self._path is None:
+            return super()._connector()
         return aiohttp.UnixConnector(self._path, limit=self._connections_max)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
-import signal
 import sys
 from collections.abc import Callable
 from typing import Any, Final
@@ -15,6 +14,7 @@ import structlog
 
 from wheelsched import tracing
 from wheelsched.client import AsyncClient
+from wheelsched.core.platforms import call_on_signal, use_utf8_output
 from wheelsched.core.same_release import release_mismatch
 from wheelsched.core.schemas.executor import ExecutorStartupMessage
 from wheelsched.executor.blobs import ExecutorBlobReader
@@ -36,6 +36,7 @@ _OTHER_FILES: Final = 200
 def run(line: bytes) -> None:
     """Send callbacks until SIGTERM. `line` is an `ExecutorStartupMessage` in JSON."""
     settings = msgspec.json.decode(line, type=ExecutorStartupMessage)
+    use_utf8_output()
     setup_logs(level=settings.log_level, format=settings.log_format)
     if mismatch := release_mismatch(settings.version):
         log.error("executor_release_differs", error=mismatch)
@@ -62,20 +63,20 @@ async def _run(settings: ExecutorStartupMessage) -> None:
         allowed=networks(settings.allow_networks),
         hosts=hosts,
         names=DnsResolver(),
-        blobs=ExecutorBlobReader(settings.socket),
+        blobs=ExecutorBlobReader(settings.socket, settings.token),
         proxy=settings.proxy,
         no_proxy=settings.no_proxy,
         proxy_auth_file=settings.proxy_auth_file,
         version=settings.version,
         connections_max=settings.max_concurrency,
     )
-    executor = Executor(settings, AsyncClient(transport=ParentNodeHttpTransport(settings.socket)), caller)
+    executor = Executor(settings, AsyncClient(transport=ParentNodeHttpTransport(settings.socket, settings.token)), caller)
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(report_loop_error)
-    loop.add_signal_handler(signal.SIGTERM, executor.stop)
-    loop.add_signal_handler(signal.SIGHUP, caller.reload)
+    call_on_signal(loop, "SIGTERM", executor.stop)
+    call_on_signal(loop, "SIGHUP", caller.reload)
     # Ctrl-C reaches every process of the terminal. Ignore it, because the node sends SIGTERM when the executor should stop.
-    loop.add_signal_handler(signal.SIGINT, lambda: None)
+    call_on_signal(loop, "SIGINT", lambda: None)
     await executor.run()
 
 

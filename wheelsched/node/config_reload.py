@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -15,6 +14,7 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched.core.errors import Unavailable
+from wheelsched.core.platforms import call_on_signal
 from wheelsched.core.settings import Settings, SettingsError, changed_settings
 from wheelsched.node.systemd import SystemdNotifier
 from wheelsched.runtime.logs import setup_logs
@@ -39,7 +39,7 @@ class ConfigReloadHandler:
 
     def listen(self) -> None:
         """Install the signal handler, so that SIGHUP no longer ends the process. A reload is deferred until `run` starts."""
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._on_signal)
+        call_on_signal(asyncio.get_running_loop(), "SIGHUP", self._on_signal)
 
     def _on_signal(self) -> None:
         for descriptor in [one for one in self._terminals if not os.isatty(one)]:

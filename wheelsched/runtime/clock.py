@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import math
 import time
 from contextlib import suppress
 from itertools import count
@@ -13,12 +12,12 @@ from pathlib import Path
 from wheelsched.core.clock import Clock
 
 # CLOCK_BOOTTIME keeps counting during suspend, so a lease does not outlive a suspended machine. macOS lacks it, but its CLOCK_MONOTONIC
-# counts suspend anyway.
-_MONO_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+# counts suspend anyway. Windows has neither, and its `time.monotonic` ticks only every 16 ms before Python 3.13.
+_MONO_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 _MS_NS = 1_000_000
 # The event loop's timers follow CLOCK_MONOTONIC, which stops during suspend. Sleeping at most a second at a time limits how late a sleeper
 # wakes after the machine resumes.
-_SLICE_NS = 1_000 * _MS_NS
+_SLICE_MS = 1_000
 
 
 class RealClock:
@@ -28,6 +27,8 @@ class RealClock:
         return time.time_ns() // _MS_NS
 
     def mono_ms(self) -> int:
+        if _MONO_CLOCK is None:
+            return time.perf_counter_ns() // _MS_NS
         return time.clock_gettime_ns(_MONO_CLOCK) // _MS_NS
 
     async def sleep_until(self, mono_ms: int) -> None:
@@ -35,11 +36,10 @@ class RealClock:
 
         A step of the wall clock does not affect the sleep. A caller that waits for a wall-clock time must check it after waking.
         """
-        until_ns = mono_ms * _MS_NS
         # uvloop may wake early, so check again and sleep for the remainder. It rounds a delay to whole milliseconds, so the remainder is
         # rounded up here. Otherwise this loop would spin through the last half millisecond.
-        while (left_ns := until_ns - time.clock_gettime_ns(_MONO_CLOCK)) > 0:  # noqa: ASYNC110 - time passes, nobody signals it
-            await asyncio.sleep(math.ceil(min(left_ns, _SLICE_NS) / _MS_NS) / 1e3)
+        while (left_ms := mono_ms - self.mono_ms()) > 0:  # noqa: ASYNC110 - time passes, nobody signals it
+            await asyncio.sleep(min(left_ms, _SLICE_MS) / 1e3)
 
 
 class OffsetClock(RealClock):

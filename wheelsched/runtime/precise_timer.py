@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Any, Final
 
 _MS_NS: Final = 1_000_000
 
@@ -21,8 +21,8 @@ def alarm(ring: Callable[[], None]) -> Iterator[Callable[[int], None]]:
     uvloop, which may be running on virtual time. Callers must therefore set an ordinary loop timer as well.
     """
     loop = asyncio.get_running_loop()
-    libc = ctypes.PyDLL(None)  # `os` has these calls from Python 3.13 on
-    is_possible = type(loop).__module__ == "uvloop" and hasattr(libc, "timerfd_create")
+    libc: Any = ctypes.PyDLL(None) if type(loop).__module__ == "uvloop" else None  # `os` has these calls from Python 3.13 on
+    is_possible = hasattr(libc, "timerfd_create")
     file = libc.timerfd_create(time.CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC) if is_possible else -1
     if file < 0:
         yield lambda _ms: None

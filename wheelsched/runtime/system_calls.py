@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
-import resource
 import socket
 import sys
 from contextlib import suppress
 from typing import Final
+
+if sys.platform != "win32":
+    import resource
 
 # macOS reports an infinite hard limit, but may reject more than this (OPEN_MAX). Its default soft limit is 256.
 _OPEN_FILES_OF_MACOS: Final = 10_240
@@ -15,6 +17,8 @@ _OPEN_FILES_OF_MACOS: Final = 10_240
 
 def allow_open_files() -> int:
     """Raise this process's limit on open files as far as the system allows, and return the resulting limit."""
+    if sys.platform == "win32":
+        return 2**24  # the fixed limit on a process's handles
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     for wanted in (hard, max(soft, _OPEN_FILES_OF_MACOS)):
         with suppress(ValueError, OSError):

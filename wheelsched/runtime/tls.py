@@ -95,7 +95,7 @@ ACCEPTS_PER_ITERATION: Final = 64
 # The first byte of a TLS connection is the record type "handshake" (RFC 8446, 5.1).
 _HANDSHAKE: Final = b"\x16"
 # Only Linux reports that a client has closed a connection whose data is still unread.
-_HUNG_UP: Final[int] = getattr(select, "POLLRDHUP", select.POLLHUP)
+_HUNG_UP: Final[int] = getattr(select, "POLLRDHUP", getattr(select, "POLLHUP", 0))
 
 
 class TlsAcceptor:

@@ -11,7 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from wheelsched.store.data_directory import DAMAGED_DB_NAME, DB_NAME, DataDirectory, sync_directory
+from wheelsched.core.platforms import sync_directory
+from wheelsched.store.data_directory import DAMAGED_DB_NAME, DB_NAME, DataDirectory
 from wheelsched.store.errors import StoreCorrupt
 
 MARKER_NAME: Final = "DAMAGED"

@@ -13,7 +13,6 @@ Because `db/` is never created without its identity row, a database that lacks t
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 from collections.abc import Callable
@@ -22,6 +21,7 @@ from pathlib import Path
 import msgspec
 
 from wheelsched.core.node_process_layout import PROCESSES_NAME
+from wheelsched.core.platforms import O_BINARY, lock_nowait, read_at, sync_directory, write_at
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.store.disk_space import BALLAST_NAME
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError
@@ -49,15 +49,6 @@ class DirectoryIdentity(msgspec.Struct, array_like=True, frozen=True):
     incarnation: bytes = b""
 
 
-def sync_directory(folder: Path) -> None:
-    """Fsync a directory, so that the files created or renamed in it survive a crash."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 class DataDirectory:
     """A data directory that this process has locked until it calls `release`.
 
@@ -71,22 +62,22 @@ class DataDirectory:
             path.mkdir(parents=True, exist_ok=True)
             for each in created:
                 sync_directory(each.parent)
-            self._lock = os.open(path / PID_NAME, os.O_RDWR | os.O_CREAT, 0o644)
+            self._lock = os.open(path / PID_NAME, os.O_RDWR | os.O_CREAT | O_BINARY, 0o644)
         except OSError as error:
             raise StoreError(
                 f"data directory {path} cannot be used: {error}; it must be a directory that this user can write to"
             ) from error
         try:
             # The lock decides ownership, not the pid, because the kernel releases it however the owner dies.
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_nowait(self._lock)
         except OSError as error:
-            owner = os.pread(self._lock, 32, 0).decode(errors="replace").strip() or "unknown"
+            owner = read_at(self._lock, 32, 0).decode(errors="replace").strip() or "unknown"
             os.close(self._lock)
             raise DataDirectoryUnusable(
                 f"data directory {path} is in use by process {owner} ({path / PID_NAME}); stop that node, or choose another node.data_dir"
             ) from error
         os.ftruncate(self._lock, 0)
-        os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
+        write_at(self._lock, f"{os.getpid()}\n".encode(), 0)
 
     @property
     def db_path(self) -> Path:

@@ -8,6 +8,7 @@ lower one until space has been freed. The node recreates the file at a later sta
 from __future__ import annotations
 
 import os
+import shutil
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -29,8 +30,8 @@ _LARGE_BYTES = 1024**3
 
 def measure_disk(path: Path) -> tuple[int, int]:
     """Return the available and total bytes of the file system that holds `path`. This takes microseconds."""
-    stat = os.statvfs(path)
-    return stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize
+    usage = shutil.disk_usage(path)
+    return usage.free, usage.total
 
 
 class DiskSpaceMonitor:
@@ -104,7 +105,7 @@ class DiskSpaceMonitor:
                 # Allocate the blocks, because deleting a sparse file would free nothing.
                 if hasattr(os, "posix_fallocate"):
                     os.posix_fallocate(file.fileno(), 0, size_bytes)
-                else:  # macOS
+                else:  # macOS and Windows
                     file.write(bytes(size_bytes))
         except OSError as error:
             log.warning("ballast_not_made", file=str(ballast), error=str(error))

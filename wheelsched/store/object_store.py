@@ -17,11 +17,11 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, TypeVar
-from urllib.parse import unquote, urlsplit
 
 import structlog
 
 from wheelsched.core.errors import Unavailable
+from wheelsched.core.platforms import IS_WINDOWS, path_of_file_url, sync_directory
 from wheelsched.store.daemon_pool import DaemonThreadPool
 from wheelsched.store.object_store_errors import ObjectStoreError, describe, environment_problem
 
@@ -68,9 +68,11 @@ class TemporaryObjectFile(io.BufferedRandom):
         os.fsync(self.fileno())
 
     def close(self) -> None:
-        with suppress(OSError):
-            self.path.unlink()
-        super().close()
+        try:
+            super().close()  # Windows cannot delete an open file.
+        finally:
+            with suppress(OSError):
+                self.path.unlink()
 
 
 class ObjectStore:
@@ -84,7 +86,7 @@ class ObjectStore:
     def __init__(self, url: str, setting: str, *, is_patient: bool = True) -> None:
         self._url = url
         self._setting = setting
-        self._folder = Path(unquote(urlsplit(url).path)) if url.startswith("file:") else None
+        self._folder = path_of_file_url(url) if url.startswith("file:") else None
         self._backend: Backend | None = None
         self._retries = _RETRIES_FIRST if is_patient else _RETRIES_QUICK
         self._backend_retries = self._retries
@@ -278,7 +280,7 @@ def _backend_of(url: str, folder: Path | None, retry_count: int, retry_s: int) -
     if folder is not None:
         if not folder.is_dir():
             folder.mkdir(parents=True, exist_ok=True)
-            _sync_folder(folder.parent)
+            sync_directory(folder.parent)
         return store.LocalStore(folder, automatic_cleanup=True)
     if problem := environment_problem(url, os.environ):
         raise ObjectStoreError(problem)
@@ -292,14 +294,8 @@ def _write_durably(folder: Path, name: Path, file: IO[bytes]) -> None:
             shutil.copyfileobj(file, part, _SYNCED_BYTES)
         part.sync()
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        if IS_WINDOWS:  # It cannot rename an open file.
+            part.raw.close()
         part.path.replace(folder / name)
     for parent in name.parents:
-        _sync_folder(folder / parent)
-
-
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        sync_directory(folder / parent)

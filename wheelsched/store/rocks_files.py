@@ -21,7 +21,7 @@ from typing import Any, BinaryIO, Final
 import rocksdict
 
 from wheelsched.core.invariants import invariant
-from wheelsched.store.data_directory import sync_directory
+from wheelsched.core.platforms import sync_directory
 from wheelsched.store.fail_stop import DiskErrorHandler
 from wheelsched.store.rocks_options import is_level_0_busy, table_options
 from wheelsched.store.scratch import ScratchSpace

@@ -22,6 +22,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from wheelsched.core.platforms import read_at
+
 # WAL files and the MANIFEST share one format: blocks of 32 KiB, filled with fragments of records.
 _BLOCK_BYTES: Final = 32 * 1024
 _FRAGMENT: Final = struct.Struct("<IHB")  # checksum, length, type
@@ -133,8 +135,8 @@ def _sequence_span(path: Path) -> tuple[int, int] | None:
         window = 1
         while window < 2 * block_count:
             window_bytes = window * _BLOCK_BYTES
-            head = _batches(os.pread(file.fileno(), window_bytes, 0))
-            tail = _batches(os.pread(file.fileno(), window_bytes, max(block_count - window, 0) * _BLOCK_BYTES))
+            head = _batches(read_at(file.fileno(), window_bytes, 0))
+            tail = _batches(read_at(file.fileno(), window_bytes, max(block_count - window, 0) * _BLOCK_BYTES))
             if head and tail:
                 return head[0][0], tail[-1][1]
             window *= 2

@@ -16,6 +16,8 @@ import struct
 from pathlib import Path
 from zlib import crc32
 
+from wheelsched.core.platforms import O_BINARY, read_at, write_at
+
 MARK_NAME = "SYNCED"  # RocksDB leaves files alone whose names it does not know
 
 _MARK = struct.Struct(">QI")  # sequence number, crc of it
@@ -28,11 +30,11 @@ class WalSyncMarker:
     """
 
     def __init__(self, db_path: Path) -> None:
-        self._file = os.open(db_path / MARK_NAME, os.O_RDWR | os.O_CREAT, 0o644)
+        self._file = os.open(db_path / MARK_NAME, os.O_RDWR | os.O_CREAT | O_BINARY, 0o644)
 
     def read(self) -> int:
         """Return the last sequence number recorded as durable. Return 0, which proves nothing, if the file is new or damaged."""
-        row = os.pread(self._file, _MARK.size, 0)
+        row = read_at(self._file, _MARK.size, 0)
         if len(row) < _MARK.size:
             return 0
         sequence, crc = _MARK.unpack(row)
@@ -40,7 +42,7 @@ class WalSyncMarker:
 
     def write(self, sequence: int) -> None:
         """Record `sequence` as durable. Call this only after the fsync that covered it."""
-        os.pwrite(self._file, _MARK.pack(sequence, crc32(sequence.to_bytes(8, "big"))), 0)
+        write_at(self._file, _MARK.pack(sequence, crc32(sequence.to_bytes(8, "big"))), 0)
 
     def close(self) -> None:
         os.close(self._file)

@@ -28,6 +28,7 @@ from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WAIT_S_MAX
 from wheelsched.core.masking import masked_url
+from wheelsched.core.platforms import use_utf8_output
 from wheelsched.worker import default_codec, handover
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
@@ -441,6 +442,7 @@ class App(LoadableApp):
         url = url and masked_url(url)
         if _is_loop_running():
             raise RuntimeError("App.run cannot be called from a running event loop; await App.serve instead")
+        use_utf8_output()
         # asyncio has six threads on two cores. Handlers that use `asyncio.to_thread` would wait for one while their time runs out, and
         # so would the worker itself, which has to look up the node's address now and then.
         slots = self._settings.slots if concurrency is None else concurrency
@@ -456,7 +458,7 @@ class App(LoadableApp):
             except RestartNeeded:
                 if threading.current_thread() is not threading.main_thread():
                     raise
-                status = os.EX_TEMPFAIL
+                status = system.EX_TEMPFAIL
             finally:
                 self._finish(loop, status)
                 asyncio.set_event_loop(None)
@@ -467,11 +469,11 @@ class App(LoadableApp):
         """Clean up after `run`. If the process is meant to end or restart and Python cannot do that, this does not return."""
         if (runner := self._runner) is None:
             return
-        if self._restart_command is not None or self._signalled or status == os.EX_TEMPFAIL:
+        if self._restart_command is not None or self._signalled or status == system.EX_TEMPFAIL:
             runner.leftovers.terminate_programs()
         is_clean = loop.run_until_complete(_clean_up(runner)) and not runner.unreleased
-        restart = self._restart_command if status == os.EX_TEMPFAIL and not self._signalled else None
-        if restart or (not is_clean and (self._signalled or status == os.EX_TEMPFAIL)):
+        restart = self._restart_command if status == system.EX_TEMPFAIL and not self._signalled else None
+        if restart or (not is_clean and (self._signalled or status == system.EX_TEMPFAIL)):
             handover.replace_process(runner.handover(), status=status, restart=restart, is_stopping=lambda: self._signalled)
 
     @contextmanager

@@ -20,6 +20,7 @@ from wheelsched import tracing
 from wheelsched.client import AsyncClient, Client
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import WheelschedError
+from wheelsched.core.platforms import use_utf8_output
 from wheelsched.core.urls import URL_VARIABLE
 from wheelsched.outbox import Outbox, Relay
 from wheelsched.worker import reloader
@@ -27,7 +28,6 @@ from wheelsched.worker.app import App, _access_with, load_app
 from wheelsched.worker.attempt import logs
 from wheelsched.worker.attempt.current import dedicated_to_jobs
 from wheelsched.worker.handover import Command
-from wheelsched.worker.host import init_process
 from wheelsched.worker.monitor import Watchdog, serving
 from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
 from wheelsched.worker.running.settings import WorkerSettings
@@ -54,6 +54,7 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
         say: Receives the sentences that are meant for a person. The default prints them.
     """
     command = Command()
+    use_utf8_output()
     say = say or (lambda text: print(text, flush=True))
     if isinstance(application, str):
         if application.count(":") != 1 or not all(application.split(":")):
@@ -64,6 +65,8 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
     if is_deploy_step and options.queues:
         raise UsageError(f"--schedules {options.schedules} covers the whole application, so it cannot be combined with --queues")
     if os.getpid() == 1 and not is_deploy_step:
+        from wheelsched.worker.host import init_process  # It cannot be imported on Windows.
+
         init_process.become_init(command.arguments)
     logs.choose(options.log_level, options.log_format)
     logs.before_import()

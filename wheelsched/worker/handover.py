@@ -2,7 +2,7 @@
 
 A thread cannot be killed, and its job must not start elsewhere while it runs. So the worker replaces itself with this module's `main`,
 which ends every thread and keeps the pid, as a container requires. A worker inside somebody else's program cannot do that. It starts
-`main` as a separate process instead, which waits for the program to exit.
+`main` as a separate process instead, which waits for the program to exit. On Windows, the worker only exits, and its leases expire.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from typing import IO, Any, Final, NoReturn
 from wheelsched.client import Client
 from wheelsched.client.blocking_transport import finished
 from wheelsched.core.errors import StaleLease, WheelschedError
+from wheelsched.core.platforms import IS_WINDOWS
 from wheelsched.leasing.retries import send_patiently
 from wheelsched.worker.host import system
 
@@ -79,6 +80,9 @@ def replace_process(handover: Handover, *, status: int, restart: Command | None,
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):
             stream.flush()
+    if IS_WINDOWS:
+        _explain_windows_limits(handover, wants_restart=restart is not None)
+        system.kill_own_tree(status)
     # From here on, a signal stays pending until the jobs have been released. Python's handlers would not survive the `exec`.
     signal.pthread_sigmask(signal.SIG_BLOCK, system.SHUTDOWN_SIGNALS)
     for number in system.SHUTDOWN_SIGNALS if threading.current_thread() is threading.main_thread() else ():
@@ -93,6 +97,9 @@ def replace_process(handover: Handover, *, status: int, restart: Command | None,
 
 def release_after_exit(handover: Handover) -> None:
     """Start a process that releases the jobs if this one exits before their leases expire."""
+    if IS_WINDOWS:
+        _explain_windows_limits(handover, wants_restart=False)
+        return
     with _write(handover, waits=True) as order:
         process = subprocess.Popen(
             _command(order), stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, pass_fds=[order.fileno()], start_new_session=True
@@ -107,6 +114,13 @@ def release_after_exit(handover: Handover) -> None:
         os.close(pipe)
 
     threading.Thread(target=reap, name="wheelsched handover", daemon=True).start()
+
+
+def _explain_windows_limits(handover: Handover, *, wants_restart: bool) -> None:
+    if handover.tokens:
+        print("wheelsched worker: cannot release running jobs on Windows, so their leases will expire", file=sys.stderr, flush=True)
+    if wants_restart:
+        print("wheelsched worker: cannot restart itself on Windows; start it again", file=sys.stderr, flush=True)
 
 
 def _write(handover: Handover, **options: Any) -> IO[str]:

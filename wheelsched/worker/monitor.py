@@ -16,6 +16,7 @@ from typing import Any, Final, Self
 
 import structlog
 
+from wheelsched.core.platforms import REUSE_ADDRESS
 from wheelsched.outbox import Relay
 from wheelsched.worker.app import App
 from wheelsched.worker.host import system
@@ -156,7 +157,8 @@ def serving(address: tuple[str, int], watchdog: Watchdog, *, slots: int) -> Iter
 
     class Server(socketserver.ThreadingTCPServer):
         address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
-        allow_reuse_address = daemon_threads = True
+        allow_reuse_address = REUSE_ADDRESS
+        daemon_threads = True
 
         def handle_error(self, request: Any, client_address: Any) -> None:
             log.debug("monitor_request_failed", exc_info=True)

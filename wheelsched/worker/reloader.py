@@ -20,6 +20,8 @@ from typing import Final
 
 import structlog
 
+from wheelsched.core.platforms import available_signals
+from wheelsched.worker.host import system
 from wheelsched.worker.options import UsageError
 
 log = structlog.get_logger("wheelsched.worker")
@@ -35,13 +37,7 @@ def attach_to_supervisor() -> bool:
     supervisor = os.environ.pop(_VARIABLE, None)
     if supervisor is None:
         return False
-
-    def watch() -> None:
-        while os.getppid() == int(supervisor):
-            time.sleep(_POLL_S)
-        os.kill(os.getpid(), signal.SIGTERM)
-
-    threading.Thread(target=watch, name="wheelsched supervisor watch", daemon=True).start()
+    threading.Thread(target=system.follow_supervisor, args=(supervisor, _POLL_S), name="wheelsched supervisor watch", daemon=True).start()
     return True
 
 
@@ -69,12 +65,11 @@ def supervise(folders: Sequence[str]) -> None:
         if child is not None:
             child.terminate()
 
-    before = {number: signal.signal(number, on_signal) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)}
+    before = {number: signal.signal(number, on_signal) for number in available_signals("SIGTERM", "SIGINT", "SIGHUP")}
     try:
         while not signals:
             # The child gets its own session. Otherwise Ctrl-C would reach it twice, which forces it to exit at once.
-            environment = {**os.environ, _VARIABLE: str(os.getpid())}
-            child = subprocess.Popen([sys.executable, *sys.orig_argv[1:]], env=environment, start_new_session=True)
+            child = system.start_supervised([sys.executable, *sys.orig_argv[1:]], _VARIABLE)
             if signals:
                 child.terminate()
             restarting = has_exited = False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import time
@@ -16,6 +15,7 @@ import msgspec
 from wheelsched.cli.check.news import CheckState
 from wheelsched.cli.errors import UNDELIVERED, CommandFailed
 from wheelsched.cli.output import print_notice
+from wheelsched.core.platforms import lock_nowait
 from wheelsched.core.text_files import read_bytes
 
 LOCK_WAIT_S: Final = 600
@@ -68,14 +68,14 @@ def _wait_for_lock(file: IO[bytes]) -> None:
     until_s = time.monotonic() + LOCK_WAIT_S
     while time.monotonic() < until_s:
         try:
-            return fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return lock_nowait(file.fileno())
         except BlockingIOError:
             time.sleep(0.1)
     raise CommandFailed(f"another check has held {file.name} for {LOCK_WAIT_S} s; stop that one", exit_code=UNDELIVERED)
 
 
 def _open_private(path: str, flags: int) -> int:
-    return os.open(path, flags | os.O_NOFOLLOW, 0o600)
+    return os.open(path, flags | getattr(os, "O_NOFOLLOW", 0), 0o600)
 
 
 def _unusable(path: Path, error: OSError) -> CommandFailed:

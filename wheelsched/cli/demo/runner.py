@@ -9,7 +9,6 @@ the callback receiver recorded. `cluster.py` has the three-node variant.
 from __future__ import annotations
 
 import json
-import signal
 import threading
 import time
 from collections.abc import Iterator
@@ -152,7 +151,7 @@ class Demo:
 
     def _kill(self, node: DemoNode) -> tuple[float, float]:
         """Kill the node and wait out the downtime. Return the Unix times of the kill and of the end of the wait."""
-        node.process.send_signal(signal.SIGKILL)
+        node.process.kill()
         killed_s = time.time()
         node.process.wait()
         self.output.say(f"kill -9 {node.process.pid}; restarting in {_DOWN_S:g} s")

@@ -23,10 +23,12 @@ Endpoint: TypeAlias = Literal["success", "alive", "failure", "busy", "unavailabl
 class ExecutorStartupMessage(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of an executor process, sent as the first line of its standard input.
 
-    `drain_s` is how long requests in flight may continue after the executor is asked to stop.
+    `drain_s` is how long requests in flight may continue after the executor is asked to stop. `socket` is the path of the node's Unix
+    socket. If there is a `token`, as on Windows, it is a loopback URL instead, and each request must carry that token.
     """
 
     socket: str
+    token: str = ""
     node: str
     max_concurrency: int
     allow_networks: tuple[str, ...] = ()

@@ -21,10 +21,10 @@ from zlib import crc32
 import msgspec
 
 from wheelsched.cluster.replication.snapshots import SnapshotChunkValidator, SnapshotNotInstallableError, SnapshotRowsChunk
+from wheelsched.core.platforms import sync_directory
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import GroupState
-from wheelsched.store.data_directory import sync_directory
 
 MANIFEST: Final = "manifest.json"
 _MANIFEST_PART: Final = "manifest.json.part"

@@ -24,6 +24,7 @@ from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.replication.snapshots import state_ranges
 from wheelsched.core.node_process_layout import PROCESSES_NAME
+from wheelsched.core.platforms import sync_directory
 from wheelsched.core.settings import Settings, raft_id_of
 from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
 from wheelsched.model.cluster import MEMBERS_PREFIX, MemberState, decode_member
@@ -36,7 +37,7 @@ from wheelsched.services.backup.format import BackupGroupReader, ManifestGroupEn
 from wheelsched.services.backup.group_splitting import BackupGroupSplitter, groups_from
 from wheelsched.services.backup.restore import check_splittable, finish_replayed_group
 from wheelsched.store import Store, StoreError
-from wheelsched.store.data_directory import DB_NAME, LATER_JOBS_NAME, PID_NAME, DataDirectory, DirectoryIdentity, sync_directory
+from wheelsched.store.data_directory import DB_NAME, LATER_JOBS_NAME, PID_NAME, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk_space import BALLAST_NAME
 from wheelsched.store.format import add_directory_format
 from wheelsched.store.raftlog import Puts, stored_groups

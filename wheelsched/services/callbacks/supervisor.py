@@ -12,6 +12,8 @@ from typing import Any, Final
 import msgspec
 import structlog
 
+from wheelsched.core.platforms import IS_WINDOWS
+
 # The first and the longest delay before a restart. The delay is reset once a process has run for `STABLE_AFTER_S`.
 RESTART_DELAY_S: Final = (0.1, 5.0)
 STABLE_AFTER_S: Final = 30.0
@@ -44,6 +46,7 @@ class ExecutorSupervisor:
     ) -> None:
         self._on_restart = on_restart
         self._request_count = request_count
+        self._request_count_at_start = 0
         self._line = msgspec.json.encode(settings) + b"\n"
         self._on_end = on_end
         self._process: asyncio.subprocess.Process | None = None
@@ -79,6 +82,7 @@ class ExecutorSupervisor:
             pause_s = min(2 * pause_s, most_s)
 
     async def _run_once(self) -> int:
+        self._request_count_at_start = self._request_count()
         # The executor exits when its standard input closes, so it never outlives this process, even after a crash.
         self._process = process = await asyncio.create_subprocess_exec(
             sys.executable, "-P", "-m", "wheelsched.executor", stdin=asyncio.subprocess.PIPE
@@ -124,6 +128,12 @@ class ExecutorSupervisor:
     def stop(self) -> None:
         """Ask the process to exit. It stops claiming and lets requests in flight finish within the drain period."""
         self._stopping.set()
-        if self._process is not None:
+        if self._process is None:
+            return
+        # On Windows, `terminate` kills the process, which is harmless only until its first request.
+        if IS_WINDOWS and self._request_count() > self._request_count_at_start:
+            assert self._process.stdin is not None
+            self._process.stdin.write(b"stop\n")
+        else:
             with suppress(ProcessLookupError):
                 self._process.terminate()

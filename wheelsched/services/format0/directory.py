@@ -17,6 +17,7 @@ from typing import Final, NoReturn
 import structlog
 
 from wheelsched.cluster.membership.identity import LocalIdentityStore
+from wheelsched.core.platforms import sync_directory
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import META_GROUP, RAFT_META
 from wheelsched.model.rows import GroupState
@@ -25,7 +26,7 @@ from wheelsched.services.format0.log_replay import apply_tail
 from wheelsched.services.format0.replica_selection import Position, add_positions
 from wheelsched.services.format0.rows import convert_group
 from wheelsched.store import DataDirectoryUnusable, Store, StoreCorrupt, StoreError
-from wheelsched.store.data_directory import DB_NAME, DataDirectory, sync_directory
+from wheelsched.store.data_directory import DB_NAME, DataDirectory
 from wheelsched.store.format import add_directory_format
 from wheelsched.store.raftlog import Puts, RaftLog, add_first_rows, stored_groups
 from wheelsched.store.rocks import RocksStore

@@ -249,7 +249,7 @@ class Scope:
 
     def _kill_terminated(self) -> None:
         running = [process.pid for process in self._terminated if system.is_running(process)]
-        system.send_signal(self._terminated | system.process_tree(running), signal.SIGKILL)
+        system.send_signal(self._terminated | system.process_tree(running), system.KILL_SIGNAL)
 
 
 async def _wait_while(condition: Callable[[], bool]) -> None:

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from wheelsched.worker.attempt.job import mono_ms
 from wheelsched.worker.attempt.state import Signs
+from wheelsched.worker.host import system
 from wheelsched.worker.outcomes import SoftTimeout
 
-_SIGNAL: Final = signal.SIGUSR1
 _LOOK_AGAIN_S: Final = 0.05
 
 
@@ -92,10 +92,10 @@ def in_main_thread(signs: Signs) -> Iterator[None]:
     def expire(thread_id: int) -> None:
         while _waits_for_steps(signs):
             time.sleep(_LOOK_AGAIN_S)
-        signal.pthread_kill(thread_id, _SIGNAL)
+        system.interrupt_main_thread(thread_id)
 
     signs.is_interruptible = True
-    previous = signal.signal(_SIGNAL, interrupt)
+    previous = signal.signal(system.INTERRUPT_SIGNAL, interrupt)
     timer = threading.Timer(_left_s(signs), expire, (threading.get_ident(),))
     try:
         timer.start()
@@ -106,4 +106,4 @@ def in_main_thread(signs: Signs) -> Iterator[None]:
         finally:
             timer.cancel()
             timer.join()
-            signal.signal(_SIGNAL, signal.SIG_DFL if previous is None else previous)
+            signal.signal(system.INTERRUPT_SIGNAL, signal.SIG_DFL if previous is None else previous)

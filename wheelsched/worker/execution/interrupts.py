@@ -18,6 +18,7 @@ from typing import Final
 
 import structlog
 
+from wheelsched.core.platforms import available_signals
 from wheelsched.worker.attempt import scope
 from wheelsched.worker.host import system
 from wheelsched.worker.outcomes import Stopped
@@ -28,7 +29,7 @@ log = structlog.get_logger("wheelsched.worker")
 BLOCKED_S: Final = 5.0
 _INTERVAL_S: Final = 0.5
 # These are ignored by default, so they harm no child process. The first that has no handler is used. Go's runtime handles SIGURG.
-_SIGNALS: Final = (signal.SIGURG, signal.SIGWINCH)
+_SIGNALS: Final = available_signals("SIGURG", "SIGWINCH")
 
 
 @contextmanager

@@ -58,5 +58,5 @@ class Leftovers:
             tree = system.process_tree([pid])
             with suppress(OSError):
                 is_new = system.identify(pid) not in self._processes_before
-                if is_new and os.getsid(pid) != pid and not any(process.pid in managed for process in tree):
+                if is_new and not system.leads_session(pid) and not any(process.pid in managed for process in tree):
                     system.send_signal(tree, signal.SIGTERM)

@@ -11,7 +11,6 @@ import contextvars
 import multiprocessing
 import os
 import pickle
-import signal
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -283,7 +282,7 @@ class _Process:
         if not self._killed:
             if self._process.exitcode is None:
                 self._tree |= system.process_tree([self.pid])
-            system.send_signal(self._tree, signal.SIGKILL)
+            system.send_signal(self._tree, system.KILL_SIGNAL)
             self._killed = True
 
     async def wait_exit(self, timeout_s: float) -> bool:
@@ -312,7 +311,7 @@ class _Process:
             return WorkerProcessDied(f"the handler's process did not start within {START_S_MAX:g} s")
         except (EOFError, OSError):
             how = await self._describe_exit()
-            if self._process.exitcode in (-signal.SIGTERM, -signal.SIGINT):
+            if self._process.exitcode in system.SHUTDOWN_EXIT_CODES:
                 return None  # The signal was meant for the worker, so no job is to blame. The pool will find it dead and replace it.
             return WorkerProcessDied(f"the handler's process exited during startup (it {how}); can its module be imported?")
         return finished.error

@@ -8,7 +8,6 @@ import multiprocessing
 import os
 import pickle
 import queue
-import signal
 import socket
 import struct
 import sys
@@ -28,6 +27,7 @@ from wheelsched.client import NewJob
 from wheelsched.client.access import AccessOptions
 from wheelsched.core.job_logs import fitted
 from wheelsched.core.masking import MaskedBytes
+from wheelsched.core.platforms import use_utf8_output
 from wheelsched.worker.attempt import hazards, log_capture, logs, soft_timeout
 from wheelsched.worker.attempt.current import dedicated_to_jobs
 from wheelsched.worker.attempt.ending import Ending, ending_with
@@ -266,7 +266,8 @@ class _WorkerLink:
 
 def main(connected: socket.socket) -> None:
     """Load the application, then run handlers until the worker closes the connection."""
-    os.setsid()
+    system.detach_from_terminal()
+    use_utf8_output()
     threading.Thread(target=_exit_with_parent, name="wheelsched parent watch", daemon=True).start()
     connection = _Connection(connected)
     # A service manager may signal every process of the worker, but the worker decides when this one stops.
@@ -355,5 +356,4 @@ def _exit_with_parent() -> None:
     # The parent's sentinel alone would not do: a child that the worker has forked keeps it open.
     while os.getppid() == parent.pid and parent.is_alive():
         time.sleep(_PARENT_INTERVAL_S)
-    system.send_signal((process for process in system.process_tree([os.getpid()]) if process.pid != os.getpid()), signal.SIGKILL)
-    os.killpg(0, signal.SIGKILL)
+    system.kill_own_tree()

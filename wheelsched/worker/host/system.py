@@ -3,18 +3,33 @@
 from __future__ import annotations
 
 import os
-import resource
 import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from types import FrameType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 
+if sys.platform == "win32":
+    from wheelsched.worker.host import windows
+
+    KILL_SIGNAL: Final = signal.SIGTERM
+    # Only this signal ends `time.sleep`. It is free in a process that has called `detach_from_terminal`.
+    INTERRUPT_SIGNAL: Final = signal.SIGINT
+    SHUTDOWN_EXIT_CODES: Final = (windows.STATUS_CONTROL_C_EXIT,)
+else:
+    import resource
+
+    KILL_SIGNAL: Final = signal.SIGKILL
+    INTERRUPT_SIGNAL: Final = signal.SIGUSR1
+    SHUTDOWN_EXIT_CODES: Final = (-signal.SIGTERM, -signal.SIGINT)
+
+EX_TEMPFAIL: Final = 75
 SHUTDOWN_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 # The number of the system call behind `waitpid`.
 _WAIT4: Final = {"x86_64": 61, "aarch64": 260}
@@ -28,6 +43,8 @@ class ProcessId(NamedTuple):
 
 
 def identify(pid: int) -> ProcessId:
+    if sys.platform == "win32":
+        return ProcessId(pid, windows.start_time(pid))
     try:
         return ProcessId(pid, Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
     except (OSError, IndexError):
@@ -36,6 +53,8 @@ def identify(pid: int) -> ProcessId:
 
 def is_running(process: ProcessId) -> bool:
     """Return True if the process exists and has not exited. The result is False if the system does not reveal start times."""
+    if sys.platform == "win32":
+        return process.started is not None and identify(process.pid) == process
     try:
         fields = Path(f"/proc/{process.pid}/stat").read_bytes().rpartition(b")")[2].split()
         return fields[19] == process.started and fields[0] not in (b"Z", b"X")
@@ -47,7 +66,7 @@ def process_tree(roots: Iterable[int]) -> set[ProcessId]:
     """Return the processes `roots` and all their descendants, including those in another process group or session."""
     if not (pending := list(roots)):
         return set()
-    children_of = _children_from_proc if _proc_lists_children() else _children_from_ps()
+    children_of = _children_finder()
     found: set[int] = set()
     while pending:
         if (pid := pending.pop()) not in found:
@@ -57,9 +76,11 @@ def process_tree(roots: Iterable[int]) -> set[ProcessId]:
 
 
 def send_signal(processes: Iterable[ProcessId], number: signal.Signals) -> None:
-    """Signal each process that still exists, and the whole group of each that leads one."""
+    """Signal each process that still exists, and the whole group of each that leads one. On Windows, every signal kills."""
     for process in processes:
-        if (now := identify(process.pid)) == process or now.started is None:
+        if sys.platform == "win32":
+            windows.kill(*process)
+        elif (now := identify(process.pid)) == process or now.started is None:
             for send in (os.killpg, os.kill):
                 with suppress(ProcessLookupError, PermissionError):
                     send(process.pid, number)
@@ -68,7 +89,60 @@ def send_signal(processes: Iterable[ProcessId], number: signal.Signals) -> None:
 
 def children(pid: int) -> list[int]:
     """Return the pids of a process's own children."""
-    return _children_from_proc(pid) if _proc_lists_children() else _children_from_ps()(pid)
+    return _children_finder()(pid)
+
+
+def _children_finder() -> Callable[[int], list[int]]:
+    if sys.platform == "win32":
+        return windows.children
+    return _children_from_proc if _proc_lists_children() else _children_from_ps()
+
+
+def detach_from_terminal() -> None:
+    """Keep Ctrl-C from reaching this process and its children."""
+    if sys.platform == "win32":
+        windows.ignore_ctrl_c()
+    else:
+        os.setsid()
+
+
+def leads_session(pid: int) -> bool:
+    return sys.platform != "win32" and os.getsid(pid) == pid
+
+
+def kill_own_tree(status: int = 1) -> NoReturn:
+    """Kill this process's descendants and its process group. On Windows, which has no such group, exit with `status`."""
+    send_signal((process for process in process_tree([os.getpid()]) if process.pid != os.getpid()), KILL_SIGNAL)
+    if sys.platform != "win32":
+        os.killpg(0, KILL_SIGNAL)
+    os._exit(status)
+
+
+def interrupt_main_thread(thread_id: int) -> None:
+    """Send `INTERRUPT_SIGNAL` to the main thread. On Windows, its handler waits for any blocking call other than `time.sleep`."""
+    if sys.platform == "win32":
+        signal.raise_signal(INTERRUPT_SIGNAL)
+    else:
+        signal.pthread_kill(thread_id, INTERRUPT_SIGNAL)
+
+
+def start_supervised(command: Sequence[str], variable: str) -> subprocess.Popen[bytes]:
+    """Start a child that Ctrl-C does not reach. It must pass the value of its environment variable `variable` to `follow_supervisor`."""
+    if sys.platform == "win32":
+        return windows.SupervisedProcess(command, variable)
+    return subprocess.Popen(command, env={**os.environ, variable: str(os.getpid())}, start_new_session=True)
+
+
+def follow_supervisor(supervisor: str, interval_s: float) -> None:
+    """Wait until the supervisor is gone, or on Windows until it calls `terminate`. Then send SIGTERM to this process."""
+    if sys.platform == "win32":
+        while os.path.exists(supervisor):
+            time.sleep(interval_s)
+        signal.raise_signal(signal.SIGTERM)
+    else:
+        while os.getppid() == int(supervisor):
+            time.sleep(interval_s)
+        os.kill(os.getpid(), signal.SIGTERM)
 
 
 def awaited_child(native_id: int | None) -> int | None:
@@ -116,6 +190,8 @@ def _children_from_ps() -> Callable[[int], list[int]]:
 
 def memory_mb() -> float:
     """Return this process's resident memory in MiB. Without /proc, return its peak so far."""
+    if sys.platform == "win32":
+        return windows.memory_bytes() / 2**20
     try:
         with open("/proc/self/statm", "rb") as statm:
             return int(statm.read().split()[1]) * resource.getpagesize() / 2**20
@@ -131,12 +207,13 @@ def describe_exit(code: int | None) -> str:
         name = signal.Signals(-code).name
     except ValueError:
         name = f"signal {-code}"
-    return f"was killed by {name}" + (", perhaps for lack of memory" if code == -signal.SIGKILL else "")
+    return f"was killed by {name}" + (", perhaps for lack of memory" if name == "SIGKILL" else "")
 
 
 # Grows in the child of each fork. Looking at it is much cheaper than the system call that returns the pid.
 _forks: list[None] = []
-os.register_at_fork(after_in_child=lambda: _forks.append(None))
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=lambda: _forks.append(None))
 
 
 class forks_exit:  # a context manager, and a class because it is entered for every job
@@ -171,7 +248,8 @@ _forking = threading.local()
 @contextmanager
 def handling_shutdown_signals(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
     """Handle SIGTERM and SIGINT in this process only. A forked child gets the previous handlers back, and exec resets them anyway."""
-    _register_fork_hooks()
+    if sys.platform != "win32":
+        _register_fork_hooks()
     _replaced_handlers.update({number: signal.signal(number, handler) for number in SHUTDOWN_SIGNALS})
     try:
         yield

@@ -1,0 +1,11 @@
+import re
+
+from click.testing import CliRunner
+
+from wheelsched.cli import errors
+from wheelsched.cli.main import cli
+
+
+def test_the_help_lists_every_exit_code():
+    listed = CliRunner().invoke(cli, ["--help"]).output.partition("Exit codes:")[2]
+    assert re.findall(r"\d+", listed) == re.findall(r"^\| (\d+) ", errors.__doc__, re.MULTILINE)
