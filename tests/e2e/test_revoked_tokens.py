@@ -35,8 +35,8 @@ class BrokenGateway(Gateway):
         return response
 
     def receive(self, request):
-        if request.body == b'"slow"':
-            time.sleep(3.1)  # The first attempt ends after a retry period of three seconds.
+        if request.body == b'"slow"' and request.headers["Wheelsched-Attempt"] == "2":
+            time.sleep(3.1)  # This attempt starts early in a retry period of three seconds, and ends after it.
         return super().receive(request)
 
 
