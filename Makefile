@@ -23,9 +23,12 @@ LOCK_URL = $(shell $(PYTHON3) -c 'import pathlib; print(pathlib.Path("requiremen
 LOCKED = $(if $(IS_SUPPORTED),PIP_CONSTRAINT=$(LOCK_URL) PIP_BUILD_CONSTRAINT=$(LOCK_URL))
 BUILD_INPUTS := pyproject.toml requirements.lock $(wildcard setup.py native/*.pyx native/*.pxd)
 # Tests start in this order. The longest come first, so that short ones keep all workers busy at the end.
-TESTS := $(wildcard tests/drill tests/e2e tests/attempts tests/sim tests/public tests/integration tests/contract examples tests/unit)
+# make test-slow TESTS=tests/e2e runs only that folder, and WITHOUT=tests/e2e all the others.
+TESTS := $(filter-out $(WITHOUT),$(wildcard tests/drill tests/e2e tests/attempts tests/sim tests/public tests/integration tests/contract examples tests/unit))
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
 PURE_TESTS := tests/integration/claims/test_long_polls.py tests/integration/scheduler/test_rebuild.py tests/integration/sdk/test_test_node.py
+PURE_SELECTED = $(filter $(addsuffix %,$(TESTS)),$(PURE_TESTS))
+ALONE_SELECTED = $(shell grep -rl --include 'test_*.py' pytest.mark.alone $(TESTS))
 # Five workers keep two cores busy, because tests that start processes mostly wait.
 LANES := -n 5 --dist loadgroup
 PIP_INSTALL = $(LOCKED) $(PYTHON) -m pip install --quiet --disable-pip-version-check --no-input
@@ -89,11 +92,11 @@ test: $(VENV)/.extra-test $(NODE_STAMP:.installed=.tested)
 
 test-slow: $(VENV)/.extra-test $(NODE_STAMP)
 	@echo "== a node without the compiled parts"
-	WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(PURE_TESTS)
+	$(if $(PURE_SELECTED),WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(PURE_SELECTED))
 	@echo "== the slow tests"
-	$(PYTHON) -m pytest -q --maxfail=25 --durations=20 $(LANES) --no-loadscope-reorder -m 'slow and not alone' $(TESTS)
+	$(PYTHON) -m pytest -q --maxfail=25 --durations=60 $(LANES) --no-loadscope-reorder -m 'slow and not alone' $(TESTS)
 	@echo "== the tests that need the machine to themselves"
-	$(PYTHON) -m pytest -q -m alone $$(grep -rl --include 'test_*.py' pytest.mark.alone tests)
+	$(if $(ALONE_SELECTED),$(PYTHON) -m pytest -q --durations=5 -m alone $(ALONE_SELECTED))
 
 # The previous release's tests and examples, on today's code. RELEASE=7bbb9fb4 chooses another release.
 test-previous: $(VENV)/.extra-test $(NODE_STAMP)

@@ -13,6 +13,10 @@ permissions:
 
 jobs:
   checks:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON(github.event_name == 'schedule' && '["release"]' || '["lint", "quick", "slow", "processes", "drill", "versions", "packages", "previous"]') }}
     runs-on: ubuntu-latest
     timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     container:
@@ -29,7 +33,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - if: github.event_name == 'schedule'
         run: apt-get update && apt-get install -y --no-install-recommends buildah clang debootstrap libclang-rt-dev mmdebstrap
-      - run: .ci/run ${{ github.event_name == 'schedule' && 'make release-check' || '' }}
+      - run: .ci/run ${{ github.event_name == 'schedule' && 'make release-check' || format('--part {0}', matrix.part) }}
 
   wheels:
     if: github.event_name == 'push'
