@@ -103,7 +103,7 @@ def cli() -> None:
     \b
     Example:
       wheelsched dev                                     start a node
-      wheelsched jobs create mail --delay 10m --payload '{"to": "ada"}'
+      wheelsched jobs create letters --delay 10m --payload '{"to": "ada"}'
       wheelsched worker shop.tasks:app                   run the handlers
     """
 
