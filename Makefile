@@ -173,7 +173,8 @@ release-record: $(VENV)/.extra-test
 	$(PYTHON) -m tests.public.record $(VERSION)
 	$(PYTHON) -m tests.formats.record
 	$(PYTHON) -m pytest -q tests/public tests/unit/services/test_split.py
-	$(PYTHON) -m pytest -q tests/e2e/test_recorded_data.py -k "[$(FORMAT)- or 32_groups"
+	$(PYTHON) -m pytest -q tests/e2e/test_recorded_data.py::test_{a_single_node,three_nodes}'[$(FORMAT)-'{directory,backup,continuous}']' \
+	  tests/e2e/test_recorded_data.py::test_the_data_of_dev_is_split_into_32_groups_on_three_nodes
 
 # These checks install packages and pull images.
 dist image-test: export TESTS_USE_NETWORK := 1

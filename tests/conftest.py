@@ -56,6 +56,8 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line("markers", "blocking_allowed: this test may block the event loop")
     config.addinivalue_line("markers", "linux: needs /proc, /dev/full or loopback addresses beside 127.0.0.1; skipped elsewhere")
+    config.addinivalue_line("markers", "load_benchmark: belongs to the part `load-benchmarks` of `make release-check`")
+    config.addinivalue_line("markers", "instruction_benchmark: belongs to the part `instructions` of `make release-check`")
     allow_open_files()
     gc.set_threshold(20_000)
     if platform.system() == "Darwin":  # whose own temporary folder has so long a name that no socket fits below it

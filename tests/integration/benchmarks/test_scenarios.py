@@ -219,8 +219,16 @@ def first_values(printed):
 
 
 def marks_of(run):
+    if not run.soak:
+        return []
     # The soak runs take turns on one xdist worker, or they would starve each other.
-    return [pytest.mark.soak, pytest.mark.xdist_group("scenarios")] if run.soak else []
+    marks = [pytest.mark.soak, pytest.mark.xdist_group("scenarios")]
+    scenario = run.command.split()[0]
+    if scenario in ("backlog", "bad_day"):
+        marks.append(pytest.mark.load_benchmark)
+    if scenario in ("instructions", "job_key_instructions", "sdk_instructions"):
+        marks.append(pytest.mark.instruction_benchmark)
+    return marks
 
 
 @pytest.mark.linux
