@@ -157,20 +157,20 @@ async def _kept_job(calls: Calls, wanted: Mapping[str, Any], error: IdempotencyK
     raise error
 
 
-async def keep_unchanged_payloads(calls: Calls, path: str, body: bytes) -> bytes:
+async def keep_unchanged_payloads(calls: Calls, codec: Codec, path: str, body: bytes) -> bytes:
     """Return an encoded schedule with the envelopes that are stored at `path`, wherever they hold the same payloads."""
-    if calls.codec is None or MARK not in body:
+    if MARK not in body:
         return body
     try:
         stored = fields_of((await _read(calls, path))["job_template"])
     except (NotFound, Forbidden):
         return body
     wanted = fields_of(body)
-    template = await _keep_unchanged(calls, fields_of(wanted["job_template"]), stored)
+    template = await _keep_unchanged(calls, codec, fields_of(wanted["job_template"]), stored)
     if tasks := fields_of(template.get("tasks")):
         before = fields_of(stored.get("tasks"))
         template["tasks"] = {
-            name: await _keep_unchanged(calls, fields_of(task), fields_of(before.get(name))) for name, task in tasks.items()
+            name: await _keep_unchanged(calls, codec, fields_of(task), fields_of(before.get(name))) for name, task in tasks.items()
         }
     return msgspec.json.encode({**wanted, "job_template": template})
 
@@ -188,7 +188,7 @@ async def seal_new_payload(calls: Calls, path: str, body: bytes) -> bytes:
     changes = {name: sealed[name] for name in wanted}
     # A job would lose its checkpoint if the same payload arrived in another envelope. Any other job moves to the current key.
     if _field(stored, "checkpoint") is not None:
-        changes = await _keep_unchanged(calls, changes, stored)
+        changes = await _keep_unchanged(calls, calls.codec, changes, stored)
     return msgspec.json.encode(changes)
 
 
@@ -201,10 +201,10 @@ def is_same_json(first: bytes, second: bytes) -> bool:
     return bool(one == other)
 
 
-async def _keep_unchanged(calls: Calls, wanted: dict[str, Any], stored: Mapping[str, Any]) -> dict[str, Any]:
+async def _keep_unchanged(calls: Calls, codec: Codec, wanted: dict[str, Any], stored: Mapping[str, Any]) -> dict[str, Any]:
     with suppress(CodecError, NotFound, Forbidden):
         if is_envelope(new := _payload(wanted)) and is_envelope(old := await _stored_payload(calls, stored) or b""):
-            return _with_payload_of(wanted, stored) if is_same_json(unseal(calls.codec, old), unseal(calls.codec, new)) else wanted
+            return _with_payload_of(wanted, stored) if is_same_json(unseal(codec, old), unseal(codec, new)) else wanted
     return wanted
 
 

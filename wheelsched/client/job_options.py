@@ -138,6 +138,12 @@ class NewJob(_TimedWork, frozen=True):
         """Return a copy in which the fields named in `changes` have new values."""
         return msgspec.structs.replace(self, **changes)
 
+    def _with_options(self, options: Mapping[str, Any]) -> NewJob:
+        """Return a copy with a schedule's own options. Labels are merged, because the worker may need the job's to route and decode it."""
+        if self.labels and "labels" in options:
+            options = {**options, "labels": {**self.labels, **options["labels"]}}
+        return msgspec.structs.replace(self, **options)
+
     @property
     def _codec(self) -> Codec | None:
         """The codec that has already encoded the job's payloads, if a task has made it."""

@@ -16,7 +16,7 @@ from wheelsched.client.codec import seal_request
 from wheelsched.client.codec_repeats import keep_unchanged_payloads, original_job, seal_new_payload
 from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
-from wheelsched.client.job_options import WORK, Work, WorkOptions, payload_of, time_of, work_of
+from wheelsched.client.job_options import WORK, JobOptions, NewJob, Work, WorkOptions, payload_of, time_of, work_of
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Backfilled, Job, Page, Preview, Runs, Schedule
 from wheelsched.core.errors import IdempotencyKeyReused, NotFound, OutcomeUnknown, VersionMismatch, WheelschedError
@@ -100,27 +100,53 @@ class _RecurringWork(Work, frozen=True, kw_only=True):
 class NewSchedule(_RecurringWork, frozen=True):
     """One schedule to store with `schedules.put_many`. The keyword arguments are described in `ScheduleOptions`.
 
+    Instead of a queue and a payload, it can take a call, as in `NewSchedule("digest", digest.new("sales"), cron="0 8 * * MON")`. Each run
+    then has the call's queue, payload and options. An option that you also give here wins unless it is None, and `labels` are added to
+    the call's. Raises ValueError if the call has an option that a schedule cannot have, such as `delay_s` or `job_key`.
+
     Attributes:
         name: The schedule's name.
-        queue: The queue for its runs.
-        payload: The payload of each run.
+        queue: The queue for its runs, or a call: the result of a task's `new`, or any other `NewJob`.
+        payload: The payload of each run. Omit it with a call.
     """
 
     name: str
-    queue: str
+    queue: str | NewJob
     payload: Any = None
+
+    def __post_init__(self) -> None:
+        if not isinstance(call := self.queue, NewJob):
+            return
+        if self.payload is not None or self.payload_ref is not None:
+            raise ValueError(f"schedule {self.name!r} has a call, so it cannot have a payload or payload_ref; pass the arguments to new()")
+        if names := [name for name in _ONE_OFF if (value := getattr(call, name)) is not None and value is not False]:
+            raise ValueError(
+                f"schedule {self.name!r}: its call has {' and '.join(names)}, which only a single job can have; "
+                f"remove that with call.replace({', '.join(f'{name}=None' for name in names)})"
+            )
+
+    def _run(self) -> NewJob:
+        """Return the job that each run is a copy of."""
+        options = {name: value for name in WORK if (value := getattr(self, name)) is not None}
+        if isinstance(self.queue, NewJob):
+            return self.queue._with_options(options)
+        if callable(self.queue):
+            raise TypeError(f"schedule {self.name!r} needs a queue's name or a call, not {self.queue!r}; pass the result of its new(...)")
+        return NewJob(self.queue, self.payload, **options)
 
     def body(self) -> dict[str, Any]:
         """Return the fields of the request. Raises ValueError or TypeError for an invalid field."""
         own = _own(given(**{name: getattr(self, name) for name in _OWN}))
         missed = given(policy=self.missed_runs, starting_deadline_s=self.starting_deadline_s)
-        warn_of_unsendable({name: getattr(self, name) for name in (*WORK, "payload")})
-        template = {"queue": self.queue, **work_of({name: getattr(self, name) for name in WORK}), **payload_of(self.payload)}
+        run = self._run()
+        warn_of_unsendable({name: getattr(run, name) for name in (*WORK, "payload")})
+        template = {"queue": run.queue, **work_of({name: getattr(run, name) for name in WORK}), **payload_of(run.payload)}
         return {"name": self.name, **own, **({"missed_runs": missed} if missed else {}), "job_template": _raw(template)}
 
 
 _INSTANTS: Final = ("anchor_at", "start_at", "end_at")
 _MISSED: Final = {"missed_runs": "policy", "starting_deadline_s": "starting_deadline_s"}
+_ONE_OFF: Final = tuple(name for name in JobOptions.__annotations__ if name not in WORK)
 _OWN: Final = tuple(name for name in ScheduleOptions.__annotations__ if name not in (*WORK, *_MISSED))
 
 
@@ -213,21 +239,21 @@ class Schedules:
         self._calls = calls
 
     async def create(
-        self, name: str, queue: str, payload: Any = None, *, idempotency_key: str | None = None, **options: Unpack[ScheduleOptions]
+        self, name: str, queue: str | NewJob, payload: Any = None, *, idempotency_key: str | None = None, **options: Unpack[ScheduleOptions]
     ) -> Schedule:
         """Create a schedule. Raises `NameTaken` if the name is in use.
 
         Args:
             name: The schedule's name.
-            queue: The queue for its runs.
-            payload: The payload of each run.
+            queue: The queue for its runs, or a call such as `digest.new("sales")`, as described in `NewSchedule`.
+            payload: The payload of each run. Omit it with a call.
             idempotency_key: Repeating a create with the same key and options returns the original schedule. The default is a random key.
         """
         body = await self._encode(NewSchedule(name, queue, payload, **options))
         return await self._schedule("POST", "/v1/schedules", body=body, **self._calls.once(idempotency_key))
 
     async def put(
-        self, name: str, queue: str, payload: Any = None, *, if_version: int | None = None, **options: Unpack[ScheduleOptions]
+        self, name: str, queue: str | NewJob, payload: Any = None, *, if_version: int | None = None, **options: Unpack[ScheduleOptions]
     ) -> Schedule:
         """Create or replace a schedule. Putting the same definition again changes nothing, so this is safe on every deployment.
 
@@ -235,8 +261,8 @@ class Schedules:
 
         Args:
             name: The schedule's name.
-            queue: The queue for its runs.
-            payload: The payload of each run.
+            queue: The queue for its runs, or a call such as `digest.new("sales")`, as described in `NewSchedule`.
+            payload: The payload of each run. Omit it with a call.
             if_version: Raise `VersionMismatch` unless the schedule still has this version.
         """
         body = await self._encode(NewSchedule(name, queue, payload, **options))
@@ -394,7 +420,11 @@ class Schedules:
 
     async def _encode(self, schedule: NewSchedule) -> bytes:
         body, codec = encode_object(schedule.body()), self._calls.codec
-        return body if codec is None else await keep_unchanged_payloads(self._calls, _path(schedule.name), seal_request(codec, body))
+        if isinstance(schedule.queue, NewJob):
+            codec = schedule.queue._codec or codec  # The app has encoded the call, even if this client has no codec.
+        if codec is None:
+            return body
+        return await keep_unchanged_payloads(self._calls, codec, _path(schedule.name), seal_request(codec, body))
 
     async def _schedule(self, method: str, path: str, **options: Any) -> Schedule:
         if "body" in options:

@@ -31,6 +31,12 @@ class PreparedJob(NewJob, frozen=True, dict=True):
     def replace(self, **changes: Any) -> NewJob:
         return prepared(super().replace(**changes), self.task)
 
+    def _with_options(self, options: Mapping[str, Any]) -> NewJob:
+        if self.task is None:
+            return super()._with_options(options)
+        labelled: NewJob = self.task._labelled(super()._with_options(self.task._as_overrides(options)))
+        return labelled
+
     def __eq__(self, other: object) -> bool:
         return astuple(self) == astuple(other) if isinstance(other, NewJob) else NotImplemented
 

@@ -94,7 +94,7 @@ class Function(Generic[A, R]):
         self.task.create_on_commit(self._payload(args, kwargs), using=self._using, **self._options)
 
     def new(self, /, *args: A.args, **kwargs: A.kwargs) -> NewJob:
-        """Return an unsent `NewJob` for a call with these `args` and `kwargs`, for `client.jobs.create_many` or an outbox."""
+        """Return an unsent `NewJob` for a call with these `args` and `kwargs`, for `client.jobs.create_many`, a schedule or an outbox."""
         return self.task.new(self._payload(args, kwargs), **self._options)
 
     def fan_out(self, /, *args: A.args, **kwargs: A.kwargs) -> client.FanOut:

@@ -192,7 +192,7 @@ class Task(Generic[R, P]):
         return self
 
     def new(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> NewJob:
-        """Return an unsent `NewJob` for this task with the given `payload`, for `client.jobs.create_many` or an outbox.
+        """Return an unsent `NewJob` for this task with the given `payload`, for `client.jobs.create_many`, a schedule or an outbox.
 
         Options override those given to `@app.task`, and `queue` chooses one of its `other_queues`. The app's hooks and codec run last.
         Raises `InvalidPayload` if the payload would not reach the handler unchanged as its declared type, and TypeError for an unknown
@@ -203,10 +203,7 @@ class Task(Generic[R, P]):
         check_names(self._title, options, JobOptions.__annotations__)
         # A flow has no attempts. Each of its steps gets the retry policy and timeout of the task that handles it.
         not_inherited = ("retry", "timeout_s") if options.get("tasks") else ()
-        merged: dict[str, Any] = {**{name: value for name, value in self.options.items() if name not in not_inherited}, **options}
-        if seconds(options.get("timeout_s")) == SERVER_TIMEOUT_S and (self.timeout_s or SERVER_TIMEOUT_S) < SERVER_TIMEOUT_S:
-            # The worker would take this value for the server's default, and apply the task's shorter timeout.
-            merged["timeout_s"] = SERVER_TIMEOUT_S + 0.001
+        merged = {name: value for name, value in self.options.items() if name not in not_inherited} | self._as_overrides(options)
         is_elsewhere = payload is None and (merged.get("payload_ref") or merged.get("tasks"))
         if (schema := self._types.payload) is not None and not is_elsewhere:
             try:
@@ -218,6 +215,13 @@ class Task(Generic[R, P]):
             given, new = new, apply_hooks(hooks, new, self._labelled)
             check_callback_steps(given, new)
         return prepared(new, self)
+
+    def _as_overrides(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a caller's options in a form that the worker will not replace with the task's."""
+        if seconds(options.get("timeout_s")) == SERVER_TIMEOUT_S and (self.timeout_s or SERVER_TIMEOUT_S) < SERVER_TIMEOUT_S:
+            # The worker would take this value for the server's default, and apply the task's shorter timeout.
+            return {**options, "timeout_s": SERVER_TIMEOUT_S + 0.001}
+        return {**options}
 
     def _labelled(self, new: NewJob) -> NewJob:
         """Return the job with the labels that the worker needs."""
