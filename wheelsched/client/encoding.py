@@ -152,6 +152,14 @@ def _exact_int(text: str) -> int | Decimal:
         return Decimal(text)
 
 
+def wrong_argument(error: Exception, rule: str, value: object, remedy: str) -> Exception:
+    """Return a replacement for an `error` that a wrong argument has caused. It has the same type, which callers may be catching.
+
+    The message shows only the type of `value`, which may hold a secret.
+    """
+    return type(error)(f"{rule}, not {type(value).__name__}; {remedy}")
+
+
 def format_instant(at: datetime | str) -> str:
     """Format a time as RFC 3339 in UTC, rounded up to the millisecond so that no job runs early.
 
@@ -159,7 +167,11 @@ def format_instant(at: datetime | str) -> str:
     """
     if isinstance(at, str):
         return at
-    if at.tzinfo is None or at.utcoffset() is None:
+    try:
+        is_naive = at.tzinfo is None or at.utcoffset() is None
+    except AttributeError as error:
+        raise wrong_argument(error, "a time such as run_at must be a datetime or a string", at, "to delay a job, use delay_s") from None
+    if is_naive:
         raise ValueError(f"{at.isoformat()} has no time zone; use datetime(..., tzinfo=timezone.utc) or a ZoneInfo")
     since = at - _EPOCH
     return instants.format_instant((since.days * 86_400 + since.seconds) * 1000 - -since.microseconds // 1000)
@@ -173,13 +185,20 @@ def path_segment(text: str) -> str:
     if text in ("", ".", ".."):
         raise ValueError(f"{text!r} cannot be a name or an id")
     # A lone surrogate is escaped too, so that the server can reject the name with its usual error.
-    return quote(text, safe="", errors="backslashreplace")
+    try:
+        return quote(text, safe="", errors="backslashreplace")
+    except TypeError as error:
+        raise wrong_argument(error, "a name or an id must be a string", text, "for a job, pass job.job_id") from None
 
 
 def header_value(name: str, text: str, *, length_max: int) -> str:
     """Return `text` if it has 1 to `length_max` visible ASCII characters. Otherwise raise a ValueError that says what is wrong."""
-    if not 1 <= len(text) <= length_max:
-        raise ValueError(f"{name} has {len(text)} characters; 1 to {length_max} are allowed")
+    try:
+        length = len(text)
+    except TypeError as error:
+        raise wrong_argument(error, f"{name} must be a string", text, "convert it with str()") from None
+    if not 1 <= length <= length_max:
+        raise ValueError(f"{name} has {length} characters; 1 to {length_max} are allowed")
     if (visible := _match_visible(text)) and (position := visible.end()) < len(text):
         raise ValueError(f"{name} has {text[position]!r} at position {position}; only visible ASCII characters are allowed")
     return text

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, Self, Unpack
 from wheelsched.client import quotas
 from wheelsched.client.calls import BatchFailed, Calls
 from wheelsched.client.durations import seconds
-from wheelsched.client.job_options import JobOptions, NewJob
+from wheelsched.client.job_options import JobOptions, NewJob, job_from_fields
 from wheelsched.client.types import Job
 from wheelsched.core.errors import JobFinished, QuotaExceeded, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX, CLOSE_WITHIN_S_DEFAULT
@@ -107,6 +107,8 @@ class FanOut:
         If the tenant has reached its quota of pending jobs or of jobs per second or minute, this waits for room, up to the parent's
         `close_within_s`. Raises `BatchFailed` if a child was not created.
         """
+        if isinstance(children, NewJob):
+            raise TypeError("add_many needs a list or a generator of jobs; for one job, use add")
         added, remaining = 0, map(self._as_child, children)
         while batch := list(islice(remaining, BATCH_ITEMS_MAX)):
             # Each child has a key from its first try, because a batch that is sent again may have been stored in part.
@@ -143,7 +145,7 @@ class FanOut:
         await self._send(lambda jobs: jobs._calls.transport.pause(wait_s))
 
     def _as_child(self, child: NewJob | Mapping[str, Any]) -> NewJob:
-        return child if isinstance(child, NewJob) else NewJob(**child)
+        return child if isinstance(child, NewJob) else job_from_fields(child)
 
     async def _create(self, new: NewJob) -> Job:
         job: Job = await self._send(lambda jobs: jobs.create(**{name: getattr(new, name) for name in new.__struct_fields__}))

@@ -13,7 +13,7 @@ from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import given
 from wheelsched.client.codec import Codec
 from wheelsched.client.durations import Seconds, in_seconds, seconds
-from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant
+from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, wrong_argument
 from wheelsched.core.schemas.enums import OnConflictName, PriorityName
 
 
@@ -176,6 +176,13 @@ WORK: Final = Work.__struct_fields__
 _work_values, _NO_WORK = attrgetter(*WORK), (None,) * len(WORK)
 
 
+def job_from_fields(fields: Mapping[str, Any]) -> NewJob:
+    """Return the job for an item of a batch or a fan-out that is not a `NewJob` already."""
+    if not hasattr(fields, "keys"):
+        raise TypeError(f"each job must be a NewJob or a mapping, not {type(fields).__name__}; pass the result of a task's new(...)")
+    return NewJob(**fields)
+
+
 def time_of(run_at: datetime | str | None, delay_s: Seconds | None) -> dict[str, Any]:
     if run_at is None:
         return {} if delay_s is None else {"delay_s": seconds(delay_s)}
@@ -198,11 +205,17 @@ def work_of(options: Mapping[str, Any]) -> dict[str, Any]:
     elif isinstance(retry, Mapping):
         body["retry"] = in_seconds(retry)
     if "tasks" in body:
-        body["tasks"] = msgspec.Raw(encode_object({name: _task(task) for name, task in body["tasks"].items()}))
+        try:
+            tasks = body["tasks"].items()
+        except AttributeError as error:
+            raise wrong_argument(error, "tasks must be a mapping", body["tasks"], 'write tasks={"charge": {}}') from None
+        body["tasks"] = msgspec.Raw(encode_object({name: _task(task) for name, task in tasks}))
     return body
 
 
 def _task(task: Mapping[str, Any]) -> msgspec.Raw:
+    if not hasattr(task, "keys"):
+        raise TypeError(f"a flow's task must be a mapping, not {type(task).__name__}; pass {{}}, or function.new(...).body() for a call")
     # A payload of None is one: left out, the task would have the flow's.
     payload = {"payload": msgspec.Raw(encode_json(task["payload"]))} if "payload" in task else {}
     return msgspec.Raw(encode_object(work_of(task) | payload))

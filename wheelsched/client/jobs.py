@@ -21,10 +21,21 @@ from wheelsched.client.codec import seal_request, unseal, unseal_or_keep
 from wheelsched.client.codec_repeats import original_job, resolve_repeats, seal_new_payload
 from wheelsched.client.creating import create_alone, create_in_batches
 from wheelsched.client.durations import Seconds, seconds
-from wheelsched.client.encoding import encode_json, encode_object, format_instant, header_value, path_segment
+from wheelsched.client.encoding import encode_json, encode_object, format_instant, header_value, path_segment, wrong_argument
 from wheelsched.client.fan_out import FanOut
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
-from wheelsched.client.job_options import WORK, JobOptions, NewJob, RetryPolicy, Work, WorkOptions, payload_of, time_of, work_of
+from wheelsched.client.job_options import (
+    WORK,
+    JobOptions,
+    NewJob,
+    RetryPolicy,
+    Work,
+    WorkOptions,
+    job_from_fields,
+    payload_of,
+    time_of,
+    work_of,
+)
 from wheelsched.client.key_conflicts import KeyConflicts, task_in
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page, SearchProgress
@@ -266,7 +277,7 @@ class Jobs:
             spread_s: Spreads the jobs' start times over this many seconds.
             return_errors: Put each error in its job's place in the result, instead of raising.
         """
-        wanted = [job if isinstance(job, NewJob) else NewJob(**job) for job in jobs]
+        wanted = [job if isinstance(job, NewJob) else job_from_fields(job) for job in jobs]
         keys = [None if job.idempotency_key is None else self._calls.key(job.idempotency_key) for job in wanted]
         items = [*map(NewJob._encode, wanted)]
         if (codec := self._calls.codec) is not None:
@@ -334,7 +345,11 @@ class Jobs:
         timeout_s = seconds(timeout_s)
         if timeout_s is not None and not timeout_s >= 0:
             raise ValueError(f"timeout_s must be at least 0, not {timeout_s}")
-        job_id, transport = job if isinstance(job, str) else job.job_id, self._calls.transport
+        try:
+            job_id = job if isinstance(job, str) else job.job_id
+        except AttributeError as error:
+            raise wrong_argument(error, "job must be a stored job or its id", job, "enqueue it first, with await in async code") from None
+        transport = self._calls.transport
         until_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
         # A response that the server sends at the deadline needs a moment to arrive.
         get = partial(self._calls.ask, "GET", _path(job_id), Job, until_s=until_s + _WAIT_GRACE_S)

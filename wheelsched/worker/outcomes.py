@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from wheelsched.client import Completion
 from wheelsched.client.durations import Seconds, seconds
-from wheelsched.client.encoding import decode_json, encode_json
+from wheelsched.client.encoding import decode_json, encode_json, wrong_argument
 from wheelsched.client.values import to_plain
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
 from wheelsched.leasing.report import RESULT_REFUSED, without_result
@@ -78,7 +78,12 @@ class Postponement(Completion, frozen=True):
 def _checked_s(after_s: Seconds) -> float:
     """As a float: a Decimal or a number of numpy is in range, and no JSON."""
     after_s = seconds(after_s)
-    if not 0 <= after_s <= BACKOFF_S_MAX:  # NaN is not either
+    try:
+        is_in_range = 0 <= after_s <= BACKOFF_S_MAX  # NaN is not
+    except TypeError as error:
+        remedy = 'write Retry(after_s=60, error="the reason") or Snooze(after_s=60)'
+        raise wrong_argument(error, "after_s must be a number of seconds or a timedelta", after_s, remedy) from None
+    if not is_in_range:
         raise ValueError(f"after_s {after_s!r} is not between 0 and {BACKOFF_S_MAX}")
     return float(after_s)
 

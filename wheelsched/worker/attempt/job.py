@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, Generic, get_args, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, get_args, get_origin, overload
 from zoneinfo import ZoneInfo
 
 from msgspec import Raw
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from wheelsched import client
 from wheelsched.client import Children, ClaimedJob, DataInterval
-from wheelsched.client.encoding import encode_json
+from wheelsched.client.encoding import encode_json, wrong_argument
 from wheelsched.core.limits import PAGE_MAX, PROGRESS_BYTES_MAX
 from wheelsched.core.schemas.enums import LogLevelName
 from wheelsched.leasing.clock import mono_ms
@@ -55,6 +55,8 @@ __all__ = ["Job", "Link", "Signs", "mono_ms"]
 _OWNABLE: Final = (asyncio.Future, concurrent.futures.Future, threading.Thread, multiprocessing.pool.Pool, *PROGRAMS)
 _OWNING: Final = threading.Lock()
 _CREATING_CHECKPOINTS: Final = threading.Lock()
+_USE_LAMBDA: Final = "put the call and its arguments in a lambda, as in lambda: charge(order)"
+_USE_STATUS: Final = "to select children, pass status= or queue="
 _LOG_LEVELS: Final = get_args(LogLevelName)
 
 
@@ -202,7 +204,10 @@ class Job(Generic[P_co]):
             time_zone: An IANA name. The default is the zone of the task's own schedule, or else UTC.
         """
         at, zone = self.scheduled_for or self.run_at or self.fire_at or datetime.now(UTC), time_zone or self._time_zone
-        return at.astimezone(UTC if zone is None else ZoneInfo(zone))
+        try:
+            return at.astimezone(UTC if zone is None else ZoneInfo(zone))
+        except TypeError as error:
+            raise wrong_argument(error, "time_zone must be a string", zone, 'pass a name such as "Europe/Berlin"') from None
 
     @property
     def data_interval(self) -> DataInterval | None:
@@ -405,7 +410,7 @@ class Job(Generic[P_co]):
             kind: The type to convert the result to, or else raise `ResultUnavailable`. The default is plain JSON values.
         """
         self._require_loop("step")
-        return self._step(name, function, Schema(kind, is_nested=True))
+        return self._step(name, function, _result_schema(kind, _USE_LAMBDA, is_nested=True))
 
     async def _step(self, name: str, function: Callable[[], Any], schema: Schema) -> Any:
         async def run(step: RunningStep) -> bytes:
@@ -440,7 +445,7 @@ class Job(Generic[P_co]):
     def step_blocking(self, name: str, function: Callable[[], Any], kind: Any = Any) -> Any:
         """Call `function` unless the step `name` is already saved, and return its result as a `kind`, like `step`, in a plain function."""
         self._require_thread("step")
-        checkpoints, schema = self._own_checkpoints(), Schema(kind, is_nested=True)
+        checkpoints, schema = self._own_checkpoints(), _result_schema(kind, _USE_LAMBDA, is_nested=True)
         with checkpoints.step(name) as results:
             if name in results:
                 return step_result(name, encode_json(results[name]), schema)
@@ -455,6 +460,8 @@ class Job(Generic[P_co]):
 
     def _call_step(self, name: str, function: Callable[[], Any]) -> Any:
         """Call a step's function, even if only its save has failed before. The handler may now be asking for a smaller result."""
+        if not callable(function):
+            raise TypeError(f"step {name[:100]!r} needs a function, not {type(function).__name__}; {_USE_LAMBDA}")
         if name in self._signs.unsaved:
             hazards.warn_of_repeat(self, name)
         return function()
@@ -546,7 +553,7 @@ class Job(Generic[P_co]):
             status: Only children with this status, such as `DEAD`.
             queue: Only children in this queue. A token that is restricted to some queues must pass it.
         """
-        page, schema = None, None if kind is Any else Schema(kind)
+        page, schema = None, None if kind is Any else _result_schema(kind, _USE_STATUS)
         while page is None or page.next_cursor is not None:
             producer, call = self._next_children(status, queue, page)
             page = await producer.call(call)
@@ -559,7 +566,7 @@ class Job(Generic[P_co]):
     def iterate_children_blocking(self, kind: type[T], *, status: str | None = None, queue: str | None = None) -> Iterator[Child[T]]: ...
     def iterate_children_blocking(self, kind: Any = Any, *, status: str | None = None, queue: str | None = None) -> Iterator[client.Job]:
         """Iterate over the children with this `status` and `queue`, and results of this `kind`, like `iterate_children`, in a thread."""
-        page, schema = None, None if kind is Any else Schema(kind)
+        page, schema = None, None if kind is Any else _result_schema(kind, _USE_STATUS)
         while page is None or page.next_cursor is not None:
             producer, call = self._next_children(status, queue, page)
             page = producer.call_blocking("iterate_children", call)
@@ -580,7 +587,7 @@ class Job(Generic[P_co]):
     def _upstream(self, task: str, kind: Any) -> tuple[Producer, Call[Any]]:
         if (flow_run := self.flow_run) is None or self._producer is None:
             raise RuntimeError(f"{self.job_id} is not running as a task of a flow, so it has no upstream task {task!r}")
-        schema = Schema(kind)
+        schema = _result_schema(kind, "pass a class, or omit it")
         return self._producer, self._patient(lambda client: upstream_result(client, flow_run, task, schema, self.lease_token))
 
     def _patient(self, read: Call[T]) -> Call[T]:
@@ -588,6 +595,16 @@ class Job(Generic[P_co]):
         signs = self._signs
         lease_s = 0.0 if signs.link is None else signs.link.lease_s
         return lambda sdk: send_patiently(sdk, read, lease_s, lambda: signs.is_stopping() or signs.phase is Phase.ENDED, is_read=True)
+
+
+def _result_schema(kind: Any, remedy: str, *, is_nested: bool = False) -> Schema:
+    """Return the schema for a method's argument `kind`. `remedy` is for a caller who has passed a value in its place."""
+    try:
+        return Schema(kind, is_nested=is_nested)
+    except TypeError:
+        if callable(kind) or get_origin(kind) is not None:
+            raise
+        raise TypeError(f"kind must be the type of the result, not a value of type {type(kind).__name__}; {remedy}") from None
 
 
 async def _wait(future: concurrent.futures.Future[None]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from typing import Any, Generic, TypeVar
 
 import structlog
@@ -51,6 +52,8 @@ def encode_step_result(name: str, result: Any, schema: Schema) -> bytes:
 
     Bytes become base64 if the step has a type that restores them, and are otherwise taken as JSON.
     """
+    if inspect.iscoroutine(result):
+        raise TypeError(f"step {name[:100]!r} returned a coroutine, which has not run; await it, or use await job.step in an async handler")
     raw = encode_result(to_plain(result) if isinstance(result, bytes | bytearray) and schema.kind is not Any else result)
     if (secret := find_masked_secret(result, raw)) is not None:
         log.warning("step_secret_not_saved", step=name[:100], secret_type=secret)

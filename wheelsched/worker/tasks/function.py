@@ -29,7 +29,9 @@ _ALTERNATIVES: Final = {
     "run": "a plain call",
     "retry": "raise Retry(after_s=...)",
     "request": "current_job()",
-    **{name: f"task.{name}" for name in ("find", "find_blocking", "cancel", "cancel_blocking")},
+    **dict.fromkeys(("create", "create_blocking"), "delay(...), or in async code, await delay_async(...)"),
+    **dict.fromkeys(("find", "find_blocking"), "task.find_blocking(job_key=...), or in async code, await task.find(job_key=...)"),
+    **dict.fromkeys(("cancel", "cancel_blocking"), "task.cancel_blocking(job_key=...), or in async code, await task.cancel(job_key=...)"),
 }
 
 
@@ -40,7 +42,7 @@ class Function(Generic[A, R]):
 
     Attributes:
         name: The name by which jobs refer to the function.
-        task: The underlying `Task`, whose `find` and `cancel` select jobs by key.
+        task: The underlying `Task`, whose `find_blocking` and `cancel_blocking` select jobs by key. Async code awaits `find` and `cancel`.
     """
 
     def __init__(self, function: Callable[A, R], task: Task[Any]) -> None:

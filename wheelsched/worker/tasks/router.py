@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 import msgspec
 
@@ -14,6 +14,8 @@ from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.retry_rules import attempts_of
 from wheelsched.worker.tasks.arguments import FunctionTypes
 from wheelsched.worker.tasks.task import DJANGO_LABEL, NAME_LABEL, Kind, Task
+
+_NAME_SHOWN_MAX: Final = 128
 
 
 class UnknownTask(LookupError):
@@ -62,16 +64,26 @@ class Router(Task[Any]):
     def _named_in_payload(self, claimed: ClaimedJob) -> Task[Any] | None:
         if None in self._tasks and not self._has_functions:
             return None
-        with suppress(msgspec.DecodeError, ValueError, RecursionError):
-            task = self._tasks.get(decode(bytes(claimed.payload_raw), _Named).task)
-            if task is not None and (None not in self._tasks or isinstance(task._types, FunctionTypes)):
-                return task
-        return None
+        if (name := _name_in_payload(claimed)) is None or (task := self._tasks.get(name)) is None:
+            return None
+        return task if None not in self._tasks or isinstance(task._types, FunctionTypes) else None
 
     async def _reject(self, job: Job) -> NoReturn:
-        name = job.labels.get(NAME_LABEL)
-        wanted = f"for a job without the label {NAME_LABEL!r}" if name is None else f"named {name!r}"
+        if (name := job.labels.get(NAME_LABEL)) is not None:
+            wanted = f"named {name!r}"
+        elif (name := _name_in_payload(job._claimed)) is None or name in self._tasks:  # A hook may have decoded the payload since.
+            wanted = f"for a job without the label {NAME_LABEL!r}"
+        elif self._producer.codec is None and not self._producer.on_enqueue:
+            wanted = f"named {name[:_NAME_SHOWN_MAX]!r}, which is the 'task' in the job's payload"
+        else:  # The payload may be encrypted, whereas errors are stored as plain text.
+            wanted = "with the name that is the 'task' in the job's payload"
         raise UnknownTask(f"queue {self.queue!r} has no handler {wanted}; it has {', '.join(sorted(filter(None, self._tasks)))}")
+
+
+def _name_in_payload(claimed: ClaimedJob) -> str | None:
+    with suppress(msgspec.DecodeError, ValueError, RecursionError):
+        return decode(bytes(claimed.payload_raw), _Named).task
+    return None
 
 
 def members_of(tasks: Iterable[Task[Any]]) -> list[Task[Any]]:

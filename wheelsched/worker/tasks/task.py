@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from wheelsched.client import AsyncClient, BlockingFanOut, ClaimedJob, FanOut, JobOptions, NewJob, NewSchedule
 from wheelsched.client.blocking_transport import finished
 from wheelsched.client.durations import Seconds, seconds
+from wheelsched.client.encoding import wrong_argument
 from wheelsched.client.job_options import work_of
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
@@ -54,7 +55,11 @@ _MESSAGE_LENGTH_MAX: Final = 1_000
 # `wheelsched.django` sets these when Django starts. They take a `NewJob` or a function, and the database's alias as `using`.
 add_to_transaction: Callable[..., None] | None = None
 call_on_commit: Callable[..., None] | None = None
-_FROM_CELERY: Final = {"delay": "create_blocking(payload)", "apply_async": "create_blocking(payload, delay_s=...)"}
+_ALTERNATIVES: Final = {
+    "delay": "create_blocking(payload)",
+    "delay_async": "await create(payload)",
+    "apply_async": "create_blocking(payload, delay_s=...)",
+}
 
 
 class Kind(Enum):
@@ -144,7 +149,7 @@ class Task(Generic[R, P]):
             return super().__class_getitem__(arguments if isinstance(arguments, tuple) else (arguments, Any))
 
         def __getattr__(self, name):
-            hint = f"; use {_FROM_CELERY[name]}, or register the function with @app.function" if name in _FROM_CELERY else ""
+            hint = f"; use {_ALTERNATIVES[name]}, or register the function with @app.function" if name in _ALTERNATIVES else ""
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
 
     def __call__(self, job: Job[Any]) -> R:
@@ -227,10 +232,17 @@ class Task(Generic[R, P]):
         """Return the job with the labels that the worker needs."""
         needed = {} if self.name is None else {NAME_LABEL: self.name}
         if new.retry is not None and new.retry is not self.options.get("retry"):
-            attempts = attempts_of(work_of({"retry": new.retry})["retry"])
+            try:
+                attempts = attempts_of(work_of({"retry": new.retry})["retry"])
+            except (TypeError, ValueError, AttributeError) as error:
+                problem = f"task {self._title!r}: retry={new.retry!r} is not a valid retry policy"
+                raise type(error)(f'{problem}; pass a RetryPolicy or a mapping, as in retry={{"max_attempts": 3}}') from None
             if self._retry.could_replace(attempts):
                 needed[OWN_POLICY_LABEL] = "own"
-        return replace(new, labels={**(new.labels or {}), **needed}) if needed else new
+        try:
+            return replace(new, labels={**(new.labels or {}), **needed}) if needed else new
+        except TypeError as error:
+            raise wrong_argument(error, "labels must be a mapping", new.labels, 'write labels={"customer": "acme"}') from None
 
     def _mismatch(self, error: Exception) -> str:
         assert self._types.payload is not None
