@@ -14,6 +14,8 @@ from http_calls import Http
 
 from tests.harness.process import MakeNode, NodeProcess
 
+pytest.register_assert_rewrite("page_effects")
+
 
 @pytest.fixture
 def make_node(tmp_path: Path) -> Iterator[MakeNode]:

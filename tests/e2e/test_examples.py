@@ -16,7 +16,7 @@ import psycopg
 import pytest
 from http_calls import wait_until
 
-from tests.harness.pages import ROOT
+from tests.harness.pages import NEVER_AWAITED, ROOT
 from tests.harness.postgres import PostgresServer, postgres_server
 from tests.harness.process import NodeProcess
 from wheelsched.client import Client, Job
@@ -46,6 +46,7 @@ class Project:
             [self._python, *arguments], cwd=self.folder, env=self.environment, capture_output=True, text=True, check=False
         )
         assert done.returncode == exit_code, done.stdout + done.stderr
+        assert NEVER_AWAITED not in done.stdout + done.stderr
         return done.stdout + done.stderr
 
     @property
@@ -64,6 +65,7 @@ class Project:
             yield
             process.terminate()
             assert process.wait(PATIENCE_S) == 0
+            assert NEVER_AWAITED not in self.log
         finally:
             print(self.log)
             with suppress(ProcessLookupError, PermissionError):

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from http_calls import wait_until
+from page_effects import EFFECTS, WITH_RECIPE_TESTS
 
 from tests.harness.browser import CHROMIUM, User, open_browser, open_page
 from tests.harness.pages import ROOT, Reader, blocks_of, reading
@@ -18,7 +19,7 @@ from wheelsched.client import Client
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
 
-WITH_OWN_TEST = ("crontab", "frameworks", "schedules", "security", "typescript")
+WITH_OWN_TEST = ("crontab", "frameworks", "security", "typescript")
 PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if page.stem not in WITH_OWN_TEST and any(blocks_of(page))]
 
 # In a process of its own, because Sentry patches many libraries. Its transport prints events instead of sending them.
@@ -49,6 +50,11 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_every_block_works_where_it_stands(reader: Reader, page: Path) -> None:
     reader.follow(page)
+    name = page.relative_to(ROOT / "docs").with_suffix("").as_posix()
+    if name not in WITH_RECIPE_TESTS and any(block.language in ("sh", "python") for block in blocks_of(page)):
+        assert name in EFFECTS, "add a check of this page's examples to tests/e2e/page_effects.py"
+        with Client(reader.url) as client:
+            EFFECTS[name](reader, client)
 
 
 def test_a_block_is_not_run_if_it_is_marked(tmp_path: Path) -> None:
@@ -88,19 +94,28 @@ def test_the_sentry_recipe_reports_a_failed_attempt_with_its_tags(reader: Reader
 def test_the_page_on_security_shows_no_token(reader: Reader) -> None:
     reader.follow(ROOT / "docs/security.md")
     assert '"to": "ada"' in reader.shown and "deleted tenant acme" in reader.shown
+    with Client(reader.url, token=Path("admin-token").read_text().strip()) as client:
+        scopes = {token.name: set(token.scopes) for token in client.tokens.list()}
+    assert scopes["sso-viewers"] == {"read"} and scopes["ada"] == scopes["sso-operators"] == {"read", "operate", "produce"}
     for name in ("admin-token", "shop-token"):
         token = Path(name).read_text().strip()
         assert token.startswith("wst_") and token not in reader.shown
 
 
-def test_the_first_schedules_of_their_guide_run_their_function(reader: Reader) -> None:
-    reader.follow(ROOT / "docs/schedules.md")
-    results = {"reports.reports.digest": "sent to everyone", "digest": "sent to sales"}
-    with Client(reader.url) as client:
-        wait_until(lambda: results.keys() <= {schedule.name for schedule in client.schedules.list()}, timeout_s=60)
-        for name, result in results.items():
-            run = client.jobs.wait(client.schedules.run(name), timeout_s=60)
-            assert (run.status, run.result) == ("SUCCEEDED", result)
+@pytest.mark.parametrize(
+    "block",
+    [
+        "python\nimport asyncio\nasyncio.sleep(0)",
+        "python\nimport asyncio\nkept = asyncio.sleep(0)",
+        "python\n# forgetful.py\nimport asyncio\nkept = [asyncio.sleep(0)]",
+        "sh\npython -c 'import asyncio; asyncio.sleep(0)'",
+    ],
+    ids=["dropped", "kept", "in a module", "in another process"],
+)
+def test_a_coroutine_that_is_never_awaited_fails_its_page(tmp_path, block):
+    (page := tmp_path / "page").write_text(f"```{block}\n```\n")
+    with pytest.raises(AssertionError, match=r"sleep'? was never awaited"), reading(tmp_path) as reader:
+        reader.follow(page)
 
 
 @pytest.mark.parametrize("block", ["sh\nfalse | cat\ntrue", "python\n1 / 0", "yaml\nhttp: {prot: 1}", "json\n{", "\ntrue"])

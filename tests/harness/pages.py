@@ -9,12 +9,14 @@ text    Skipped, like `mermaid`, because it shows output or a diagram.
 
 Any other block must follow `<!-- not run: the reason -->`. If a page uses a node but does not start one, one is started for it.
 Blocks that change a machine have such a remark, and only `operators.py` runs them.
+A page also fails if its code creates a coroutine and never awaits it, whether in this process or in one that it starts.
 """
 
 from __future__ import annotations
 
 import ast
 import asyncio
+import gc
 import importlib
 import inspect
 import json
@@ -26,9 +28,11 @@ import subprocess
 import sys
 import sysconfig
 import time
+import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from types import CoroutineType
 from typing import Any, Final, NamedTuple
 
 import pytest
@@ -49,6 +53,7 @@ _STARTS_NODE: Final = re.compile(r"^wheelsched (dev|serve)\b", re.MULTILINE)
 _GOES_ON: Final = re.compile(r"^wheelsched (dev|serve|worker)\b[^&\n]*\n\Z", re.MULTILINE)
 _IS_UP: Final = "listens on http|worker_started"
 _STRICT: Final = """set -o pipefail; trap 'echo "the page fails at: $BASH_COMMAND" >&2; exit 1' ERR\n"""
+NEVER_AWAITED: Final = "was never awaited"
 _PATIENCE_S: Final = 120
 
 
@@ -75,6 +80,32 @@ def all_blocks_of(page: Path) -> Iterator[Block]:
 
 
 @contextmanager
+def requiring_awaits(folder: Path) -> Iterator[None]:
+    """Fail if a page's block, or a file in `folder`, creates a coroutine in this thread and never starts it."""
+
+    def is_from_example(value: object) -> bool:
+        origin = (type(value) is CoroutineType and value.cr_origin) or ()
+        return any(re.search(r":\d+$", file) or Path(file).is_relative_to(folder) for file, _, _ in origin)
+
+    def unstarted() -> list[Any]:
+        found = [each for each in gc.get_objects() if type(each) is CoroutineType and is_from_example(each)]
+        return [each for each in found if inspect.getcoroutinestate(each) == inspect.CORO_CREATED]
+
+    depth = sys.get_coroutine_origin_tracking_depth()
+    sys.set_coroutine_origin_tracking_depth(2)  # A method such as `job.step` creates the coroutine for its caller.
+    try:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.filterwarnings("always", f".* {NEVER_AWAITED}")
+            yield
+            forgotten = {*unstarted(), *(each.source for each in caught if is_from_example(each.source))}
+    finally:
+        sys.set_coroutine_origin_tracking_depth(depth)
+    for coroutine in forgotten:
+        coroutine.close()  # A later page must not find it again.
+    assert not forgotten, [f"{each.__qualname__} {NEVER_AWAITED}: {each.cr_origin}" for each in forgotten]
+
+
+@contextmanager
 def reading(folder: Path, venv: str | None = None) -> Iterator[Reader]:
     """Yield a `Reader` that works in `folder`, which is made to look like a clone after `make setup`."""
     if is_unguarded():
@@ -90,7 +121,9 @@ def reading(folder: Path, venv: str | None = None) -> Iterator[Reader]:
         patch.setenv("PATH", f"{venv}/bin" if venv else sysconfig.get_path("scripts"), prepend=os.pathsep)
         patch.syspath_prepend(folder)
         patch.chdir(folder)
-        yield reader
+        with requiring_awaits(folder):
+            yield reader
+    assert NEVER_AWAITED not in reader.shown, reader.shown
     # Some examples' jobs fail, and a worker logs that with an indented traceback. Any other traceback is a crash.
     assert "Traceback" not in re.sub(r"(?m)(\] job \w+ in queue .*\n) +Traceback", r"\1", reader.shown), reader.shown
 
@@ -105,7 +138,7 @@ class Reader:
         self._node = NodeProcess(folder / "node", command=("dev",), settings={"http.port": self._ports["8080"]})
         stack.callback(self._node.kill)
         self._terminals: list[Terminal] = []  # the reader's shell first, then those that run nodes and workers
-        self._names: dict[str, Any] = {"__name__": "page"}
+        self.names: dict[str, Any] = {"__name__": "page"}
         self._runner = stack.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop))
         (folder / "conf").mkdir()
         for file in (ROOT / "conf").glob("*.yaml"):
@@ -168,7 +201,7 @@ class Reader:
             self._stack.callback(sys.modules.pop, file.stem, None)
             importlib.import_module(file.stem)
             return
-        running = eval(compile(block.text, block.place, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), self._names)
+        running = eval(compile(block.text, block.place, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), self.names)
         if inspect.iscoroutine(running):
             self._runner.run(running)
 

@@ -1,6 +1,6 @@
 import pytest
 
-from tests.harness.pages import ROOT, blocks_of
+from tests.harness.pages import ROOT, blocks_of, requiring_awaits
 from wheelsched.testing import SyncTestNode
 
 
@@ -15,9 +15,10 @@ def recipe(tmp_path, monkeypatch):
     """Return a function that runs the block of a guide in which a function is defined, and returns the block's names."""
     monkeypatch.chdir(tmp_path)
 
-    def load(guide, function):
+    def load(guide, function, module=None):
         (block,) = (block for block in blocks_of(ROOT / f"docs/{guide}.md") if f"def {function}(" in block.text)
-        exec(block.text, names := {"__name__": guide})
+        exec(compile(block.text, block.place, "exec"), names := {"__name__": module or guide})
         return names
 
-    return load
+    with requiring_awaits(tmp_path):
+        yield load
