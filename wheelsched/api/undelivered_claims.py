@@ -48,8 +48,8 @@ KEEPALIVE_PROBE_COUNT: Final = 4
 # A reset arrives within one round trip, and this allows for a round trip across the world.
 JUDGE_AFTER_S: Final = 0.25
 
-# State of a TCP connection after a reset, the first byte of `struct tcp_info` (Linux, include/net/tcp_states.h).
 _AF_UNIX: Final[int | None] = getattr(socket, "AF_UNIX", None)
+# State of a TCP connection after a reset, the first byte of `struct tcp_info` (Linux, include/net/tcp_states.h).
 _TCP_CLOSE: Final = 7
 _TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None)
 # macOS has the same option under another name.
