@@ -178,7 +178,7 @@ def _cause(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -> tu
         if load.is_at_tenant_cap:
             return "at-cap", load.due_at_ms, "the tenant is at its concurrency limit (max_concurrency)"
     if now_ms - load.task_due_at_ms >= settings.late_after_ms and load.has_no_workers(settings, now_ms):
-        return "no-worker", max(load.task_due_at_ms, load.last_claim_at_ms), "no worker polling"
+        return "no-worker", max(load.task_due_at_ms, load.last_claim_at_ms), f"no worker polling{format_busy_hint(load)}"
     if now_ms - load.precise_due_at_ms >= settings.late_after_ms:
         why = "their callback targets cannot keep up" if load.task_due_at_ms == NEVER else "workers cannot keep up"
         return "late", load.precise_due_at_ms, why
@@ -194,6 +194,11 @@ def format_pause(settings: QueueSettings) -> str:
     assert pause is not None
     until = f" until {format_instant(settings.paused_until_ms)}" if settings.paused_until_ms else ""
     return f"the queue is paused{until}" + (pause.by and f" by {pause.by}") + (pause.note and f": {pause.note}")
+
+
+def format_busy_hint(load: QueueBacklogReport) -> str:
+    """Return what to add to the statement that no worker is polling. A worker whose slots are all in use does not poll."""
+    return f"; the workers may all be busy, with {load.running:,} running" if load.running else ""
 
 
 def format_concurrency_limit(load: QueueBacklogReport, settings: QueueSettings) -> str:

@@ -1,81 +1,25 @@
 """`wheelsched check` against a node on a virtual clock, from a job's failure to the message in an inbox."""
 
 import asyncio
-import json
 import re
 import sys
-import time
-from types import SimpleNamespace
 
 import pytest
-from structlog.testing import capture_logs
+from requests.adapters import HTTPAdapter
 
-from tests.harness.inboxes import WEBHOOK_SECRET, chat_server, mail_server
-from wheelsched.cli.check import command, failures, reading, sending
+from tests.harness.inboxes import WEBHOOK_SECRET
+from tests.harness.pages import ROOT
+from tests.integration.diagnostics import check_site
+from tests.integration.diagnostics.check_site import HOUR_S, failed_counts
+from tests.support.threaded_servers import http_server
+from wheelsched.cli.check import command, failures, sending
 from wheelsched.cli.check.tenant_api import TenantApi
 from wheelsched.core.tokens import new_token
 from wheelsched.services.diagnostics import recent_jobs
-from wheelsched.testing import open_test_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
 
-HOUR_S = 3_600
-
-
-class Site:
-    def __init__(self, node, call, folder, mail, chat):
-        self.node, self.client, self.mail, self.chat = node, node.client, mail, chat
-        self._call, self._url = call, node.url
-        self.urls, self.state = folder / "urls", folder / "check.json"
-        self.urls.write_text(f"{mail.url}\n{chat.url}\n")
-
-    async def run(self, *options):
-        return await asyncio.to_thread(self._call, "check", "--url", self._url, *options)
-
-    async def check(self, *options):
-        """Run a timer's check, and return its exit code."""
-        code, self.out, self.err = await self.run("--state", self.state, "--notify-file", self.urls, "--confirm", 0, *options)
-        return code
-
-    async def counts(self, *options):
-        _, out, _ = await self.run("--json", *options)
-        return {(group["work"], group["kind"]): group["count"] for group in json.loads(out)["failures"]}
-
-    async def post(self, path, **body):
-        await self.client.request("POST", path, body)
-
-    async def schedule(self, cron="* * * * *", **fields):
-        await self.post("/v1/schedules", name="sync", cron=cron, job_template={"queue": "shop", "timeout_s": 12 * HOUR_S}, **fields)
-
-    async def finish(self, outcome, queue="shop", log=(), **fields):
-        for job in await self.client.claim(queue, jobs_max=100):
-            await self.post(f"/v1/attempts/{job.lease_token}:complete", outcome=outcome, log=[{"message": line} for line in log], **fields)
-
-    async def fail(self, task="pay", error="declined", log=(), count=1):
-        for _ in range(count):
-            await self.client.jobs.create("shop", {"command": "a-payload"}, labels={"task": task})
-        await self.finish("fatal_failure", error=error, log=log)
-
-    async def outage(self, seconds):
-        await self.node.crash()
-        self.node.clock.advance(ms=seconds * 1000)
-        await self.node.open()
-
-
-@pytest.fixture
-async def site(call, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr("wheelsched.api.context.response_cache._ENTRIES_MAX", 0)  # That cache expires in real time.
-    async with open_test_node(serve=True, start="2026-01-01T00:00:30Z") as node:
-        # The check's own clock is an hour fast.
-        clock = SimpleNamespace(time_ns=lambda: (node.clock.wall_ms() + HOUR_S * 1000) * 10**6, monotonic=time.monotonic, sleep=time.sleep)
-        monkeypatch.setattr(reading, "time", clock)
-        with mail_server() as mail, chat_server() as chat, capture_logs():
-            capsys.readouterr()  # The node's log must not pass for the command's output.
-            yield Site(node, call, tmp_path, mail, chat)
-
-
-def failed_counts(inbox):
-    return [int(count) for count in re.findall(r"wheelsched: (\d+) failed", inbox.text)]
+site = check_site.site
 
 
 async def test_the_error_of_several_jobs_is_marked_as_the_latest(site):
@@ -109,14 +53,15 @@ async def test_a_healthy_day_sends_nothing(site, interval_min):
 
 
 @pytest.mark.parametrize("every_min", [60, pytest.param(1, marks=pytest.mark.soak)])
-async def test_a_line_that_fails_all_day_sends_five_messages_that_count_everything(site, every_min):
+async def test_a_line_that_fails_all_day_sends_a_few_messages_that_count_everything(site, every_min):
     await site.schedule("* * * * *" if every_min == 1 else "0 * * * *")
     for minute in range(0, 1_441, every_min):
         await site.node.advance(s=60 * every_min)
         await site.finish("fatal_failure", error=f"error {minute:x}")
         if minute % 5 == 0:
             assert await site.check() == 1
-    assert failed_counts(site.mail) == failed_counts(site.chat) == [1, *[360 // every_min] * 4] and len(site.mail.messages) == 5
+    expected = [1, 10, 100, 360, 360, 360] if every_min == 1 else [1, 6, 6, 6, 6]
+    assert failed_counts(site.mail) == failed_counts(site.chat) == expected and len(site.mail.messages) == len(expected)
 
 
 async def test_a_failure_arrives_after_three_hours_without_the_mail_server_and_the_chat_gets_it_once(site):
@@ -276,6 +221,8 @@ async def test_many_groups_make_one_message_that_fits_its_service(site):
     await site.check()
     assert 3_000 < len(site.chat.text.encode()) <= 4_000 < len(site.mail.text.encode()) < 8_200
     assert "Left out: 5 items and" in site.chat.text and failed_counts(site.chat) == [25] and site.out.count("error: declined") == 25
+    await site.node.advance(s=12 * HOUR_S)
+    assert len(await site.counts(*site.chat.text.rpartition("wheelsched check")[2].split())) == 25
 
 
 async def test_a_burst_is_counted_once_and_leaves_a_small_state(site, monkeypatch):
@@ -284,7 +231,7 @@ async def test_a_burst_is_counted_once_and_leaves_a_small_state(site, monkeypatc
         await site.fail(count=3)
         await site.node.advance(s=0.01)
     assert (await site.check(), await site.check(), failed_counts(site.mail)) == (1, 0, [30])
-    assert site.state.read_text().count("job_") == 6
+    assert site.state.read_text().count("job_") == 6 + 3  # Each ledger names the job of its last message.
 
 
 async def test_a_scan_stops_at_the_start_of_its_period_and_says_if_it_cannot_get_there(site, monkeypatch):
@@ -361,3 +308,34 @@ async def test_without_apprise_the_report_works_and_delivery_says_what_to_instal
     await site.fail()
     assert await site.counts() == {("task pay", "dead"): 1}
     assert await site.check() == 2 and "wheelsched[notify]" in site.err
+
+
+@pytest.mark.parametrize("separator", [" ", ",", ", "])
+async def test_a_line_with_two_urls_gets_a_warning_that_quotes_neither(site, separator):
+    site.urls.write_text(f"json://{site.chat.address}/a{separator}{site.chat.url}")
+    await site.check()
+    assert "line 1 (json://) of --notify-file seems to have several URLs" in site.err and WEBHOOK_SECRET not in site.err
+
+
+@pytest.mark.parametrize(("query", "timeout_s"), [("", 30), ("?rto=7", 7), ("?:porto=1", 30)])
+async def test_a_webhook_gets_thirty_seconds_to_respond_unless_its_url_says_otherwise(site, monkeypatch, query, timeout_s):
+    def send(adapter, request, original=HTTPAdapter.send, **options):
+        timeouts.append(options["timeout"][1])
+        return original(adapter, request, **options)
+
+    timeouts = []
+    monkeypatch.setattr(HTTPAdapter, "send", send)
+    site.urls.write_text(f"json://{site.chat.address}/{query}")
+    assert (await site.check("--test"), timeouts) == (0, [timeout_s])
+
+
+@pytest.mark.parametrize("scheme", ["json", "mmost"])
+async def test_with_the_guides_urls_a_redirect_to_a_login_page_is_no_delivery(site, scheme):
+    def respond(request):
+        status = b"200 OK" if request.path == "/login" else b"307 Temporary Redirect\r\nLocation: /login"
+        return b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % status
+
+    rest = re.search(rf"`{scheme}s://[^/]+(.*?)`", (ROOT / "docs/notifications.md").read_text())[1]
+    with http_server("127.0.0.1", respond) as proxy:
+        site.urls.write_text(proxy.url.replace("http", scheme) + rest)
+        assert await site.check("--test") == 6 and "cannot deliver" in site.err

@@ -11,10 +11,12 @@ from typing import Any, Final
 import click
 from msgspec.structs import replace
 
+from wheelsched.cli.check.clearing import hold_unproven
 from wheelsched.cli.check.details import FailureDetailReader
 from wheelsched.cli.check.findings import UNAVAILABLE, CheckFindings
 from wheelsched.cli.check.news import CheckNews, CheckState, record, take_news
 from wheelsched.cli.check.reading import CheckSelection, read_findings
+from wheelsched.cli.check.repairs import apply_repairs
 from wheelsched.cli.check.report import CheckReport
 from wheelsched.cli.check.sending import NoticeDestination, OutgoingNotice, read_destinations, send_all
 from wheelsched.cli.check.state_file import locked_state, new_state, save_state
@@ -33,12 +35,19 @@ _TEST_NOTICE: Final = OutgoingNotice("wheelsched: test message", "wheelsched che
 @click.command(epilog="Exit codes: 0 all is well, 1 something is wrong, 2 usage error, 5 no node is available, 6 the check itself failed.")
 @click.argument("queues", nargs=-1, metavar="[QUEUE]...")
 @click.option("--since", "since_s", type=DURATION, default="1h", show_default=True, help="How far to look back if there is no state.")
+@click.option(
+    "--overdue",
+    "overdue_s",
+    type=DURATION,
+    default="0",
+    help="Report any work that has waited or failed for this long, such as 1h, and no queue that is only busy.  [default: 0, which is off]",
+)
 @click.option("--state", "state_path", type=_FILE, help="Remember in this file what was reported, and report only what is new.")
 @click.option("--repeat", "repeat_s", type=DURATION, default="6h", show_default=True, help="With --state, when to report something again.")
 @click.option("--notify-file", type=_FILE, help="Send the report to the Apprise URL on each line of this file.")
 @click.option("--test", "is_test", is_flag=True, help="Only send a test message to those URLs.")
 @click.option("--ignore", multiple=True, metavar="NAME", help="Leave out a schedule, task, callback host or problem code; may be repeated.")
-@click.option("--no-logs", is_flag=True, help="Leave out logs and commands.")
+@click.option("--no-logs", is_flag=True, help="Leave out logs and commands. Errors and schedule names, which may quote them, stay.")
 @click.option("--all-tenants", is_flag=True, help="Cover the whole cluster. This needs a cluster token.")
 @click.option(
     "--confirm",
@@ -52,6 +61,7 @@ def check(
     session: CommandContext,
     queues: tuple[str, ...],
     since_s: float,
+    overdue_s: float,
     ignore: tuple[str, ...],
     all_tenants: bool,
     notify_file: Path | None,
@@ -62,8 +72,8 @@ def check(
 
     \b
     Example:
-      wheelsched check --since 12h
-      wheelsched check shop --state check.json --notify-file urls
+      wheelsched check --overdue 1h --since 12h
+      wheelsched check shop --overdue 1h --state check.json --notify-file urls
       wheelsched check --notify-file urls --test
     """
     if all_tenants and queues:
@@ -80,7 +90,9 @@ def check(
         destinations = read_destinations(notify_file) if notify_file else []
         if is_test:
             return _send_test(session.output, destinations)
-        selection = CheckSelection(tuple(dict.fromkeys(queues)), all_tenants, frozenset(ignore), round(since_s * 1000))
+        selection = CheckSelection(
+            tuple(dict.fromkeys(queues)), all_tenants, frozenset(ignore), round(since_s * 1000), round(overdue_s * 1000)
+        )
         return _run(session, selection, destinations, **options)
     except CommandFailed:
         raise
@@ -121,6 +133,9 @@ def _run(
         secrets = [remote.token, *(each.url for each in destinations if each.is_valid)]
         names = {each: each.identity(state.salt) for each in destinations}
         state = record(state, found, [_STDOUT, *names.values()], selection.since_ms)
+        state, found = hold_unproven(state, found)
+        if is_available:
+            state = apply_repairs(remote, state, found, selection.ignored)
         state, code = _deliver(
             state, found, round(repeat_s * 1000), session.output, names, lambda news: CheckReport(news, details.read(news), secrets)
         )
@@ -156,4 +171,4 @@ def _deliver(
         return state, UNDELIVERED
     if found.has_problem(UNAVAILABLE):
         return state, UNREACHABLE
-    return state, FAILURE if found.problems or found.failures or news.failures else OK
+    return state, FAILURE if found.problems or found.failures or news.failures or news.problems else OK

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from typing import Final
@@ -30,11 +30,23 @@ _SKIP_FIELDS: Final = ("job_id", "finished_at", "scheduled_for", "error_summary"
 
 
 class FailureScan:
-    """Reads the failures of one queue, or of the whole tenant if `queue` is empty, into `tallies`."""
+    """Reads the failures of one queue, or of the whole tenant if `queue` is empty, into `tallies`.
 
-    def __init__(self, api: TenantApi, queue: str, now_ms: int, *, ignored: Collection[str], paused: Collection[str]) -> None:
+    With `--overdue`, `patience_ms` says for each queue how long a run may hold up its schedule.
+    """
+
+    def __init__(
+        self,
+        api: TenantApi,
+        queue: str,
+        now_ms: int,
+        *,
+        ignored: Collection[str],
+        paused: Collection[str],
+        patience_ms: Mapping[str, int] | None = None,
+    ) -> None:
         self._api, self._queue, self._now_ms = api, queue, now_ms
-        self._ignored, self._paused = ignored, paused
+        self._ignored, self._paused, self._patience_ms = ignored, paused, patience_ms or {}
         self._reasons: dict[str, str] = {}  # by error summary
         self.tallies: dict[FailureKey, FailureTally] = {}
         self.is_cut_short = False
@@ -49,10 +61,8 @@ class FailureScan:
             if at_ms < position.from_ms or identity in seen:
                 continue
             seen[identity] = at_ms
-            names = _names_of(job)
-            if identity in position.seen or any(name in self._ignored for name in names.values()):
+            if identity in position.seen or (key := self._key_of(job)) is None:
                 continue
-            key = FailureKey(self._api.tenant, job["queue"], _work_of(job, names), "dead" if job["status"] == "DEAD" else "skipped")
             if key.kind == "skipped" and "schedule" in job and "flow_task" not in job:
                 skips[job["schedule"], key].append({name: job.get(name) for name in _SKIP_FIELDS})
             else:
@@ -62,11 +72,27 @@ class FailureScan:
             if missed:
                 self._count_missed(schedule, key, missed)
             if overlapping and key.queue not in self._paused:
-                self._count_overlapping(schedule, key._replace(kind="overlap"), overlapping)
+                count = self._count_behind_overdue_run if key.queue in self._patience_ms else self._count_overlapping
+                count(schedule, key._replace(kind="overlap"), overlapping)
         from_ms = max(position.from_ms, self._now_ms - OVERLAP_MS)
         if len(seen) > SEEN_MAX:
             from_ms = max(from_ms, sorted(seen.values())[-SEEN_MAX])
         return ReadPosition(from_ms, frozenset(identity for identity, at_ms in seen.items() if at_ms >= from_ms))
+
+    def list_deaths(self, from_ms: int) -> dict[FailureKey, dict[str, int]]:
+        """Return when each dead letter died, by its group and id. This covers at least the time since `from_ms`."""
+        deaths = defaultdict[FailureKey, dict[str, int]](dict)
+        for job in self._candidates(from_ms):
+            if job["status"] == "DEAD" and (key := self._key_of(job)):
+                deaths[key][job["job_id"]] = parse_instant(job["finished_at"])
+        return deaths
+
+    def _key_of(self, job: Document) -> FailureKey | None:
+        """Return the job's group, or None if it is ignored."""
+        names = _names_of(job)
+        if any(name in self._ignored for name in names.values()):
+            return None
+        return FailureKey(self._api.tenant, job["queue"], _work_of(job, names), "dead" if job["status"] == "DEAD" else "skipped")
 
     def _add(self, key: FailureKey, tally: FailureTally) -> None:
         self.tallies[key] = tally.plus(self.tallies.get(key))
@@ -129,6 +155,19 @@ class FailureScan:
                 break
             elif run["status"] == "SUCCEEDED":
                 return
+        self._count_skips_since(started_ms, running_id, key, jobs)
+
+    def _count_behind_overdue_run(self, schedule: str, key: FailureKey, jobs: list[Document]) -> None:
+        """Count skips for overlap behind a run that has taken too long. One that waits, retries or has died is reported as such."""
+        pages = self._api.pages("/v1/jobs", queue=key.queue, schedule=schedule, status=("RUNNING", "CANCEL_REQUESTED"), view="basic")
+        for run in (run for page in islice(pages, _RUN_PAGES_MAX) for run in page["jobs"]):
+            # A redriven run keeps its first start, but is due anew.
+            started_ms = max(parse_instant(run[name]) for name in ("fire_at", "started_at") if name in run)
+            if self._now_ms - started_ms >= self._patience_ms[key.queue]:
+                self._count_skips_since(started_ms, run["job_id"], key, jobs)
+                return
+
+    def _count_skips_since(self, started_ms: int, running_id: str, key: FailureKey, jobs: list[Document]) -> None:
         for job in jobs:
             # An earlier skip belongs to a wait that is over, such as a pause.
             if (at_ms := parse_instant(job["finished_at"])) > started_ms:

@@ -10,6 +10,9 @@ import msgspec
 UNAVAILABLE: Final = "unavailable"
 CALLBACK_FAILING: Final = "callback-failing"
 NOT_CHECKED: Final = "not-checked"
+OVERDUE: Final = "overdue"
+RETRYING: Final = "retrying"
+SINK_BEHIND: Final = "sink-behind"
 
 FailureKind = Literal["dead", "skipped", "overlap"]
 
@@ -65,6 +68,21 @@ class ReadPosition(msgspec.Struct, frozen=True):
     seen: frozenset[str] = frozenset()
 
 
+class EventLoss(NamedTuple):
+    """Says that a sink's events up to `until_ms` expired before they were delivered."""
+
+    until_ms: int
+    detail: str
+
+
+class MemberSummary(NamedTuple):
+    """The cluster's nodes. An uptime is None if the node did not respond, and `version` changes with the membership."""
+
+    uptimes_ms: dict[str, int | None]
+    version: int
+    share_backup_times: bool  # whether every node remembers the others' backups
+
+
 class CheckFindings(msgspec.Struct):
     """The result of asking the nodes. `positions` and `sources` list only what was read successfully."""
 
@@ -73,6 +91,11 @@ class CheckFindings(msgspec.Struct):
     problems: dict[ProblemKey, str] = {}
     positions: dict[str, ReadPosition] = {}
     sources: set[str] = set()
+    undecided: set[ProblemKey] = set()  # neither to be reported nor to be cleared
+    losses: dict[ProblemKey, EventLoss] = {}  # of the sinks that are not behind
+    members: MemberSummary | None = None
+    listed_codes: set[str] = set()  # including those that are ignored or not yet confirmed
+    unmeasured_queues: set[tuple[str, str]] = set()  # They have queued jobs of unknown age, as while a new leader loads them.
 
     def has_problem(self, *codes: str) -> bool:
         return any(key.code in codes for key in self.problems)

@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from wheelsched.cli.check.findings import (
     CALLBACK_FAILING,
     NOT_CHECKED,
+    OVERDUE,
+    SINK_BEHIND,
     UNAVAILABLE,
     CheckFindings,
     FailureKey,
@@ -25,12 +27,18 @@ from wheelsched.cli.check.findings import (
 # A job gets its finishing time before that is committed, and from another node's clock. So periods overlap by this much.
 OVERLAP_MS: Final = 60_000
 GROUPS_MAX: Final = 5_000
+# A group is reported again at once if it has this many times the failures of its last message.
+SURGE_FACTOR: Final = 10
+# A sink shows its last loss for ever. Events expire after a day by default, so this makes a loss news for one more day.
+_LOSS_RECENT_MS: Final = 2 * 86_400_000
 _FORGET_MS: Final = 30 * 86_400_000
 # A restart, an election or the end of a pause causes these for a moment.
 _BRIEF_CODES: Final = frozenset(
     {
         UNAVAILABLE,
         CALLBACK_FAILING,
+        OVERDUE,
+        SINK_BEHIND,
         "node-down",
         "no-leader",
         "not-ready",
@@ -51,6 +59,8 @@ class NoticeLedger(msgspec.Struct, frozen=True):
     unsent: list[tuple[FailureKey, FailureTally]] = []
     groups: list[tuple[FailureKey, int]] = []
     problems: list[tuple[ProblemKey, int | None]] = []
+    sent: list[tuple[FailureKey, FailureTally]] = []  # what the last message said about each of `groups`
+    losses: list[tuple[ProblemKey, tuple[int, int]]] = []  # up to when a sink is known to have lost events, and when that was noted
 
 
 class CheckState(msgspec.Struct, frozen=True):
@@ -61,6 +71,8 @@ class CheckState(msgspec.Struct, frozen=True):
     positions: dict[str, ReadPosition] = {}
     ledgers: dict[str, NoticeLedger] = {}
     destinations: list[str] = []  # those of the last check
+    absent_since: list[tuple[ProblemKey, int]] = []  # since when each open problem has not been listed, while no node was missing
+    backup_members_version: int | None = None  # the membership under which `backup-old` was listed, if only one node knew of it
 
     def position(self, scope: str, now_ms: int, since_ms: int) -> ReadPosition:
         known = self.positions.get(scope)
@@ -111,7 +123,7 @@ def record(state: CheckState, found: CheckFindings, destinations: Collection[str
     else:
         from_ms = now_ms - OVERLAP_MS
         positions = {scope: position for scope, position in state.positions.items() if now_ms - position.from_ms < _FORGET_MS}
-    return CheckState(state.salt, from_ms, positions | found.positions, ledgers, list(destinations))
+    return replace(state, from_ms=from_ms, positions=positions | found.positions, ledgers=ledgers, destinations=list(destinations))
 
 
 def take_news(ledger: NoticeLedger, found: CheckFindings, repeat_ms: int) -> tuple[CheckNews, NoticeLedger]:
@@ -120,22 +132,40 @@ def take_news(ledger: NoticeLedger, found: CheckFindings, repeat_ms: int) -> tup
     def is_due(sent_at_ms: int | None) -> bool:
         return sent_at_ms is None or abs(found.now_ms - sent_at_ms) >= repeat_ms
 
-    recent = {key: at_ms for key, at_ms in ledger.groups if not is_due(at_ms)}
+    lost, ledger = _take_losses(ledger, found, repeat_ms)
+    sent = dict(ledger.sent)
+    surging = {key for key, tally in ledger.unsent if key in sent and tally.jobs >= SURGE_FACTOR * sent[key].jobs}
+    recent = {key: at_ms for key, at_ms in ledger.groups if not is_due(at_ms) and key not in surging}
     due = [(key, tally) for key, tally in ledger.unsent if key not in recent]
     failures = dict(sorted(due, key=lambda item: (-item[1].last_at_ms, item[0])))
     problems = {key: found.problems[key] for key, at_ms in ledger.problems if key in found.problems and is_due(at_ms)}
     absent = [key for key, _ in ledger.problems if key not in found.problems and key.source in found.sources]
     # A problem that has only moved from the overview to the cluster's warnings has not cleared.
     warned = {key.code for key in found.problems if key.source == "risks"}
-    cleared = {key for key in absent if key.source == "risks" or key.code not in warned}
+    cleared = {key for key in absent if key.source == "risks" or key.code not in warned} - found.undecided
     remaining = {key: at_ms for key, at_ms in ledger.problems if key not in cleared}
     undelivered = frozenset(key for key, at_ms in ledger.problems if at_ms is None)
-    return CheckNews(failures, problems, sorted(cleared), undelivered), replace(
+    return CheckNews(failures, problems | lost, sorted(cleared), undelivered), replace(
         ledger,
         unsent=[(key, tally) for key, tally in ledger.unsent if key in recent],
         groups=list((recent | dict.fromkeys(failures, found.now_ms)).items()),
+        sent=[*((key, tally) for key, tally in ledger.sent if key in recent), *failures.items()],
         problems=list((remaining | dict.fromkeys(problems, found.now_ms)).items()),
     )
+
+
+def _take_losses(ledger: NoticeLedger, found: CheckFindings, repeat_ms: int) -> tuple[dict[ProblemKey, str], NoticeLedger]:
+    """Return the new losses of events, and the ledger to keep. A loss closes its sink's problem, which is then never called cleared."""
+    problems, lost = dict(ledger.problems), {}
+    known = {key: loss for key, loss in ledger.losses if key in found.losses or key in problems or key.source not in found.sources}
+    for key, loss in found.losses.items():
+        until_ms, noted_at_ms = known.get(key, (0, 0))
+        if loss.until_ms > until_ms and (key in problems or abs(found.now_ms - noted_at_ms) >= repeat_ms):
+            if key in problems or key in known or found.now_ms - loss.until_ms < _LOSS_RECENT_MS:
+                lost[key] = loss.detail
+            known[key] = loss.until_ms, found.now_ms
+            problems.pop(key, None)
+    return lost, replace(ledger, problems=list(problems.items()), losses=list(known.items()))
 
 
 def _summed(items: Iterable[tuple[FailureKey, FailureTally]]) -> list[tuple[FailureKey, FailureTally]]:

@@ -11,12 +11,25 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from wheelsched.cli.check.failures import FailureScan
-from wheelsched.cli.check.findings import CALLBACK_FAILING, NOT_CHECKED, UNAVAILABLE, CheckFindings, ProblemKey
+from wheelsched.cli.check.findings import (
+    CALLBACK_FAILING,
+    NOT_CHECKED,
+    OVERDUE,
+    RETRYING,
+    SINK_BEHIND,
+    UNAVAILABLE,
+    CheckFindings,
+    EventLoss,
+    MemberSummary,
+    ProblemKey,
+)
 from wheelsched.cli.check.news import CheckState, doubtful_problems
+from wheelsched.cli.check.overdue import OverdueSearch, busy_codes, count_jobs, format_minutes, patience_ms
 from wheelsched.cli.check.tenant_api import Document, TenantApi
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.node_client import NodeConnection
 from wheelsched.core.errors import NotFound, OutcomeUnknown, Unauthenticated, Unavailable, WheelschedError
+from wheelsched.core.instants import parse_instant
 from wheelsched.core.schemas.callbacks import NO_TOKEN
 
 _POLL_S: Final = 3.0
@@ -35,6 +48,7 @@ class CheckSelection:
     all_tenants: bool
     ignored: frozenset[str]
     since_ms: int
+    overdue_ms: int = 0  # 0 without --overdue
 
 
 def read_findings(remote: NodeConnection, selection: CheckSelection, state: CheckState, confirm_s: float) -> CheckFindings:
@@ -68,6 +82,7 @@ class _ClusterReader:
     def __init__(self, remote: NodeConnection, selection: CheckSelection) -> None:
         self._remote, self._selection = remote, selection
         self._scopes: dict[tuple[str, str], set[str]] = {}  # with their paused queues
+        self._patience_ms: dict[str, dict[str, int]] = {}  # by tenant and queue
         self.found = CheckFindings(now_ms=time.time_ns() // 1_000_000)
 
     def read_problems(self) -> None:
@@ -90,6 +105,8 @@ class _ClusterReader:
                 if not (is_restricted or selection.queues):
                     with self._noting_rejection(tenant):
                         self._read_targets(TenantApi(self._remote, tenant))
+                        if selection.overdue_ms and SINK_BEHIND not in selection.ignored:
+                            self._read_sinks(TenantApi(self._remote, tenant))
             self.found.sources.add("check")
 
     def read_failures(self, state: CheckState) -> None:
@@ -100,7 +117,8 @@ class _ClusterReader:
             for (tenant, queue), paused in self._scopes.items():
                 with self._noting_rejection(tenant, queue):
                     scope = f"{tenant}/{queue}"
-                    scan = FailureScan(TenantApi(self._remote, tenant), queue, found.now_ms, ignored=selection.ignored, paused=paused)
+                    api, patience = TenantApi(self._remote, tenant), self._patience_ms.get(tenant)
+                    scan = FailureScan(api, queue, found.now_ms, ignored=selection.ignored, paused=paused, patience_ms=patience)
                     found.positions[scope] = scan.run(state.position(scope, found.now_ms, selection.since_ms))
                     found.failures |= scan.tallies
                     if scan.is_cut_short:
@@ -131,6 +149,7 @@ class _ClusterReader:
 
     def _read_warnings(self, cluster: Document) -> None:
         found = self.found
+        found.members = _summarise_members(cluster)
         if "risks" not in cluster:  # release 0.6.0
             for warning in set(cluster["warnings"]) - set(found.problems.values()):
                 self._note(ProblemKey("warnings", "cluster-warning", subject=re.sub(r"\b\d[\d.,]*", "N", warning)), warning)
@@ -150,16 +169,55 @@ class _ClusterReader:
         """Read the queues' own lists of problems, because the overview is limited in length and needs an unrestricted token."""
         queues = [api.get(f"/v1/queues/{name}")] if name else [queue for page in api.pages("/v1/queues") for queue in page["queues"]]
         for queue in queues:
-            detail = f"queued jobs: {sum(queue['depth']['QUEUED'].values()):,}"
+            detail = f"queued jobs: {count_jobs(queue, 'QUEUED'):,}"
             if queue["oldest_ready_age_s"]:
                 detail += f"; the oldest has waited for {queue['oldest_ready_age_s']:,.0f} s"
             for code in queue["trouble"]:
                 if (key := self._queue_key(code, api.tenant, queue["name"])) not in self.found.problems:
                     self._note(key, detail)
+            if count_jobs(queue, "QUEUED") and queue["oldest_ready_age_s"] is None:
+                self.found.unmeasured_queues.add((api.tenant, queue["name"]))
+        if self._selection.overdue_ms:
+            source = f"oldest jobs of {api.tenant}/{name}"
+            for queue in queues:
+                self._read_overdue(api, queue, source)
+            self.found.sources.add(source)
         self.found.sources.add(f"{api.tenant}/{name}")
         paused = {queue["name"] for queue in queues if queue["paused"]}
         for scope in [queue["name"] for queue in queues] if is_restricted else [name]:
             self._scopes[api.tenant, scope] = paused
+
+    def _read_overdue(self, api: TenantApi, queue: Document, source: str) -> None:
+        """Replace the reasons why a queue's jobs wait with whether they have waited for too long."""
+        found, name, overdue_ms = self.found, queue["name"], self._selection.overdue_ms
+        self._patience_ms.setdefault(api.tenant, {})[name] = patience_ms(queue, overdue_ms)
+        for code in busy_codes(queue):
+            if found.problems.pop(key := self._queue_key(code, api.tenant, name), None):
+                found.undecided.add(key)
+        overdue, retrying = (ProblemKey(source, code, api.tenant, name) for code in (OVERDUE, RETRYING))
+        has_timed_pause = queue["pause"] and "until" in queue["pause"]
+        if has_timed_pause or self._queue_key("no-worker", api.tenant, name) in found.problems:
+            found.undecided.update((overdue, retrying))
+            return
+        search = OverdueSearch(api, queue, found.now_ms, overdue_ms)
+        if detail := search.describe_waiting():
+            self._note(overdue, detail)
+        if detail := search.describe_failing():
+            self._note(retrying, detail)
+        elif search.is_retry_running:
+            found.undecided.add(retrying)
+
+    def _read_sinks(self, api: TenantApi) -> None:
+        source = f"sinks of {api.tenant}"
+        for sink in (sink for page in api.pages("/v1/sinks") for sink in page["sinks"]):
+            name, lag_ms, missed_until = sink["name"], int(sink["lag_s"] * 1000), sink["missed_until"]
+            key = ProblemKey(source, SINK_BEHIND, api.tenant, subject=name)
+            loss = f"has lost events up to {missed_until[:19]}Z, which expired before they were delivered" if missed_until else ""
+            if lag_ms >= self._selection.overdue_ms:
+                self._note(key, f"sink {name} is {format_minutes(lag_ms)} behind" + (loss and f", and {loss}"))
+            elif loss:
+                self.found.losses[key] = EventLoss(parse_instant(missed_until), f"sink {name} {loss}")
+        self.found.sources.add(source)
 
     def _read_targets(self, api: TenantApi) -> None:
         """Note the hosts that hold back callbacks. Only the overview of all tenants has that problem, and it does not give the cause."""
@@ -181,6 +239,7 @@ class _ClusterReader:
         return ProblemKey(f"{tenant}/{queue if self._selection.queues else ''}", code, tenant, queue)
 
     def _note(self, key: ProblemKey, detail: str) -> None:
+        self.found.listed_codes.add(key.code)
         if key.code not in _QUIET_CODES and key.code not in self._selection.ignored:
             earlier = self.found.problems.get(key)
             self.found.problems[key] = f"{earlier}; {detail}" if earlier else detail
@@ -208,3 +267,10 @@ class _ClusterReader:
             is_deleted_tenant = isinstance(error, NotFound) and tenant and self._selection.all_tenants
             if not is_deleted_tenant:
                 self.found.problems[ProblemKey("check", NOT_CHECKED, tenant, queue)] = error.detail
+
+
+def _summarise_members(cluster: Document) -> MemberSummary:
+    nodes = [node for node in cluster["nodes"] if not node["lost"]]
+    uptimes_ms = {node["id"]: None if node["uptime_s"] is None else int(node["uptime_s"] * 1000) for node in nodes}
+    has_old_node = any(re.match(r"0\.[0-7]\.", node["release"] or "") for node in nodes)
+    return MemberSummary(uptimes_ms, cluster["version"], share_backup_times=not has_old_node)

@@ -11,7 +11,7 @@ from wheelsched.cli.check.safe_text import clean, inert
 from wheelsched.core.instants import format_instant
 
 MESSAGE_ENTRIES_MAX: Final = 20
-_FOOTER_BYTES: Final = 80
+_FOOTER_BYTES: Final = 105
 _BREAK_BYTES: Final = 4  # Apprise writes CRLF, and a blank line may follow.
 _OUTCOMES: Final = {"dead": "failed", "skipped": "never ran", "overlap": "never ran, because an earlier run had not finished"}
 
@@ -69,7 +69,7 @@ class CheckReport:
         cut_lines = sum(len(part) for entry in entries[: len(shown)] for part in entry) - sum(map(len, shown))
         omitted = [_counted(count, noun) for noun, count in (("item", len(entries) - len(shown)), ("line", cut_lines)) if count]
         if omitted:
-            shown.append([f"Left out: {' and '.join(omitted)}. Run wheelsched check to see them."])
+            shown.append([f"Left out: {' and '.join(omitted)}. To see them, run wheelsched check --overdue 1h --since 1d"])
         return "\n\n".join(map("\n".join, shown))
 
     def _entries(self) -> Iterator[_Entry]:

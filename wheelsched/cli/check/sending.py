@@ -21,6 +21,7 @@ from wheelsched.core.text_files import MIB, STRAY_BYTE, TextFileReadError, read_
 DESTINATIONS_MAX: Final = 100
 MESSAGE_BYTES_MAX: Final = 8_000
 SEND_S_MAX: Final = 60.0
+_RESPONSE_S_MAX: Final = 30.0  # With Apprise's four seconds, a slow receiver would get the same message from every check.
 _DIGEST_ROUNDS: Final = 20_000
 
 
@@ -46,6 +47,8 @@ class NoticeDestination:
         with suppress(Exception):
             if not STRAY_BYTE.search(url) and (service := apprise.Apprise.instantiate(url, asset=asset)) is not None:
                 self._bytes_max = min(service.body_maxlen or MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX)
+                if not re.search(r"[?&;]rto=", url, re.IGNORECASE):
+                    service.socket_read_timeout = max(service.socket_read_timeout, _RESPONSE_S_MAX)
                 self.is_valid = self._sender.add(service)
 
     def identity(self, salt: bytes) -> str:
@@ -80,6 +83,8 @@ def read_destinations(path: Path) -> list[NoticeDestination]:
     for destination in destinations:
         if not destination.is_valid:
             print_notice(f"error: {destination.label} is not a URL that Apprise can use; correct or remove it")
+        elif re.search(r"[\s,]\w+://", destination.url):
+            print_notice(f"warning: {destination.label} seems to have several URLs, but counts as one; give each a line of its own")
     return destinations
 
 

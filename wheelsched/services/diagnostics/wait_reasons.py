@@ -27,7 +27,13 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.parking.concurrency_caps import cap_name
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.jobs import JobService
-from wheelsched.services.queue_problems import UNDECODABLE_ERROR, format_concurrency_limit, format_pause, format_rate_limit
+from wheelsched.services.queue_problems import (
+    UNDECODABLE_ERROR,
+    format_busy_hint,
+    format_concurrency_limit,
+    format_pause,
+    format_rate_limit,
+)
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_types import JobRecord, QueueView
 
@@ -252,7 +258,7 @@ def _backlog_reasons(state: JobState, view: QueueView, ahead: int) -> Iterator[_
     is_unasked = not ahead and view.now_ms - load.last_claim_at_ms >= _BETWEEN_CLAIMS_MS
     if not state.callback and not load.waiting_workers and (is_unasked or load.has_no_workers(view.settings, view.now_ms)):
         last = f"; the last poll was at {format_instant(load.last_claim_at_ms)}" if load.last_claim_at_ms else ""
-        yield "no-worker", f"no worker is polling queue {state.queue}{last}"
+        yield "no-worker", f"no worker is polling queue {state.queue}{last}{format_busy_hint(load)}"
     elif not ahead and state.callback:
         yield "behind-others", "it is waiting behind other callbacks"
     elif not ahead:

@@ -10,7 +10,7 @@ import { FIELDS } from "./queue_fields.js";
 import { FIGURES, badges, useWorkers, workers } from "./queues.js";
 
 const ADVICE = {
-  "no-worker": "Jobs are queued, but no worker is polling. Start one, or find out why they stopped.",
+  "no-worker": "Jobs are queued, but no worker is polling. If jobs are running, the workers may all be busy. Otherwise, start one.",
   late: "Workers are polling, but cannot keep up. Add more.",
   "at-cap": "Jobs are waiting on a concurrency or rate limit. Raise it below if the services they call can take the load.",
   "key-blocked": "Jobs are waiting behind a job that holds their key. The overview links to it.",

@@ -1,0 +1,102 @@
+"""The rule of `--overdue`: work that has waited too long is a problem whatever the cause, and a queue that is only busy is not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice, takewhile
+from typing import Final
+
+from wheelsched.cli.check.tenant_api import Document, TenantApi
+from wheelsched.core.errors import NotFound
+from wheelsched.core.instants import format_instant, parse_instant
+
+_BUSY_CODES: Final = ("at-cap", "late", "key-blocked")
+_FAILED_OUTCOMES: Final = ("retryable_failure", "timed_out", "lease_expired")
+_PAGES_MAX: Final = 3  # 1,110 jobs
+_LOOKUPS_MAX: Final = 20
+_RETRIES_KEPT: Final = 100  # in the history of a job with `retry.for_s`
+
+
+def busy_codes(queue: Document) -> tuple[str, ...]:
+    """Return the codes that only say why jobs wait their turn. A worker whose slots are all in use does not poll."""
+    return (*_BUSY_CODES, "no-worker") if queue["running"] else _BUSY_CODES
+
+
+def patience_ms(queue: Document, overdue_ms: int) -> int:
+    """Return how long the queue's work may wait before it is overdue."""
+    return max(overdue_ms, int(queue["settings"]["late_after_s"] * 1000))
+
+
+def count_jobs(queue: Document, *statuses: str) -> int:
+    return sum(sum(queue["depth"][status].values()) for status in statuses)
+
+
+class OverdueSearch:
+    """Looks for overdue work among a queue's oldest jobs.
+
+    The queue's `oldest_ready_age_s` would not do. It omits the jobs behind a job key or a schedule's limit, and includes those whose
+    flexible window is still open.
+    """
+
+    def __init__(self, api: TenantApi, queue: Document, now_ms: int, overdue_ms: int) -> None:
+        self._api, self._queue, self._now_ms = api, queue, now_ms
+        self._patience_ms = patience_ms(queue, overdue_ms)
+        self._before_ms = max(now_ms - self._patience_ms, 0)
+        self._queued: list[Document] = []
+        self.is_retry_running = False  # whether an attempt is under way that decides if its job is still failing
+
+    def describe_waiting(self) -> str:
+        """Describe a job that has been queued for too long, or return an empty string."""
+        for job in islice(filter(self._may_be_overdue, self._oldest("QUEUED")), _LOOKUPS_MAX):
+            with suppress(NotFound):
+                wait = self._api.get(f"/v1/jobs/{job['job_id']}/waiting")  # Only this says when a retry or a snooze became due.
+                if wait["status"] == "QUEUED" and (since_ms := parse_instant(wait["since"])) <= self._before_ms:
+                    counts = f"{count_jobs(self._queue, 'QUEUED'):,} queued, {self._queue['running']:,} running"
+                    causes = ", ".join(dict.fromkeys(reason["code"] for reason in wait["reasons"]))
+                    return f"{job['job_id']} has waited for {format_minutes(self._now_ms - since_ms)} ({causes}); {counts}"
+        return ""
+
+    def describe_failing(self) -> str:
+        """Describe a job that has kept failing for too long, or return an empty string. Call `describe_waiting` first."""
+        retried = (job for jobs in (self._oldest("RETRYING", "RUNNING"), self._queued) for job in jobs if job["attempt"] > 1)
+        for job in islice(retried, _LOOKUPS_MAX):
+            failures_ms = self._failure_times_ms(job)
+            if len(failures_ms) < 2 or failures_ms[0] > self._before_ms:
+                continue
+            if job["status"] == "RUNNING" and failures_ms[-1] - failures_ms[0] < self._patience_ms:
+                self.is_retry_running = True
+                continue
+            return f"{job['job_id']} has been failing for {format_minutes(self._now_ms - failures_ms[0])}, in {job['attempt']:,} attempts"
+        return ""
+
+    def _oldest(self, *statuses: str) -> Iterator[Document]:
+        if count_jobs(self._queue, *statuses):
+            query = {"queue": self._queue["name"], "status": statuses, "to": format_instant(self._before_ms + 1), "view": "basic"}
+            for page in islice(self._api.pages("/v1/jobs", **query), _PAGES_MAX):
+                self._queued += [job for job in page["jobs"] if job["status"] == "QUEUED"]
+                yield from page["jobs"]
+
+    def _may_be_overdue(self, job: Document) -> bool:
+        window_ends_ms = parse_instant(job["run_at"]) + int(job["timing"].get("window_s", 0) * 1000)
+        is_in_window = parse_instant(job["run_at"]) <= self._now_ms < window_ends_ms
+        return not is_in_window and parse_instant(job["updated_at"]) <= self._before_ms
+
+    def _failure_times_ms(self, job: Document) -> list[int]:
+        """Return when the job's attempts have failed since its last snooze or redrive, oldest first."""
+        try:
+            attempts = self._api.get(f"/v1/jobs/{job['job_id']}/attempts")["attempts"]
+        except NotFound:
+            return []
+        due_ms = parse_instant(job["fire_at"])  # A redrive sets this anew.
+        ended = [each for each in attempts if each["outcome"] != "running" and parse_instant(each["started_at"]) >= due_ms]
+        failed = takewhile(lambda each: each["outcome"] in _FAILED_OUTCOMES, reversed(ended))
+        times_ms = [parse_instant(each["ended_at"]) for each in failed]
+        if len(times_ms) == len(ended) >= _RETRIES_KEPT:
+            times_ms.append(max(parse_instant(job["started_at"]), due_ms))  # This stands for the failures that the history has dropped.
+        return sorted(times_ms)
+
+
+def format_minutes(ms: int) -> str:
+    hours, minutes = divmod(ms // 60_000, 60)
+    return f"{hours:,} h {minutes} min" if hours else f"{minutes} min"
