@@ -194,6 +194,7 @@ class HttpConnection(BaseProtocol):
         deadline_s: The loop time after which the server closes the connection by calling `expire`, or 0 for no deadline.
         refusal: If set, it returns the error for the first request, given its headers. The connection then closes.
         is_over_limit: The connection was opened beyond `http.connections_max`, and gets only one response.
+        should_reconnect: The node was unready at the server's last sweep, so the connection closes after a response.
     """
 
     __slots__ = (
@@ -221,6 +222,7 @@ class HttpConnection(BaseProtocol):
         "deadline_s",
         "is_over_limit",
         "refusal",
+        "should_reconnect",
         "task",
     )
 
@@ -256,6 +258,7 @@ class HttpConnection(BaseProtocol):
         self._tenant = ""  # the tenant that this share is charged to
         self.refusal = refusal
         self.is_over_limit = False
+        self.should_reconnect = False
         self.deadline_s = 0.0
         self.task: asyncio.Task[None] | None = None
 
@@ -447,6 +450,9 @@ class HttpConnection(BaseProtocol):
                     self._reserved_bytes = 0
         self._is_poll = False
         if self._upgrade_rest_bytes < 0 and item.parsed is not None and item.parsed.upgrade:
+            self._closing = True
+        # A client may close with a reset, which would release claimed jobs that it has received. Pipelined requests are served first.
+        if self.should_reconnect and not (response.claimed_jobs or self._unconfirmed or self._messages):
             self._closing = True
         is_last = self._closing or self._server.draining or not payload.is_eof()
         await self._write(response, request_id, is_last=is_last)

@@ -102,6 +102,7 @@ class HttpServer:
         idle_s = node.settings.http.idle_s if self._has_clients else 0
         self.idle_s = idle_s or (IDLE_BEHIND_PROXY_S if self.is_behind_proxy else IDLE_S)
         self.draining = False
+        self._was_unready = False
         self.body_bytes: Counter[str] = Counter()  # memory held by large bodies, per tenant; updated by the connections
         self.host, self.port = "", 0
         self._loop = asyncio.get_running_loop()
@@ -291,3 +292,16 @@ class HttpServer:
         for connection in [item for item in self._connections if 0 < item.deadline_s < now_s]:
             connection.expire()
         self._sweep_handle = self._loop.call_later(_SWEEP_S, self._sweep)
+        if self._has_clients:
+            self._shed_connections_while_unready()
+
+    def _shed_connections_while_unready(self) -> None:
+        """Make clients reconnect, because a Kubernetes Service or a TCP load balancer keeps only new connections from an unready node.
+
+        A connection lasts at least until the next sweep, so a client that has nowhere else to go reconnects only once a second.
+        """
+        is_unready = not self.node.readiness().ready
+        if is_unready or self._was_unready:
+            for connection in self._connections:
+                connection.should_reconnect = is_unready
+        self._was_unready = is_unready
