@@ -6,7 +6,6 @@ import argparse
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -18,6 +17,7 @@ import yaml
 from http_calls import Http, wait_until
 
 from tests.harness.certificates import Authority
+from tests.harness.charts import CHART, EVERYTHING, SCALED, helm, rendered, the
 from tests.harness.inboxes import mail_server
 from tests.harness.links import free_ports
 from tests.harness.pages import OWN_NETWORK, ROOT
@@ -29,41 +29,8 @@ from wheelsched.runtime.config import check_settings
 from wheelsched.runtime.per_process_settings import process_settings
 from wheelsched.worker.options import WorkerOptions, add_arguments
 
-CHART = ROOT / "conf/helm/wheelsched"
 MANIFEST = list(yaml.safe_load_all((ROOT / "conf/kubernetes.yaml").read_text()))
-EVERYTHING = {
-    "tlsSecret": "tls",
-    "ingress": {"enabled": True, "host": "jobs.example.org", "className": "traefik", "tlsSecret": "public"},
-    "networkPolicy": {"enabled": True},
-    "podMonitor": {"enabled": True, "tokenSecret": "scraper", "labels": {"release": "prometheus"}},
-    "prometheusRule": {"enabled": True, "runbooksUrl": "https://wiki.example.org/runbooks"},
-    "workers": {"mailer": {"image": "shop:1", "app": "shop.tasks:app", "tokenSecret": "mailer", "env": [{"name": "A", "value": "1"}]}},
-    "check": {"enabled": True, "secret": "check", "podLabels": {"sidecar.istio.io/inject": "false"}},
-    "nodeSelector": {"disk": "ssd"},
-    "zones": {"whenShort": "DoNotSchedule", "byPod": ["a", "b", "c"]},
-    "volumes": [{"name": "backups", "emptyDir": {}}],
-    "volumeMounts": [{"name": "backups", "mountPath": "/backups"}],
-    # Helm reads numbers as floats, and may write a large one with an exponent.
-    "settings": {"store": {"log_bytes_max": 2**34}, "cluster": {"group_count": 4}},
-}
 VALUES = {"one": {"replicas": 1}, "three": {}, "five": {"replicas": 5}, "everything": EVERYTHING}
-
-
-def helm(*arguments: str, values: dict[str, Any]) -> str:
-    if not shutil.which("helm"):
-        pytest.skip("no helm")
-    done = subprocess.run(["helm", *arguments, CHART, "-n", "wheelsched", "-f-"], input=json.dumps(values), capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
-
-
-def rendered(values: dict[str, Any], *options: str) -> list[Any]:
-    return list(yaml.safe_load_all(helm("template", "wheelsched", *options, values=values)))
-
-
-def the(kind: str, documents: list[Any]) -> Any:
-    (found,) = [document for document in documents if document["kind"] == kind]
-    return found
 
 
 @pytest.fixture(scope="module")
@@ -120,7 +87,7 @@ def test_it_passes_lint_and_its_settings_pass_the_check(name: str, secrets: Any,
 @pytest.mark.parametrize("name", VALUES)
 def test_kubernetes_knows_every_field(name: str) -> None:
     validator = pytest.importorskip("kubernetes_validate", reason="no kubernetes-validate; `make chart` installs it")
-    for document in rendered(VALUES[name], "--is-upgrade"):
+    for document in rendered(VALUES[name], "--is-upgrade", "--api-versions", "apps/v1/StatefulSet"):
         if not document["apiVersion"].startswith(("monitoring.coreos.com", "keda.sh")):
             validator.validate(document, validator.latest_version(), strict=True)
 
@@ -214,14 +181,6 @@ def test_a_grace_period_that_is_not_a_number_is_rejected() -> None:
 
 
 KEDA = Path(__file__).with_name("keda")
-SCALED = {
-    "image": "shop:1",
-    "app": "shop:app",
-    "tokenSecret": "t",
-    "queues": ["mail", "pdf"],
-    "slots": 4,
-    "autoscaling": {"maxReplicas": 9},
-}
 
 
 def without_unknown_fields(schema: Any) -> Any:
@@ -310,10 +269,15 @@ def test_three_pods_form_a_cluster(tls: bool, secrets: Any, make_node: MakeNode,
         assert wait_until(lambda: third.claim("mail", wait_s=5))[0].job_id == job.job_id
 
         def check_before_upgrade(**changed: str) -> subprocess.CompletedProcess[str]:
-            (container,) = hook["spec"]["template"]["spec"]["containers"]
+            return run_hook(hook["spec"]["template"], **changed)
+
+        def run_hook(pod: Any, **changed: str) -> subprocess.CompletedProcess[str]:
+            (container,) = pod["spec"]["containers"]
             environment = {each["name"]: f"{tmp_path}/0{each['value']}" for each in container["env"]} | {"WHEELSCHED_URL": urls[2]}
             return subprocess.run([sys.executable, *container["command"][1:]], env=environment | changed, capture_output=True, text=True)
 
+        if not tls:
+            assert run_hook(the("Pod", rendered({}, "--api-versions", "apps/v1/StatefulSet"))).stdout.endswith(" succeeded\n")
         hook = the("Job", rendered(EVERYTHING if tls else {}, "--is-upgrade"))
         assert hook["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade"
         # The manual adds a member before the upgrade that creates its pod.

@@ -26,7 +26,7 @@ FILES_OF_TESTS = {
     "examples/": ("examples",),
 }
 # These test the repository's tools and deployment files, which belong to one release.
-REPOSITORY_TESTS = ("tests/integration/benchmarks/", "tests/e2e/test_chart.py", "tests/e2e/test_earlier_programs.py")
+REPOSITORY_TESTS = ("tests/integration/benchmarks/", "tests/e2e/test_chart", "tests/e2e/test_earlier_programs.py")
 GENERATED = shutil.ignore_patterns("__pycache__", "node_modules", "build", "dist")
 
 

@@ -24,7 +24,7 @@ storage:
 backups:
   url: "" # for example s3://my-bucket/wheelsched/backups. Empty disables them.
   lagMaxSeconds: 60
-  keepSeconds: 604800
+  keepSeconds: 604800 # a number, not a duration such as 7d
   # A Secret whose keys become the nodes' environment variables, such as AWS_ACCESS_KEY_ID. Not needed if the service account has a role;
   # on Azure, see podLabels too.
   credentialsSecret: ""
@@ -53,12 +53,23 @@ env: []
 volumes: []
 volumeMounts: []
 
-# The pod that checks before `helm upgrade` that a node may stop.
+# Any other fields of the nodes' pod spec and container, such as priorityClassName or envFrom. They are merged into the chart's own, and
+# null removes a field; see docs/kubernetes.md. upgradeCheck, check and each worker have the same two maps.
+podSpec: {}
+containerSpec: {}
+# These apply to every pod of the chart, before its own two maps.
+allPods:
+  podSpec: {}
+  containerSpec: {}
+
+# The pod that checks the new values before `helm upgrade`. The pod of `helm test` uses these values too.
 upgradeCheck:
   resources: {} # by default 100m of CPU and 128Mi to 256Mi of memory, with the nodes' CPU limit if they have one
   # A service mesh's sidecar can keep the pod from finishing. For Istio, set the label sidecar.istio.io/inject: "false".
   podLabels: {}
   podAnnotations: {}
+  podSpec: {}
+  containerSpec: {}
 
 ingress:
   enabled: false
@@ -79,6 +90,7 @@ check:
   secret: "" # a Secret whose key `token` holds a cluster token with the scope read, and whose key `urls` has one Apprise URL on each line
   schedule: "*/5 * * * *"
   args: [--all-tenants]
+  overdue: 1h # report work that is this late; "" turns that off. An image before 0.8.0 ignores it.
   storage: {size: 1Gi, className: ""} # for the state file; the class defaults to the nodes'
   resources:
     requests: {cpu: 100m, memory: 128Mi}
@@ -87,6 +99,8 @@ check:
   # As for upgradeCheck, keep a service mesh's sidecar out of this pod.
   podLabels: {}
   podAnnotations: {}
+  podSpec: {}
+  containerSpec: {}
 
 # These two need the Prometheus operator.
 podMonitor:
@@ -103,7 +117,11 @@ prometheusRule:
 #     image: registry.example.org/shop:1.4   # your code, with wheelsched installed
 #     app: shop.tasks:app
 #     tokenSecret: mailer                    # a Secret whose key `token` holds a token with the scope work
-#     replicas: 2                            # optional, as are env, resources and everything below
+#     replicas: 2                            # optional, as is everything below
+#     env: []
+#     resources: {}
+#     podSpec: {}                            # such as serviceAccountName, nodeSelector and volumes
+#     containerSpec: {}                      # such as envFrom and volumeMounts
 #     queues: [mail, pdf]                    # serve only these of the app's queues
 #     slots: 20                              # overrides the app's slots
 #     graceSeconds: 300                      # overrides the app's grace_s; set it if that is above 30. The pod gets 30 s more.

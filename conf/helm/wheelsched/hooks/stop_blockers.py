@@ -1,0 +1,1 @@
+../../../../wheelsched/cli/stop_blockers.py

@@ -1,1 +1,0 @@
-../../../wheelsched/cli/stop_blockers.py

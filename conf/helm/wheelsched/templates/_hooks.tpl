@@ -1,0 +1,41 @@
+{{- /* What the pods of the upgrade check and of `helm test` share. With --reuse-values, an older chart's values have no upgradeCheck. */}}
+
+{{- define "wheelsched.hookPod" -}}
+restartPolicy: Never
+{{ include "wheelsched.pod" (dict "Values" .Values "terminationGraceSeconds" 1) }}
+{{- range $key, $value := pick (include "wheelsched.nodePod" . | fromYaml) "nodeSelector" "tolerations" }}
+{{ $key }}: {{ toJson $value }}
+{{- end }}
+{{- with .Values.serviceAccountName }}
+serviceAccountName: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{- define "wheelsched.hookResources" -}}
+{{- $resources := dict "requests" (dict "cpu" "100m" "memory" "128Mi") "limits" (dict "memory" "256Mi") }}
+{{- /* A namespace's quota may require a CPU limit. The request must not exceed that. */}}
+{{- with ((.Values.resources).limits).cpu }}
+{{- $_ := set $resources.limits "cpu" . }}
+{{- $millicores := ternary (trimSuffix "m" (toString .) | float64) (mulf . 1000) (hasSuffix "m" (toString .)) }}
+{{- if lt $millicores 100.0 }}
+{{- $_ := set $resources.requests "cpu" . }}
+{{- end }}
+{{- end }}
+{{- (.Values.upgradeCheck).resources | default $resources | toJson }}
+{{- end }}
+
+{{- /* The arguments are the root context and the component's name. */}}
+{{- define "wheelsched.hookMetadata" -}}
+{{- $root := first . }}
+{{- $labels := dict }}
+{{- $annotations := dict }}
+{{- /* Earlier charts ran no hook for a single node, so its values do not keep out a sidecar, with which the pod would never finish. */}}
+{{- if eq (int $root.Values.replicas) 1 }}
+{{- $_ := set $labels "sidecar.istio.io/inject" "false" }}
+{{- $_ := set $annotations "linkerd.io/inject" "disabled" }}
+{{- end }}
+{{- range $key, $value := ($root.Values.upgradeCheck).podLabels }}{{ $_ := set $labels $key (toString $value) }}{{ end }}
+{{- range $key, $value := ($root.Values.upgradeCheck).podAnnotations }}{{ $_ := set $annotations $key (toString $value) }}{{ end }}
+{{- $own := set (include "wheelsched.labels" $root | fromYaml) "app.kubernetes.io/component" (last .) }}
+{{- dict "labels" (mergeOverwrite $labels $own) "annotations" $annotations | toYaml }}
+{{- end }}
