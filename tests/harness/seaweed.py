@@ -29,7 +29,7 @@ class Seaweed:
 
 
 @contextmanager
-def run_seaweed(folder: Path) -> Iterator[Seaweed]:
+def run_seaweed(folder: Path, *, s3_host: str = "127.0.0.1") -> Iterator[Seaweed]:
     if shutil.which("weed") is None:
         pytest.skip("no weed; it comes with SeaweedFS")
     (folder / "data").mkdir(parents=True)
@@ -39,12 +39,12 @@ def run_seaweed(folder: Path) -> Iterator[Seaweed]:
     ports = dict(zip(names, free_ports(len(names)), strict=True))
     command = [
         *("weed", "server", "-s3", f"-dir={folder / 'data'}", f"-s3.config={folder / 's3.json'}"),
-        *("-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.ip.bind=127.0.0.1", "-master.telemetry=false", "-s3.port.iceberg=0"),
+        *("-ip=127.0.0.1", "-ip.bind=127.0.0.1", f"-s3.ip.bind={s3_host}", "-master.telemetry=false", "-s3.port.iceberg=0"),
         *("-master.peers=none", "-master.volumeSizeLimitMB=256", "-volume.max=64", "-volume.minFreeSpace=0"),
         *("-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"),
         *(f"-{name}={port}" for name, port in ports.items()),
     ]
-    endpoint = f"http://127.0.0.1:{ports['s3.port']}"
+    endpoint = f"http://{s3_host}:{ports['s3.port']}"
     environment = {"AWS_ACCESS_KEY_ID": KEY_ID, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_REGION": "us-east-1"}
     environment |= {"AWS_ENDPOINT_URL": endpoint, "AWS_ALLOW_HTTP": "true", "NO_PROXY": "127.0.0.1"}
     with (folder / "log").open("wb") as log, subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as process:
