@@ -6,10 +6,10 @@ import shutil
 import subprocess
 import sys
 from functools import cache
+from types import ModuleType
 
 import pytest
 
-from conf.helm.wheelsched.hooks import check_upgrade, peer_checks
 from tests.harness.certificates import Authority
 from tests.harness.charts import rendered, the
 from tests.harness.releases import ROLLING_RELEASES, release_tree
@@ -59,8 +59,16 @@ def secrets(tmp_path_factory):
     return root
 
 
+@pytest.fixture(scope="module")
+def hook():
+    """Return the script that the chart renders, as a module."""
+    module = ModuleType("hook")
+    exec(hook_pod("{}")["containers"][0]["command"][2], vars(module))
+    return module
+
+
 @pytest.fixture
-def problems(secrets, monkeypatch):
+def problems(hook, secrets, monkeypatch):
     """Return a function that runs the hook in this process, and returns its reasons for a rejection as one text."""
 
     def plan_for(values, prefix):
@@ -85,11 +93,11 @@ def problems(secrets, monkeypatch):
         if running is not None:
             plan["running"] = plan_for(running, "RUNNING_")["new"]
         monkeypatch.setenv("WHEELSCHED_URL", url)
-        monkeypatch.setattr(check_upgrade, "fetch_cluster", fetch_cluster)
-        monkeypatch.setattr(check_upgrade, "CHECK_COUNT", 1)
+        monkeypatch.setattr(hook, "fetch_cluster", fetch_cluster)
+        monkeypatch.setattr(hook, "CHECK_COUNT", 1)
         if not config_check:  # it starts a process
-            monkeypatch.setattr(check_upgrade, "check_settings", lambda _: iter(()))
-        return "\n".join(check_upgrade.find_problems(plan))
+            monkeypatch.setattr(hook, "check_settings", lambda _: iter(()))
+        return "\n".join(hook.find_problems(plan))
 
     return run
 
@@ -185,9 +193,9 @@ def test_tls_is_rejected_during_an_unfinished_rollout_if_a_node_serves_plain_htt
     assert not problems(tls("require"), url="https://127.0.0.1:1")
 
 
-def test_a_domain_is_rejected_only_if_it_alone_does_not_resolve(problems, monkeypatch):
+def test_a_domain_is_rejected_only_if_it_alone_does_not_resolve(hook, problems, monkeypatch):
     for resolving, is_rejected in (("cluster.local", True), (".local", False), ("nothing", False)):
-        monkeypatch.setattr(peer_checks, "_resolves", lambda host, suffix=resolving: host.endswith(suffix))
+        monkeypatch.setattr(hook, "_resolves", lambda host, suffix=resolving: host.endswith(suffix))
         assert ("correct clusterDomain" in problems({"clusterDomain": "other.local"}, running={})) == is_rejected
 
 
