@@ -116,10 +116,13 @@ class Laptop:
         node.wait_output('"url"')
         started = json.loads(node.stdout)
         self.node_pid = started["pid"]  # On Windows, a virtual environment's python.exe is only a launcher.
-        self.url = self.environment["WHEELSCHED_URL"] = started["url"]
-        self.client = self._stack.enter_context(Client(self.url))
-        wait_until(self.client.ready)
+        self.connect(started["url"])
         return node
+
+    def connect(self, url):
+        self.url = self.environment["WHEELSCHED_URL"] = url
+        self.client = self._stack.enter_context(Client(url))
+        wait_until(self.client.ready)
 
     def start_worker(self, *options, **app_options):
         self.environment["APP_OPTIONS"] = json.dumps(app_options)

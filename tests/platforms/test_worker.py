@@ -1,10 +1,11 @@
 """Workers run, stop and reload on this platform."""
 
 import time
+from contextlib import ExitStack
 
 import pytest
 
-from tests.platforms.laptop import TEXT, kill, pids_under, wait_gone
+from tests.platforms.laptop import TEXT, Laptop, kill, pids_under, wait_gone
 from wheelsched.worker.app import SAME_SIGNAL_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak]
@@ -20,11 +21,21 @@ async def is_on_selector_loop(job):
 """
 
 
+@pytest.fixture(scope="module")
+def node_url(tmp_path_factory):
+    with ExitStack() as stack:
+        host = Laptop(tmp_path_factory.mktemp("node"), stack)
+        node = host.start_node("--memory")
+        yield host.url
+        assert "Traceback" not in node.output
+
+
 @pytest.fixture(autouse=True)
-def node(laptop):
-    node = laptop.start_node("--memory")
-    yield
-    assert "Traceback" not in node.output
+def connect_to_idle_node(laptop, node_url):
+    laptop.connect(node_url)
+    for job in laptop.client.jobs.list():
+        if job.status in ("QUEUED", "RUNNING", "RETRYING"):
+            laptop.client.jobs.cancel(job.job_id)
 
 
 @pytest.mark.parametrize("options", [(), ("--reload",)], ids=["plain", "reload"])

@@ -6,7 +6,7 @@ import asyncio
 import socket
 import time
 from collections.abc import AsyncIterator, Hashable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import lru_cache, partial
 from typing import Any, Final
 
@@ -140,7 +140,8 @@ class CallbackDialer:
         made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _KEEPALIVE.items():
             if hasattr(socket, name):
-                made.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+                with suppress(OSError):  # Wine and older versions of Windows reject these options.
+                    made.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         return made
 
     def _on_connected(self, handler: BoundedResponseHandler) -> None:
