@@ -54,7 +54,7 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.firing.timer_loader import TimerLoader
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.remote.claims import RemoteClaims
-from wheelsched.scheduler.remote.limit_coordinator import _QueueLimitLedger
+from wheelsched.scheduler.remote.limit_ledgers import QueueLimitLedger
 from wheelsched.scheduler.schedules.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.schedules.occurrences import OccurrenceLoop
 from wheelsched.scheduler.structures import split_by_queue
@@ -341,7 +341,7 @@ BUGS: Final = (
         ((LogEntryApplier, "_run", writes_other_rows), (Machine, "digest", looks_the_same)),
         (("cluster_sim", 20),),
     ),
-    Bug("room given out before all told what runs", ((_QueueLimitLedger, "is_blind", False),), (("simulate caps", 30),)),
+    Bug("room given out before all told what runs", ((QueueLimitLedger, "is_blind", False),), (("simulate caps", 30),)),
     Bug("lease unknown until its row is read", ((Dispatcher, "find_lease", forgets_unread_leases),), (("plan new_leader", 12),)),
     Bug("cap before all leases are read", ((Dispatcher, "_count_runs", counts_what_was_read),), (("plan new_leader", 30),)),
     Bug("groups fire together or not at all", ((InflightProposals, "wait", waits_for_all_groups),), (("plan two_quorums", 5),)),

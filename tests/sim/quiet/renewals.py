@@ -6,7 +6,7 @@ _REMOTE: Final = "wheelsched.scheduler.remote"
 
 RENEWALS: Final = {
     "missing-reports": f"{_REMOTE}.limit_coordinator.LimitCoordinator._ask_missing_leaders",
-    "lost-tokens": f"{_REMOTE}.limit_coordinator._StrictRateLedger._replace_lost_tokens",
+    "lost-tokens": f"{_REMOTE}.limit_ledgers.StrictRateLedger._replace_lost_tokens",
     "usage-reports": f"{_REMOTE}.limit_shares.LimitShareClient._renew",
     "demand-digests": f"{_REMOTE}.demand.DemandSender._send_digests",
     "repeated-offers": f"{_REMOTE}.offers.JobOfferSender.review",

@@ -14,20 +14,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from wheelsched.scheduler.remote.limit_coordinator import (
-    ASK_AGAIN_MS,
+from wheelsched.scheduler.remote.limit_coordinator import LimitCoordinator
+from wheelsched.scheduler.remote.limit_ledgers import ASK_AGAIN_MS, TOKENS_GONE_MS, TURN_MS, NodeLimitShare, QueueLimitLedger
+from wheelsched.scheduler.remote.limit_messages import (
     DONE,
     LATE,
     REPORT_ALL,
-    TOKENS_GONE_MS,
     TOKENS_MS,
-    TURN_MS,
-    LimitCoordinator,
     LimitUsageReport,
     QueueLimitSharesResponse,
     QueueLimitUsage,
-    _NodeLimitShare,
-    _QueueLimitLedger,
 )
 
 GROUPS = 4
@@ -285,19 +281,13 @@ def test_never_do_more_run_than_the_cap_and_all_run_in_the_end(seed: int, cap: i
 
 
 def forgets_what_was_lost(
-    ledger: _QueueLimitLedger,
-    node: int,
-    run_id: int,
-    epoch: int,
-    led: dict[int, int],
-    entry: QueueLimitUsage,
-    before: _NodeLimitShare | None,
-) -> _NodeLimitShare | None:
+    ledger: QueueLimitLedger, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueLimitUsage, before: NodeLimitShare | None
+) -> NodeLimitShare | None:
     ledger.allotments.pop(node, None)
     return begin(ledger, node, run_id, epoch, led, entry, None)
 
 
-begin = _QueueLimitLedger._begin
+begin = QueueLimitLedger._begin
 
 
 def goes_on(node: Node) -> None:
@@ -309,12 +299,12 @@ def goes_on(node: Node) -> None:
     ("owner", "name", "broken"),
     [
         pytest.param(World, "change_epoch", staticmethod(goes_on), id="a node goes on under its allowance when it won or lost a group"),
-        pytest.param(_QueueLimitLedger, "is_blind", False, id="a new coordinator gives out room before every group was told of"),
+        pytest.param(QueueLimitLedger, "is_blind", False, id="a new coordinator gives out room before every group was told of"),
         pytest.param(
-            _QueueLimitLedger, "_begin", forgets_what_was_lost, id="what ran in a group that moves is forgotten until it is told of"
+            QueueLimitLedger, "_begin", forgets_what_was_lost, id="what ran in a group that moves is forgotten until it is told of"
         ),
         pytest.param(
-            _NodeLimitShare, "bound", property(lambda allotment: allotment.used), id="only what runs counts, and not what may start"
+            NodeLimitShare, "bound", property(lambda allotment: allotment.used), id="only what runs counts, and not what may start"
         ),
     ],
 )
@@ -577,7 +567,7 @@ def test_a_rate_is_used_to_the_full_and_by_all(rate: float) -> None:
 
 def test_a_node_is_not_asked_to_report_for_a_free_slot_that_is_kept_for_another() -> None:
     """It would get nothing and be asked again at once, without end."""
-    ledger = _QueueLimitLedger(3, -1.0, 0, is_capped=True)
+    ledger = QueueLimitLedger(3, -1.0, 0, is_capped=True)
     # Of two slots, one is free. The other is held by node 3, which has no use for it.
     for node, allowance, ready in ((1, 0, 5), (2, 0, 5), (3, 1, 0)):
         ledger.record(node, node, 1, {node - 1: 1}, QueueLimitUsage("t", "q", allowance, 0, 0, ready, 0, 0, None), 0)

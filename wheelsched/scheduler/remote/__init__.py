@@ -7,5 +7,6 @@ the log of the job's group.
 There are two protocols. In `claims.py`, a claim pulls jobs from the nodes that have reported some. In `offers.py` and `acceptance.py`, a
 leader offers its jobs to the long polls on other nodes. Both rely on the demand that `demand.py` sends, and `batching.py` combines
 the offers of many queues.
-`limit_coordinator.py` divides caps and rates among the nodes, and `limit_shares.py` is each node's client of it.
+`limit_coordinator.py` divides caps and rates among the nodes, and `limit_shares.py` is each node's client of it. They exchange the
+messages in `limit_messages.py`, and `limit_ledgers.py` has the coordinator's accounts for each queue.
 """

@@ -27,13 +27,12 @@ from wheelsched.model.keys import META_GROUP
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.limits.queue_limits import StartLimits
 from wheelsched.scheduler.limits.rate_limits import GrantedRate
-from wheelsched.scheduler.remote.limit_coordinator import (
+from wheelsched.scheduler.remote.limit_coordinator import LimitCoordinator, Name
+from wheelsched.scheduler.remote.limit_ledgers import TOKENS_AGAIN_MS
+from wheelsched.scheduler.remote.limit_messages import (
     DONE,
-    TOKENS_AGAIN_MS,
     TOKENS_MS,
-    LimitCoordinator,
     LimitUsageReport,
-    Name,
     QueueLimitShareGrant,
     QueueLimitSharesResponse,
     QueueLimitUsage,
