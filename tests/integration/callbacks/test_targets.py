@@ -23,7 +23,7 @@ from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.pacer import pacing
-from wheelsched.scheduler.callbacks import callback_targets, circuit_breaker
+from wheelsched.scheduler.callbacks import callback_targets, circuit_breaker, target_state
 from wheelsched.scheduler.callbacks.callback_queue import CONTENDED_JOBS_MAX
 from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState, CircuitBreakerCallOutcome
 from wheelsched.scheduler.parking.parked_jobs import LimitBlockedJobs, ReadyQueueRef
@@ -782,7 +782,8 @@ def test_a_steady_stream_of_failing_jobs_does_not_hold_up_another_url(broken: st
 
 
 def test_a_broken_url_that_cannot_get_a_route_of_its_own_does_not_take_all_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(callback_targets, "ROUTES_MAX", 0)
+    for module in (callback_targets, target_state):
+        monkeypatch.setattr(module, "ROUTES_MAX", 0)
 
     async def story() -> None:
         bad: set[bytes] = set()

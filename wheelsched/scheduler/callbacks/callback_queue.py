@@ -34,15 +34,10 @@ from wheelsched.model.rows import (
 )
 from wheelsched.model.states import LANES, TimingLane
 from wheelsched.runtime.pacer import pace, pace_after_slice
-from wheelsched.scheduler.callbacks.callback_targets import (
-    PACE_MS,
-    CallbackConcurrencySlot,
-    CallbackHostState,
-    CallbackRouteState,
-    CallbackTargetLimiter,
-)
+from wheelsched.scheduler.callbacks.callback_targets import PACE_MS, CallbackTargetLimiter
 from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState, CircuitBreaker, CircuitBreakerCallOutcome
 from wheelsched.scheduler.callbacks.host_reachability import HostReachability
+from wheelsched.scheduler.callbacks.target_state import CallbackConcurrencySlot, CallbackHostState, CallbackRouteState
 from wheelsched.scheduler.claims.crowd_stages import STAGE_TENANTS, CrowdStages, is_stage
 from wheelsched.scheduler.claims.reserved_job_rows import ReservedJob
 from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget

@@ -19,6 +19,8 @@ failures, so that other callbacks to the same URLs are not held up.
 
 A parked job returns to its ready queue when a call to its target ends. All state here is local to this node and covers the calls that it
 handed out, even if their groups have since moved. Times are real monotonic milliseconds.
+
+`target_state.py` has the state of each host, route and call, and `parked_callbacks.py` chooses which parked jobs return.
 """
 
 from __future__ import annotations
@@ -30,22 +32,30 @@ from copy import copy
 from itertools import islice
 from typing import Final
 
-from wheelsched.core.ids import PARTITION_COUNT
-from wheelsched.core.schemas.callback_rewrites import StoredRewrites
-from wheelsched.core.schemas.callbacks import NO_TOKEN, CallbackUrlOrigin, path_pattern_of
-from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES
-from wheelsched.model.states import TimingLane
+from wheelsched.core.schemas.callbacks import CallbackUrlOrigin
 from wheelsched.scheduler.callbacks.circuit_breaker import (
     FAILING_AFTER_MS,
     FAILURES_MAX,
     WINDOW_FIRST,
     BreakerState,
-    CircuitBreaker,
     CircuitBreakerCallOutcome,
 )
-from wheelsched.scheduler.parking.parked_jobs import LimitBlockedJobs, ReadyQueueRef
-from wheelsched.scheduler.ready.queues import PRIORITY_COUNT, QueueState
-from wheelsched.scheduler.structures import PriorityRoundRobin
+from wheelsched.scheduler.callbacks.parked_callbacks import ParkedCallbacks
+from wheelsched.scheduler.callbacks.target_state import (
+    BYPASSED,
+    ROUTES_MAX,
+    CallbackConcurrencySlot,
+    CallbackHostState,
+    CallbackRouteState,
+    OAuthTokenGate,
+)
+from wheelsched.scheduler.parking.parked_jobs import ReadyQueueRef
+from wheelsched.scheduler.ready.queues import QueueState
+
+# isort: split
+# These constants remain importable from here.
+from wheelsched.scheduler.callbacks.parked_callbacks import DROPPED  # noqa: F401
+from wheelsched.scheduler.callbacks.target_state import OWN_ROUTES, SUSPECT_ROUTES_MAX  # noqa: F401
 
 # How long a target is remembered after its last call. A failing one is remembered for as long as its breaker could hold back jobs.
 KNOWN_MS: Final = 600_000
@@ -61,8 +71,6 @@ LOOKS, LINES = 8, 32
 # How many targets with parked jobs are checked each second, which takes a few milliseconds.
 SWEPT: Final = 1_000
 JUDGED: Final = 5 * SWEPT  # targets checked for expiry each second; more than can be added in that time
-# The most stale records that one call of `oldest_parked` drops.
-DROPPED: Final = 100
 ERROR_LENGTH_MAX: Final = 200
 # After this many consecutive failures, a target counts as unresponsive.
 DOUBTED_AFTER: Final = 3
@@ -74,173 +82,12 @@ PACE_MS, PACE_CALLS = 10, 3
 # another tenant.
 UNPACED: Final = 20
 SHARED_MS: Final = 10_000
-# The first URLs of a pattern get a route each, and later ones share one. Beyond `ROUTES_MAX`, all new URLs share one more route.
-OWN_ROUTES, ROUTES_MAX = 2, 32
 # A URL leaves a shared route if it caused this many of the failures that tripped the route's breaker.
 SPLIT_AFTER: Final = 4
 # For this long after it was slowed, a route still calls its newest untried jobs first. Its oldest are the likeliest to slow it again.
 NEWEST_FIRST_MS: Final = 10_000
-# A host is taken to be down, and gets no trial calls, once this many of its routes have failed or are waiting for a response.
-SUSPECT_ROUTES_MAX: Final = 8
-# The epoch of a call that a breaker did not admit.
-_BYPASSED: Final = -1
 # An error may quote a URL, as in "(redirect to URL); ". A private queue hides the query, but a host's last error is shown to every reader.
 _QUOTED_QUERY: Final = re.compile(r"\?\S+?(?=\); |\s|$)")
-_SLOW_TOKEN: Final = f"{NO_TOKEN}: the token server has not responded yet"
-
-_QueueFilter = Callable[[QueueState], bool]
-
-
-class CallbackHostState:
-    """A host (`scheme://host:port`) that receives a tenant's callbacks, with its circuit breaker and its routes.
-
-    A *route* (`CallbackRouteState`) is one URL, or a pattern for URLs that differ only in ids.
-
-    `routes` is keyed by URL or pattern, least recently called first. `failed` has the keys of the routes that have failed since the host
-    last responded. `gates` is keyed by the name of the client's secret, and its values are also in `routes`.
-    """
-
-    __slots__ = ("breaker", "failed", "gates", "in_flight", "last_error", "name", "routes")
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.breaker = CircuitBreaker()
-        self.routes: dict[str, CallbackRouteState] = {}
-        self.gates: dict[str, OAuthTokenGate] = {}
-        self.failed: set[str] = set()
-        self.in_flight = 0
-        self.last_error = ""
-
-    def route_of(self, url: str) -> tuple[str, str]:
-        """Return (the key in `routes` under which calls to a URL are tracked, the URL's pattern). The entry may not exist yet.
-
-        The pattern is the URL's path without ids and query. The key is normally the URL itself. If many URLs have the same pattern, the
-        later ones share the pattern as their key. Once the host has `ROUTES_MAX` routes, URLs that match none of them share a catch-all
-        key.
-        """
-        if (route := self.routes.get(url)) is not None:
-            return url, route.pattern
-        pattern = path_pattern_of(url) + " *"
-        if pattern in self.routes:
-            return pattern, pattern
-        if len(self.routes) - len(self.gates) >= ROUTES_MAX:
-            return " *", " *"
-        return (url if sum(route.pattern == pattern for route in self.routes.values()) < OWN_ROUTES else pattern), pattern
-
-    def allows_trial(self, target: CallbackRouteState) -> bool:
-        """Return whether one of this host's URLs (`target`) may get a single trial call while the host's circuit breaker blocks calls.
-
-        The host's failures may all come from one broken URL, and that should not hold up its other URLs.
-        """
-        if target.in_flight or target.key in self.failed:
-            return False
-        return sum(route.in_flight > 0 or route.key in self.failed for route in self.routes.values()) < SUSPECT_ROUTES_MAX
-
-    @property
-    def worst_breaker(self) -> CircuitBreaker:
-        return max((self.breaker, *(route.breaker for route in self.routes.values())), key=lambda one: (one.state, one.failures))
-
-
-class CallbackRouteState:
-    """A callback endpoint, with its circuit breaker and the jobs that are waiting to call it. It is also called a *route*.
-
-    An endpoint is a single URL, or several URLs of one host that differ only in ids.
-
-    `name`: the name of the host.
-    `failed_urls`: the URLs of the latest consecutive failed calls.
-    `answers`: False while the endpoint counts as unresponsive, because it has not responded yet or has failed repeatedly.
-    """
-
-    __slots__ = (
-        "answers",
-        "breaker",
-        "called_at_ms",
-        "failed_urls",
-        "has_responded",
-        "host",
-        "in_flight",
-        "key",
-        "name",
-        "newest_first_until_ms",
-        "parked",
-        "pattern",
-        "probed_newest",
-        "returning",
-        "shares",
-        "tenant",
-    )
-
-    def __init__(self, tenant: str, name: str, called_at_ms: int, *, answers: bool = False, host: CallbackHostState | None = None) -> None:
-        self.tenant = tenant
-        self.name = name
-        self.host = host or CallbackHostState(name)
-        self.key = self.pattern = ""
-        self.failed_urls: tuple[str, ...] = ()
-        self.newest_first_until_ms = 0
-        self.probed_newest = False  # whether the latest probe went to the newest untried job
-        self.has_responded = False  # whether the most recently ended call got a response
-        self.breaker = CircuitBreaker()
-        self.answers = answers
-        self.in_flight = 0
-        self.parked = LimitBlockedJobs()
-        # An estimate of the jobs that were unparked and have not been examined since; `CallbackTargetLimiter.sweep` resets it. Without it
-        # the same capacity would be handed out repeatedly, and a thousand calls ending one by one would unpark half a million jobs only to
-        # park them again.
-        self.returning = 0
-        self.shares = PriorityRoundRobin()
-        self.called_at_ms = called_at_ms
-
-    @property
-    def line(self) -> tuple[str, bool]:
-        """The key of the wait list that this target joins if it gets no call slot: (tenant, whether the target is responsive)."""
-        return self.tenant, self.answers
-
-
-class OAuthTokenGate(CallbackRouteState):
-    """The route on which an OAuth client's jobs are parked while it gets no token. It exists only for that time.
-
-    Its breaker decides when one of them may probe the token server. That call then takes a slot of its URL's route, like any other.
-    """
-
-    __slots__ = ("error", "secret")
-
-    def __init__(self, route: CallbackRouteState, secret: str, now_ms: int) -> None:
-        super().__init__(route.tenant, route.name, now_ms, answers=route.answers, host=route.host)
-        self.key = f"oauth2/{secret}"
-        self.secret = secret
-        self.error = _SLOW_TOKEN
-        self.breaker.trip(now_ms)
-
-
-class CallbackConcurrencySlot:
-    """One of the node's limited slots for concurrent HTTP calls, held from when a job is chosen until its outcome is reported."""
-
-    __slots__ = (
-        "began_at_ms",
-        "epoch",
-        "gate",
-        "gate_epoch",
-        "host_epoch",
-        "is_probe",
-        "is_running",
-        "is_trial",
-        "rewrites",
-        "secret",
-        "target",
-        "url",
-    )
-
-    def __init__(self, target: CallbackRouteState, url: str, began_at_ms: int, secret: str) -> None:
-        self.target = target
-        self.url = url
-        self.rewrites: StoredRewrites = ()  # the queue's rules at the time when `url` was decided
-        self.secret = secret  # the name of the secret in its Authorization header, which may be an OAuth client
-        self.gate: OAuthTokenGate | None = None  # set while the call is known to lack a token
-        self.epoch = self.host_epoch = self.gate_epoch = _BYPASSED
-        self.is_trial = False  # whether the call bypassed a host's breaker that is not closed
-        self.is_probe = False  # whether it tests a route or host whose breaker is not closed
-        self.is_running = False  # whether its windows have been widened for it
-        self.began_at_ms = began_at_ms
 
 
 class CallbackTargetLimiter:
@@ -264,17 +111,16 @@ class CallbackTargetLimiter:
         # thousands of another tenant's.
         self._behind: dict[tuple[str, bool], dict[CallbackRouteState, None]] = {}
         self._expected: dict[CallbackRouteState, None] = {}  # targets whose `returning` may be above 0
-        self._parked: dict[CallbackRouteState, None] = {}  # targets that have parked jobs
-        self._parked_count = 0
-        # The due time and location of each queue's oldest parked job. There may be as many targets as jobs, so they are scanned in
-        # incremental rounds. `_next_oldest` is built by the current round, and then replaces `_oldest`.
-        self._oldest: dict[QueueState, tuple[int, CallbackRouteState, ReadyQueueRef]] = {}
-        self._next_oldest: dict[QueueState, tuple[int, CallbackRouteState, ReadyQueueRef]] = {}
-        self._left_in_round = 0
         self._last_tenant, self._alone_from_ms = "", 0
         self._paced: Counter[str] = Counter()  # paced calls since `next_step`, by tenant
         self._answered: Counter[str] = Counter()  # targets that began to answer since `sweep`, by tenant
         self.in_flight = 0
+        self._parked = ParkedCallbacks(now_ms)
+        # These need no decision from the limiter. They are bound instead of wrapped, which saves a call in each claim.
+        self.has_parked = self._parked.has_parked
+        self.oldest_parked = self._parked.oldest_parked
+        self.unpark_queue = self._parked.unpark_queue
+        self.forget_parked = self._parked.forget_parked
 
     def __iter__(self) -> Iterator[CallbackRouteState]:
         return iter(self._known)
@@ -316,7 +162,7 @@ class CallbackTargetLimiter:
     def statistics(self) -> tuple[int, int]:
         """Return the number of jobs waiting for their targets, and the number of hosts with any open or half-open circuit breaker."""
         held = (BreakerState.OPEN, BreakerState.PROBING)
-        return self._parked_count, len({one.host for one in self._known if one.breaker.state in held or one.host.breaker.state in held})
+        return self._parked.count, len({one.host for one in self._known if one.breaker.state in held or one.host.breaker.state in held})
 
     # Calls.
 
@@ -372,7 +218,7 @@ class CallbackTargetLimiter:
             call.is_probe = target.breaker.state is BreakerState.PROBING
         if host.breaker.state is BreakerState.FAILING or target.breaker.state is not BreakerState.FAILING:
             call.is_trial = host.breaker.state in (BreakerState.OPEN, BreakerState.PROBING) and not host.breaker.capacity(0, now_ms)
-            call.host_epoch = _BYPASSED if call.is_trial else host.breaker.begin(now_ms)
+            call.host_epoch = BYPASSED if call.is_trial else host.breaker.begin(now_ms)
             call.is_probe |= call.is_trial or host.breaker.state is BreakerState.PROBING
         host.routes[target.key] = host.routes.pop(target.key)
         self._hold(target, 1)
@@ -511,17 +357,13 @@ class CallbackTargetLimiter:
             target.failed_urls, target.has_responded = (*target.failed_urls[1 - FAILURES_MAX :], call.url), False
         elif endpoint is not CircuitBreakerCallOutcome.UNKNOWN:
             target.failed_urls, target.has_responded = (), True
-            if (
-                call.epoch == _BYPASSED
-                and endpoint is CircuitBreakerCallOutcome.SUCCESS
-                and target.breaker.state is not BreakerState.CLOSED
-            ):
+            if call.epoch == BYPASSED and endpoint is CircuitBreakerCallOutcome.SUCCESS and target.breaker.state is not BreakerState.CLOSED:
                 target.breaker.reset()
         if of_host > CircuitBreakerCallOutcome.FAILURE:
             host.failed.add(target.key)
         elif of_host is not CircuitBreakerCallOutcome.UNKNOWN:
             host.failed.clear()
-            is_proof = call.host_epoch == _BYPASSED and (call.is_trial or endpoint is CircuitBreakerCallOutcome.SUCCESS)
+            is_proof = call.host_epoch == BYPASSED and (call.is_trial or endpoint is CircuitBreakerCallOutcome.SUCCESS)
             if is_proof and host.breaker.state is not BreakerState.CLOSED:
                 host.breaker.reset()
         if endpoint is CircuitBreakerCallOutcome.FAILURE and target.breaker.is_slowed:
@@ -590,9 +432,7 @@ class CallbackTargetLimiter:
         """Drop a deleted tenant's targets, so that a later tenant with the same name cannot see which hosts it called."""
         for target in [target for target in self._known if target.tenant == tenant]:
             self._forget(target)
-            self._parked.pop(target, None)
-            self._parked_count -= target.parked.count
-            target.parked = LimitBlockedJobs()
+            self._parked.forget_target(target)
 
     def _forget(self, target: CallbackRouteState) -> None:
         del self._known[target], target.host.routes[target.key]
@@ -664,12 +504,7 @@ class CallbackTargetLimiter:
         target = self._route(tenant, origin, url)
         if (gate := target.host.gates.get(secret)) is not None and not gate.breaker.capacity(0, self._now_ms()):
             target = gate
-        target.parked.add(ref, record, job_key)
-        self._parked[target] = None
-        self._parked_count += 1
-        for oldest in (self._oldest, self._next_oldest):
-            if ref.queue not in oldest:
-                oldest[ref.queue] = (target.parked.first(ref)[0], target, ref)
+        self._parked.add(target, ref, record, job_key)
 
     def unpark(self) -> list[QueueState]:
         """Move waiting jobs back to their ready queues if their targets have capacity again. Return the queues that received jobs."""
@@ -678,7 +513,7 @@ class CallbackTargetLimiter:
         touched, self._touched = self._touched, {}
         queues: dict[QueueState, None] = {}
         while self._unsorted:
-            self._unpark_all(self._unsorted.pop(), queues)
+            self._parked.unpark_all(self._unsorted.pop(), queues)
         for host in {target.host: None for target in touched}:
             for target in host.routes.values():  # least recently called first, so that routes take turns
                 self._unpark(target, queues)
@@ -692,18 +527,6 @@ class CallbackTargetLimiter:
             if self._behind.pop(line):
                 self._behind[line] = behind
         return list(queues)
-
-    def unpark_queue(self, queue: QueueState) -> None:
-        """Requeue all of a queue's parked callbacks, because they are to wait in another order or for other targets."""
-        for target in [target for target in self._parked if target.tenant == queue.tenant]:
-            self._unpark_all(target, {}, queue)
-
-    def _unpark_all(self, target: CallbackRouteState, queues: dict[QueueState, None], only: QueueState | None = None) -> None:
-        for ref in [ref for ref in target.parked if only in (None, ref.queue)]:
-            self._parked_count -= target.parked.unpark(ref, len(target.parked[ref]) // TIMER_BYTES)
-            queues[ref.queue] = None
-        if not target.parked:
-            self._parked.pop(target, None)
 
     def _unpark(self, target: CallbackRouteState, queues: dict[QueueState, None]) -> bool:
         if not target.parked:
@@ -720,118 +543,12 @@ class CallbackTargetLimiter:
         # Queues that can start a job now come first. If all are full, their jobs must wait in their ready queues instead, because only
         # there do they get a turn. Those jobs are not counted as `returning`, so that they keep no capacity from other queues.
         can_start = any(ref.queue.may_take() for ref in target.parked)
-        is_eligible = _can_start if can_start else _is_unpaused
-        if BreakerState.PROBING in (target.breaker.state, target.host.breaker.state):
-            count = self._unpark_probe(target, is_eligible, queues) if can_start or not target.in_flight else 0
-        else:
-            count = 0
-            if self._now_ms() < target.newest_first_until_ms:
-                # A ready queue puts the oldest first, so a queue with a concurrency limit gets only as many as it can start next.
-                for queue in {ref.queue for ref in target.parked if ref.queue.limits.max_concurrency > 0 and not ref.queue.limits.paused}:
-                    capacity = min(capacity, max(queue.limits.max_concurrency - queue.callback_count, 0))
-                count = self._unpark_untried(target, capacity, _is_unpaused, queues)
-            count += self._unpark_lane(target, TimingLane.PRECISE, capacity - count, is_eligible, queues)
-            count += self._unpark_lane(target, TimingLane.FLEXIBLE, capacity - count, is_eligible, queues)
-        self._parked_count -= count
+        count = self._parked.unpark(target, capacity, queues, can_start=can_start)
         if can_start:
             target.returning += count
             self._expected[target] = None
             self._returning[target.tenant] += count
-        if not target.parked:
-            del self._parked[target]
         return count > 0
-
-    @staticmethod
-    def _unpark_untried(target: CallbackRouteState, capacity: int, is_eligible: _QueueFilter, queues: dict[QueueState, None]) -> int:
-        """Requeue up to `capacity` of a target's newest waiting jobs that have never been tried, and return how many."""
-        refs = [ref for ref in target.parked if ref.is_untried and is_eligible(ref.queue)]
-        count = 0
-        for ref in sorted(refs, key=target.parked.newest, reverse=True):
-            if count < capacity:
-                count += target.parked.unpark_newest(ref, capacity - count)
-                queues[ref.queue] = None
-        return count
-
-    def _unpark_probe(self, target: CallbackRouteState, is_eligible: _QueueFilter, queues: dict[QueueState, None]) -> int:
-        """Requeue one of a target's waiting jobs to probe its half-open circuit breaker. Return 1, or 0 if no job's queue is eligible.
-
-        A slowed route probes with its newest untried job. Other probes can be 15 s apart, so only every second one does, or a trickle of
-        failing jobs would take them all. The rest come from different ready queues in turn, so that one failing job cannot either.
-        """
-        wants_newest = target.breaker.is_slowed or not target.probed_newest
-        target.probed_newest = wants_newest and bool(self._unpark_untried(target, 1, is_eligible, queues))
-        if target.probed_newest:
-            return 1
-        for ref in list(target.parked):
-            if is_eligible(ref.queue):
-                count = target.parked.unpark(ref, 1)
-                if ref in target.parked:
-                    target.parked[ref] = target.parked.pop(ref)
-                queues[ref.queue] = None
-                return count
-        return 0
-
-    @staticmethod
-    def _unpark_lane(
-        target: CallbackRouteState, lane: int, capacity: int, is_eligible: _QueueFilter, queues: dict[QueueState, None]
-    ) -> int:
-        """Requeue up to `capacity` of the jobs that are waiting for a target in one lane (precise or flexible). Return how many.
-
-        The capacity is divided among the priorities by weight, and the earliest jobs of a priority go first.
-        """
-        parked = target.parked
-        refs = [ref for ref in parked if ref.lane == lane and is_eligible(ref.queue)]
-        if not refs or not capacity:
-            return 0
-        refs.sort(key=parked.rank)
-        by_priority = [[ref for ref in refs if ref.ready_index == CALLBACK_INDEX_BASE + priority] for priority in range(PRIORITY_COUNT)]
-        critical, default, bulk = (sum(len(parked[ref]) for ref in of_one) // TIMER_BYTES for of_one in by_priority)
-        count = 0
-        for of_one, share in zip(by_priority, target.shares.split(capacity, (critical, default, bulk)), strict=True):
-            left = share
-            for ref in of_one:
-                if left <= 0:
-                    break
-                left -= parked.unpark(ref, left)
-                queues[ref.queue] = None
-            count += share - left
-        return count
-
-    def forget_parked(self, partitions: tuple[int, int] = (0, PARTITION_COUNT - 1)) -> None:
-        """Forget the callbacks that are waiting for their endpoints, in the inclusive range `partitions`.
-
-        Pass a group's partitions when this node stops leading it. The default covers all jobs, for use before they are reloaded from disk.
-        """
-        for target in list(self._parked):
-            target.parked.forget_partitions(*partitions)
-            if not target.parked:
-                del self._parked[target]
-        self._parked_count = sum(target.parked.count for target in self._parked)
-        self._left_in_round, self._next_oldest = 0, {}
-        self._find_oldest(len(self._parked))
-
-    def oldest_parked(self, queue: QueueState, due_at_ms: Callable[[int, tuple[int, int]], int | None]) -> tuple[int, int] | None:
-        """Return (due time, lane) of the queue's oldest callback that is waiting for its endpoint, or None if none is known.
-
-        The result can be out of date, because it comes from a background search that visits only `SWEPT` endpoints per second.
-
-        `due_at_ms(lane, (fire_at, serial))` must return when a job became due, or None if the job is no longer QUEUED. Jobs for which it
-        returns None are dropped.
-        """
-        for _ in range(DROPPED):
-            found = self._oldest.get(queue)
-            if found is None:
-                return None
-            _, target, ref = found
-            if ref not in target.parked:
-                return None  # the next round finds another
-            if (due_ms := due_at_ms(ref.lane, target.parked.first(ref))) is not None:
-                return due_ms, ref.lane
-            target.parked.drop_first(ref)
-            self._parked_count -= 1
-            if not target.parked:
-                del self._parked[target]
-        return None
 
     def on_stale(self) -> None:
         """Free the capacity that endpoints have set aside for their requeued jobs, so that `unpark` can requeue other jobs.
@@ -845,32 +562,6 @@ class CallbackTargetLimiter:
             self._touched[target] = None
         self._expected.clear()
 
-    def has_parked(self, queue: QueueState) -> bool:
-        """Return whether a queue has callbacks that are waiting for their targets. The answer may lag by about a second."""
-        return queue in self._oldest
-
-    def _find_oldest(self, count: int) -> list[CallbackRouteState]:
-        """Continue the search for each queue's oldest callback that is waiting for its endpoint. Return the endpoints visited.
-
-        One call visits the next `count` endpoints that have waiting jobs. Once all have been visited, `oldest_parked` starts to report the
-        results, and a new search begins.
-        """
-        if self._left_in_round <= 0:
-            self._left_in_round = len(self._parked)
-        targets = list(islice(self._parked, count))
-        for target in targets:
-            self._parked[target] = self._parked.pop(target)
-            for ref in target.parked:
-                at_ms = target.parked.first(ref)[0]
-                known = self._next_oldest.get(ref.queue)
-                # A job that has been tried became due again later, so an untried one with the same `fire_at` has waited longer.
-                if known is None or at_ms < known[0] or (at_ms == known[0] and ref.is_untried):
-                    self._next_oldest[ref.queue] = (at_ms, target, ref)
-        self._left_in_round -= count
-        if self._left_in_round <= 0:
-            self._oldest, self._next_oldest = self._next_oldest, {}
-        return targets
-
     # Periodic maintenance.
 
     def sweep(self) -> None:
@@ -880,7 +571,7 @@ class CallbackTargetLimiter:
         for target in self._expected:
             target.returning = 0
         self._expected.clear()
-        for target in self._find_oldest(SWEPT):
+        for target in self._parked.find_oldest(SWEPT):
             if target not in self._behind.get(target.line, ()):  # `unpark` already visits the targets that are in line
                 self._touched[target] = None
         self._forget_unused()
@@ -896,11 +587,3 @@ class CallbackTargetLimiter:
             else:
                 self._forget(target)
                 surplus -= 1
-
-
-def _can_start(queue: QueueState) -> bool:
-    return queue.may_take() > 0
-
-
-def _is_unpaused(queue: QueueState) -> bool:
-    return not queue.limits.paused

@@ -15,9 +15,9 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.scheduler.callbacks.callback_queue import CallbackJobDispatcher
-from wheelsched.scheduler.callbacks.callback_targets import CallbackHostState
 from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState
 from wheelsched.scheduler.callbacks.host_reachability import Host
+from wheelsched.scheduler.callbacks.target_state import CallbackHostState
 
 COMPARE_INTERVAL_S: Final = 1.0
 

@@ -22,7 +22,8 @@ from wheelsched.core.schemas.callbacks import OutgoingWebhookRequest, decode_tar
 from wheelsched.model.events import EventFilter, Position, SinkCursorRow, SinkRow
 from wheelsched.model.signing import host_secret
 from wheelsched.runtime.pacer import pace
-from wheelsched.scheduler.callbacks.callback_targets import CallbackRouteState, CallbackTargetLimiter
+from wheelsched.scheduler.callbacks.callback_targets import CallbackTargetLimiter
+from wheelsched.scheduler.callbacks.target_state import CallbackRouteState
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.events.batch_queue import SinkBatchQueue
 from wheelsched.services.events.cloudevents import render

@@ -18,7 +18,7 @@ from wheelsched.model.effects import Effect, JobsChanged, QueueTroubleReported, 
 from wheelsched.model.events import PROGRESS, SINKS, SinkCursorRow, SinkRow, key_of
 from wheelsched.runtime.metrics import Samples
 from wheelsched.runtime.pacer import pace
-from wheelsched.scheduler.callbacks.callback_targets import CallbackRouteState
+from wheelsched.scheduler.callbacks.target_state import CallbackRouteState
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.events.reader import EventFeedReader
