@@ -27,10 +27,10 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Any, Final
 
+from tests.harness.logs import quiet_logs
 from tests.harness.virtual_loop import VirtualLoop, running_loop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.sim.seed_options import add_seed_options, seeds_of
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.proposals import ProposalReplyCollector
 from wheelsched.cluster.replication.replica import Replica

@@ -12,10 +12,10 @@ import random
 from collections import Counter
 from dataclasses import replace
 
+from tests.harness.logs import quiet_logs
 from tests.harness.virtual_loop import VirtualLoop
 from tests.sim.cluster_sim import GROUPS, SeedFailed, SimNode, Simulation
 from tests.sim.seed_options import add_seed_options, seeds_of
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.model.commands import RaiseFormat
 from wheelsched.model.formats import NEWEST_FORMAT

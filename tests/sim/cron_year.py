@@ -25,8 +25,8 @@ from datetime import UTC, date, datetime, timedelta
 from typing import Final
 from zoneinfo import ZoneInfo
 
+from tests.harness.logs import quiet_logs
 from tests.harness.node import DirectNode, open_test_node
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.cron import ZoneData
 
 YEAR: Final = 2026

@@ -21,11 +21,11 @@ from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any, Final
 
+from tests.harness.logs import quiet_logs
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import ensure
 from tests.sim.cluster_sim import QUEUE, TENANT, Job, SeedFailed, SimNode, Simulation
 from tests.sim.seed_options import add_seed_options, seeds_of
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, CreateWithKey, Reply

@@ -30,13 +30,13 @@ import wheelsched.engine.schedules.occurrences as occurrences_module
 import wheelsched.engine.schedules.overlap as overlap_module
 import wheelsched.engine.schedules.row_lookups as schedule_lookups
 import wheelsched.raft.raft as raft_module
+from tests.harness.logs import quiet_logs
 from tests.harness.virtual_loop import OWNER
 from tests.harness.world import Machine
 from tests.sim import cluster_sim, raft_mutants, simulate, simulate_plans, simulate_schedules
 from tests.sim.raft_plans import run_plan
 from tests.sim.raft_scenarios import load_scenarios, run_scenario
 from tests.sim.raft_sim import run_seed as run_raft_seed
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.api.forwarding import RequestForwarder
 from wheelsched.cluster.replication.apply import LogEntryApplier
 from wheelsched.cluster.replication.inflight_proposals import InflightProposals

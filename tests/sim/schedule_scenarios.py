@@ -30,6 +30,7 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from tests.harness.logs import quiet_logs
 from tests.harness.node import DirectNode
 from wheelsched.cron import ScheduleTiming, ZoneData, parse
 from wheelsched.model.rows import ClaimedJob
@@ -457,8 +458,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--http", action="store_true", help="speak with the node through its HTTP API")
     parser.add_argument("--only", action="append", default=[], metavar="ID", help="play this vector alone; may be given more than once")
     given = parser.parse_args(arguments)
-    from tests.sim.simulate_node import quiet_logs
-
     quiet_logs()
     lines = given.file.read_text(encoding="utf-8").splitlines()
     return 1 if asyncio.run(check_vectors(lines, http=given.http, only=given.only)) else 0

@@ -68,13 +68,13 @@ import msgspec
 
 import wheelsched.scheduler.firing.timer_loader as loader_module
 from tests.harness.http import call
+from tests.harness.logs import quiet_logs
 from tests.harness.node import make_settings
 from tests.harness.virtual_cluster import Down, Gone, VirtualCluster, VirtualNode, Watcher
 from tests.harness.virtual_loop import START_MS, VirtualLoop
 from tests.harness.world import ClusterBroken, Weather, ensure
 from tests.sim.cluster_sim import _cause
 from tests.sim.seed_options import add_seed_options, seeds_of
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.errors import InvalidRequest, JobNotScheduled, NotFound, OutcomeUnknown, Unavailable, WheelschedError

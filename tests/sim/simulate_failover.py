@@ -23,13 +23,13 @@ from collections.abc import Coroutine, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, Final
 
+from tests.harness.logs import quiet_logs
 from tests.harness.node import make_settings
 from tests.harness.virtual_cluster import VirtualCluster
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import ClusterBroken, Weather, ensure
 from tests.sim.seed_options import add_seed_options, seeds_of
 from tests.sim.simulate import SeedFailed, run_simulation
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.api.server import HttpServer, serve
 from wheelsched.client import AsyncClient, Backoff, ClaimedJob, Completion, Heartbeat
 from wheelsched.client.async_transport import PooledTransport

@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from tests.harness.checks import all_rows, check_audit, check_depth, check_listing, check_rows
+from tests.harness.logs import quiet_logs
 from tests.harness.node import DirectNode, make_settings
 from tests.sim.seed_options import add_seed_options, seeds_of
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
@@ -760,15 +761,6 @@ def main(run: Callable[..., list[str]], steps: int, description: str) -> int:
             print("\n".join(events))
     print(f"{len(seeds)} seeds, {failed} failed, {time.monotonic() - started:.1f} s")
     return 1 if failed else 0
-
-
-def quiet_logs() -> None:
-    """Only errors: a simulated day starts and stops many nodes."""
-    import logging
-
-    import structlog
-
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
 
 
 if __name__ == "__main__":

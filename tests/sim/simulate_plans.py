@@ -25,6 +25,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from tests.harness.http import call
+from tests.harness.logs import quiet_logs
 from tests.harness.virtual_cluster import Down, Gone, VirtualNode
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import Weather, ensure
@@ -43,7 +44,6 @@ from tests.sim.simulate import (
     run_simulation,
     schedule_body,
 )
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model import keys
 from wheelsched.model.rows import ClaimedJob, decode_state, due_at_ms, encode_spec, status_of

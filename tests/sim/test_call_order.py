@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.harness.releases import ROOT, release_tree
 from tests.harness.typescript import need_node
 from tests.sim.call_order.callers import open_callers
 from tests.sim.call_order.story import FEATURES, run_seed
-from tests.sim.simulate_node import quiet_logs
 
 RELEASE = "0e3c9c55"
 # That release's SDKs pass a part of a list in these cases, which no server can prevent.

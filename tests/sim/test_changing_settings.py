@@ -7,9 +7,9 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.sim.simulate import run_simulation
 from tests.sim.simulate_failover import LEASE_S, Caller, FailoverSimulation
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.model.keys import META_GROUP
 
 CHANGES_PER_S = 50

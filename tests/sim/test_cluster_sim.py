@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from tests.harness.logs import quiet_logs
 from tests.harness.seeds import fresh_seeds
 from tests.harness.world import ClusterBroken
 from tests.sim.cluster_sim import Profile, SeedFailed, Simulation, run_seed, run_seeds
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.log_writer import RaftLogWriter
 from wheelsched.cluster.replication.multi_raft import MultiRaft

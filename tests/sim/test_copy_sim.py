@@ -6,9 +6,9 @@ from collections import Counter
 
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.sim.cluster_sim import SeedFailed
 from tests.sim.copy_sim import run_seed
-from tests.sim.simulate_node import quiet_logs
 from tests.sim.test_cluster_sim import InstallsUnmarked, with_transfers
 from wheelsched.cluster.replication.file_snapshots import files_to_ingest
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers

@@ -6,9 +6,9 @@ from collections import Counter
 
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.sim.cluster_sim import SeedFailed
 from tests.sim.key_sim import run_seed
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.engine import job_keys
 from wheelsched.engine.job_key_index import JobKeyIndexUpdater
 from wheelsched.model.job_keys import OnConflict

@@ -14,12 +14,12 @@ import sys
 
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.harness.seeds import fresh_seed
 from tests.harness.virtual_loop import OWNER, NothingLeft, VirtualLoop
 from tests.harness.world import ClusterBroken
 from tests.sim import mutants
 from tests.sim.simulate import Known, Profile, SeedFailed, Simulation, Walls, run_seed
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.model.rows import JobState
 from wheelsched.scheduler.upkeep.consistency_check import MemoryConsistencyCheck
 

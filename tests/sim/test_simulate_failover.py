@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.sim.simulate import SeedFailed
 from tests.sim.simulate_failover import FAULTS, run_seed
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.client.async_transport import PooledTransport
 from wheelsched.cluster.routing.reachability import LeaderReachabilityTracker
 

@@ -12,9 +12,10 @@ import sys
 import pytest
 from msgspec.structs import replace
 
+from tests.harness.logs import quiet_logs
 from tests.harness.process import share
 from tests.harness.seeds import fresh_seeds
-from tests.sim.simulate_node import SeedFailed, Simulation, quiet_logs, run_seed
+from tests.sim.simulate_node import SeedFailed, Simulation, run_seed
 
 STEPS = 30
 FIXED = [range(1), range(1, 25), *(pytest.param(range(first, first + 25), marks=pytest.mark.soak) for first in range(25, 300, 25))]

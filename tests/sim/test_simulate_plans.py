@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.harness.process import share
 from tests.harness.seeds import fresh_seed
 from tests.sim import mutants
-from tests.sim.simulate_node import quiet_logs
 from tests.sim.simulate_plans import PLANS, run_plan
 
 FIXED = range(1, 1 + share(2))

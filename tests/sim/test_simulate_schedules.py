@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.harness.process import share
 from tests.harness.seeds import fresh_seeds
-from tests.sim.simulate_node import quiet_logs
 from tests.sim.simulate_schedules import Simulation, run_seed
 from wheelsched.model import keys
 

@@ -21,6 +21,7 @@ import pytest
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.http import beat, call, end, read
 from tests.harness.links import free_ports
+from tests.harness.logs import quiet_logs
 from tests.harness.meeting import MeetingNode
 from tests.harness.node import make_settings, open_test_node
 from tests.harness.replica_cluster import SMALL, ReplicaCluster, jobs_of
@@ -29,7 +30,6 @@ from tests.harness.socket_cluster import create as create_far_off
 from tests.harness.virtual_cluster import Gone, VirtualCluster, VirtualNode, Watcher
 from tests.harness.virtual_loop import LoopClock, VirtualLoop
 from tests.harness.world import SlowStore, Weather
-from tests.sim.simulate_node import quiet_logs
 from wheelsched import api
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.routing import router as node_leaders

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from tests.harness.http import call, read
+from tests.harness.logs import quiet_logs
 from tests.harness.node import make_settings
 from tests.harness.virtual_cluster import VirtualCluster, VirtualNode
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import Weather
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.ids import group_of, keyed_job_id
 from wheelsched.model.commands import Create

@@ -13,9 +13,9 @@ import pytest
 from hypothesis import event, example, given, settings
 from hypothesis import strategies as st
 
+from tests.harness.logs import quiet_logs
 from tests.harness.process import share
 from tests.sim.schedule_scenarios import ScenarioError, check_vectors, differences, play
-from tests.sim.simulate_node import quiet_logs
 from tests.support.schedule_model import Model, text
 from wheelsched.cron import ZoneData
 

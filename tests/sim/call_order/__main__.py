@@ -11,11 +11,11 @@ from collections import Counter
 from pathlib import Path
 
 from tests.harness.isolation import isolate_network
+from tests.harness.logs import quiet_logs
 from tests.harness.releases import release_tree
 from tests.sim.call_order.callers import HERE, ROOT, open_callers
 from tests.sim.call_order.story import FEATURES, run_seed
 from tests.sim.seed_options import add_seed_options, seeds_of
-from tests.sim.simulate_node import quiet_logs
 
 
 def run_on_release(commit: str, sdk_tree: Path, arguments: list[str]) -> int:

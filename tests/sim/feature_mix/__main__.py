@@ -7,10 +7,10 @@ import difflib
 import sys
 
 from tests.harness.calling import on_virtual_loop
+from tests.harness.logs import quiet_logs
 from tests.sim.feature_mix.features import FEATURES
 from tests.sim.feature_mix.story import Outcome, play
 from tests.sim.seed_options import add_seed_options, seeds_of
-from tests.sim.simulate_node import quiet_logs
 
 STEPS_DEFAULT = 300
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from tests.harness.logs import quiet_logs
 from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_of
 from tests.sim.cluster_sim import SimNode
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.apply import AppliedGroupState, LogEntryApplier, UnappliedEntry
 from wheelsched.cluster.replication.checksums import ChecksumLogEntry, ReplicaDivergenceError, compare, end_window, fold, note_of, read_note
 from wheelsched.cluster.replication.replica import Replica

@@ -10,8 +10,8 @@ from itertools import count
 import msgspec
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.harness.replica_cluster import GROUP, SMALL, ReplicaCluster, jobs_of
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication import file_snapshot_sources, file_snapshots, snapshot_transfer
 from wheelsched.cluster.replication.file_snapshots import CHUNKS_IN_TRANSIT_MAX, is_large
 from wheelsched.cluster.transport.snapshot_stream import WINDOW

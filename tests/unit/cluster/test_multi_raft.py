@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.harness.replica_cluster import GROUP, SMALL, ReplicaCluster, a_create, jobs_of, staged_rows
 from tests.harness.world import SlowStore
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication import snapshots as snapshots_module
 from wheelsched.cluster.replication.conf_change_checks import CAUGHT_UP_ENTRIES, check_change
 from wheelsched.cluster.replication.multi_raft import MultiRaft

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_of
-from tests.sim.simulate_node import quiet_logs
 from wheelsched._native import compiled
 from wheelsched.cluster.replication import multi_raft as replicas_module
 from wheelsched.cluster.replication.multi_raft import MultiRaft

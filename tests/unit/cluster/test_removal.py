@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_of, staged_rows
 from tests.harness.world import SlowStore
 from tests.sim.cluster_sim import SimNode
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.recovery import load_replica
 from wheelsched.cluster.replication.replica import ReplicaRemovalProof
 from wheelsched.cluster.replication.replica_removal import ASK_MS, is_removal_notice

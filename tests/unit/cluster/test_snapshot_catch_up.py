@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
+from tests.harness.logs import quiet_logs
 from tests.harness.replica_cluster import SMALL, ReplicaCluster, jobs_of
-from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.raft import FollowerReplicationMode
 from wheelsched.store.raftlog import RaftLog
