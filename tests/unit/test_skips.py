@@ -19,10 +19,10 @@ FILES = {
 }
 
 
-def run_pytest(folder, **variables):
+def run_pytest(folder, *options, **variables):
     for name, code in FILES.items():
         (folder / name).write_text(f"import pytest\nfrom tests.harness import skips\n{code}\n")
-    command = [sys.executable, "-m", "pytest", "-p", "tests.harness.skips", "--continue-on-collection-errors"]
+    command = [sys.executable, "-m", "pytest", "-p", "tests.harness.skips", "--continue-on-collection-errors", *options]
     environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **variables}
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
 
@@ -41,3 +41,10 @@ def test_a_listed_reason_is_accepted_in_the_run_that_it_applies_to(tmp_path):
 def test_skips_are_allowed_outside_ci_and_a_soak_runs_the_long_tests(tmp_path):
     done = run_pytest(tmp_path, WHEELSCHED_TEST_ALL="1")
     assert done.returncode == 0 and "1 passed, 4 skipped" in done.stdout, done.stdout
+
+
+@pytest.mark.parametrize(("name", "exit_code"), [("test", 0), ("test_renamed", 1)])
+def test_deselecting_a_missing_test_fails(tmp_path, name, exit_code):
+    done = run_pytest(tmp_path, "-p", "tests.harness.strict_deselect", f"--deselect=test_long.py::{name}")
+    assert done.returncode == exit_code, done.stdout
+    assert ("matches no test" in done.stdout) == bool(exit_code)
