@@ -5,6 +5,6 @@ import logging
 import structlog
 
 
-def quiet_logs() -> None:
-    """Log only errors, because a simulation starts and stops many nodes."""
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
+def quiet_logs(level: int = logging.ERROR) -> None:
+    """Drop messages below `level`, because a simulation starts and stops many nodes."""
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(level))

@@ -54,6 +54,7 @@ SIMULATORS: Final = {
         "alerts", "A real Prometheus, in which each fault must fire its own alert. Use `sudo unshare -m`.", takes_seed=False
     ),
     "cron-year": Simulator("cron_year", "A virtual year of schedules in twelve time zones.", takes_seed=False),
+    "guarantee": Simulator("guarantees", "A short check of one main guarantee, with or without a planted bug.", takes_seed=False),
     "mutants": Simulator("mutants", "Planted bugs in every layer, which the simulators must find.", takes_seed=False),
     "raft-mutants": Simulator("raft_mutants", "Planted bugs in the Raft core, which its simulators must find.", takes_seed=False),
     "raft-vectors": Simulator("raft_scenarios", "The recorded Raft scenarios in a folder, such as tests/vectors/raft.", takes_seed=False),

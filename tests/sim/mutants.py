@@ -33,7 +33,7 @@ import wheelsched.raft.raft as raft_module
 from tests.harness.logs import quiet_logs
 from tests.harness.virtual_loop import OWNER
 from tests.harness.world import Machine
-from tests.sim import cluster_sim, raft_mutants, simulate, simulate_plans, simulate_schedules
+from tests.sim import cluster_sim, raft_mutants, simulate, simulate_node, simulate_plans, simulate_schedules
 from tests.sim.raft_plans import run_plan
 from tests.sim.raft_scenarios import load_scenarios, run_scenario
 from tests.sim.raft_sim import run_seed as run_raft_seed
@@ -117,6 +117,7 @@ _install = RaftLog.install
 _run = LogEntryApplier._run
 _wait = InflightProposals.wait
 _drain = RemoteClaims.drain
+_claim_one = attempts_module._claim_one
 
 
 def acknowledges_before_fsync(self: RaftLogWriter, written: Sequence[tuple[Any, Any]]) -> None:
@@ -232,6 +233,13 @@ def looks_the_same(self: Machine, group: int) -> int:
 def takes_any_token(context: Any, command: Any, tenant: str = "") -> Any:
     state = context.txn.state(command.job_id)
     return state if state is not None and state.status in LEASED else None
+
+
+def forgets_issued_token(context: ApplyContext, *arguments: Any) -> JobState | None:
+    counter = context.group_state.fencing
+    claimed = _claim_one(context, *arguments)
+    context.group_state.fencing = counter
+    return claimed
 
 
 def forgets_unread_leases(self: Dispatcher, job_id: bytes) -> Any:
@@ -361,6 +369,7 @@ BUGS: Final = (
     Bug("spilled and forgotten", ((QueueState, "requeue", lets_back_unnoted),), (("schedules", 100),)),
     Bug("new zone data for groups of others", ((TimeZoneUpdateService, "_follow", follows_for_all_groups),), (("simulate zones", 20),)),
     Bug("end of a stale attempt accepted", ((attempts_module, "_leased", takes_any_token),), (("simulate", 20),)),
+    Bug("fencing counter not saved", ((attempts_module, "_claim_one", forgets_issued_token), _BY_HANDLERS), (("cluster_sim", 5),)),
 )
 
 
@@ -390,7 +399,7 @@ def _by_vectors(hunter: str) -> Catch | None:
 
 
 def _by_schedules(hunter: str, schedules: int, first: int) -> Catch | None:
-    run = _runner(hunter)
+    run = runner_of(hunter)
     for seed in (*range(first, schedules + 1), *range(1, first)):
         try:
             run(seed)
@@ -403,7 +412,8 @@ def _by_schedules(hunter: str, schedules: int, first: int) -> Catch | None:
     return None
 
 
-def _runner(hunter: str) -> Callable[[int], object]:
+def runner_of(hunter: str) -> Callable[[int], object]:
+    """Return the function that runs one seed of a simulation."""
     match hunter.split():
         case ["cluster_sim"]:
             return cluster_sim.run_seed
@@ -416,6 +426,8 @@ def _runner(hunter: str) -> Callable[[int], object]:
             return lambda seed: simulate.run_seed(seed, steps=STEPS, profile=_only(seed, **faults))
         case ["simulate", "zones"]:
             return lambda seed: simulate.run_seed(seed, steps=STEPS, profile=_only(seed, zones=2.0, schedules=3.0))
+        case ["node"]:
+            return simulate_node.run_seed
         case ["schedules"]:
             return lambda seed: simulate_schedules.run_seed(seed, steps=25)
         case ["plan", plan] if plan in simulate_plans.PLANS:
