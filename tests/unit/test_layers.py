@@ -292,7 +292,15 @@ def test_no_folder_has_more_than_20_modules(package: str) -> None:
 
 def test_only_repository_wide_tests_lie_directly_in_the_unit_folder() -> None:
     names = {file.stem for file in Path(__file__).parent.glob("test_*.py") if not file.stem.startswith("test_docs_")}
-    assert names == {"test_class_names", "test_isolation", "test_layers", "test_lock_file", "test_sdk_distribution", "test_skips"}
+    assert names == {
+        "test_ci_parts",
+        "test_class_names",
+        "test_isolation",
+        "test_layers",
+        "test_lock_file",
+        "test_sdk_distribution",
+        "test_skips",
+    }
 
 
 def test_no_handler_chooses_between_compiled_and_plain_code() -> None:
