@@ -69,6 +69,11 @@ RUNS = [
     Run("consoles --tenants 20 --consoles 3 --seconds 2", measured("CPU without consoles", "lateness with consoles, max"), soak=True),
     Run("search --jobs 2000 --seconds 2", measured("a day by payload", "that page against 0.6.0", "peak memory by their end"), soak=True),
     Run("check --jobs 500", measured("old dead letters against none", "messages about them"), soak=True),
+    Run(
+        "check_tenants --tenants 5",
+        measured("5 tenants, a waiting job: requests with --overdue") | {"5 tenants: extra requests for empty queues": 0},
+        soak=True,
+    ),
     Run("backlog fill --jobs 20000 --groups 2", measured("disk per job", "CPU per job", "CPU per job in the last twentieth")),
     Run(
         "backlog backup --jobs 5000 --groups 2",
