@@ -30,6 +30,13 @@ def p99(name: str, by: str) -> Query:
     return f"histogram_quantile(0.99, sum by (le, {by}) (rate({series(name + '_bucket')}[5m])))", by
 
 
+def late_share(by: str) -> Query:
+    matchers = ['tenant=~"$tenant"'] if by == "tenant" else []
+    late, started = (series(f"wheelsched_{by}_{kind}_starts_total", by, *matchers) for kind in ("late", "first"))
+    # A tenant without starts would otherwise be NaN.
+    return f"topk(10, sum by ({by}) (rate({late}[5m])) / (sum by ({by}) (rate({started}[5m])) > 0))", by
+
+
 def oldest(name: str, by: str) -> Query:
     return f"time() - min by (job) ({gauge('max', name, by)[0]})", "job"
 
@@ -40,6 +47,8 @@ ROWS: dict[str, list[tuple[str, str, Query]]] = {
         ("Lateness of canaries, p99", "s", p99("wheelsched_canary_lateness_seconds", "instance")),
         ("Longest time without a canary", "s", oldest("wheelsched_canary_success_timestamp_seconds", "job, group")),
         ("Dispatch lag", "s", gauge("max", "wheelsched_dispatch_lag_seconds", "instance")),
+        ("Starts over 1 s late, worst ten tenants", "percentunit", late_share("tenant")),
+        ("Starts over 5 s late, by priority", "percentunit", late_share("priority")),
     ],
     "Jobs": [
         ("Jobs created", "ops", rate("wheelsched_jobs_created_total", "job")),

@@ -82,6 +82,30 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/'
           runbook_url: docs/runbooks.md#wheelschedlate
 
+      # The second condition keeps this alert and the next quiet about a handful of jobs.
+      - alert: WheelschedTenantLate
+        expr: |
+          sum by (tenant) (rate(wheelsched_tenant_late_starts_total[5m])) / sum by (tenant) (rate(wheelsched_tenant_first_starts_total[5m])) > 0.01
+          and sum by (tenant) (increase(wheelsched_tenant_late_starts_total[5m])) > 10
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $value | humanizePercentage }} of the precise jobs of {{ $labels.tenant }} start more than a second late'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues?tenant={{ $labels.tenant }}'
+          runbook_url: docs/runbooks.md#wheelschedtenantlate
+
+      - alert: WheelschedCriticalLate
+        expr: |
+          sum(rate(wheelsched_priority_late_starts_total{priority="critical"}[5m]))
+            / sum(rate(wheelsched_priority_first_starts_total{priority="critical"}[5m])) > 0.01
+          and sum(increase(wheelsched_priority_late_starts_total{priority="critical"}[5m])) > 10
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: '{{ $value | humanizePercentage }} of critical jobs start more than five seconds late'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/'
+          runbook_url: docs/runbooks.md#wheelschedcriticallate
+
       - alert: WheelschedDispatchLate
         expr: wheelsched_dispatch_lag_seconds > 1
         for: 1m

@@ -1,5 +1,5 @@
 # promtool test rules alerts_test.yaml
-# The first test stays just below every threshold and expects no alerts. Each later test fires exactly one alert.
+# The first test stays just below every threshold and expects no alerts. Each later test fires at most one alert.
 rule_files: [alerts.yaml]
 tests:
   - name: nothing
@@ -16,6 +16,12 @@ tests:
       - {series: 'wheelsched_lateness_seconds_bucket{class="flexible", le="1.0"}', values: '0+0x70'}
       - {series: 'wheelsched_lateness_seconds_bucket{class="flexible", le="5.0"}', values: '0+1000x70'}
       - {series: 'wheelsched_lateness_seconds_bucket{class="flexible", le="+Inf"}', values: '0+1000x70'}
+      - {series: 'wheelsched_tenant_first_starts_total{tenant="large"}', values: '0+1000x70'}
+      - {series: 'wheelsched_tenant_late_starts_total{tenant="large"}', values: '0+9x70'}
+      - {series: 'wheelsched_priority_first_starts_total{priority="critical"}', values: '0+1000x70'}
+      - {series: 'wheelsched_priority_late_starts_total{priority="critical"}', values: '0+9x70'}
+      - {series: 'wheelsched_priority_first_starts_total{priority="bulk"}', values: '0+1000x70'}
+      - {series: 'wheelsched_priority_late_starts_total{priority="bulk"}', values: '0+1000x70'}
       - {series: 'wheelsched_ready{instance="s1"}', values: '0+0x70'}
       - {series: 'wheelsched_standby{instance="s1"}', values: '1x70'}
       - {series: 'wheelsched_standby_lag_seconds', values: '59x70'}
@@ -115,6 +121,53 @@ tests:
       - {series: 'wheelsched_lateness_seconds_bucket{class="precise", le="+Inf"}', values: '0+1000x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedLate"}', value: 1}]}
+
+  - name: nothing, when a handful of jobs are all late
+    interval: 1m
+    input_series:
+      - *scraped
+      - {series: 'wheelsched_tenant_first_starts_total{tenant="tiny"}', values: '0+1x70'}
+      - {series: 'wheelsched_tenant_late_starts_total{tenant="tiny"}', values: '0+1x70'}
+      - {series: 'wheelsched_priority_first_starts_total{priority="critical"}', values: '0+1x70'}
+      - {series: 'wheelsched_priority_late_starts_total{priority="critical"}', values: '0+1x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: []}
+
+  - name: nothing, when jobs are late only once
+    interval: 1m
+    input_series:
+      - *scraped
+      - {series: 'wheelsched_tenant_first_starts_total{tenant="acme"}', values: '0+100x70'}
+      - {series: 'wheelsched_tenant_late_starts_total{tenant="acme"}', values: '0x30 100x39'}
+      - {series: 'wheelsched_priority_first_starts_total{priority="critical"}', values: '0+100x70'}
+      - {series: 'wheelsched_priority_late_starts_total{priority="critical"}', values: '0x30 100x39'}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 70m, exp_samples: []}
+
+  - name: WheelschedTenantLate, for a tenant that has 0.5% of the jobs on two nodes
+    interval: 1m
+    input_series:
+      - *scraped
+      - {series: 'wheelsched_tenant_first_starts_total{tenant="large"}', values: '0+796x70'}
+      - {series: 'wheelsched_tenant_late_starts_total{tenant="large"}', values: '0x70'}
+      - {series: 'wheelsched_tenant_first_starts_total{tenant="small", instance="n1"}', values: '0+2x70'}
+      - {series: 'wheelsched_tenant_late_starts_total{tenant="small", instance="n1"}', values: '0+2x70'}
+      - {series: 'wheelsched_tenant_first_starts_total{tenant="small", instance="n2"}', values: '0+2x70'}
+      - {series: 'wheelsched_tenant_late_starts_total{tenant="small", instance="n2"}', values: '0+2x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedTenantLate"}', value: 1}]}
+      - {expr: 'count by (tenant) (ALERTS)', eval_time: 70m, exp_samples: [{labels: '{tenant="small"}', value: 1}]}
+
+  - name: WheelschedCriticalLate
+    interval: 1m
+    input_series:
+      - *scraped
+      - {series: 'wheelsched_priority_first_starts_total{priority="critical"}', values: '0+200x70'}
+      - {series: 'wheelsched_priority_late_starts_total{priority="critical"}', values: '0+3x70'}
+      - {series: 'wheelsched_priority_first_starts_total{priority="default"}', values: '0+100000x70'}
+      - {series: 'wheelsched_priority_late_starts_total{priority="default"}', values: '0x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedCriticalLate"}', value: 1}]}
 
   - name: WheelschedDispatchLate
     interval: 1m

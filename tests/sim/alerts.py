@@ -1,6 +1,6 @@
 """A real Prometheus watches three real nodes; each fault is to fire the alert that is meant, and no other.
 
-    sudo unshare -m python -m tests.sim.alerts      # two minutes; `prometheus` on the PATH. Root is for a small disk that can be filled.
+    sudo unshare -m python -m tests.sim.alerts      # three minutes; `prometheus` on the PATH. Root is for a small disk that can be filled.
 
 The rules are those of conf/prometheus, but every `for` is a twentieth as long, and 5 s at least.
 """
@@ -24,6 +24,7 @@ from typing import Any, Final
 from urllib.parse import quote
 from urllib.request import urlopen
 
+from tests.formats.story import Caller
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.links import Links, free_ports, run_links
 
@@ -67,7 +68,31 @@ def watch(cluster: ClusterProcesses, links: Links, on_loop: Callable[..., object
     def fill() -> None:
         subprocess.run(["fallocate", "-l", str(shutil.disk_usage(disk).free - DISK_BYTES // 15), disk / "filler"], check=True)
 
+    def run_jobs(tenant: str, count: int, *, late_s: float = 0, priority: str = "default") -> None:
+        """Run jobs in batches of up to 100, and claim each batch after `late_s`."""
+
+        def post(path: str, body: object) -> Any:
+            status, response = api.call("POST", path, body, headers={"Wheelsched-Tenant": tenant})
+            assert status < 300, response
+            return response
+
+        for left in range(count, 0, -100):
+            waiting = min(left, 100)
+            post("/v1/jobs:batch", {"jobs": [{"queue": "work", "priority": priority}] * waiting})
+            time.sleep(late_s)
+            while waiting:
+                jobs = post("/v1/queues/work:claim", {"max": 100, "wait_s": 1})["jobs"]
+                waiting -= len(jobs)
+                if jobs:
+                    post("/v1/attempts:complete", {"completions": [{"token": job["lease_token"], "outcome": "succeeded"} for job in jobs]})
+
+    def delay_a_small_tenant() -> None:
+        run_jobs("default", 15 * 199)
+        run_jobs("small", 15, late_s=3)  # These are 0.5% of all jobs.
+
     cluster.start()
+    api = Caller(cluster.nodes["n1"].url)
+    api.ok("PUT", "/v1/tenants/small", {})
     cluster.wait("all are scraped", lambda: len(query("wheelsched_ready == 1")) == 3 and not firing())
     node, clock, cut = cluster.nodes["n3"], cluster.clock_file("n3"), [pair for pair in permutations(cluster.names, 2) if "n3" in pair]
     shown = [
@@ -76,6 +101,13 @@ def watch(cluster: ClusterProcesses, links: Links, on_loop: Callable[..., object
         shows("WheelschedClock", lambda: clock.write_text("1000"), lambda: clock.write_text("0")),
         shows("WheelschedClock", lambda: clock.write_text("-1000"), lambda: clock.write_text("0")),
         shows("WheelschedDiskFull", fill, (disk / "filler").unlink),
+        # Jobs that start on time dilute the late ones, which ends these alerts sooner than their five minutes would.
+        shows("WheelschedTenantLate", delay_a_small_tenant, lambda: run_jobs("small", 2_000)),
+        shows(
+            "WheelschedCriticalLate",
+            lambda: run_jobs("default", 15, late_s=6, priority="critical"),
+            lambda: run_jobs("default", 2_000, priority="critical"),
+        ),
     ]
     return all(shown)
 

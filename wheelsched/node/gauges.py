@@ -41,6 +41,7 @@ class GaugeCollector:
     def samples(self) -> Samples:
         for source in (self._node_samples, self._dispatch_samples, self._cluster_samples, self._schedule_samples, self._queue_samples):
             yield from source()
+        yield from self._node.metrics.first_starts.samples(self._dispatcher.queues.hours)
 
     def _node_samples(self) -> Samples:
         node, store = self._node, self._store.statistics()

@@ -32,6 +32,10 @@ _TASK: Final = (*_QUEUE, "task")
 SECTIONS: Final = {
     "Lateness": (
         MetricFamily("histogram", "lateness_seconds", "Time from a job's fire_at to the start of its first attempt.", "class"),
+        MetricFamily("counter", "tenant_first_starts_total", "First attempts of precise jobs.", "tenant"),
+        MetricFamily("counter", "tenant_late_starts_total", "First attempts of precise jobs that were over 1 s late.", "tenant"),
+        MetricFamily("counter", "priority_first_starts_total", "First attempts of precise jobs.", "priority"),
+        MetricFamily("counter", "priority_late_starts_total", "First attempts of precise jobs that were over 5 s late.", "priority"),
         MetricFamily("gauge", "dispatch_lag_seconds", "Age of the oldest timer that is due but has not fired."),
         MetricFamily("histogram", "canary_lateness_seconds", "Lateness of canary jobs, which do not depend on workers."),
         MetricFamily("gauge", "canary_success_timestamp_seconds", "When this node last completed a canary job for the group.", "group"),

@@ -22,6 +22,7 @@ from wheelsched._native import NATIVE
 from wheelsched.model.schedules import REASONS, SkipReason
 from wheelsched.model.states import Outcome, Status, TimingLane
 from wheelsched.model.tenants import SYSTEM
+from wheelsched.runtime.first_starts import FirstStartCounters
 from wheelsched.runtime.metric_families import FAMILIES, PREFIX
 
 CONTENT_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
@@ -198,6 +199,7 @@ class Metrics:
     attempts: list[int] = field(default_factory=lambda: [0] * len(Outcome))
 
     lateness: HistogramByLabel = field(default_factory=lambda: HistogramByLabel(LANE_LABELS, LATENESS_BOUNDS_S))
+    first_starts: FirstStartCounters = field(default_factory=FirstStartCounters)
     claim_wait: Histogram = field(default_factory=lambda: Histogram(WAIT_BOUNDS_S))
     call_turn: Histogram = field(default_factory=lambda: Histogram(WAIT_BOUNDS_S))
     run_duration: Histogram = field(default_factory=lambda: Histogram(RUN_BOUNDS_S))

@@ -11,7 +11,7 @@ from wheelsched.core.celery_jobs import RETRY_RESULT_BYTES_MIN, retry_reason
 from wheelsched.core.clock import Clock
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import ClaimedJob, JobState, task_of
-from wheelsched.model.states import Outcome, Status
+from wheelsched.model.states import Outcome, Status, TimingLane
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
@@ -24,6 +24,7 @@ T = TypeVar("T")
 
 # Plain ints, looked up once: every changed job passes through here, and each access to an enum member costs 0.1 us.
 _CANCEL_REQUESTED, _DEAD, _LEASE_EXPIRED = int(Status.CANCEL_REQUESTED), int(Status.DEAD), int(Outcome.LEASE_EXPIRED)
+_PRECISE = int(TimingLane.PRECISE)
 _LEASED = (int(Status.RUNNING), int(Status.CANCEL_REQUESTED))
 _FAILURES = frozenset({Outcome.RETRYABLE_FAILURE, Outcome.FATAL_FAILURE, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT})
 _state_of, _labels_of = attrgetter("state"), attrgetter("spec.labels")
@@ -71,7 +72,9 @@ class JobMetrics:
         if not states[0].callback:  # a claim never mixes the two kinds
             # Version 2 is the common case: created, then claimed.
             starts = [
-                (state.lane, state.started_at_ms, state.fire_at_ms) for state in states if state.version == 2 or _is_first_start(state)
+                (state.lane, state.priority, state.started_at_ms, state.fire_at_ms)
+                for state in states
+                if state.version == 2 or _is_first_start(state)
             ]
             for start, count in counted(starts):
                 self._add_lateness(queue, *start, count)
@@ -80,12 +83,14 @@ class JobMetrics:
         """Record the lateness of a callback whose request was sent `ago_ms` ago in real time. If none was sent, its claim counts."""
         if _is_first_start(state) and self._queues.by_number(queue.number) is not None:
             sent_at_ms = 0 if ago_ms is None or isinstance(self._clock, VirtualClock) else self._clock.wall_ms() - ago_ms
-            self._add_lateness(queue, state.lane, max(sent_at_ms, state.started_at_ms), state.fire_at_ms, 1)
+            self._add_lateness(queue, state.lane, state.priority, max(sent_at_ms, state.started_at_ms), state.fire_at_ms, 1)
 
-    def _add_lateness(self, queue: QueueState, lane: int, started_at_ms: int, fire_at_ms: int, count: int) -> None:
+    def _add_lateness(self, queue: QueueState, lane: int, priority: int, started_at_ms: int, fire_at_ms: int, count: int) -> None:
         late_ms = max(started_at_ms - fire_at_ms, 0)
         if queue.tenant != SYSTEM:
             self._metrics.lateness.observe(lane, late_ms / 1000, count)
+            if lane == _PRECISE:
+                self._metrics.first_starts.add(queue.tenant, priority, late_ms, count)
         queue.activity.lateness.add(started_at_ms, late_ms, count)
         self._queues.hours[queue.tenant].lateness[lane].add(started_at_ms, late_ms, count)
 
