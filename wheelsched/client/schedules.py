@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from datetime import date, datetime
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from datetime import date, datetime, tzinfo
 from typing import Any, Final, TypedDict, Unpack
 
 import msgspec
@@ -15,7 +15,7 @@ from wheelsched.client.calls import BatchFailed, Calls, at_version, decoded, giv
 from wheelsched.client.codec import seal_request
 from wheelsched.client.codec_repeats import keep_unchanged_payloads, original_job, seal_new_payload
 from wheelsched.client.durations import Seconds
-from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
+from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment, wrong_argument
 from wheelsched.client.job_options import WORK, JobOptions, NewJob, Work, WorkOptions, payload_of, time_of, work_of
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Backfilled, Job, Page, Preview, Runs, Schedule
@@ -118,7 +118,10 @@ class NewSchedule(_RecurringWork, frozen=True):
         if not isinstance(call := self.queue, NewJob):
             return
         if self.payload is not None or self.payload_ref is not None:
-            raise ValueError(f"schedule {self.name!r} has a call, so it cannot have a payload or payload_ref; pass the arguments to new()")
+            raise ValueError(
+                f"schedule {self.name!r} has a call, so it cannot have a payload or payload_ref; "
+                "pass the arguments to new(), and options such as cron by keyword"
+            )
         if names := [name for name in _ONE_OFF if (value := getattr(call, name)) is not None and value is not False]:
             raise ValueError(
                 f"schedule {self.name!r}: its call has {' and '.join(names)}, which only a single job can have; "
@@ -132,6 +135,11 @@ class NewSchedule(_RecurringWork, frozen=True):
             return self.queue._with_options(options)
         if callable(self.queue):
             raise TypeError(f"schedule {self.name!r} needs a queue's name or a call, not {self.queue!r}; pass the result of its new(...)")
+        if isinstance(self.queue, Job | Coroutine):
+            raise TypeError(
+                f"schedule {self.name!r} needs a queue's name or a call, not a {type(self.queue).__name__}; "
+                "pass function.new(...), which neither runs nor enqueues the function"
+            )
         return NewJob(self.queue, self.payload, **options)
 
     def body(self) -> dict[str, Any]:
@@ -156,7 +164,21 @@ def _own(members: Mapping[str, Any]) -> dict[str, Any]:
         if isinstance(dates, str | date):
             raise TypeError(f"skip_dates must be a list of dates, not the single value {dates!r}")
         own["skip_dates"] = [day.isoformat() if isinstance(day, date) else day for day in dates]
+    if isinstance(zone := own.get("time_zone"), tzinfo):
+        try:
+            encode_json(zone)  # This succeeds if the application has registered an encoding for it.
+        except TypeError as error:
+            raise wrong_argument(error, "time_zone must be a string", zone, 'pass a name such as "Europe/Berlin"') from None
     return own
+
+
+def _schedule_from_fields(fields: Mapping[str, Any]) -> NewSchedule:
+    """Return the schedule for an item of `put_many` that is not a `NewSchedule` already."""
+    if not hasattr(fields, "keys"):
+        raise TypeError(
+            f"each schedule must be a NewSchedule or a mapping, not {type(fields).__name__}; write NewSchedule(name, call, ...)"
+        )
+    return NewSchedule(**fields)
 
 
 def _raw(members: Mapping[str, Any]) -> msgspec.Raw:
@@ -280,7 +302,7 @@ class Schedules:
             schedules: `NewSchedule` objects, or mappings with the same fields.
             return_errors: Put each error in its schedule's place in the result, instead of raising.
         """
-        wanted = [schedule if isinstance(schedule, NewSchedule) else NewSchedule(**schedule) for schedule in schedules]
+        wanted = [schedule if isinstance(schedule, NewSchedule) else _schedule_from_fields(schedule) for schedule in schedules]
         items = [await by_reference(self._calls, await self._encode(schedule)) for schedule in wanted]
         results = await self._calls.send_many("/v1/schedules:batch", "schedules", items, _Stored)
         if not return_errors and any(isinstance(result, WheelschedError) for result in results):

@@ -2,12 +2,14 @@
 
 import json
 import os
-from datetime import date, timedelta
+from contextlib import closing
+from datetime import UTC, date, timedelta
 
 import pytest
 
 from wheelsched.client import Client, Codec, JobOptions, NewJob, NewSchedule
 from wheelsched.client.job_options import WORK
+from wheelsched.core.errors import NotFound
 from wheelsched.testing import SyncTestNode, open_test_node
 from wheelsched.worker import App, current_job
 
@@ -79,12 +81,15 @@ def test_a_call_that_is_put_again_keeps_its_times_and_outlives_unused_blobs(app_
     with SyncTestNode(settings=SMALL) as node, Client(codec=client_codec) as client:
         first = client.schedules.put("weekly", digest.new("x" * size), every_s=timedelta(days=7))
         assert (first.payload_ref is not None) == (size > 5)
+        unused = client.put_blob(b"unused")
         node.advance(s=timedelta(days=2))
         (second,) = client.schedules.put_many([NewSchedule("weekly", digest.new("x" * size), every_s=timedelta(days=7))])
         assert second.next_runs == first.next_runs
         if app_codec is not None or first.payload_ref is None:  # A plain blob is uploaded again, as the reference says.
             assert second.version == first.version
         node.advance(s=timedelta(days=5))
+        with pytest.raises(NotFound):
+            client.get_blob(unused)
         assert [end.result for end in node.work_off(app)] == [[size, 2027]]
 
         client.schedules.put("weekly", digest.new("changed"))
@@ -133,3 +138,19 @@ def test_a_second_payload_or_a_function_without_new_is_rejected():
             NewSchedule("weekly", digest.new("sales"), **second)
     with pytest.raises(TypeError, match="pass the result of its new"):
         NewSchedule("weekly", digest).body()
+
+
+async def test_a_job_or_a_coroutine_in_place_of_a_call_is_rejected():
+    app, digest = application()
+    async with open_test_node(settings=SMALL) as node:
+        with app.using(node.client), closing(digest("sales")) as coroutine:
+            for wrong in (await digest.delay_async("sales"), coroutine):
+                with pytest.raises(TypeError, match=f"not a {type(wrong).__name__}; .*new"):
+                    await node.client.schedules.put("weekly", wrong, every_s=60)
+        with pytest.raises(TypeError, match="each schedule must be a NewSchedule"):
+            await node.client.schedules.put_many([digest.new("sales")])
+
+
+def test_a_time_zone_object_is_rejected_with_a_remedy():
+    with pytest.raises(TypeError, match=r"time_zone must be a string, not timezone; .*Europe/Berlin"):
+        NewSchedule("weekly", "reports", cron="0 8 * * MON", time_zone=UTC).body()
