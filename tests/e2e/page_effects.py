@@ -202,12 +202,12 @@ def check_running_workers(reader, client):
 
 @effect_of("schedules")
 def check_schedules(reader, client):
-    for name, team in {"reports.reports.digest": "everyone", "digest": "sales", "digest-acme": "acme"}.items():
+    for name, team in {"reports.reports.digest": "everyone", "digest": "sales"}.items():
         wait_for_schedule(client, name)
         assert result_of(client, client.schedules.run(name)) == f"sent to {team}"
     stored = {schedule.name: schedule for schedule in client.schedules.list()}
-    assert stored.keys() == {"reports.reports.digest", "digest", "digest-acme", "report", "payroll"}
-    assert stored["digest-acme"].time_zone == "America/New_York"
+    assert stored.keys() == {"reports.reports.digest", "digest", "invoice-17", "report", "payroll"}
+    assert stored["invoice-17"].time_zone == "Asia/Tokyo"
     assert [str(day) for day in stored["payroll"].skip_dates] == ["2027-12-24", "2027-12-31"]
     triggers = [job.trigger for job in jobs_in(client, "exports", schedule="report")]
     assert (triggers.count("manual"), triggers.count("backfill")) == (1, 0)  # The backfill was a dry run.

@@ -43,8 +43,8 @@ def jobs() -> None:
 
     \b
     Example:
-      wheelsched jobs create mail --delay 10m
-      wheelsched jobs list --queue mail --status SCHEDULED
+      wheelsched jobs create letters --delay 10m
+      wheelsched jobs list --queue letters --status SCHEDULED
     """
 
 
@@ -86,7 +86,7 @@ def create(session: CommandContext, queue: str | None, key: str | None, source: 
 
     \b
     Example:
-      wheelsched jobs create mail --delay 10m --payload '{"to": "ada"}' --key welcome-ada
+      wheelsched jobs create letters --delay 10m --payload '{"to": "ada"}' --key welcome-ada
       wheelsched jobs create report --at 2026-11-01T07:00:00Z --window 1h
       wheelsched jobs create hooks --callback https://api.example.com/paid --payload '{"order": 4711}'
       wheelsched jobs create orders --tasks '{charge: {}, ship: {after: [charge]}}'

@@ -36,3 +36,14 @@ def test_a_run_with_one_attempt_does_not_run_again_after_its_worker_is_lost(node
     assert node.work_off(app) == []
     dead = client.jobs.list(queue="reports", status="DEAD", labels={"task": "reports.digest"})
     assert [(job.job_id, job.attempt) for job in dead] == [(lost.job_id, 1)]
+
+
+def test_a_customers_run_has_the_date_in_the_customers_zone(node, recipe, monkeypatch):
+    invoices = SimpleNamespace(**recipe("schedules", "invoice", module="invoices"))
+    monkeypatch.setitem(sys.modules, "invoices", invoices)
+    (block,) = (block for block in blocks_of(ROOT / "docs/schedules.md") if "schedules.put_many(" in block.text)
+    exec(block.text, {"client": node.client})
+    node.advance(to="2027-04-02T00:00:00Z")
+    (end,) = node.work_off(invoices.app)
+    assert (end.result, end.job.max_attempts) == ("invoice for customer 17, dated 2027-04-01", 10)
+    assert end.job.scheduled_for.isoformat() == "2027-03-31T23:00:00+00:00"
