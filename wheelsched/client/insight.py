@@ -136,7 +136,7 @@ class BulkResult(Struct, frozen=True, kw_only=True):
         refused: How many jobs could not be changed, by error code.
         next_cursor: None once the operation has finished.
         preview: With `preview=True`, the `counts`, `upcoming_runs`, `upcoming_schedules` and `jobs` that the HTTP API returns. It is
-            None before data format 7, and without the `read` scope.
+            None without the `read` scope.
         sort_keys: In a dry run by ids, a string for each job of an ordered key, which sorts in the key's order.
     """
 

@@ -482,7 +482,7 @@ class Jobs:
             dry_run: Count the matching jobs without changing them.
             rate_per_s: For a redrive, how many jobs to restart per second. The method returns after submitting the last ones.
             finished: For a discard, also delete SUCCEEDED, CANCELLED and SKIPPED jobs.
-            preview: For a dry run of a filter, also describe the jobs. A node before 0.7.0 rejects this.
+            preview: For a dry run of a filter, also describe the jobs.
             on_progress: Called with the running totals after each request.
         """
         total, next_s = BulkResult(), 0.0
