@@ -343,7 +343,11 @@ class Jobs:
             timeout_s: How long to wait. If no node responds, the wait ends at most 2 seconds later. The default is no limit.
         """
         timeout_s = seconds(timeout_s)
-        if timeout_s is not None and not timeout_s >= 0:
+        try:
+            is_valid = timeout_s is None or timeout_s >= 0
+        except TypeError as error:
+            raise wrong_argument(error, "timeout_s must be a number of seconds or a timedelta", timeout_s, "write timeout_s=300") from None
+        if not is_valid:
             raise ValueError(f"timeout_s must be at least 0, not {timeout_s}")
         try:
             job_id = job if isinstance(job, str) else job.job_id

@@ -39,6 +39,7 @@ MISTAKES = [
     (lambda job: send.options(run_at=timedelta(1)).delay(), AttributeError, "run_at .* not timedelta.*delay_s"),
     (lambda job: send.options(idempotency_key=uuid.uuid4()).delay(), TypeError, "idempotency_key must be a string, not UUID"),
     (lambda job: send.wait_blocking(send.new()), AttributeError, "job must be .* enqueue it first"),
+    (lambda job: send.wait_blocking(job.job_id, timeout_s="5m"), TypeError, "timeout_s must be .* not str"),
     (lambda job: send.cancel, AttributeError, "task.cancel_blocking.* await task.cancel"),
     (lambda job: send.find, AttributeError, "task.find_blocking.* await task.find"),
     (lambda job: send.create, AttributeError, "delay.* await delay_async"),
