@@ -1,5 +1,6 @@
 """The examples of the guides to retries, steps and queue limits have the effects that those guides promise."""
 
+import re
 from contextlib import closing
 from unittest.mock import Mock
 
@@ -7,6 +8,7 @@ import pytest
 
 from tests.harness.pages import ROOT, blocks_of
 from wheelsched.client import Client
+from wheelsched.worker import App, Fatal, SoftTimeout
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.slow]
 
@@ -43,6 +45,29 @@ def test_a_blocked_card_dies_at_once_and_is_redriven(node, recipe, client):
     run_block("retries", "change_many", client)
     node.advance(s=1)
     assert client.jobs.get(job.job_id).status == "QUEUED"
+
+
+def test_the_hook_reports_a_dead_job(node, recipe, client, capsys):
+    names = recipe("retries", "mark_failed")
+
+    @names["app"].function("refunds")
+    def refund():
+        raise Fatal("the card is blocked")
+
+    job = refund.delay()
+    node.work_off(names["app"])
+    assert capsys.readouterr().out == ""  # Only a real worker runs the hook, as the guide to testing says.
+    names["mark_failed"](client.jobs.get(job.job_id))
+    assert re.search(f"{job.job_id} has failed: .*the card is blocked", capsys.readouterr().out)
+
+
+@pytest.mark.parametrize(("error", "status", "mails"), [(None, "SUCCEEDED", 0), (OSError, "SUCCEEDED", 1), (SoftTimeout, "RETRYING", 0)])
+def test_a_mail_follows_a_failed_text_but_not_a_stop(node, recipe, error, status, mails):
+    notify, app = recipe("steps", "notify")["notify"], App()
+    customer = Mock(send_text=Mock(side_effect=error, return_value=None), send_mail=Mock(return_value=None))
+    app.task("notices")(lambda job: notify(job, customer)).create_blocking()
+    assert [end.status for end in node.work_off(app)] == [status]
+    assert customer.send_mail.call_count == mails
 
 
 def test_a_retry_skips_the_tables_that_were_exported(node, recipe):
