@@ -1,5 +1,6 @@
 """Follows docs/on-call.md from a bad deployment to the last repaired job."""
 
+import json
 import re
 import shlex
 import time
@@ -25,14 +26,14 @@ from wheelsched.worker import App, Fatal
 app, folder = App(), pathlib.Path(__file__).parent
 
 @app.function("mail")
-def send(address):
-    if "." not in address:
-        raise Fatal("bad address")
+def send(address, customer=None, language="en"):
+    if "." not in address or language != "en":
+        raise Fatal("bad arguments")
     if not (folder / "fixed").exists():
         logging.warning("looking for welcome.html")
         raise LookupError("no template")
     with open(folder / "sent", "a") as sent:
-        print(address, file=sent)
+        print(address, *filter(None, [customer]), file=sent)
 """
 
 
@@ -41,7 +42,7 @@ class Operator:
 
     def __init__(self, call, options):
         self._call, self._options = call, options
-        self._commands = [line for block in all_blocks_of(ROOT / "docs/on-call.md") for line in block.text.splitlines()]
+        self._commands = [line for block in all_blocks_of(ROOT / "docs/on-call.md") for line in re.split(r"\n| && ", block.text.strip())]
         self.unused = set(self._commands)
 
     def run(self, pattern, exit_code=0, **placeholders):
@@ -78,9 +79,9 @@ class Shop:
         self.accepted.append(request.body)
         return b"HTTP/1.1 204 No Content\r\n\r\n"
 
-    def send(self, address, labels=(), **options):
+    def send(self, address, labels=(), kwargs=(), **options):
         options = {"retry": {"max_attempts": 1}, "labels": {"task": "shop.send", **dict(labels)}, **options}
-        return self.client.jobs.create("mail", {"args": [address]}, **options).job_id
+        return self.client.jobs.create("mail", {"args": [address], "kwargs": dict(kwargs)}, **options).job_id
 
     def call_back(self, order, path="/paid"):
         return self.client.jobs.create("hooks", order, target={"type": "http", "url": self._receiver.url + path}).job_id
@@ -106,7 +107,8 @@ def fail_earlier(client, address, outcome, **options):
 
 
 @pytest.mark.timeout(300)
-def test_the_guide_repairs_a_bad_deployment_and_changes_no_other_job(make_node, call, tmp_path):
+def test_the_guide_repairs_a_bad_deployment_and_changes_no_other_job(make_node, call, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     (admin := tmp_path / "admin-token").write_text(call("tokens", "new")[1])
     (clock := tmp_path / "clock").write_text(str(-5 * 3_600_000))
     node = make_node(settings={"auth.mode": "token", "auth.admin_token_file": admin, "clock.offset_file": clock})
@@ -123,11 +125,12 @@ def test_the_guide_repairs_a_bad_deployment_and_changes_no_other_job(make_node, 
         shop, autumn = Shop(tmp_path, url, admin, stack), {"campaign": "autumn"}
         client = shop.client
         client.schedules.create("newsletter", queue="mail", every_s=86_400, labels=autumn)
-        shop.send("later@example.com", delay_s=86_400)
+        shop.send("mary.ann@example.com", kwargs={"customer": 420, "total": 42.5}, delay_s=86_400)
         unrelated = {shop.send("nobody"), shop.call_back(9, "/retired")}
         succeeded = client.schedules.run(shop.schedule_of("true")).job_id
         mails, calls = {shop.send(f"{name}@example.com") for name in ("bob", "eve")}, {shop.call_back(order) for order in (1, 2)}
-        misspelt, unwanted = shop.send("ada@example"), shop.send("all@example.com", autumn, delay_s=86_400)
+        misspelt = shop.send("ann@example.com", kwargs={"customer": 42, "language": "ne"})
+        unwanted = shop.send("all@example.com", autumn, delay_s=86_400)
         report = client.schedules.run(broken := shop.schedule_of("no-such-program")).job_id
         shop.wait_for("DEAD", *unrelated, *mails, *calls, misspelt, report)
         shop.wait_for("SUCCEEDED", succeeded)
@@ -146,10 +149,11 @@ def test_the_guide_repairs_a_bad_deployment_and_changes_no_other_job(make_node, 
             (groups[text],) = first_cells(errors, text)
             found = first_cells(operator.run("list.*GROUP", GROUP=groups[text]), "job_")
             assert set(found) == job_ids
-            assert cause in "".join(operator.run(f"jobs {verb}", JOB_ID=found[0]) for verb in ("attempts", "get", "logs"))
+            assert cause in "".join(operator.run(f"jobs {verb} JOB_ID$", JOB_ID=found[0]) for verb in ("attempts", "get", "logs"))
         assert old in [job.job_id for job in client.jobs.list(error_group=groups["no template"])]
         assert first_cells(operator.run("list --status RETRYING"), "job_") == [retrying]
-        assert first_cells(operator.run("list.*--payload"), "job_") == [misspelt]
+        for text in ("customer", "ann@"):
+            assert first_cells(operator.run(f"list.*--payload.*{text}"), "job_") == [misspelt]
 
         shop.fix()
         operator.run("resume")
@@ -158,9 +162,12 @@ def test_the_guide_repairs_a_bad_deployment_and_changes_no_other_job(make_node, 
             assert "would redrive 2 jobs" in operator.run("redrive.*--dry-run", GROUP=groups[text])
             operator.run("redrive.*--yes", GROUP=groups[text])
         assert max(client.jobs.get(job_id).fire_at.timestamp() for job_id in mails | calls) <= time.time() + 10
-        operator.run("copy", JOB_ID=misspelt)
+        payload = json.loads(operator.run("get.*--json", JOB_ID=misspelt))["payload"]
+        (tmp_path / "payload.json").write_text(json.dumps(payload).replace('"ne"', '"en"'))
+        operator.run("jobs wait", COPY_ID=operator.run("copy", JOB_ID=misspelt).split()[0])
+        operator.run("discard JOB_ID", JOB_ID=misspelt)
         operator.run("schedules run", NAME=first_cells(operator.run("schedules list"), "echo")[0])
-        operator.run("jobs discard", GROUP=groups["127 ("])
+        operator.run("discard.*GROUP", GROUP=groups["127 ("])
         operator.run("cancel")
 
         shop.wait_for("SUCCEEDED", *mails, *calls, retrying)
@@ -169,7 +176,7 @@ def test_the_guide_repairs_a_bad_deployment_and_changes_no_other_job(make_node, 
         after = {job.job_id: job for job in client.jobs.iterate()}
 
     assert not operator.unused
-    assert sorted(lines_of(tmp_path / "sent")) == [f"{name}@example.com" for name in ("ada", "bob", "eve", "joe")]
+    assert sorted(lines_of(tmp_path / "sent")) == ["ann@example.com 42", "bob@example.com", "eve@example.com", "joe@example.com"]
     assert (sorted(shop.accepted), lines_of(tmp_path / "reports")) == ([b"1", b"2"], ["report"])
     assert after[unwanted].status == "CANCELLED" and after.keys().isdisjoint({misspelt, report})
     # Editing the line has deleted its schedule, and so its next run.

@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 import subprocess
 import sys
 from functools import partial
@@ -119,6 +120,55 @@ def test_a_copy_keeps_the_options_and_every_digit(client, run):
     assert [job.payload for job in client.jobs.list(queue="copies")] == [copy.payload, 5]
     flow = client.jobs.cancel(client.jobs.create("flows", tasks={"a": {}}, delay_s=60).job_id)
     assert "it is a flow" in run("jobs copy", flow.job_id, code=1)[1]
+
+
+REFUND = {"args": ["ada@example,com", "EUR"], "kwargs": {"cents": 500, "order": {"id": 7, "lines": []}}}
+
+
+@pytest.mark.parametrize(
+    ("payload", "corrected", "dropped"),
+    [
+        (REFUND, {"args": ["ada@example.com"]}, "args[1], kwargs.cents, kwargs.order.id, kwargs.order.lines"),
+        (REFUND, REFUND | {"kwargs": {"cents": 5, "order": {"lines": []}}}, "kwargs.order.id"),
+        (REFUND, REFUND | {"args": ["ada@example.com", None], "note": 1}, ""),
+        ({"args": ["x" * 100_000], "kwargs": {"cents": 500}}, {"args": ["x"]}, "kwargs.cents"),
+        ({"task": "t", "args": [1], "kwargs": {}, "celery": ENVELOPE}, {"task": "t", "args": [2]}, ""),
+        (dict.fromkeys("abcdefghijk"), 5, "a, b, c, d, e, f, g, h, i, j and more"),
+        (["wheelsched.codec", "AAAA"], {"args": [1]}, ""),
+    ],
+)
+def test_a_scripts_copy_replaces_the_whole_payload_and_names_what_it_drops(client, run, payload, corrected, dropped):
+    original = client.jobs.cancel(client.jobs.create("refunds", payload).job_id)
+    out, err = run("jobs copy --json", original.job_id, "--payload", json.dumps(corrected))
+    assert client.jobs.get(json.loads(out)["job_id"]).payload == corrected
+    assert "".join(line.partition("the copy lacks ")[2] for line in err.splitlines()) == dropped
+
+
+@pytest.mark.parametrize(("typed", "code", "status"), [("\n", 130, "DEAD"), ("y\n", 0, "QUEUED")])
+def test_a_terminal_asks_before_a_copy_drops_a_field(client, run, monkeypatch, typed, code, status):
+    original = client.jobs.create(f"ask-{code}", REFUND)
+    fail_next(client, original.queue)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert "[y/N]" in run("jobs copy --discard --payload {}", original.job_id, typed=typed, code=code)[1]
+    assert [job.status for job in client.jobs.list(queue=original.queue)] == [status]
+
+
+def test_a_terminal_does_not_ask_about_a_whole_payload_or_if_a_script_reads_the_output(client, run, monkeypatch):
+    original = client.jobs.cancel(client.jobs.create("unasked", REFUND).job_id)
+    assert "[y/N]" not in run("jobs copy --payload {}", original.job_id, typed="")[1]
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert run("jobs copy --payload", json.dumps(REFUND), original.job_id, typed="")[1] == ""
+
+
+def test_the_helps_searches_select_only_one_customers_jobs(client, run):
+    others = [{"customer": 420, "to": "mary.ann@example.com", "total": 42.5}, {"customer": 7, "to": "ann@example.com.au", "at": "10:42:00"}]
+    ann, *_ = (client.jobs.create("customers", payload).job_id for payload in ({"customer": 42, "to": "ann@example.com"}, *others))
+    for command in ("list", "cancel"):
+        texts = set(re.findall(r"""'("[^']+)'""", " ".join(run(f"jobs {command} --help")[0].split())))
+        assert texts == {'"customer": 42', '"ann@example.com"'}
+    for text in texts:
+        assert [job.job_id for job in client.jobs.iterate(queue="customers", payload=text)] == [ann]
+    assert [len(list(client.jobs.iterate(queue="customers", payload=text))) for text in ("42", "ann@example.com")] == [3, 3]
 
 
 @pytest.mark.parametrize("size", [1, 100_000])

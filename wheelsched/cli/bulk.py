@@ -29,7 +29,12 @@ def filter_options(command: Any) -> Any:
         ),
         click.option("--error-group", metavar="GROUP", help="Only jobs in this group from `dead-letters errors`."),
         click.option("--error", metavar="TEXT", help="Only jobs whose error line contains this text, ignoring case."),
-        click.option("--payload", metavar="TEXT", help="Only jobs whose payload has this text as whole words, ignoring case."),
+        click.option(
+            "--payload",
+            metavar="TEXT",
+            help="Only jobs whose payload has this text as whole words, ignoring case. A bare 42 also matches 42.5 and 10:42:00, "
+            """so include the key or the quotes, as in '"customer": 42' or '"ann@example.com"'.""",
+        ),
         click.option("--since", "since_s", type=DURATION, help="Like --from, but this long ago, such as 2h."),
         click.option("--to", "to_at", type=TIME, help="Only jobs due before this time."),
         click.option("--from", "from_at", type=TIME, help="Only jobs due at or after this time."),

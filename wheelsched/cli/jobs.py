@@ -229,7 +229,7 @@ def list_(session: CommandContext, newest_first: bool, recent: bool, limit: int,
     Example:
       wheelsched jobs list --queue mail --status DEAD
       wheelsched jobs list --label order=4711 --all --json
-      wheelsched jobs list --task send_invoice --since 2d --payload 4711 --wide
+      wheelsched jobs list --task send_invoice --since 2d --payload '"customer": 42' --wide
     """
     if recent and newest_first:
         raise click.UsageError("--recent and --newest-first are different orders; give only one")
