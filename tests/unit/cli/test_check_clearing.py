@@ -82,6 +82,12 @@ def test_the_archive_does_not_clear_before_its_hourly_attempt_or_while_another_n
     assert not problem.clears(members=members(), listed_codes={"archive-behind"})
 
 
+@pytest.mark.parametrize(("code", "needed_ms"), [("group-stalled", REDISCOVERY_MS), ("archive-behind", 3_600_000 + REDISCOVERY_MS)])
+def test_the_others_get_time_to_find_a_problem_of_the_cluster_whose_node_was_removed(code, needed_ms):
+    problem = OpenProblem(ProblemKey("risks", code, subject="removed-node"))
+    assert [problem.clears(now_ms, members=members()) for now_ms in (0, needed_ms - 1, needed_ms)] == [False, False, True]
+
+
 @pytest.mark.parametrize(("is_shared", "version", "clears"), [(False, 1, True), (False, 2, False), (True, 2, True)])
 def test_an_old_backup_does_not_clear_if_the_only_node_that_knew_may_have_been_replaced(is_shared, version, clears):
     problem = OpenProblem(ProblemKey("risks", "backup-old", subject="n1"), members=members(share_backup_times=is_shared))

@@ -56,6 +56,8 @@ def _has_ended(key: ProblemKey, state: CheckState, found: CheckFindings, absent_
     if found.members is None:  # The token may not list the nodes, so any of them may have just restarted.
         return found.now_ms - absent_since_ms >= needed_ms
     uptimes_ms = found.members.uptimes_ms
+    if key.code in _MOVING_CODES and key.subject not in ("", *uptimes_ms) and found.now_ms - absent_since_ms < needed_ms:
+        return False  # The node that noticed has been removed, and the others have only just taken over its work.
     if key.code == "node-down" or (key.source == "risks" and key.code in _NODE_CODES):
         uptimes_ms = {name: uptime_ms for name, uptime_ms in uptimes_ms.items() if name in key.subject.split()}
     return all(uptime_ms is not None and uptime_ms >= needed_ms for uptime_ms in uptimes_ms.values())
