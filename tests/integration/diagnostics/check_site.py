@@ -48,23 +48,47 @@ class Site:
     async def put_sink(self, path):
         """Send the events of the queue `orders` to a receiver that accepts them only at /ok. If it does, wait for the delivery."""
         await self.client.request("PUT", "/v1/sinks/audit", {"url": f"http://127.0.0.1{path}", "queues": ["orders"]})
-        while path == "/ok" and json.loads(await self.client.request("GET", "/v1/sinks/audit"))["lag_s"]:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+        async with asyncio.timeout(60):
+            while path == "/ok" and json.loads(await self.client.request("GET", "/v1/sinks/audit"))["lag_s"]:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
 
     async def post(self, path, **body):
         await self.client.request("POST", path, body)
 
-    async def schedule(self, cron="* * * * *", **fields):
-        await self.post("/v1/schedules", name="sync", cron=cron, job_template={"queue": "shop", "timeout_s": 12 * HOUR_S}, **fields)
+    async def schedule(self, cron="* * * * *", name="sync", queue="shop", **fields):
+        await self.post("/v1/schedules", name=name, cron=cron, job_template={"queue": queue, "timeout_s": 12 * HOUR_S}, **fields)
 
     async def finish(self, outcome, queue="shop", log=(), **fields):
         for job in await self.client.claim(queue, jobs_max=100):
             await self.post(f"/v1/attempts/{job.lease_token}:complete", outcome=outcome, log=[{"message": line} for line in log], **fields)
 
-    async def fail(self, task="pay", error="declined", log=(), count=1):
+    async def fail(self, task="pay", error="declined", log=(), count=1, queue="shop"):
         for _ in range(count):
-            await self.client.jobs.create("shop", {"command": "a-payload"}, labels={"task": task})
-        await self.finish("fatal_failure", error=error, log=log)
+            await self.client.jobs.create(queue, {"command": "a-payload"}, labels={"task": task})
+        await self.finish("fatal_failure", queue, error=error, log=log)
+
+    async def enqueue(self, queue, count=1, **fields):
+        await self.post("/v1/jobs:batch", jobs=[{"queue": queue, "timeout_s": 12 * HOUR_S, **fields}] * count)
+
+    async def start(self, queue, count=1):
+        """Claim this many jobs, as a worker with as many free slots does, and return them."""
+        jobs = await self.client.claim(queue, jobs_max=count, lease_s=12 * HOUR_S)
+        assert len(jobs) == count
+        return jobs
+
+    async def succeed(self, jobs):
+        for job in jobs:
+            await self.client.complete(job.lease_token)
+
+    async def drain(self, queue):
+        """Run a queue's jobs until none is due."""
+        while jobs := await self.client.claim(queue, jobs_max=100):
+            await self.succeed(jobs)
+
+    async def redrive(self, queue="shop"):
+        """Redrive a queue's dead letters, and let them succeed."""
+        await self.client.jobs.change_many("redrive", queue=queue)
+        await self.drain(queue)
 
     async def outage(self, seconds):
         await self.node.crash()
@@ -74,7 +98,7 @@ class Site:
 
 async def _deliver(_outbox, request):
     """Stand in for the executor, which a test node lacks."""
-    return SinkDeliveryResult("", 200) if request.url.endswith("/ok") else SinkDeliveryResult("HTTP 500", 500)
+    return SinkDeliveryResult("", 200) if request.target.url.endswith("/ok") else SinkDeliveryResult("HTTP 500", 500)
 
 
 @pytest.fixture

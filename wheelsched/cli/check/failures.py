@@ -32,7 +32,7 @@ _SKIP_FIELDS: Final = ("job_id", "finished_at", "scheduled_for", "error_summary"
 class FailureScan:
     """Reads the failures of one queue, or of the whole tenant if `queue` is empty, into `tallies`.
 
-    With `--overdue`, `patience_ms` says for each queue how long a run may hold up its schedule.
+    With `--overdue`, `patience_ms` says for each queue how long a run may hold up its schedule, and `long_runs` has those that may have.
     """
 
     def __init__(
@@ -44,9 +44,11 @@ class FailureScan:
         ignored: Collection[str],
         paused: Collection[str],
         patience_ms: Mapping[str, int] | None = None,
+        long_runs: Collection[Document] = (),
     ) -> None:
         self._api, self._queue, self._now_ms = api, queue, now_ms
         self._ignored, self._paused, self._patience_ms = ignored, paused, patience_ms or {}
+        self._long_runs = long_runs
         self._reasons: dict[str, str] = {}  # by error summary
         self.tallies: dict[FailureKey, FailureTally] = {}
         self.is_cut_short = False
@@ -57,7 +59,7 @@ class FailureScan:
         skips = defaultdict[tuple[str, FailureKey], list[Document]](list)
         for job in self._candidates(position.from_ms):
             at_ms = parse_instant(job["finished_at"])
-            identity = f"{job['job_id']} {job['version']}"  # A job can die again after a redrive.
+            identity = _identity_of(job)
             if at_ms < position.from_ms or identity in seen:
                 continue
             seen[identity] = at_ms
@@ -74,6 +76,12 @@ class FailureScan:
             if overlapping and key.queue not in self._paused:
                 count = self._count_behind_overdue_run if key.queue in self._patience_ms else self._count_overlapping
                 count(schedule, key._replace(kind="overlap"), overlapping)
+        for run in self._long_runs:
+            identity, overdue_at_ms = f"{run['job_id']} overdue", _started_ms(run) + self._patience_ms[run["queue"]]
+            if position.from_ms <= overdue_at_ms <= self._now_ms:
+                seen[identity] = overdue_at_ms
+                if identity not in position.seen:
+                    self._count_earlier_skips(run, position)
         from_ms = max(position.from_ms, self._now_ms - OVERLAP_MS)
         if len(seen) > SEEN_MAX:
             from_ms = max(from_ms, sorted(seen.values())[-SEEN_MAX])
@@ -89,10 +97,9 @@ class FailureScan:
 
     def _key_of(self, job: Document) -> FailureKey | None:
         """Return the job's group, or None if it is ignored."""
-        names = _names_of(job)
-        if any(name in self._ignored for name in names.values()):
+        if is_ignored(job, self._ignored):
             return None
-        return FailureKey(self._api.tenant, job["queue"], _work_of(job, names), "dead" if job["status"] == "DEAD" else "skipped")
+        return FailureKey(self._api.tenant, job["queue"], _work_of(job, _names_of(job)), "dead" if job["status"] == "DEAD" else "skipped")
 
     def _add(self, key: FailureKey, tally: FailureTally) -> None:
         self.tallies[key] = tally.plus(self.tallies.get(key))
@@ -161,11 +168,19 @@ class FailureScan:
         """Count skips for overlap behind a run that has taken too long. One that waits, retries or has died is reported as such."""
         pages = self._api.pages("/v1/jobs", queue=key.queue, schedule=schedule, status=("RUNNING", "CANCEL_REQUESTED"), view="basic")
         for run in (run for page in islice(pages, _RUN_PAGES_MAX) for run in page["jobs"]):
-            # A redriven run keeps its first start, but is due anew.
-            started_ms = max(parse_instant(run[name]) for name in ("fire_at", "started_at") if name in run)
-            if self._now_ms - started_ms >= self._patience_ms[key.queue]:
-                self._count_skips_since(started_ms, run["job_id"], key, jobs)
+            if self._now_ms - _started_ms(run) >= self._patience_ms[key.queue]:
+                self._count_skips_since(_started_ms(run), run["job_id"], key, jobs)
                 return
+
+    def _count_earlier_skips(self, run: Document, position: ReadPosition) -> None:
+        """Count the skips that earlier checks passed over, because `run` was not overdue yet. The next one may be days away."""
+        if run["queue"] in self._paused or (key := self._key_of(run)) is None:
+            return
+        query = {"queue": run["queue"], "schedule": run["schedule"], "status": "SKIPPED", "view": "basic", "from": run["fire_at"]}
+        jobs = (job for page in islice(self._api.pages("/v1/jobs", **query), _RUN_PAGES_MAX) for job in page["jobs"])
+        earlier = [job for job in jobs if parse_instant(job["finished_at"]) < position.from_ms or _identity_of(job) in position.seen]
+        _, overlapping = self._split_by_reason([{name: job.get(name) for name in _SKIP_FIELDS} for job in earlier])
+        self._count_skips_since(_started_ms(run), run["job_id"], key._replace(kind="overlap"), overlapping)
 
     def _count_skips_since(self, started_ms: int, running_id: str, key: FailureKey, jobs: list[Document]) -> None:
         for job in jobs:
@@ -184,6 +199,20 @@ def activity_reached_ms(cursor: str) -> int:
     A page without a match has no other sign of that, and a healthy tenant's check would otherwise scan a whole day of events.
     """
     return int.from_bytes(base64.urlsafe_b64decode(cursor + "==")[:_CURSOR_TIME_BYTES])
+
+
+def is_ignored(job: Document, ignored: Collection[str]) -> bool:
+    """Return whether `--ignore` names the job's schedule, task or callback host."""
+    return any(name in ignored for name in _names_of(job).values())
+
+
+def _identity_of(job: Document) -> str:
+    return f"{job['job_id']} {job['version']}"  # A job can die again after a redrive.
+
+
+def _started_ms(run: Document) -> int:
+    """Return since when a run has been going. A redriven one keeps its first start, but is due anew."""
+    return max(parse_instant(run[name]) for name in ("fire_at", "started_at") if name in run)
 
 
 def _names_of(job: Document) -> dict[str, str]:

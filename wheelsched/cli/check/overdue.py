@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
+from functools import cached_property
 from itertools import islice, takewhile
 from typing import Final
 
+from wheelsched.cli.check.failures import is_ignored
 from wheelsched.cli.check.tenant_api import Document, TenantApi
 from wheelsched.core.errors import NotFound
 from wheelsched.core.instants import format_instant, parse_instant
 
 _BUSY_CODES: Final = ("at-cap", "late", "key-blocked")
+_HELD_RUN_CODES: Final = ("overlap", "schedule-cap")  # A buffered run and a flow at its schedule's limit wait as SCHEDULED.
 _FAILED_OUTCOMES: Final = ("retryable_failure", "timed_out", "lease_expired")
 _PAGES_MAX: Final = 3  # 1,110 jobs
 _LOOKUPS_MAX: Final = 20
@@ -39,19 +42,23 @@ class OverdueSearch:
     flexible window is still open.
     """
 
-    def __init__(self, api: TenantApi, queue: Document, now_ms: int, overdue_ms: int) -> None:
-        self._api, self._queue, self._now_ms = api, queue, now_ms
+    def __init__(self, api: TenantApi, queue: Document, now_ms: int, overdue_ms: int, ignored: Collection[str]) -> None:
+        self._api, self._queue, self._now_ms, self._ignored = api, queue, now_ms, ignored
         self._patience_ms = patience_ms(queue, overdue_ms)
         self._before_ms = max(now_ms - self._patience_ms, 0)
         self._queued: list[Document] = []
         self.is_retry_running = False  # whether an attempt is under way that decides if its job is still failing
 
     def describe_waiting(self) -> str:
-        """Describe a job that has been queued for too long, or return an empty string."""
-        for job in islice(filter(self._may_be_overdue, self._oldest("QUEUED")), _LOOKUPS_MAX):
+        """Describe a job that has waited for too long, or return an empty string."""
+        for job in islice(filter(self._may_be_overdue, self._waiting()), _LOOKUPS_MAX):
             with suppress(NotFound):
                 wait = self._api.get(f"/v1/jobs/{job['job_id']}/waiting")  # Only this says when a retry or a snooze became due.
-                if wait["status"] == "QUEUED" and (since_ms := parse_instant(wait["since"])) <= self._before_ms:
+                since_ms = parse_instant(wait["since"])
+                is_held = any(reason["code"] in _HELD_RUN_CODES for reason in wait["reasons"])
+                if wait["status"] == "SCHEDULED":
+                    since_ms = max(since_ms, parse_instant(job["fire_at"]))
+                if (wait["status"] == "QUEUED" or is_held) and since_ms <= self._before_ms:
                     counts = f"{count_jobs(self._queue, 'QUEUED'):,} queued, {self._queue['running']:,} running"
                     causes = ", ".join(dict.fromkeys(reason["code"] for reason in wait["reasons"]))
                     return f"{job['job_id']} has waited for {format_minutes(self._now_ms - since_ms)} ({causes}); {counts}"
@@ -59,7 +66,7 @@ class OverdueSearch:
 
     def describe_failing(self) -> str:
         """Describe a job that has kept failing for too long, or return an empty string. Call `describe_waiting` first."""
-        retried = (job for jobs in (self._oldest("RETRYING", "RUNNING"), self._queued) for job in jobs if job["attempt"] > 1)
+        retried = (job for jobs in (self._started, self._queued) for job in jobs if job["attempt"] > 1)
         for job in islice(retried, _LOOKUPS_MAX):
             failures_ms = self._failure_times_ms(job)
             if len(failures_ms) < 2 or failures_ms[0] > self._before_ms:
@@ -70,12 +77,27 @@ class OverdueSearch:
             return f"{job['job_id']} has been failing for {format_minutes(self._now_ms - failures_ms[0])}, in {job['attempt']:,} attempts"
         return ""
 
+    def list_long_runs(self) -> list[Document]:
+        """Return each schedule's oldest run that is going, if it was due long enough ago to be overdue."""
+        runs = (job for job in reversed(self._started) if job["status"] == "RUNNING" and "schedule" in job and "flow_task" not in job)
+        return list({run["schedule"]: run for run in runs}.values())
+
+    @cached_property
+    def _started(self) -> list[Document]:
+        return list(self._oldest("RETRYING", "RUNNING"))
+
+    def _waiting(self) -> Iterator[Document]:
+        yield from self._oldest("QUEUED")
+        if self.list_long_runs():
+            yield from (job for job in self._oldest("SCHEDULED") if "schedule" in job)
+
     def _oldest(self, *statuses: str) -> Iterator[Document]:
         if count_jobs(self._queue, *statuses):
             query = {"queue": self._queue["name"], "status": statuses, "to": format_instant(self._before_ms + 1), "view": "basic"}
             for page in islice(self._api.pages("/v1/jobs", **query), _PAGES_MAX):
-                self._queued += [job for job in page["jobs"] if job["status"] == "QUEUED"]
-                yield from page["jobs"]
+                jobs = [job for job in page["jobs"] if not is_ignored(job, self._ignored)]
+                self._queued += [job for job in jobs if job["status"] == "QUEUED"]
+                yield from jobs
 
     def _may_be_overdue(self, job: Document) -> bool:
         window_ends_ms = parse_instant(job["run_at"]) + int(job["timing"].get("window_s", 0) * 1000)

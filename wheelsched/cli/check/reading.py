@@ -83,6 +83,7 @@ class _ClusterReader:
         self._remote, self._selection = remote, selection
         self._scopes: dict[tuple[str, str], set[str]] = {}  # with their paused queues
         self._patience_ms: dict[str, dict[str, int]] = {}  # by tenant and queue
+        self._long_runs: dict[str, list[Document]] = {}  # by tenant
         self.found = CheckFindings(now_ms=time.time_ns() // 1_000_000)
 
     def read_problems(self) -> None:
@@ -118,7 +119,10 @@ class _ClusterReader:
                 with self._noting_rejection(tenant, queue):
                     scope = f"{tenant}/{queue}"
                     api, patience = TenantApi(self._remote, tenant), self._patience_ms.get(tenant)
-                    scan = FailureScan(api, queue, found.now_ms, ignored=selection.ignored, paused=paused, patience_ms=patience)
+                    runs = [run for run in self._long_runs.get(tenant, ()) if queue in ("", run["queue"])]
+                    scan = FailureScan(
+                        api, queue, found.now_ms, ignored=selection.ignored, paused=paused, patience_ms=patience, long_runs=runs
+                    )
                     found.positions[scope] = scan.run(state.position(scope, found.now_ms, selection.since_ms))
                     found.failures |= scan.tallies
                     if scan.is_cut_short:
@@ -199,7 +203,8 @@ class _ClusterReader:
         if has_timed_pause or self._queue_key("no-worker", api.tenant, name) in found.problems:
             found.undecided.update((overdue, retrying))
             return
-        search = OverdueSearch(api, queue, found.now_ms, overdue_ms)
+        search = OverdueSearch(api, queue, found.now_ms, overdue_ms, self._selection.ignored)
+        self._long_runs.setdefault(api.tenant, []).extend(search.list_long_runs())
         if detail := search.describe_waiting():
             self._note(overdue, detail)
         if detail := search.describe_failing():
