@@ -178,9 +178,9 @@ def check_jobs(reader, client):
 
 @effect_of("monitoring")
 def check_monitoring(reader, client):
-    assert client.queues.get("mail").pause.note == "the relay is moving"  # Resuming all queues has kept this earlier pause.
+    assert client.queues.get("letters").pause.note == "the relay is moving"  # Resuming all queues has kept this earlier pause.
     assert "the relay is moving" in reader.shown
-    assert len(jobs_in(client, "mail")) == 1
+    assert len(jobs_in(client, "letters")) == 1
 
 
 @effect_of("notifications")
