@@ -21,6 +21,7 @@ from tests.harness.inboxes import mail_server
 from tests.harness.operators import Operator
 from tests.harness.pages import ROOT, Terminal, all_blocks_of
 from tests.harness.systemd_machines import DEBIAN, PATIENCE_S, open_machines
+from tests.support.threaded_servers import http_server
 from wheelsched.core.instants import format_instant
 
 pytestmark = pytest.mark.timeout(1_500)
@@ -147,20 +148,21 @@ def test_the_crontabs_unit_runs_a_line_as_its_user_and_a_stop_waits_for_it(opera
         assert list(client.jobs.list(queue="shop", status="SUCCEEDED"))
 
 
-def test_the_check_timer_mails_reports_and_its_unit_fails_only_if_a_delivery_does(operator):
-    def fail_a_job(queue):
-        with operator.client("admin-token", tenant="acme") as client:
-            client.jobs.create(queue)
-            (job,) = client.claim(queue, wait_s=20)
-            client.complete(job.lease_token, "fatal_failure", error="out of paper")
+def fail_a_job(operator, queue):
+    with operator.client("admin-token", tenant="acme") as client:
+        client.jobs.create(queue)
+        (job,) = client.claim(queue, wait_s=20)
+        client.complete(job.lease_token, "fatal_failure", error="out of paper")
 
+
+def test_the_check_timer_mails_reports_and_its_unit_fails_only_if_a_delivery_does(operator):
     def outcome(command="systemctl start wheelsched-check || true"):
         machine.run(command)
         wait_until(lambda: machine.show("wheelsched-check", "ActiveState") != "activating")
         return machine.show("wheelsched-check", "ActiveState"), machine.show("wheelsched-check", "ExecMainStatus")
 
     (machine,) = operator.machines
-    fail_a_job("invoices")
+    fail_a_job(operator, "invoices")
     with mail_server("192.0.2.2") as mail:
         operator.run(block_with("deploying.md", "wheelsched-check.timer").replace("localhost", mail.address))
         assert "test message" in mail.text
@@ -169,7 +171,7 @@ def test_the_check_timer_mails_reports_and_its_unit_fails_only_if_a_delivery_doe
         wait_until(lambda: machine.show("wheelsched-check.timer", "SubState") == "waiting")
 
         mail.is_down = True
-        fail_a_job("labels")
+        fail_a_job(operator, "labels")
         assert outcome() == ("failed", "6")
         assert "line 1 (mailto://)" in machine.journal("wheelsched-check") and mail.address not in machine.journal("wheelsched-check")
         assert machine.show("wheelsched-check.timer", "SubState") == "waiting"
@@ -183,6 +185,40 @@ def test_the_check_timer_mails_reports_and_its_unit_fails_only_if_a_delivery_doe
         assert outcome()[0] == "failed"
         machine.run("cd /opt/wheelsched/bin; mv intact wheelsched")
         machine.run("systemctl disable --now wheelsched-check.timer; systemctl start wheelsched")
+
+
+def test_the_heartbeat_follows_bad_news_but_stops_if_the_check_cannot_run_or_deliver(operator):
+    def pings_of_a_check(change="true", undo="true"):
+        before = len(monitor.received)
+        machine.run(f"{change}; systemctl reset-failed; systemctl start wheelsched-check || true; {undo}")
+        return len(monitor.received) - before
+
+    (machine,) = operator.machines
+    with mail_server("192.0.2.2") as mail, http_server("192.0.2.2", lambda _: b"HTTP/1.1 204 No Content\r\n\r\n") as monitor:
+        machine.run("! id wheelsched-check || userdel wheelsched-check; rm -rf /var/{lib,cache}/wheelsched-check")  # of the last test
+        operator.run(
+            block_with("deploying.md", "wheelsched-check.timer").replace("localhost", mail.address).replace("check --cl", "beat --cl")
+        )
+        operator.run(block_with("deploying.md", "ExecStartPost").replace("PING_URL", f"{monitor.url}/secret-id"))
+        machine.run("systemctl disable --now wheelsched-check.timer; systemctl stop wheelsched-check")
+        machine.run("sed -i '/CHECK_ARGS/s/$/ --confirm 1s/' /etc/wheelsched/check.env")
+        assert pings_of_a_check() == 1 and monitor.received[-1].path == "/secret-id"
+
+        fail_a_job(operator, "parcels")
+        mail.is_down = True
+        assert pings_of_a_check() == pings_of_a_check() == 0
+        mail.is_down = False
+        assert pings_of_a_check() == 1 and "acme/parcels failed" in mail.messages[-1]
+
+        for path in ("/etc/wheelsched/check-token", "/etc/wheelsched/notify-urls", "/etc/wheelsched/check.env"):
+            assert pings_of_a_check(f"mv {path} {path}.away", f"mv {path}.away {path}") == 0, path
+        assert pings_of_a_check("cd /opt/wheelsched/bin; mv wheelsched intact; ln -s /bin/false wheelsched", "mv intact wheelsched") == 0
+        assert pings_of_a_check("mkdir /var/lib/wheelsched-check/state.json.new", "rmdir /var/lib/wheelsched-check/state.json.new") == 0
+
+        assert pings_of_a_check("systemctl stop wheelsched", "systemctl start wheelsched") == 1
+        assert "no node is available" in mail.messages[-1]
+        assert "secret-id" not in machine.journal("wheelsched-check") + machine.run("systemctl show wheelsched-check")
+        machine.run("rm -r /etc/systemd/system/wheelsched-check.service.d; systemctl daemon-reload")
 
 
 def test_a_node_restarts_beside_a_hung_and_a_failed_share_and_backs_up_to_the_next_volume(operator):

@@ -34,6 +34,8 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self):
         self._respond()
 
+    do_GET = do_POST
+
     def do_CONNECT(self):
         self.close_connection = True
         if self._respond() == answer(200):
