@@ -1,6 +1,8 @@
 """`wheelsched check` on real nodes and workers, with a mail server and a chat webhook."""
 
+import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -17,6 +19,7 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.command_workers import command_worker, wait_finished
 from tests.harness.inboxes import WEBHOOK_SECRET, chat_server, mail_server
 from tests.harness.releases import release_tree
+from wheelsched.cli.check import clearing
 from wheelsched.client import Client
 from wheelsched.core.tokens import new_token
 
@@ -29,10 +32,10 @@ OVERLOAD = [f"--ignore={code}" for code in ("node-degraded", "disk-slow", "clock
 
 
 class Site:
-    """Nodes with TLS and tokens, of which the first `old_count` run release 0.6.0, and the tenant `acme`."""
+    """Nodes with TLS and tokens, of which the first `old_count` run `release`, by default 0.6.0, and the tenant `acme`."""
 
-    def __init__(self, folder, call, stack, size, old_count=0, settings=None):
-        self.folder, self._call, self.authority = folder, call, Authority(folder)
+    def __init__(self, folder, call, stack, size, old_count=0, settings=None, release="66ac82d8"):
+        self.folder, self.call, self.authority = folder, call, Authority(folder)
         (folder / "admin").write_text(new_token())
         settings = {"auth.mode": "token", "auth.admin_token_file": folder / "admin", **(settings or {})}
         self.cluster = cluster = ClusterProcesses(folder, size, group_count=4, authority=self.authority, settings=settings)
@@ -41,7 +44,7 @@ class Site:
             self.nodes[0].settings = {key: value for key, value in self.nodes[0].settings.items() if not re.match("cluster|node", key)}
             cluster.write_file({"cluster": {"group_count": 4}, "http": {"port": cluster.http_ports["n1"]}})
         for node in self.nodes[:old_count]:
-            node.release = release_tree("66ac82d8")
+            node.release = release_tree(release)
         stack.callback(cluster.kill)
         cluster.start()
         self.url = ",".join(node.url for node in self.nodes)
@@ -59,7 +62,7 @@ class Site:
         return ["check", "--url", self.url, "--ca-file", self.authority.ca_file, *files, *OVERLOAD, *["--all-tenants"] * (token == "token")]
 
     def check(self, *options, token="token"):
-        code, out, err = self._call(*self.arguments(token), *options)
+        code, out, err = self.call(*self.arguments(token), *options)
         everything = out + err + self.mail.text + self.chat.text + (self.folder / f"{token}.json").read_text()
         assert not re.search(f"wst_|{WEBHOOK_SECRET}|hunter2|Traceback", everything), everything
         return code
@@ -179,6 +182,85 @@ def test_a_rolling_restart_sends_nothing_but_a_node_that_stays_down_does(open_si
     site.nodes[-1].kill()
     site.cluster.wait_ready(site.cluster.names[:-1])
     wait(lambda: site.check("--confirm", 1) and ("node-down: n3" if size > 1 else "no node") in site.mail.text)
+
+
+@pytest.mark.parametrize("size", [1, soak(3)])
+def test_this_check_works_on_nodes_of_0_7_0_and_shares_its_state_with_that_releases_check(open_site, size):
+    def check_with_0_7_0(*options):
+        environment = os.environ | {"PYTHONPATH": str(release_tree("ce998c4c"))}
+        command = [sys.executable, "-P", "-m", "wheelsched.cli", *site.arguments(), "--confirm", "0", *options]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        assert (done.returncode, done.stderr) == (1, "")
+
+    site = open_site(size, size, release="ce998c4c")
+    client, overdue = site.client, ("--overdue", "1s", "--confirm", 0)
+    site.fail()
+    check_with_0_7_0()
+    site.expect("1 failed job")
+
+    site.fail()
+    for queue in ("parked", "flaky"):
+        client.queues.set(queue, late_after_s=1)
+    client.queues.pause("parked")
+    client.jobs.create("parked")
+    flaky = client.jobs.create("flaky")
+    for retry_after_s in (0, 3_600):
+        site.finish("flaky", "retryable_failure", retry_after_s=retry_after_s)
+    wait(
+        lambda: (
+            site.check(*overdue) and "retrying in queue acme/flaky" in site.mail.text and "overdue in queue acme/parked" in site.mail.text
+        )
+    )
+    assert "failed job" not in "".join(site.mail.take() + site.chat.take())
+
+    check_with_0_7_0("--repeat", "0")
+    site.expect("^wheelsched: 1 failed job")
+    client.jobs.cancel(flaky.job_id)
+    assert site.check(*overdue) == 1
+    assert "overdue" not in site.mail.text and "failed job" not in site.mail.text
+    site.expect("Cleared: retrying")
+    assert not (site.folder / "token.json.damaged").exists()
+
+
+@pytest.mark.soak
+def test_a_nodes_warning_does_not_clear_while_that_node_is_down_restarted_or_just_replaced(open_site, monkeypatch):
+    def wait_for_the_warning(is_listed):
+        wait(lambda: (b"certificate-expires" in site.admin.request("GET", "/v1/cluster")) == is_listed)
+
+    def is_cleared():
+        site.check("--confirm", 0)
+        return "Cleared: certificate-expires" in site.mail.text
+
+    site = open_site(3)
+    node = site.nodes[2]
+    site.authority.backdate("n3", age=timedelta(days=363), left=timedelta(days=2))
+    node.signal(signal.SIGHUP)
+    wait_for_the_warning(True)
+    assert not is_cleared() and "Problem certificate-expires" in site.mail.text
+
+    node.kill()
+    site.cluster.wait_ready(["n1", "n2"])
+    wait_for_the_warning(False)
+    assert not is_cleared() and "Problem node-down: n3" in site.mail.text
+    node.start()
+    assert not is_cleared()
+    wait_for_the_warning(True)
+    assert not is_cleared()
+
+    node.kill()
+    shutil.rmtree(node.data_dir)
+    site.cluster.wait_ready(["n1", "n2"])
+    access = ["--url", site.nodes[0].url, "--ca-file", site.authority.ca_file, "--token-file", site.folder / "admin"]
+    wait(lambda: b"node-down" in site.admin.request("GET", "/v1/cluster"))
+    code, _, error = site.call("cluster", "replace", "n3", *access)
+    assert code == 0, error
+    assert not is_cleared()
+    site.authority.issue("n3", "DNS:wheelsched", "DNS:n3", "IP:127.0.0.1", days=365)
+    node.start()
+    site.cluster.wait_ready()
+    assert not is_cleared()
+    monkeypatch.setattr(clearing, "REDISCOVERY_MS", 1_000)
+    wait(is_cleared)
 
 
 @pytest.mark.soak
