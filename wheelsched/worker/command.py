@@ -57,7 +57,7 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
     use_utf8_output()
     say = say or (lambda text: print(text, flush=True))
     if isinstance(application, str):
-        if application.count(":") != 1 or not all(application.split(":")):
+        if not _is_import_name(application):
             raise UsageError(f"{application!r} is not MODULE:APP, such as shop.tasks:app")
         # `python -m` does this too, but an installed command starts with its own folder on the path.
         sys.path.insert(0, os.getcwd())
@@ -130,6 +130,11 @@ async def _sync(app: App, settings: WorkerSettings, options: WorkerOptions, say:
     return synced
 
 
+def _is_import_name(name: str) -> bool:
+    """Return True for MODULE:NAME. Python would take a path such as `./tasks.py` for a relative import, and raise `TypeError`."""
+    return name.count(":") == 1 and all(name.split(":")) and not name.startswith(".")
+
+
 def _load(application: str) -> App:
     module = application.partition(":")[0]
     try:
@@ -146,7 +151,7 @@ def _load(application: str) -> App:
 
 def _load_outboxes(name: str) -> list[Outbox]:
     """Return the outbox, or the list of outboxes, that `name` refers to."""
-    if name.count(":") != 1 or not all(name.split(":")):
+    if not _is_import_name(name):
         raise UsageError(f"--outbox {name!r} is not MODULE:OUTBOX, such as shop.db:outbox")
     try:
         found = resolve_name(name)
