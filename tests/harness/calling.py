@@ -23,8 +23,8 @@ from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
 from wheelsched.model.states import Outcome, Priority
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
+from wheelsched.scheduler.callbacks.callback_targets import CallbackRouteState
 from wheelsched.scheduler.callbacks.circuit_breaker import CircuitBreakerCallOutcome
-from wheelsched.scheduler.callbacks.target_state import CallbackRouteState
 from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession, CallbackResult
 from wheelsched.services.result_types import JobRecord
 from wheelsched.store.memory import MemoryStore
