@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import gc
 import importlib
 import os
@@ -67,6 +68,7 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.asyncio_mode = "auto"
 
 
+@functools.cache
 def _is_slow_by_default(file: Path) -> bool:
     return file.parent.parent == Path(__file__).parent and file.parent.name in ("e2e", "sim")
 
@@ -93,6 +95,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.slow)
         if item.path.parent.name == "e2e" and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Turn the garbage collector off while pytest imports modules and creates tests, because almost none of those objects is garbage."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 def pytest_collection_finish() -> None:

@@ -14,7 +14,6 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = runpy.run_path(str(ROOT / "sdk/python/sources.py"))
-FILES = [file for file in SOURCES["sdk_files"](ROOT) if file.suffix == ".py"]
 REQUIREMENTS = tomllib.loads((ROOT / "sdk/python/pyproject.toml").read_text())["project"]["dependencies"]
 WITH_AIOHTTP = {"multidict", "yarl"}
 WITH_OTLP_EXPORTER = {"requests", "urllib3"}
@@ -35,23 +34,29 @@ OPTIONAL = {
 }
 
 
+@pytest.fixture(scope="module")
+def files() -> list[Path]:
+    """The SDK's source files. Finding them parses each one, which is too slow to repeat in every worker that collects these tests."""
+    return [file for file in SOURCES["sdk_files"](ROOT) if file.suffix == ".py"]
+
+
 @pytest.mark.slow
-def test_the_sdk_imports_nothing_outside_itself_and_its_dependencies() -> None:
+def test_the_sdk_imports_nothing_outside_itself_and_its_dependencies(files: list[Path]) -> None:
     required = {line.partition(">=")[0] for line in REQUIREMENTS}
     allowed = {"wheelsched", *sys.stdlib_module_names, *required, *WITH_AIOHTTP, *WITH_OTLP_EXPORTER, *FOR_TYPE_CHECKERS, *OPTIONAL}
     allowed.add("annotationlib")  # It is in the standard library from Python 3.14 on, and is imported only there.
     outside = [
         f"{file.relative_to(ROOT)} imports {name}"
-        for file in FILES
+        for file in files
         if file != ROOT / "wheelsched/testing/__init__.py"  # it names the test node only for type checkers
         for name in SOURCES["imports_of"](file)
-        if name.partition(".")[0] not in allowed or SOURCES["file_of"](ROOT, name) not in (None, *FILES)
+        if name.partition(".")[0] not in allowed or SOURCES["file_of"](ROOT, name) not in (None, *files)
     ]
     assert not outside
 
 
-def test_the_sdk_has_its_packages_and_only_the_shared_files_that_they_need() -> None:
-    names = {file.relative_to(ROOT / "wheelsched").as_posix() for file in FILES}
+def test_the_sdk_has_its_packages_and_only_the_shared_files_that_they_need(files: list[Path]) -> None:
+    names = {file.relative_to(ROOT / "wheelsched").as_posix() for file in files}
     assert {
         "client/aio.py",
         "worker/__main__.py",
@@ -108,8 +113,8 @@ from wheelsched.testing import SyncTestNode
 
 @pytest.mark.slow
 @pytest.mark.blocking_allowed
-def test_tasks_can_be_tested_with_the_sdks_files_alone(tmp_path: Path) -> None:
-    for file in FILES:
+def test_tasks_can_be_tested_with_the_sdks_files_alone(files: list[Path], tmp_path: Path) -> None:
+    for file in files:
         (copy := tmp_path / file.relative_to(ROOT)).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, copy)
     done = subprocess.run([sys.executable, "-c", TEST_PROGRAM], cwd=tmp_path, capture_output=True, text=True, check=False)
