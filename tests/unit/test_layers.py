@@ -107,6 +107,11 @@ def tree_of(module: str) -> ast.Module:
     return ast.parse(FILES[module].read_text(encoding="utf-8"))
 
 
+@cache
+def import_statements(module: str) -> list[ast.Import | ast.ImportFrom]:
+    return [node for node in ast.walk(tree_of(module)) if isinstance(node, ast.Import | ast.ImportFrom)]
+
+
 def names_imported(node: ast.AST) -> list[str]:
     match node:
         case ast.Import(names=names):
@@ -120,7 +125,7 @@ def names_imported(node: ast.AST) -> list[str]:
 def imports_of(module: str) -> frozenset[str]:
     """Return the wheelsched modules that a module imports, also inside functions and for type checking."""
     found = set()
-    for node in ast.walk(tree_of(module)):
+    for node in import_statements(module):
         for name in names_imported(node):
             if name.startswith("wheelsched."):
                 name = name.removeprefix("wheelsched.")
@@ -216,7 +221,7 @@ def test_the_cycle_check_finds_an_indirect_cycle() -> None:
 
 
 def test_imports_are_absolute() -> None:
-    assert not [module for module in FILES for node in ast.walk(tree_of(module)) if isinstance(node, ast.ImportFrom) and node.level]
+    assert not [module for module in FILES for node in import_statements(module) if isinstance(node, ast.ImportFrom) and node.level]
 
 
 @pytest.mark.blocking_allowed
