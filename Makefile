@@ -25,7 +25,11 @@ LOCKED = $(if $(IS_SUPPORTED),PIP_CONSTRAINT=$(LOCK_URL) PIP_BUILD_CONSTRAINT=$(
 BUILD_INPUTS := pyproject.toml requirements.lock $(wildcard setup.py native/*.pyx native/*.pxd)
 # Tests start in this order. The longest come first, so that short ones keep all workers busy at the end.
 # make test-slow TESTS=tests/e2e runs only that folder, and WITHOUT=tests/e2e all the others.
-TESTS := $(filter-out $(WITHOUT),$(wildcard tests/drill tests/e2e tests/attempts tests/sim tests/public tests/integration tests/contract examples tests/unit))
+TEST_FOLDERS := tests/drill tests/e2e tests/attempts tests/sim tests/public tests/integration tests/contract examples tests/unit
+TESTS := $(filter-out $(WITHOUT),$(wildcard $(TEST_FOLDERS)))
+# Without a path, pytest would run every test.
+CHECK_SELECTION = $(if $(filter-out $(TEST_FOLDERS),$(WITHOUT)),$(error WITHOUT takes some of these folders: $(TEST_FOLDERS))) \
+  $(if $(TESTS),,$(error no tests are selected; set TESTS to a folder or file))
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
 PURE_TESTS := tests/integration/claims/test_long_polls.py tests/integration/scheduler/test_rebuild.py tests/integration/sdk/test_test_node.py
 PURE_SELECTED = $(filter $(addsuffix %,$(TESTS)),$(PURE_TESTS))
@@ -87,11 +91,13 @@ $(TYPESCRIPT)/node_modules/.tested: $(NODE_STAMP) $(wildcard tests/vectors/webho
 
 # The quick tests are limited by CPU, and each worker collects all of them, so there is one worker for each core.
 test: $(VENV)/.extra-test $(NODE_STAMP:.installed=.tested)
+	$(CHECK_SELECTION)
 	@$(if $(NODE_STAMP),true,$(NO_NODE))
 	@echo "== the quick tests"
 	$(PYTHON) -m pytest -q --maxfail=5 --durations=5 -n logical --maxprocesses 8 --dist worksteal -m 'not slow' $(TESTS)
 
 test-slow: $(VENV)/.extra-test $(NODE_STAMP)
+	$(CHECK_SELECTION)
 	@echo "== a node without the compiled parts"
 	$(if $(PURE_SELECTED),WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(PURE_SELECTED))
 	@echo "== the slow tests"

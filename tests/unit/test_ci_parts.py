@@ -47,6 +47,13 @@ def test_an_unknown_part_fails_and_lists_the_parts(arguments):
     assert done.returncode == 2 and "lint quick slow" in done.stderr
 
 
+@pytest.mark.parametrize("target", ["test", "test-slow"])
+@pytest.mark.parametrize(("selection", "message"), [("TESTS=", "no tests are selected"), ("WITHOUT=tests/typo", "WITHOUT takes")])
+def test_an_empty_or_misspelt_selection_fails(target, selection, message):
+    done = run("make", "--dry-run", target, selection)
+    assert done.returncode == 2 and message in done.stderr
+
+
 def test_a_step_keeps_its_exit_code_and_counts_orphans(tmp_path):
     done = run(".ci/timed", tmp_path / "times", "sh", "-c", f"('{sys.executable}' -c '{BURN}' &) | cat; exit 3")
     assert done.returncode == 3 and int((tmp_path / "times").read_text().split()[2]) >= 1
