@@ -25,7 +25,7 @@ LOCKED = $(if $(IS_SUPPORTED),PIP_CONSTRAINT=$(LOCK_URL) PIP_BUILD_CONSTRAINT=$(
 BUILD_INPUTS := pyproject.toml requirements.lock $(wildcard setup.py native/*.pyx native/*.pxd)
 # Tests start in this order. The longest come first, so that short ones keep all workers busy at the end.
 # make test-slow TESTS=tests/e2e runs only that folder, and WITHOUT=tests/e2e all the others.
-TEST_FOLDERS := tests/drill tests/e2e tests/attempts tests/sim tests/public tests/integration tests/contract examples tests/unit
+TEST_FOLDERS := tests/drill tests/e2e tests/attempts tests/sim tests/public tests/platforms tests/integration tests/contract examples tests/unit
 TESTS := $(filter-out $(WITHOUT),$(wildcard $(TEST_FOLDERS)))
 # Without a path, pytest would run every test.
 CHECK_SELECTION = $(if $(filter-out $(TEST_FOLDERS),$(WITHOUT)),$(error WITHOUT takes some of these folders: $(TEST_FOLDERS))) \
