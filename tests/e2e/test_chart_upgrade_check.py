@@ -193,6 +193,11 @@ def test_tls_is_rejected_during_an_unfinished_rollout_if_a_node_serves_plain_htt
     assert not problems(tls("require"), url="https://127.0.0.1:1")
 
 
+def test_a_users_own_volume_named_tls_is_not_taken_for_tls_secret():
+    own = {"volumes": [{"name": "tls", "secret": {"secretName": "bucket-ca"}}], "volumeMounts": [{"name": "tls", "mountPath": "/ca"}]}
+    assert hook_pod(json.dumps(own)) == hook_pod("{}")
+
+
 def test_a_domain_is_rejected_only_if_it_alone_does_not_resolve(hook, problems, monkeypatch):
     for resolving, is_rejected in (("cluster.local", True), (".local", False), ("nothing", False)):
         monkeypatch.setattr(hook, "_resolves", lambda host, suffix=resolving: host.endswith(suffix))

@@ -28,9 +28,11 @@ envFrom:
   - {{ dict "prefix" (print $prefix ($entry.prefix | default "")) $kind (merge dict $optional $source) | toJson }}
   {{- end }}
   {{- end }}
+{{- /* tlsSecret also sets this variable. Without it, a volume named tls is the user's own. */}}
+{{- $ownVolumes := ternary (list "secrets" "tls") (list "secrets") (has "WHEELSCHED_CA_FILE" $variables) }}
 secrets:
   {{- range .pod.volumes }}
-  {{- if and .secret (has .name (list "secrets" "tls")) }}
+  {{- if and .secret (has .name $ownVolumes) }}
   {{- $path := printf "%s/%s" $.folder .name }}
   {{- $_ := set $folders (printf "/etc/wheelsched/%s" .name) $path }}
   {{ .name }}:
