@@ -19,6 +19,7 @@ CLIENTS = Path(__file__).with_name("clients")
 class Ledger:
     def __init__(self, installation, processes):
         self.folder = Path(tempfile.mkdtemp(dir=installation.folder, prefix="ledger-"))
+        (self.folder / "ledger").touch()
         self.environment = os.environ | installation.client_environment()
         self.processes = processes
         self.producers = {}
@@ -32,8 +33,8 @@ class Ledger:
                 shutil.copy(CLIENTS / "ledger_client.mjs", self.folder)
             program = ["node", "ledger_client.mjs"]
         environment = self.environment | {"PYTHONPATH": str(release_tree(RELEASES[-1]) if sdk == "python" else ROOT)}
-        with (self.folder / "ledger").open("a") as output, (self.folder / f"{sdk}-{role}.log").open("w") as log:
-            process = subprocess.Popen([*program, sdk, role], cwd=self.folder, env=environment, stdout=output, stderr=log)
+        with (self.folder / f"{sdk}-{role}.log").open("w") as log:
+            process = subprocess.Popen([*program, sdk, role], cwd=self.folder, env=environment, stdout=log, stderr=log)
         self.processes.callback(self.processes.enter_context(process).kill)
         if role != "work":
             self.producers[f"{sdk}-{role}"] = process

@@ -1,4 +1,4 @@
-"""Producers and workers that print a ledger, with default retries: `ledger_client.py python|celery create|batch|work`."""
+"""Producers and workers that append to the file `ledger`, with default retries: `ledger_client.py python|celery create|batch|work`."""
 
 import itertools
 import os
@@ -7,10 +7,11 @@ import sys
 import threading
 
 SDK, ROLE = sys.argv[1:]
+LEDGER = os.open("ledger", os.O_WRONLY | os.O_APPEND)  # not the standard output, where a worker's log could split a line
 
 
 def record(event, key):
-    os.write(1, f"{event} {key}\n".encode())
+    os.write(LEDGER, f"{event} {key}\n".encode())
 
 
 def produce(create, create_batch):
