@@ -42,7 +42,10 @@ def test_replace_a_volume(pods):
     replace, finish = guide("Replace a lost volume")
     volume = pods.get("pvc data-wheelsched-1")["spec"]["volumeName"]
     with under_load(pods):
-        pods.sh(replace)
+        *first_steps, last_step = replace.splitlines()
+        pods.sh("\n".join(first_steps))
+        wait_until(lambda: "with a different data directory" in pods.kubectl("logs wheelsched-1 || true"))  # a person types slowly
+        pods.sh(last_step)
         wait_until(lambda: pods.container("wheelsched-1").get("ready") and pods.get("pdb wheelsched")["status"]["currentHealthy"] == 3)
         assert "disruption budget" in evict(fails=True)
         pods.sh(finish)
