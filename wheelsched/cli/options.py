@@ -204,6 +204,8 @@ def given_options(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def _json_advice(text: str) -> str:
     """Return the likely remedy for an argument that is not JSON. A shell removes double quotes, and splits at spaces."""
+    if text.endswith(".json"):
+        return "to read a file, put @ before its name"
     if re.search(r"\s|'", text) and re.search(r"""[{,]\s*['\w]""", text):
         return """JSON needs double quotes around keys and strings: '{"to": "ada"}'"""
     return """quote it for the shell: '{"to": "ada"}'"""

@@ -6,6 +6,7 @@ import pytest
 
 from tests.integration.diagnostics import check_site
 from tests.integration.diagnostics.check_site import HOUR_S
+from wheelsched.cli.check.overdue import format_age
 from wheelsched.cli.check.tenant_api import TenantApi
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
@@ -129,3 +130,7 @@ async def test_a_repair_resets_its_group_and_only_the_jobs_that_are_still_dead_c
     await site.client.jobs.change_many(verb, [reported, unsent[0]])
     await site.drain("shop")
     assert await site.news() == ["3 dead shop"]
+
+
+def test_an_age_below_a_minute_is_given_in_seconds():
+    assert [format_age(ms) for ms in (20_500, 60_000, 3_720_000)] == ["20 s", "1 min", "1 h 2 min"]

@@ -476,7 +476,10 @@ def test_a_short_id_names_a_job_unless_it_is_ambiguous(call: Call, fake: Scripte
     assert status == code and shown in out + err
 
 
-@pytest.mark.parametrize(("payload", "advice"), [("{to: ada}", "double quotes around keys"), ("{to:ada}", "quote it for the shell")])
+@pytest.mark.parametrize(
+    ("payload", "advice"),
+    [("{to: ada}", "double quotes around keys"), ("{to:ada}", "quote it for the shell"), ("payload.json", "put @ before its name")],
+)
 def test_the_advice_for_a_payload_that_is_not_json_fits_the_mistake(call: Call, payload: str, advice: str) -> None:
     status, _, err = call("jobs", "create", "q", "--payload", payload)
     assert status == 2 and advice in err

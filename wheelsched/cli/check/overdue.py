@@ -61,7 +61,7 @@ class OverdueSearch:
                 if (wait["status"] == "QUEUED" or is_held) and since_ms <= self._before_ms:
                     counts = f"{count_jobs(self._queue, 'QUEUED'):,} queued, {self._queue['running']:,} running"
                     causes = ", ".join(dict.fromkeys(reason["code"] for reason in wait["reasons"]))
-                    return f"{job['job_id']} has waited for {format_minutes(self._now_ms - since_ms)} ({causes}); {counts}"
+                    return f"{job['job_id']} has waited for {format_age(self._now_ms - since_ms)} ({causes}); {counts}"
         return ""
 
     def describe_failing(self) -> str:
@@ -74,7 +74,7 @@ class OverdueSearch:
             if job["status"] == "RUNNING" and failures_ms[-1] - failures_ms[0] < self._patience_ms:
                 self.is_retry_running = True
                 continue
-            return f"{job['job_id']} has been failing for {format_minutes(self._now_ms - failures_ms[0])}, in {job['attempt']:,} attempts"
+            return f"{job['job_id']} has been failing for {format_age(self._now_ms - failures_ms[0])}, in {job['attempt']:,} attempts"
         return ""
 
     def list_long_runs(self) -> list[Document]:
@@ -119,6 +119,8 @@ class OverdueSearch:
         return sorted(times_ms)
 
 
-def format_minutes(ms: int) -> str:
+def format_age(ms: int) -> str:
+    if ms < 60_000:
+        return f"{ms // 1000} s"
     hours, minutes = divmod(ms // 60_000, 60)
     return f"{hours:,} h {minutes} min" if hours else f"{minutes} min"

@@ -24,7 +24,7 @@ from wheelsched.cli.check.findings import (
     ProblemKey,
 )
 from wheelsched.cli.check.news import CheckState, doubtful_problems
-from wheelsched.cli.check.overdue import OverdueSearch, busy_codes, count_jobs, format_minutes, patience_ms
+from wheelsched.cli.check.overdue import OverdueSearch, busy_codes, count_jobs, format_age, patience_ms
 from wheelsched.cli.check.tenant_api import Document, TenantApi
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.node_client import NodeConnection
@@ -219,7 +219,7 @@ class _ClusterReader:
             key = ProblemKey(source, SINK_BEHIND, api.tenant, subject=name)
             loss = f"has lost events up to {missed_until[:19]}Z, which expired before they were delivered" if missed_until else ""
             if lag_ms >= self._selection.overdue_ms:
-                self._note(key, f"sink {name} is {format_minutes(lag_ms)} behind" + (loss and f", and {loss}"))
+                self._note(key, f"sink {name} is {format_age(lag_ms)} behind" + (loss and f", and {loss}"))
             elif loss:
                 self.found.losses[key] = EventLoss(parse_instant(missed_until), f"sink {name} {loss}")
         self.found.sources.add(source)
