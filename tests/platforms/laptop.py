@@ -110,9 +110,9 @@ class Laptop:
     def wheelsched(self, *arguments, status=0):
         return self.run(sys.executable, "-m", "wheelsched", *arguments, status=status)
 
-    def start_node(self, *options):
+    def start_node(self, *options, program=("-m", "wheelsched")):
         """Start `wheelsched dev`, and point `client` and later commands at it."""
-        node = self.start(sys.executable, "-m", "wheelsched", "dev", "--port", "0", "--json", *options)
+        node = self.start(sys.executable, *program, "dev", "--port", "0", "--json", *options)
         node.wait_output('"url"')
         started = json.loads(node.stdout)
         self.node_pid = started["pid"]  # On Windows, a virtual environment's python.exe is only a launcher.

@@ -1,11 +1,12 @@
 """What is different on Windows. Other platforms do not collect this file."""
 
 import http.client
+import json
 
-import psutil
 import pytest
 from click.testing import CliRunner
 
+from tests.platforms.laptop import PROGRAMS
 from wheelsched.cli.main import COMMANDS, cli
 
 pytestmark = pytest.mark.slow
@@ -30,13 +31,12 @@ def test_every_other_command_loads():
 
 
 def test_the_executors_port_rejects_a_request_without_its_token(laptop, receiver):
-    laptop.start_node("--memory")
+    laptop.start_node("--memory", program=[PROGRAMS / "show_executor_port.py"])
     laptop.wait_succeeded(laptop.client.jobs.create("hooks", {}, target=receiver.target).job_id)
-    listening = [one.laddr for one in psutil.Process(laptop.node_pid).net_connections("tcp4") if one.status == psutil.CONN_LISTEN]
-    (address,) = [address for address in listening if not laptop.url.endswith(f":{address.port}")]
-    assert address.ip == "127.0.0.1"
+    host, port = json.loads((laptop.folder / "executor.json").read_text())
+    assert host == "127.0.0.1"
     for headers in ({}, {"Authorization": "Bearer wrong"}):
-        connection = http.client.HTTPConnection(*address)
+        connection = http.client.HTTPConnection(host, port)
         connection.request("POST", "/v1/claims", b"{}", headers)
         assert connection.getresponse().status == 401
         connection.close()
