@@ -7,6 +7,7 @@ that the interpreter of another checkout can run it.
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import os
 import subprocess
@@ -58,6 +59,7 @@ async def work(url: str, queue: str, count: int, *, slots: int) -> None:
 
 @contextmanager
 def phase(name: str, count: int) -> Iterator[None]:
+    gc.collect()  # Otherwise the number of imported objects decides which phase pays for a full collection.
     os.getppid()
     yield
     os.getppid()
