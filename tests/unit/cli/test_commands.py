@@ -80,7 +80,7 @@ def test_examples_name_commands_and_options_that_exist(path: tuple[str, ...]) ->
         words = re.split(r"\s+", example.strip())
         found = next((ALL[tuple(words[:count])] for count in (2, 1) if tuple(words[:count]) in ALL), None)
         assert found is not None, example
-        known = {name for parameter in found.params for name in parameter.opts}
+        known = {name for parameter in found.params for name in (*parameter.opts, *parameter.secondary_opts)}
         assert {word for word in words if re.fullmatch(r"--[a-z-]+", word)} <= known, example
 
 
