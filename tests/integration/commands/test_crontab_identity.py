@@ -72,7 +72,7 @@ async def test_an_unedited_file_keeps_its_schedules_beside_a_worker_of_the_last_
     waiting, before = await run_of(node, second), await stored(node)
     with capture_logs() as events:
         await linger(node, old, new := await start(text))
-    assert not warnings_in(events)
+    assert warnings_in(events).keys() == {"crontab_line_paused"}
     changed = set()
     for earlier, later in zip(before, await stored(node), strict=True):
         assert earlier.labels.items() <= later.labels.items()
