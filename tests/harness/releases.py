@@ -13,6 +13,8 @@ from typing import Final
 import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[2]
+# `make test-previous` runs tests in a tree without a history, whose package is a link into the checkout.
+CHECKOUT: Final = (ROOT / "wheelsched").resolve().parent
 # The commit of each release, and the newest format that it writes.
 FORMAT_OF_RELEASE: Final = {
     "84557fa": 0,
@@ -36,7 +38,8 @@ def release_tree(commit: str) -> Path:
     """
     if shutil.which("git") is None:
         pytest.skip(f"git is needed to unpack release {commit}")
-    found = subprocess.run(["git", "rev-parse", "--verify", f"{commit}^{{commit}}"], cwd=ROOT, capture_output=True, text=True, check=False)
+    git = ["git", "-C", str(CHECKOUT)]
+    found = subprocess.run([*git, "rev-parse", "--verify", f"{commit}^{{commit}}"], capture_output=True, text=True, check=False)
     if found.returncode:
         pytest.skip(f"release {commit} is not in this checkout's history; use a full clone, or run `git fetch --unshallow`")
     cache = Path(tempfile.gettempdir()) / f"wheelsched-releases-{os.getuid()}"
@@ -48,7 +51,7 @@ def release_tree(commit: str) -> Path:
         if not tree.exists():
             # Rename at the end, so that an interrupted run leaves no partial tree.
             unpacked = Path(tempfile.mkdtemp(dir=cache))
-            archive = subprocess.run(["git", "archive", tree.name], cwd=ROOT, capture_output=True, check=True).stdout
+            archive = subprocess.run([*git, "archive", tree.name], capture_output=True, check=True).stdout
             subprocess.run(["tar", "-x", "-C", unpacked], input=archive, check=True)
             unpacked.rename(tree)
     return tree

@@ -4,7 +4,11 @@ A better default or a new name is no reason for an entry. A Python test is writt
 """
 
 CORRECTIONS = {
-    "ce998c4c": {},
+    "ce998c4c": {
+        "A crontab worker gave no warning about a line that would not run because it was paused.": [
+            "test_crontab_identity.py::test_an_unedited_file_keeps_its_schedules_beside_a_worker_of_the_last_release"
+        ]
+    },
     "66ac82d8": {
         "A result that fits the payload limit as plain text was dropped once a codec had encoded it.": [
             "test_codec.py::test_a_result_that_cannot_be_encoded_or_is_then_too_large_costs_only_that_result"
