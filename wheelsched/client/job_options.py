@@ -169,11 +169,29 @@ class NewJob(_TimedWork, frozen=True):
         members = self._options()
         if self.payload is not None:
             members["payload"] = self.payload
-        return encode_plain_object(members) or encode_object(members | payload_of(self.payload))
+        if encoded := encode_plain_object(members):
+            return encoded
+        if isinstance(queue := members["queue"], NewJob) or is_function(queue):
+            raise TypeError(
+                f"a job needs a queue's name, not {'a function' if callable(queue) else 'a call'}; write function.delay(...), "
+                "await function.delay_async(...) or client.jobs.create_many([function.new(...)]), or for a parent, function.fan_out(...)"
+            )
+        return encode_object(members | payload_of(self.payload))
 
 
 WORK: Final = Work.__struct_fields__
 _work_values, _NO_WORK = attrgetter(*WORK), (None,) * len(WORK)
+
+
+def is_function(queue: object) -> bool:
+    """Return whether a function was passed as a queue. A callable that has a JSON encoding, such as an enum's member, is a name."""
+    if not callable(queue):
+        return False
+    try:
+        encode_json(queue)
+    except TypeError:
+        return True
+    return False
 
 
 def job_from_fields(fields: Mapping[str, Any]) -> NewJob:

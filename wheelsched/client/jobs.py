@@ -277,6 +277,8 @@ class Jobs:
             spread_s: Spreads the jobs' start times over this many seconds.
             return_errors: Put each error in its job's place in the result, instead of raising.
         """
+        if isinstance(jobs, NewJob):
+            raise TypeError("create_many needs a list or a generator of jobs; for one job, write create_many([job])")
         wanted = [job if isinstance(job, NewJob) else job_from_fields(job) for job in jobs]
         keys = [None if job.idempotency_key is None else self._calls.key(job.idempotency_key) for job in wanted]
         items = [*map(NewJob._encode, wanted)]

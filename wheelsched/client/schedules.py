@@ -16,7 +16,7 @@ from wheelsched.client.codec import seal_request
 from wheelsched.client.codec_repeats import keep_unchanged_payloads, original_job, seal_new_payload
 from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment, wrong_argument
-from wheelsched.client.job_options import WORK, JobOptions, NewJob, Work, WorkOptions, payload_of, time_of, work_of
+from wheelsched.client.job_options import WORK, JobOptions, NewJob, Work, WorkOptions, is_function, payload_of, time_of, work_of
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Backfilled, Job, Page, Preview, Runs, Schedule
 from wheelsched.core.errors import IdempotencyKeyReused, NotFound, OutcomeUnknown, VersionMismatch, WheelschedError
@@ -133,7 +133,7 @@ class NewSchedule(_RecurringWork, frozen=True):
         options = {name: value for name in WORK if (value := getattr(self, name)) is not None}
         if isinstance(self.queue, NewJob):
             return self.queue._with_options(options)
-        if callable(self.queue):
+        if is_function(self.queue):
             raise TypeError(f"schedule {self.name!r} needs a queue's name or a call, not {self.queue!r}; pass the result of its new(...)")
         if isinstance(self.queue, Job | Coroutine):
             raise TypeError(
