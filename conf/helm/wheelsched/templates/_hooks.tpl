@@ -34,8 +34,8 @@ serviceAccountName: {{ toJson . }}
 {{- $_ := set $labels "sidecar.istio.io/inject" "false" }}
 {{- $_ := set $annotations "linkerd.io/inject" "disabled" }}
 {{- end }}
-{{- range $key, $value := ($root.Values.upgradeCheck).podLabels }}{{ $_ := set $labels $key (toString $value) }}{{ end }}
-{{- range $key, $value := ($root.Values.upgradeCheck).podAnnotations }}{{ $_ := set $annotations $key (toString $value) }}{{ end }}
+{{- range $key, $value := ($root.Values.upgradeCheck).podLabels }}{{ $_ := set $labels $key (ternary "" (toString $value) (kindIs "invalid" $value)) }}{{ end }}
+{{- range $key, $value := ($root.Values.upgradeCheck).podAnnotations }}{{ $_ := set $annotations $key (ternary "" (toString $value) (kindIs "invalid" $value)) }}{{ end }}
 {{- $own := set (include "wheelsched.labels" $root | fromYaml) "app.kubernetes.io/component" (last .) }}
 {{- dict "labels" (mergeOverwrite $labels $own) "annotations" $annotations | toYaml }}
 {{- end }}

@@ -115,8 +115,17 @@ volumes:
   {{- end }}{{ end }}
 {{- end }}
 
+{{- /* Earlier charts ran no hook for a single node, so a quota or a policy may not admit its pod. Only new settings are worth that risk. */}}
+{{- $keepsSingleNode := false }}
+{{- if and .Release.IsUpgrade (eq (int .Values.replicas) 1) }}
+{{- with (lookup "apps/v1" "StatefulSet" .Release.Namespace (include "wheelsched.name" .)).spec }}
+{{- $checksum := dig "annotations" "checksum/settings" "" .template.metadata }}
+{{- $keepsSingleNode = and (le (int .replicas) 1) (eq $checksum (include "wheelsched.settings" $ | sha256sum)) }}
+{{- end }}
+{{- end }}
+
 {{- /* With podManagementPolicy Parallel, a rollout stops pods even while another is down, and it ignores the disruption budget. */}}
-{{- if .Release.IsUpgrade }}
+{{- if and .Release.IsUpgrade (not $keepsSingleNode) }}
 apiVersion: batch/v1
 kind: Job
 metadata:
