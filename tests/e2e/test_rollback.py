@@ -70,6 +70,8 @@ def test_a_rollback_to_the_last_release_loses_nothing(tmp_path, node_count):
             upgrade()
 
         assert api.ok("GET", f"/v1/jobs/{waiting}")["payload"] == "kept"
+        # A stopping node uploads its last changes, but does not wait for a base copy, and each restart may have interrupted the first one.
+        cluster.wait("the base copies are complete", lambda: api.ok("GET", "/v1/backups/continuous")["restorable_until"], pause_s=0.2)
         for node in cluster.nodes.values():
             assert node.terminate(60)[0] == 0  # A replica whose checksum differs stops with an error.
             assert node.log_faults() == []
