@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from tests.formats.story import ADMIN
 from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.forked_executor import FORKED_EXECUTOR
 from tests.harness.process import NodeProcess
 
 FOLDER: Final = Path(__file__).parent
@@ -26,11 +27,16 @@ def _settings(folder: Path) -> dict[str, object]:
 
 def single_node(folder: Path, **options: Any) -> NodeProcess:
     """Return `wheelsched dev` on the directory `n1` of the folder."""
-    return NodeProcess(folder / "n1", settings=_settings(folder) | options.pop("settings", {}), **options)
+    node = NodeProcess(folder / "n1", settings=_settings(folder) | options.pop("settings", {}), **options)
+    node.environment |= FORKED_EXECUTOR
+    return node
 
 
 def three_nodes(folder: Path, group_count: int = CLUSTER_GROUPS) -> ClusterProcesses:
-    return ClusterProcesses(folder, group_count=group_count, settings=_settings(folder))
+    cluster = ClusterProcesses(folder, group_count=group_count, settings=_settings(folder))
+    for node in cluster.nodes.values():
+        node.environment |= FORKED_EXECUTOR
+    return cluster
 
 
 def back_up_continuously(node: NodeProcess) -> None:

@@ -29,6 +29,7 @@ CONTRIBUTING.md says which cluster harness to choose.
 | `releases.py` | The source trees of earlier releases. |
 | `celery_workers.py`, `celery_proxy.py` | Celery workers; a proxy that loses or delays their requests. |
 | `forks.py` | Quick starts of a Python program, from a process that has imported its libraries. |
+| `forked_executor.py` | A quick start of a node's callback executor. |
 | `relay.py` | An outbox relay that a test can kill. |
 
 | checkers | what it provides |

@@ -5,9 +5,11 @@ import gc
 
 import uvloop  # noqa: F401
 
+import tests.harness.forked_executor
 import tests.harness.process  # noqa: F401
 import wheelsched.api
 import wheelsched.cli.serve
+import wheelsched.executor.process_setup
 import wheelsched.node  # noqa: F401
 
 # Otherwise each node's first garbage collection would examine all these modules, and so copy their memory.
