@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.forks import sdk_fork_server
 from tests.harness.process import size
 from tests.harness.typescript import install_packed, need_node
 from wheelsched.client import Client, JobFailed
@@ -145,11 +146,15 @@ def start_worker(request, tmp_path):
         command = [sys.executable, "-m", "wheelsched.worker", "shop:app", "--queue", queue, "--job-logs", job_logs]
         if kind == "typescript":
             command, variables["NODE_PATH"] = ["node", "-e", TYPESCRIPT, queue, job_logs], str(request.getfixturevalue("node_modules"))
-        with subprocess.Popen(command, cwd=tmp_path, env=os.environ | variables, stdout=subprocess.DEVNULL) as worker:
-            try:
-                yield worker
-            finally:
-                worker.kill()
+        if (kind, queue) == ("thread", "steps"):  # This worker starts eleven times.
+            worker = sdk_fork_server().start(command[2:], os.environ | variables, tmp_path / "steps.log", cwd=tmp_path)
+        else:
+            worker = subprocess.Popen(command, cwd=tmp_path, env=os.environ | variables, stdout=subprocess.DEVNULL)
+        try:
+            yield worker
+        finally:
+            worker.kill()
+            worker.wait()
 
     return start
 

@@ -6,12 +6,14 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 from tests.e2e.http_calls import Http
+from tests.harness.forks import sdk_fork_server
 from tests.harness.releases import ROOT
 
 # Every fixture is recorded on a clock that starts here, so that a test can set its clock to the time of the recording.
@@ -66,10 +68,17 @@ class Caller:
 
     def run_application(self, stage: str, tree: Path | None = None, program: str = "application.py") -> None:
         """Run a stage of a program in this folder with the SDK in `tree`, or with today's."""
-        command = [sys.executable, "-P", str(Path(__file__).with_name(program)), self._url, stage]
         environment = os.environ | {"PYTHONPATH": str(tree or ROOT), "WHEELSCHED_TOKEN": self._token}
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
-        assert done.returncode == 0, done.stderr
+        with tempfile.NamedTemporaryFile() as log:
+            if tree is None:
+                process = sdk_fork_server().start([f"tests.formats.{Path(program).stem}", self._url, stage], environment, Path(log.name))
+            else:
+                command = [sys.executable, "-P", str(Path(__file__).with_name(program)), self._url, stage]
+                process = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
+            try:
+                assert process.wait(300) == 0, Path(log.name).read_text()
+            finally:
+                process.kill()
 
 
 def write_story(api: Caller, format_version: int, tree: Path | None, *, halfway: Callable[[], None] = lambda: None) -> dict[str, Any]:

@@ -7,6 +7,7 @@ The server reads one JSON request from each line of its input: a program to star
 from __future__ import annotations
 
 import atexit
+import functools
 import gc
 import importlib
 import json
@@ -41,9 +42,9 @@ class ForkServer:
         )
         atexit.register(self._close)
 
-    def start(self, command: Sequence[str], environment: Mapping[str, str], log_path: Path) -> ForkedProcess:
+    def start(self, command: Sequence[str], environment: Mapping[str, str], log_path: Path, cwd: Path = ROOT) -> ForkedProcess:
         """Run a module with its arguments in a new session, and append its output to `log_path`."""
-        return ForkedProcess(self, self.request([list(map(str, command)), dict(environment), str(log_path)]))
+        return ForkedProcess(self, self.request([list(map(str, command)), dict(environment), str(log_path), str(cwd)]))
 
     def request(self, message: object) -> Any:
         with self.lock:
@@ -54,6 +55,12 @@ class ForkServer:
     def _close(self) -> None:
         with self._process:
             self._process.kill()
+
+
+@functools.cache
+def sdk_fork_server() -> ForkServer:
+    """Return the server for workers and other programs that use the Python SDK."""
+    return ForkServer(["wheelsched.client", "wheelsched.worker.command"])
 
 
 class ForkedProcess:
@@ -102,12 +109,13 @@ def _serve(modules: Sequence[str]) -> None:
             return
 
 
-def _run(command: list[str], environment: dict[str, str], log_path: str) -> None:
+def _run(command: list[str], environment: dict[str, str], log_path: str, cwd: str) -> None:
     os.setsid()
     print(os.getpid(), flush=True)  # The child responds, so that its process group exists before a test can signal that.
     with open(os.devnull) as nothing, open(log_path, "a") as log:
         for descriptor, file in enumerate((nothing, log, log)):
             os.dup2(file.fileno(), descriptor)
+    os.chdir(cwd)
     os.environ.clear()
     os.environ.update(environment)
     sys.argv, sys.orig_argv = command, [sys.executable, "-m", *command]
