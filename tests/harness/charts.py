@@ -12,6 +12,7 @@ import yaml
 from tests.harness.releases import ROOT
 
 CHART = ROOT / "conf/helm/wheelsched"
+SAFE_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # The compiled one is many times faster.
 EVERYTHING = {
     "tlsSecret": "tls",
     "ingress": {"enabled": True, "host": "jobs.example.org", "className": "traefik", "tlsSecret": "public"},
@@ -46,7 +47,7 @@ def helm(*arguments: str, values: dict[str, Any], chart: Path = CHART) -> str:
 
 
 def rendered(values: dict[str, Any], *options: str) -> list[Any]:
-    return list(yaml.safe_load_all(helm("template", "wheelsched", *options, values=values)))
+    return list(yaml.load_all(helm("template", "wheelsched", *options, values=values), SAFE_LOADER))
 
 
 def the(kind: str, documents: list[Any]) -> Any:
