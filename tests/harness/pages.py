@@ -39,7 +39,7 @@ import pytest
 
 from tests.harness.isolation import is_unguarded
 from tests.harness.links import free_ports
-from tests.harness.process import NodeProcess, start_fork_server
+from tests.harness.process import NodeProcess
 from wheelsched.cli.serve import DEV_GROUP_COUNT
 from wheelsched.runtime.config import check_settings
 
@@ -110,7 +110,6 @@ def reading(folder: Path, venv: str | None = None) -> Iterator[Reader]:
     """Yield a `Reader` that works in `folder`, which is made to look like a clone after `make setup`."""
     if is_unguarded():
         pytest.skip("the manual's examples run only in a network namespace, which this system does not allow")
-    start_fork_server()  # From another working directory, it could not preload anything, and every later node would start slowly.
     (folder / ".venv/bin").mkdir(parents=True)
     (folder / ".venv/bin/activate").touch()
     (folder / ".curlrc").write_text("fail\nshow-error\n")

@@ -26,7 +26,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import chdir, contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
@@ -60,10 +60,11 @@ def share(count: int) -> int:
 _FAULT: Final = re.compile(r'Traceback|audit_repair|"level": ?"(error|critical)"|\[(error|critical) *\]|(wst|whsec)_[\w+/-]{20}')
 
 
+@functools.cache
 def start_fork_server() -> None:
     """Start the process that nodes are forked from, unless it is running. It does the imports once, which are most of a node's start."""
     _processes.set_forkserver_preload(["tests.harness.preloaded"])
-    with without_main():
+    with without_main(), chdir(Path(__file__).parents[2]):  # From elsewhere, it would not find that module, and would ignore the error.
         multiprocessing.forkserver.ensure_running()
 
 
