@@ -169,8 +169,10 @@ class NewJob(_TimedWork, frozen=True):
         members = self._options()
         if self.payload is not None:
             members["payload"] = self.payload
-        if encoded := encode_plain_object(members):
-            return encoded
+        return encode_plain_object(members) or self._encode_members(members)
+
+    def _encode_members(self, members: dict[str, Any]) -> bytes:
+        """Encode a job that has a value which is not plain JSON."""
         if isinstance(queue := members["queue"], NewJob) or is_function(queue):
             raise TypeError(
                 f"a job needs a queue's name, not {'a function' if callable(queue) else 'a call'}; write function.delay(...), "
