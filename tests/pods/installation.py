@@ -22,6 +22,7 @@ IMAGE = f"{REPOSITORY}:test"
 NODES = "-l app.kubernetes.io/component=node"
 SMALL = {"requests": {"cpu": "10m", "memory": "64Mi"}}
 VALUES = {"image": {"repository": REPOSITORY, "tag": "test"}, "resources": SMALL, "settings": {"cluster": {"group_count": 8}}}
+BAD_SETTING = "--set backups.url=file:///tmp/backups,backups.keepSeconds=30d"
 
 
 def wait_until(condition, timeout_s=400):
