@@ -20,9 +20,10 @@ from tests.sim.seed_options import add_seed_options, seeds_of
 
 def run_on_release(commit: str, sdk_tree: Path, arguments: list[str]) -> int:
     """Run this simulation on a release's server and test harness."""
-    # A release may have its own copy of this package, with other options.
+    # Modules that the release lacks come from this checkout. So does this package, because the release's copy may have other options.
     code = f"""
-import runpy, tests.sim
+import runpy, tests.harness, tests.sim
+tests.harness.__path__.append({str(ROOT / "tests/harness")!r})
 tests.sim.__path__.append({str(HERE.parent)!r})
 import {__package__} as package
 package.__path__[:] = [{str(HERE)!r}]
