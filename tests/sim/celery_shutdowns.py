@@ -4,7 +4,8 @@
     python -m tests.sim celery --seed 7 --release 7d1717f1    this seed, with the workers of an earlier release
 
 A task that never started runs later, a task that ended is recorded, an ordinary task never runs twice, and an idle worker has all its
-slots. Only a worker that is killed may lose outcomes, and tasks that it was about to start. A seed fixes the plan, but not the timing.
+slots. Only a worker that is killed may lose outcomes. It may leave tasks that it was about to start as dead letters, and so may a cold
+shutdown that interrupts the replacement of a process. A seed fixes the plan, but not the timing.
 """
 
 import argparse
@@ -134,7 +135,8 @@ class Trial:
         expected = [f"{name}.{retry}" for name, (_, ending) in self.tasks.items() for retry in range(1 + (ending == "retry"))]
         if sorted(name for name, _ in jobs) != sorted(expected):
             yield f"there are {len(jobs)} jobs for {len(expected)} messages"
-        excuses = self.plan.slots if is_killed else 0
+        # Celery finishes a fork that the signal has interrupted. The new process outlives the pool, and may still read a task.
+        excuses = self.plan.slots if is_killed else before["fork during a cold shutdown"]
         for name, job in jobs:
             (is_late, ending), starts = self.tasks[job.job_key], after[f"start {name}"]
             # A cold shutdown can stop a task before its first line or after its last, so there the pool's callbacks are the evidence.

@@ -268,8 +268,13 @@ def make_app(url, folder, **settings):
         if (path := folder / "init-s").exists():
             time.sleep(float(path.read_text() or 0))
 
+    def note_late_fork():
+        if importlib.import_module("celery.worker.state").should_terminate is not None:
+            note("fork during a cold shutdown")
+
     if os.environ.get("TEST_CELERY_URL"):
         signals.worker_process_init.connect(delay_process_init, weak=False)
+        os.register_at_fork(after_in_parent=note_late_fork)
         if prefetched_s := settings.get("test_prefetched_s_max"):
             importlib.import_module("wheelsched.celery.execution")._PREFETCHED_S_MAX = prefetched_s
         signals.worker_process_init.connect(lambda **_: (folder / "slow-init").exists() and wait("init"), weak=False)
