@@ -53,12 +53,16 @@ ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
 setup: $(STAMP)
 
+# The environment's Python is a link, which breaks if that Python is upgraded or removed. The environment is then created again.
+IS_BROKEN := $(shell test -L $(PYTHON) && test ! -e $(PYTHON) && echo yes)
+.PHONY: $(if $(IS_BROKEN),$(STAMP))
+
 $(STAMP): $(BUILD_INPUTS)
 	@$(PYTHON3) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo "wheelsched needs Python 3.11 or later; $(PYTHON3) is $$($(PYTHON3) --version 2>&1 || echo missing). PYTHON3=python3.12 make setup chooses another." >&2; exit 1; }
 	@test -n "$(IS_SUPPORTED)" || echo "warning: wheelsched supports Python $(firstword $(PYTHONS)) to $(lastword $(PYTHONS)), and this is $(PYTHON_VERSION)." \
 	  "Its dependencies may fail to install. To choose another Python: rm -rf $(VENV); PYTHON3=python$(lastword $(PYTHONS)) make setup" >&2
-	@test -x $(PYTHON) || $(PYTHON3) -m venv $(VENV) >/dev/null || { rm -rf $(VENV); \
+	@test -x $(PYTHON) || $(PYTHON3) -m venv $(if $(IS_BROKEN),--clear) $(VENV) >/dev/null || { rm -rf $(VENV); \
 	  echo "$(PYTHON3) cannot make a virtual environment; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
 	@command -v cc >/dev/null || command -v gcc >/dev/null || \
 	  echo "no C compiler found: the timing wheel will run in Python, slower; on Debian and Ubuntu: apt-get install gcc python3-dev, then touch pyproject.toml" >&2

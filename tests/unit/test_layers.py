@@ -303,6 +303,7 @@ def test_only_repository_wide_tests_lie_directly_in_the_unit_folder() -> None:
         "test_isolation",
         "test_layers",
         "test_lock_file",
+        "test_make_setup",
         "test_sdk_distribution",
         "test_skips",
     }
