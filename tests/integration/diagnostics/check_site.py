@@ -20,7 +20,7 @@ HOUR_S = 3_600
 class Site:
     def __init__(self, node, call, folder, mail, chat):
         self.node, self.client, self.mail, self.chat = node, node.client, mail, chat
-        self._call, self._url = call, node.url
+        self._call, self._url, self._is_sink_healthy = call, node.url, False
         self.urls, self.state = folder / "urls", folder / "check.json"
         self.urls.write_text(f"{mail.url}\n{chat.url}\n")
 
@@ -38,6 +38,7 @@ class Site:
 
     async def news(self, *options):
         """Run a check with a state and `--overdue`. Return its items, such as "overdue shop", "3 dead shop" or "cleared late shop"."""
+        await self._wait_for_sink(lag_s_max=HOUR_S - 1)
         self.code, self.out, err = await self.run("--json", "--state", self.state, "--confirm", 0, "--overdue", "1h", *options)
         assert not err
         report = json.loads(self.out)
@@ -48,8 +49,13 @@ class Site:
     async def put_sink(self, path):
         """Send the events of the queue `orders` to a receiver that accepts them only at /ok. If it does, wait for the delivery."""
         await self.client.request("PUT", "/v1/sinks/audit", {"url": f"http://127.0.0.1{path}", "queues": ["orders"]})
+        self._is_sink_healthy = path == "/ok"
+        await self._wait_for_sink(lag_s_max=0)
+
+    async def _wait_for_sink(self, lag_s_max):
+        """Let a healthy sink catch up. Its deliveries run in real time, so a virtual hour can pass between two of them."""
         async with asyncio.timeout(60):
-            while path == "/ok" and json.loads(await self.client.request("GET", "/v1/sinks/audit"))["lag_s"]:  # noqa: ASYNC110
+            while self._is_sink_healthy and json.loads(await self.client.request("GET", "/v1/sinks/audit"))["lag_s"] > lag_s_max:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
 
     async def post(self, path, **body):
