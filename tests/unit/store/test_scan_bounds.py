@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import time
+import re
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from wheelsched.store import Rows
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.rocks import RocksStore
+from wheelsched.store.rocks_options import database_options
 
 PREFIX = b"\0\x03\0"
 
@@ -134,44 +136,43 @@ def test_a_put_nobody_noted_is_overlooked_at_worst_and_never_deleted(moves: list
     assert {row[0] for row in store.scan(JOBS, b"", b"", 100)} == live
 
 
-def seek_s(store: RocksStore, start: bytes) -> float:
-    """Fastest of some seeks of the first live row, seconds of CPU."""
-    best = 1.0
-    for _ in range(7):
-        before = time.thread_time()
-        assert store.scan(JOBS, start, prefix_end(PREFIX), 1)
-        best = min(best, time.thread_time() - before)
-    return best
-
-
 @pytest.mark.slow
-def test_the_first_live_row_is_found_as_fast_after_200_000_deletions_as_in_a_fresh_range(tmp_path: Path) -> None:
-    """Ratios of one run only: with the bound within 10 times of a fresh range, from the prefix without trimming hundreds."""
-    eaten, trims = 200_000, 0
-    small = StoreSettings(block_cache_mib=32, write_buffer_mib=64, free_bytes_min=0, free_bytes_stop=0)
-    trimmed = RocksStore(tmp_path / "trimmed", small, disk=lambda _: (1 << 40, 1 << 20))
-    untrimmed = RocksStore(tmp_path / "untrimmed", small, disk=lambda _: (1 << 40, 1 << 20))
-    heads = FirstLiveKeyCache(trimmed)
-    for store in (trimmed, untrimmed):
-        for start in range(0, eaten + 1_000, 1_000):
+def test_the_first_live_row_is_found_without_stepping_over_200_000_deletions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    deleted, ranges, options_of_stores = 200_000, [], []
+
+    def options_with_statistics(*arguments, **keywords):
+        options = database_options(*arguments, **keywords)
+        options.enable_statistics()
+        options_of_stores.append(options)
+        return options
+
+    def open_store():
+        # The memtable must hold every row. After a flush, a background compaction could drop the deletions at any moment.
+        settings = StoreSettings(block_cache_mib=32, write_buffer_mib=256, free_bytes_min=0, free_bytes_stop=0)
+        return RocksStore(tmp_path, settings, disk=lambda _: (1 << 40, 1 << 40))
+
+    def skipped_so_far():
+        return int(re.search(r"rocksdb.number.iter.skip COUNT : (\d+)", options_of_stores[-1].get_statistics())[1])
+
+    def skipped_by_seek(store, start):
+        before = skipped_so_far()
+        assert store.scan(JOBS, start, prefix_end(PREFIX), 1) == [(key(deleted), b"")]
+        return skipped_so_far() - before
+
+    monkeypatch.setattr("wheelsched.store.rocks.database_options", options_with_statistics)
+    with closing(open_store()) as store:
+        heads = FirstLiveKeyCache(store)
+        for start in range(0, deleted + 1_000, 1_000):
             store.write({JOBS: {key(number): b"" for number in range(start, start + 1_000)}})
-    fresh_s = seek_s(trimmed, PREFIX)
-    for start in range(0, eaten, 1_000):
-        gone: dict[bytes, bytes | None] = {key(number): None for number in range(start, start + 1_000)}
-        untrimmed.write({JOBS: gone})
-        trimmed.write({JOBS: gone})
-        heads.note_deleted(JOBS, PREFIX, 1_000)
-        ranges = heads.trim()
-        trims += len(ranges)
-        trimmed.write({}, ranges)
-    bounded_s, naive_s = seek_s(trimmed, heads.lower_bound(JOBS, PREFIX)), seek_s(untrimmed, PREFIX)
-    assert trims == eaten // 10_000 and heads.lower_bound(JOBS, PREFIX) == key(eaten)
-    assert bounded_s < 10 * fresh_s, (bounded_s, fresh_s)
-    assert bounded_s * 20 < naive_s, (bounded_s, naive_s)
-    # In a memtable the range delete itself does not help (measured: 20 ms either way), in files it does: a restart flushes
-    # memtables, knows no bound, and meets one range instead of 200,000 rows.
-    trimmed.close()
-    untrimmed.close()
-    trimmed = RocksStore(tmp_path / "trimmed", small, disk=lambda _: (1 << 40, 1 << 20))
-    assert seek_s(trimmed, PREFIX) * 20 < naive_s
-    trimmed.close()
+        for start in range(0, deleted, 1_000):
+            store.write({JOBS: {key(number): None for number in range(start, start + 1_000)}})
+            heads.note_deleted(JOBS, PREFIX, 1_000)
+            ranges += heads.trim()
+        assert len(ranges) == deleted // 10_000
+        assert skipped_by_seek(store, PREFIX) >= deleted
+        assert skipped_by_seek(store, heads.lower_bound(JOBS, PREFIX)) == 0
+        store.write({}, ranges)
+        assert skipped_by_seek(store, PREFIX) == 0  # RocksDB does not count rows that a range deletion covers.
+    # A restart forgets the bound, so the range deletions must still cover every deleted row.
+    with closing(open_store()) as store:
+        assert skipped_by_seek(store, PREFIX) == 0
