@@ -151,13 +151,13 @@ def test_the_first_live_row_is_found_without_stepping_over_200_000_deletions(tmp
         settings = StoreSettings(block_cache_mib=32, write_buffer_mib=256, free_bytes_min=0, free_bytes_stop=0)
         return RocksStore(tmp_path, settings, disk=lambda _: (1 << 40, 1 << 40))
 
-    def skipped_so_far():
-        return int(re.search(r"rocksdb.number.iter.skip COUNT : (\d+)", options_of_stores[-1].get_statistics())[1])
+    def count(ticker):
+        return int(re.search(rf"rocksdb.{ticker} COUNT : (\d+)", options_of_stores[-1].get_statistics())[1])
 
     def skipped_by_seek(store, start):
-        before = skipped_so_far()
+        before = count("number.iter.skip")
         assert store.scan(JOBS, start, prefix_end(PREFIX), 1) == [(key(deleted), b"")]
-        return skipped_so_far() - before
+        return count("number.iter.skip") - before
 
     monkeypatch.setattr("wheelsched.store.rocks.database_options", options_with_statistics)
     with closing(open_store()) as store:
@@ -167,12 +167,14 @@ def test_the_first_live_row_is_found_without_stepping_over_200_000_deletions(tmp
         for start in range(0, deleted, 1_000):
             store.write({JOBS: {key(number): None for number in range(start, start + 1_000)}})
             heads.note_deleted(JOBS, PREFIX, 1_000)
-            ranges += heads.trim()
-        assert len(ranges) == deleted // 10_000
+            ranges += heads.trim()  # These are written later, so that the bound is first tested without them.
+        assert len(ranges) == deleted // 10_000 and heads.lower_bound(JOBS, PREFIX) == key(deleted)
         assert skipped_by_seek(store, PREFIX) >= deleted
         assert skipped_by_seek(store, heads.lower_bound(JOBS, PREFIX)) == 0
         store.write({}, ranges)
         assert skipped_by_seek(store, PREFIX) == 0  # RocksDB does not count rows that a range deletion covers.
-    # A restart forgets the bound, so the range deletions must still cover every deleted row.
+    # A restart forgets the bound, but the seek reads only the block with the first live row, and none with deleted rows.
     with closing(open_store()) as store:
+        before = count("block.cache.data.miss")
         assert skipped_by_seek(store, PREFIX) == 0
+        assert count("block.cache.data.miss") - before <= 1
