@@ -21,7 +21,7 @@ from tests.attempts.programs import CASES_PER_SEED, cases_of
 from tests.harness.releases import ROOT, release_tree
 
 TODAY = "today"
-RELEASES = ("7d1717f1", "0e3c9c55", "66ac82d8", "ce998c4c", TODAY)
+RELEASES = ("7d1717f1", "0e3c9c55", "66ac82d8", "ce998c4c", "f177655f", TODAY)
 # Where 0.4.0 and 0.5.0 disagree and only one can be served. Each excuses only a case that 0.5.0 gets wrong too.
 DISAGREEMENTS = {
     "skipped: rollback": "A handler leaves between two steps, which rolls back a transaction around them.",

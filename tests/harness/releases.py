@@ -25,6 +25,7 @@ FORMAT_OF_RELEASE: Final = {
     "0e3c9c55": 5,
     "66ac82d8": 6,
     "ce998c4c": 7,
+    "f177655f": 7,
 }
 RELEASES: Final = tuple(FORMAT_OF_RELEASE)
 # These can run beside today's code in one cluster.

@@ -4,6 +4,7 @@ A better default or a new name is no reason for an entry. A Python test is writt
 """
 
 CORRECTIONS = {
+    "f177655f": {},
     "ce998c4c": {
         "A crontab worker gave no warning about a line that would not run because it was paused.": [
             "test_crontab_identity.py::test_an_unedited_file_keeps_its_schedules_beside_a_worker_of_the_last_release"

@@ -4,4 +4,4 @@ Such a change does not make `make test-previous` run the released test. Never li
 asserted. `python -m tests.previous.repeats FILE NAME...` prints an entry. Its digest covers both versions, so any further change voids it.
 """
 
-EQUIVALENTS = {"tests/e2e/test_checkpoints_and_logs.py": {"start_worker": "ac7b4de3"}}
+EQUIVALENTS = {}

@@ -11,7 +11,8 @@ same entry. A rule or an encoder that differs between formats must ask the group
 4   Version 0.4.0, commit 7d1717f1.
 5   Version 0.5.0, commit 0e3c9c55.
 6   Version 0.6.0, commit 66ac82d8.
-7   Version 0.7.0, commit ce998c4c, and version 0.8.0. `docs/older-releases.md` lists what each format changes.
+7   Version 0.7.0, commit ce998c4c; version 0.8.0, commit f177655f; and version 0.9.0.
+    `docs/older-releases.md` lists what each format changes.
 
 A format is opened only when a change needs one, and can change until it is released. See `docs/contributing/formats.md`.
 """
