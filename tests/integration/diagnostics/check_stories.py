@@ -122,6 +122,55 @@ async def celery_retries(site, queue):
         yield QUIET
 
 
+async def debounced_work_runs_between_its_requests(site, queue):
+    """In each step, a due job is replaced once, and its successor runs in the next step."""
+    await site.client.queues.set(queue, late_after_s=HOUR_S)  # Its worker polls only once in each step.
+    for _ in range(4):
+        for _ in range(2):
+            await site.enqueue(queue, job_key="page", on_conflict="replace")
+        yield QUIET
+        await site.drain(queue)
+
+
+async def due_reminder_is_postponed(site, queue):
+    """The reminder is due for half an hour, and again for half an hour two hours later."""
+    await site.enqueue(queue)
+    running = await site.start(queue)
+    await site.enqueue(queue, job_key="invoice", on_conflict="replace")
+    yield QUIET
+    await site.enqueue(queue, job_key="invoice", on_conflict="replace", delay_s=2 * HOUR_S)
+    for _ in range(5):
+        yield QUIET
+    await site.succeed(running)
+    await site.drain(queue)
+
+
+async def keyed_job_snoozes_and_then_waits(site, queue):
+    await site.enqueue(queue)
+    await site.enqueue(queue, job_key="ada")
+    running, job = await site.start(queue, 2)
+    await site.post(f"/v1/attempts/{job.lease_token}:release", delay_s=1.5 * HOUR_S)
+    for _ in range(4):
+        yield QUIET
+    await site.succeed([running])
+    await site.drain(queue)
+
+
+async def parent_runs_after_a_slow_child(site, queue):
+    parent = await site.client.jobs.create(queue, job_key="report", wait_for_children=True)
+    await site.enqueue(queue, 2, parent=parent.job_id)
+    await site.post(f"/v1/jobs/{parent.job_id}:close")
+    children = await site.start(queue, 2)
+    await site.enqueue(queue)
+    running = await site.start(queue)
+    for _ in range(3):
+        yield QUIET
+    await site.succeed(children)
+    yield QUIET
+    await site.succeed(running)
+    await site.drain(queue)
+
+
 # Incidents
 
 
@@ -252,6 +301,69 @@ async def hung_run_skips_an_uneven_schedules_run(site, queue):
         yield items
     await site.succeed(hung)
     await site.client.schedules.delete(queue)
+
+
+async def _replace_payload(site, queue):
+    await site.enqueue(queue, job_key="ada", on_conflict="replace_payload")
+
+
+async def _replace(site, queue):
+    await site.enqueue(queue, job_key="ada", on_conflict="replace")
+
+
+async def _debounce_with_a_limit(site, queue):
+    await site.enqueue(queue, job_key="ada", on_conflict="replace", delay_s=10, max_delay_s=60)
+
+
+async def _debounce(site, queue):
+    await site.enqueue(queue, job_key="ada", on_conflict="replace", delay_s=10)
+
+
+async def _replace_run(site, queue):
+    await site.client.schedules.put(queue, queue, cron="1,31 * * * *", overlap="replace")
+
+
+async def _pause(site, queue):
+    await site.client.queues.pause(queue)
+    return lambda: site.client.queues.resume(queue)
+
+
+async def _hang_worker(site, queue, **fields):
+    await site.enqueue(queue, **fields)
+    hung = await site.start(queue)
+    return lambda: site.succeed(hung)
+
+
+async def _hang_key(site, queue):
+    await site.client.queues.set(queue, ordered_keys=True)
+    return await _hang_worker(site, queue, job_key="ada")
+
+
+def _renewed_work(renew, block):
+    """Return a story in which `block` keeps work waiting, while `renew` gives it a new job in every step."""
+
+    async def story(site, queue):
+        unblock = await block(site, queue)
+        for items in overdue_for(2, f"overdue {queue}"):
+            await renew(site, queue)
+            yield items
+        await unblock()
+        await site.node.advance(s=1)
+        await site.drain(queue)
+        if renew is _replace_run:
+            await site.client.schedules.delete(queue)
+        yield [f"cleared overdue {queue}"]
+
+    story.__name__ = f"{renew.__name__}_and{block.__name__}".lstrip("_")
+    return story
+
+
+RENEWED_WORK = [
+    _renewed_work(renew, block)
+    for renew in (_replace_payload, _replace, _debounce, _debounce_with_a_limit, _replace_run)
+    for block in (_pause, _hang_worker, _hang_key)
+    if (renew, block) != (_replace_run, _hang_key)  # A schedule's run has no key.
+]
 
 
 async def sink_rejects_everything(site, _queue):

@@ -28,6 +28,10 @@ ROUTINE = [
     (stories.shadow_schedule, 9, 14),
     (stories.flow_skips_its_compensation, 9, 14),
     (stories.celery_retries, 9, 14),
+    (stories.debounced_work_runs_between_its_requests, 9, 14),
+    (stories.due_reminder_is_postponed, 9, 14),
+    (stories.keyed_job_snoozes_and_then_waits, 9, 14),
+    (stories.parent_runs_after_a_slow_child, 9, 14),
     (stories.paused_schedule, 9, 30),
 ]
 # These start at nine o'clock on their day.
@@ -36,6 +40,7 @@ INCIDENTS = {
     7: [stories.forgotten_pause, stories.failures_are_redriven_before_their_message, stories.line_fails_every_minute],
     12: [stories.all_slots_hang, stories.ordered_key_is_stuck, stories.hung_job_holds_a_keys_limit],
     14: [stories.flexible_jobs_miss_their_window, stories.sink_rejects_everything],
+    17: stories.RENEWED_WORK,
     21: [stories.endless_retries, stories.hung_run_skips_an_uneven_schedules_run],
     28: [stories.hung_run_holds_a_schedules_limit, stories.hung_run_holds_a_buffered_run],
 }

@@ -9,6 +9,7 @@ from itertools import islice, takewhile
 from typing import Final
 
 from wheelsched.cli.check.failures import is_ignored
+from wheelsched.cli.check.replacements import ReplacedJobs, has_only_waited, window_end_ms, work_of
 from wheelsched.cli.check.tenant_api import Document, TenantApi
 from wheelsched.core.errors import NotFound
 from wheelsched.core.instants import format_instant, parse_instant
@@ -16,6 +17,7 @@ from wheelsched.core.instants import format_instant, parse_instant
 _BUSY_CODES: Final = ("at-cap", "late", "key-blocked")
 _HELD_RUN_CODES: Final = ("overlap", "schedule-cap")  # A buffered run and a flow at its schedule's limit wait as SCHEDULED.
 _FAILED_OUTCOMES: Final = ("retryable_failure", "timed_out", "lease_expired")
+_DATE_ERROR_MS: Final = 60_000  # The check's time comes from an earlier response, so a queued job may seem not to be due yet.
 _PAGES_MAX: Final = 3  # 1,110 jobs
 _LOOKUPS_MAX: Final = 20
 _RETRIES_KEPT: Final = 100  # in the history of a job with `retry.for_s`
@@ -58,10 +60,14 @@ class OverdueSearch:
                 is_held = any(reason["code"] in _HELD_RUN_CODES for reason in wait["reasons"])
                 if wait["status"] == "SCHEDULED":
                     since_ms = max(since_ms, parse_instant(job["fire_at"]))
+                elif _waits_since_fire_at(job):
+                    since_ms = parse_instant(job["fire_at"])
                 if (wait["status"] == "QUEUED" or is_held) and since_ms <= self._before_ms:
-                    counts = f"{count_jobs(self._queue, 'QUEUED'):,} queued, {self._queue['running']:,} running"
-                    causes = ", ".join(dict.fromkeys(reason["code"] for reason in wait["reasons"]))
-                    return f"{job['job_id']} has waited for {format_age(self._now_ms - since_ms)} ({causes}); {counts}"
+                    return self._describe(f"{job['job_id']} has", self._now_ms - since_ms, wait)
+        for job, wait_ms in islice(self._overdue_replacements(), _LOOKUPS_MAX):
+            with suppress(NotFound):
+                if (wait := self._api.get(f"/v1/jobs/{job['job_id']}/waiting"))["status"] == "QUEUED":
+                    return self._describe(f"{job['job_id']} and the jobs that it replaced have", wait_ms, wait)
         return ""
 
     def describe_failing(self) -> str:
@@ -91,18 +97,34 @@ class OverdueSearch:
         if self.list_long_runs():
             yield from (job for job in self._oldest("SCHEDULED") if "schedule" in job)
 
+    def _describe(self, subject: str, wait_ms: int, wait: Document) -> str:
+        counts = f"{count_jobs(self._queue, 'QUEUED'):,} queued, {self._queue['running']:,} running"
+        causes = ", ".join(dict.fromkeys(reason["code"] for reason in wait["reasons"]))
+        return f"{subject} waited for {format_age(wait_ms)} ({causes}); {counts}"
+
+    def _overdue_replacements(self) -> Iterator[tuple[Document, int]]:
+        """Yield the queued jobs that are overdue together with the jobs that they replaced, each with that whole wait."""
+        if not count_jobs(self._queue, "CANCELLED"):
+            return
+        if queued := [job for jobs in self._pages(("QUEUED",), self._now_ms + _DATE_ERROR_MS) for job in jobs if work_of(job)]:
+            replaced = ReplacedJobs(job for jobs in self._pages(("CANCELLED",), self._now_ms, order="desc") for job in jobs)
+            waits = ((job, replaced.total_wait_ms(job, self._now_ms)) for job in queued)
+            yield from ((job, wait_ms) for job, wait_ms in waits if wait_ms >= self._patience_ms)
+
     def _oldest(self, *statuses: str) -> Iterator[Document]:
+        for jobs in self._pages(statuses, self._before_ms):
+            self._queued += [job for job in jobs if job["status"] == "QUEUED"]
+            yield from jobs
+
+    def _pages(self, statuses: tuple[str, ...], due_by_ms: int, order: str = "") -> Iterator[list[Document]]:
         if count_jobs(self._queue, *statuses):
-            query = {"queue": self._queue["name"], "status": statuses, "to": format_instant(self._before_ms + 1), "view": "basic"}
-            for page in islice(self._api.pages("/v1/jobs", **query), _PAGES_MAX):
-                jobs = [job for job in page["jobs"] if not is_ignored(job, self._ignored)]
-                self._queued += [job for job in jobs if job["status"] == "QUEUED"]
-                yield from jobs
+            query = {"queue": self._queue["name"], "status": statuses, "to": format_instant(due_by_ms + 1), "view": "basic"}
+            for page in islice(self._api.pages("/v1/jobs", **query, order=order), _PAGES_MAX):
+                yield [job for job in page["jobs"] if not is_ignored(job, self._ignored)]
 
     def _may_be_overdue(self, job: Document) -> bool:
-        window_ends_ms = parse_instant(job["run_at"]) + int(job["timing"].get("window_s", 0) * 1000)
-        is_in_window = parse_instant(job["run_at"]) <= self._now_ms < window_ends_ms
-        return not is_in_window and parse_instant(job["updated_at"]) <= self._before_ms
+        is_in_window = parse_instant(job["run_at"]) <= self._now_ms < window_end_ms(job)
+        return not is_in_window and (_waits_since_fire_at(job) or parse_instant(job["updated_at"]) <= self._before_ms)
 
     def _failure_times_ms(self, job: Document) -> list[int]:
         """Return when the job's attempts have failed since its last snooze or redrive, oldest first."""
@@ -117,6 +139,11 @@ class OverdueSearch:
         if len(times_ms) == len(ended) >= _RETRIES_KEPT:
             times_ms.append(max(parse_instant(job["started_at"]), due_ms))  # This stands for the failures that the history has dropped.
         return sorted(times_ms)
+
+
+def _waits_since_fire_at(job: Document) -> bool:
+    """Return whether a job's wait counts from its due time even if it was created later. It may have inherited that time by its key."""
+    return job["status"] == "QUEUED" and "job_key" in job and has_only_waited(job)
 
 
 def format_age(ms: int) -> str:
