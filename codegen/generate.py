@@ -14,15 +14,16 @@ from codegen.regions import ROOT, GeneratedFiles
 
 def python_sources() -> GeneratedFiles:
     """Yield the generated parts of the package."""
-    from codegen import blocking_client, settings
+    from codegen import blocking_client, problems, settings
 
+    yield from problems.python_files()
     yield from settings.python_files()
     yield from blocking_client.files()
 
 
 def derived_files() -> GeneratedFiles:
     """Yield the pages, configuration files and TypeScript types, which are derived from the package."""
-    from codegen import api_tables, attempt_outcomes, job_states, limits, settings
+    from codegen import api_tables, attempt_outcomes, job_states, limits, problems, settings
     from wheelsched.runtime.config import reference_yaml
 
     yield from settings.other_files()
@@ -30,6 +31,7 @@ def derived_files() -> GeneratedFiles:
     yield from attempt_outcomes.files()
     yield from job_states.files()
     yield from limits.files()
+    yield from problems.other_files()
     yield ROOT / "conf/reference.yaml", reference_yaml()
     dashboard = runpy.run_path(str(ROOT / "docs/draw_dashboard.py"))
     yield dashboard["FILE"], dashboard["drawn"]()

@@ -9,15 +9,13 @@ from typing import Final
 from wheelsched.cluster.membership.member_table import group_name
 from wheelsched.cluster.membership.node_health import FSYNC_MS_MIN
 from wheelsched.cluster.membership.rpcs import Risk
+from wheelsched.core.problems import problem_kind
 from wheelsched.node.canaries import CanaryRunner
 from wheelsched.node.node import Node
-from wheelsched.node.vitals import FSYNC_KEPT_S
 from wheelsched.services.diagnostics.overview import DISPATCH_LATE_MS
 
 INTERVAL_S: Final = 1.0
 ARCHIVE_BEHIND_S: Final = 7_200
-# How long these conditions must last. One slow fsync on an idle node is forgotten sooner.
-_LASTING_S: Final = {"dispatch-late": 60, "disk-slow": FSYNC_KEPT_S + 60}
 
 
 class RiskMonitor:
@@ -32,7 +30,7 @@ class RiskMonitor:
         while True:
             now_s, found = asyncio.get_running_loop().time(), list(self._find())
             since_s = {risk.code: since_s.get(risk.code, now_s) for risk in found}
-            self._node.risks = tuple(risk for risk in found if now_s - since_s[risk.code] >= _LASTING_S.get(risk.code, 0))
+            self._node.risks = tuple(risk for risk in found if now_s - since_s[risk.code] >= problem_kind(risk.code).warns_after_s)
             await asyncio.sleep(INTERVAL_S)
 
     def _find(self) -> Iterator[Risk]:

@@ -11,6 +11,7 @@ import msgspec
 
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import format_instant
+from wheelsched.core.problems import problem_kind
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.model.rows import QueueSettings
 
@@ -20,21 +21,6 @@ AT_CAP_MS: Final = 10_000
 LIMIT_GRACE_MS: Final = 2_000
 # The error in the history of a job that was snoozed with the reason `undecodable`. Stored rows are compared with these exact bytes.
 UNDECODABLE_ERROR: Final = b'{"type":"undecodable","message":"the worker lacks the codec or the key of this job"}'
-# These codes are only warnings: the condition is intentional, or jobs still start on time.
-_WARNINGS: Final = frozenset(
-    {
-        "paused",
-        "at-cap",
-        "dying",
-        "clock-off",
-        "node-degraded",
-        "zone-risk",
-        "machine-risk",
-        "standby-behind",
-        "backup-behind",
-        "began-empty",
-    }
-)
 
 
 class DetectedProblem(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -49,11 +35,11 @@ class DetectedProblem(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def severity(self) -> Literal["error", "warning"]:
-        return "warning" if self.code in _WARNINGS else "error"
+        return problem_kind(self.code).severity or "error"
 
     def rank(self) -> tuple[bool, int, str]:
         """Return a sort key that puts errors before warnings, and older problems first."""
-        return self.code in _WARNINGS, self.since_ms, self.queue
+        return self.severity == "warning", self.since_ms, self.queue
 
 
 class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):

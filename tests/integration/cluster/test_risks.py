@@ -1,7 +1,7 @@
-"""The warnings that a node finds by itself, and how the codes relate to the alerts and the manual."""
+"""The warnings that a node finds by itself."""
 
 import asyncio
-import re
+import dataclasses
 import shutil
 import time
 from datetime import timedelta
@@ -11,22 +11,13 @@ from structlog.testing import capture_logs
 
 from tests.harness.certificates import Authority
 from tests.harness.http import call
-from tests.harness.pages import ROOT
 from tests.harness.socket_cluster import cluster_of, in_memory, metrics_of
-from wheelsched.cluster.membership.risks import RUNBOOKS
-from wheelsched.node import canaries, certificate_watch, risk_monitor
+from wheelsched.core.problems import PROBLEMS
+from wheelsched.node import canaries, certificate_watch
 from wheelsched.node.certificate_watch import CertificateWatch
 from wheelsched.runtime.certificates import CertificateValidity
 
 DAY_S = 86_400
-
-
-def test_the_manual_accounts_for_every_code_and_alert():
-    section = (ROOT / "docs/monitoring.md").read_text().split("## Cluster warnings")[1].split("\n## ")[0]
-    alerts = re.findall(r"alert: (\w+)", (ROOT / "conf/prometheus/alerts.yaml").read_text())
-    assert [name for name in (*alerts, *RUNBOOKS) if f"`{name}`" not in section] == []
-    for page, anchor in (runbook.split("#") for runbook in RUNBOOKS.values()):
-        assert f"#-{anchor}\n" in (ROOT / page).read_text().lower().replace(" ", "-")
 
 
 @pytest.mark.parametrize(
@@ -75,7 +66,8 @@ async def test_a_condition_is_reported_once_it_has_lasted_and_until_it_ends(monk
         return [(risk["code"], risk["node"]) for risk in (await call(node, "GET", "/v1/cluster"))["risks"] if risk["node"]]
 
     in_memory(monkeypatch)
-    monkeypatch.setattr(risk_monitor, "_LASTING_S", {"dispatch-late": 4, "disk-slow": 4})
+    for code in ("dispatch-late", "disk-slow"):
+        monkeypatch.setitem(PROBLEMS, code, dataclasses.replace(PROBLEMS[code], warns_after_s=4))
     monkeypatch.setattr(canaries, "STALLED_S", 4)
     async with cluster_of("n1", canary_interval_s=1) as cluster:
         node = cluster.nodes["n1"]

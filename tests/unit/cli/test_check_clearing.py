@@ -1,18 +1,17 @@
 """What `wheelsched check` says about each kind of problem while the node that knows of it is down, just restarted or replaced."""
 
-from typing import get_args
-
 import pytest
 from msgspec.structs import replace
 
 from wheelsched.cli.check import news
-from wheelsched.cli.check.clearing import REDISCOVERY_MS, hold_unproven
+from wheelsched.cli.check.clearing import hold_unproven
 from wheelsched.cli.check.findings import CheckFindings, MemberSummary, ProblemKey
-from wheelsched.cluster.membership.risks import RUNBOOKS
-from wheelsched.core.schemas.enums import TroubleCode
+from wheelsched.core.problem_kind import REDISCOVERY_MS, ProblemList
+from wheelsched.core.problems import PROBLEMS
 
 DAY_MS = 86_400_000
-WARNINGS = [ProblemKey("risks", code, subject="n1") for code in (*RUNBOOKS, "of-a-later-release") if code not in ("node-down", "no-leader")]
+CODES = [*(code for code, kind in PROBLEMS.items() if ProblemList.WARNINGS in kind.lists), "of-a-later-release"]
+WARNINGS = [ProblemKey("risks", code, subject="n1") for code in CODES if code not in ("node-down", "no-leader")]
 IN_MEMORY = [ProblemKey("acme/", "undecodable"), ProblemKey("targets of acme", "callback-failing"), ProblemKey("overview", "at-quota")]
 
 
@@ -42,7 +41,7 @@ def test_a_problem_clears_only_when_its_node_has_had_time_to_find_it_again(key):
 
 
 def test_nothing_clears_while_a_group_has_no_leader_or_no_node_is_available():
-    for code in (*get_args(TroubleCode), *RUNBOOKS, "overdue", "retrying", "sink-behind"):
+    for code in PROBLEMS:
         problem = OpenProblem(ProblemKey("overview", code))
         assert not problem.clears(members=members(), listed_codes={"no-leader"}), code
         assert not problem.clears(members=members(), problems={ProblemKey("check", "unavailable"): ""}), code

@@ -5,10 +5,10 @@ from __future__ import annotations
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.cluster.membership.admin import GroupStatusView, MemberView
 from wheelsched.cluster.membership.member_table import group_name
-from wheelsched.cluster.membership.risks import runbook_of
 from wheelsched.cluster.membership.rpcs import Risk
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
+from wheelsched.core.problems import problem_kind
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_name, given
 from wheelsched.core.schemas.cluster import (
@@ -155,7 +155,7 @@ def _member(view: MemberView) -> ClusterMember:
 
 def _risk(risk: Risk) -> ClusterRisk:
     return ClusterRisk(
-        code=risk.code, node=risk.node or None, subject=risk.subject or None, detail=risk.detail, runbook=runbook_of(risk.code)
+        code=risk.code, node=risk.node or None, subject=risk.subject or None, detail=risk.detail, runbook=problem_kind(risk.code).runbook
     )
 
 

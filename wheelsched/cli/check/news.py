@@ -11,18 +11,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from wheelsched.cli.check.findings import (
-    CALLBACK_FAILING,
-    NOT_CHECKED,
-    OVERDUE,
-    SINK_BEHIND,
-    UNAVAILABLE,
-    CheckFindings,
-    FailureKey,
-    FailureTally,
-    ProblemKey,
-    ReadPosition,
-)
+from wheelsched.cli.check.findings import NOT_CHECKED, UNAVAILABLE, CheckFindings, FailureKey, FailureTally, ProblemKey, ReadPosition
+from wheelsched.core.problem_kind import CheckReports
+from wheelsched.core.problems import problem_kind
 
 # A job gets its finishing time before that is committed, and from another node's clock. So periods overlap by this much.
 OVERLAP_MS: Final = 60_000
@@ -32,24 +23,6 @@ SURGE_FACTOR: Final = 10
 # A sink shows its last loss for ever. Events expire after a day by default, so this makes a loss news for one more day.
 _LOSS_RECENT_MS: Final = 2 * 86_400_000
 _FORGET_MS: Final = 30 * 86_400_000
-# A restart, an election or the end of a pause causes these for a moment.
-_BRIEF_CODES: Final = frozenset(
-    {
-        UNAVAILABLE,
-        CALLBACK_FAILING,
-        OVERDUE,
-        SINK_BEHIND,
-        "node-down",
-        "no-leader",
-        "not-ready",
-        "link-broken",
-        "replica-behind",
-        "incomplete",
-        "dispatch-late",
-        "late",
-        "no-worker",
-    }
-)
 
 
 class NoticeLedger(msgspec.Struct, frozen=True):
@@ -100,7 +73,7 @@ class CheckNews(msgspec.Struct, frozen=True):
 def doubtful_problems(state: CheckState, found: CheckFindings) -> set[ProblemKey]:
     """Return the new problems that are worth a report only if they last."""
     known = {key for name, ledger in state.ledgers.items() if name in state.destinations for key, _ in ledger.problems}
-    return {key for key in found.problems if key.code in _BRIEF_CODES and key not in known}
+    return {key for key in found.problems if problem_kind(key.code).check is CheckReports.IF_IT_LASTS and key not in known}
 
 
 def record(state: CheckState, found: CheckFindings, destinations: Collection[str], since_ms: int) -> CheckState:

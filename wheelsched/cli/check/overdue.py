@@ -13,8 +13,8 @@ from wheelsched.cli.check.replacements import ReplacedJobs, has_only_waited, win
 from wheelsched.cli.check.tenant_api import Document, TenantApi
 from wheelsched.core.errors import NotFound
 from wheelsched.core.instants import format_instant, parse_instant
+from wheelsched.core.problems import PROBLEMS
 
-_BUSY_CODES: Final = ("at-cap", "late", "key-blocked")
 _HELD_RUN_CODES: Final = ("overlap", "schedule-cap")  # A buffered run and a flow at its schedule's limit wait as SCHEDULED.
 _FAILED_OUTCOMES: Final = ("retryable_failure", "timed_out", "lease_expired")
 _DATE_ERROR_MS: Final = 60_000  # The check's time comes from an earlier response, so a queued job may seem not to be due yet.
@@ -25,7 +25,8 @@ _RETRIES_KEPT: Final = 100  # in the history of a job with `retry.for_s`
 
 def busy_codes(queue: Document) -> tuple[str, ...]:
     """Return the codes that only say why jobs wait their turn. A worker whose slots are all in use does not poll."""
-    return (*_BUSY_CODES, "no-worker") if queue["running"] else _BUSY_CODES
+    cases = ("always", "if jobs are running") if queue["running"] else ("always",)
+    return tuple(kind.code for kind in PROBLEMS.values() if kind.means_busy in cases)
 
 
 def patience_ms(queue: Document, overdue_ms: int) -> int:

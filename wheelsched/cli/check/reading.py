@@ -30,14 +30,14 @@ from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.node_client import NodeConnection
 from wheelsched.core.errors import NotFound, OutcomeUnknown, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.instants import parse_instant
+from wheelsched.core.problem_kind import CheckReports
+from wheelsched.core.problems import problem_kind
 from wheelsched.core.schemas.callbacks import NO_TOKEN
 
 _POLL_S: Final = 3.0
 # One problem can follow another, as in a rolling restart. A check waits for at most this many periods of `--confirm`.
 _CONFIRM_PERIODS_MAX: Final = 3
 _OVERVIEW_PROBLEMS_MAX: Final = 50
-# A pause is deliberate, and dead jobs are counted separately.
-_QUIET_CODES: Final = ("paused", "dying")
 _REJECTED_TOKEN: Final = "the token was rejected, or none was given; pass a valid one with --token-file or WHEELSCHED_TOKEN_FILE"
 _OUTAGE_ERRORS: Final = (CommandFailed, Unavailable, OutcomeUnknown)
 
@@ -245,7 +245,7 @@ class _ClusterReader:
 
     def _note(self, key: ProblemKey, detail: str) -> None:
         self.found.listed_codes.add(key.code)
-        if key.code not in _QUIET_CODES and key.code not in self._selection.ignored:
+        if problem_kind(key.code).check is not CheckReports.NEVER and key.code not in self._selection.ignored:
             earlier = self.found.problems.get(key)
             self.found.problems[key] = f"{earlier}; {detail}" if earlier else detail
 

@@ -1,4 +1,4 @@
-"""Turns the nodes' reports into *risks*: the warnings of the cluster's status, each with a stable code and a runbook."""
+"""Turns the nodes' reports into *risks*: the warnings of the cluster's status, each with a code from `core/problems.py`."""
 
 from __future__ import annotations
 
@@ -20,43 +20,7 @@ BEHIND_ENTRIES: Final = 100_000
 _DAY_MS: Final = 86_400_000
 BACKUP_OLD_MS: Final = 2 * _DAY_MS
 
-# Programs match these codes, so never rename one.
-RUNBOOKS: Final = {
-    "node-down": "docs/runbooks.md#wheelschednodemissing",
-    "link-broken": "docs/runbooks.md#wheelschedlinkbroken",
-    "not-ready": "docs/runbooks.md#wheelschednotready",
-    "no-leader": "docs/runbooks.md#wheelschednoleader",
-    "dispatch-late": "docs/runbooks.md#wheelscheddispatchlate",
-    "group-stalled": "docs/runbooks.md#wheelschedcanary",
-    "disk-low": "docs/runbooks.md#wheelscheddiskfull",
-    "disk-slow": "docs/runbooks.md#wheelscheddiskslow",
-    "store-damaged": "docs/runbooks.md#wheelschedstoredamaged",
-    "node-degraded": "docs/runbooks.md#wheelschednodedegraded",
-    "clock-off": "docs/runbooks.md#wheelschedclock",
-    "replica-behind": "docs/runbooks.md#wheelschedreplicabehind",
-    "standby-behind": "docs/runbooks.md#wheelschedstandbybehind",
-    "zone-risk": "docs/runbooks.md#wheelschedplacementrisk",
-    "machine-risk": "docs/runbooks.md#wheelschedplacementrisk",
-    "archive-behind": "docs/runbooks.md#wheelschedarchivebehind",
-    "backup-behind": "docs/runbooks.md#wheelschedbackupbehind",
-    "backup-old": "docs/runbooks.md#wheelschedbackupold",
-    "certificate-expires": "docs/runbooks.md#wheelschedcertificateexpires",
-    "began-empty": "docs/backups.md#restore-a-backup",
-    "data-lost": "docs/cluster.md#replace-a-node",
-    "node-abandoned": "docs/cluster.md#drain-or-remove-a-node",
-    "replication-factor": "docs/cluster.md#change-the-replication-factor",
-    "zone-unset": "docs/cluster.md#zones-and-machines",
-    "too-few-groups": "docs/backups.md#restore-into-more-groups",
-    "waiting-for-standby": "docs/regions.md#limit-the-loss",
-    "no-standby": "docs/regions.md#limit-the-loss",
-}
-
 NameOf = Callable[[int], str]
-
-
-def runbook_of(code: str) -> str:
-    """Return the manual's section for a code. A node of a later release may report a code that this one does not know."""
-    return RUNBOOKS.get(code, "docs/monitoring.md#cluster-warnings")
 
 
 def merge(reported: Iterable[Risk], listed: Iterable[Risk]) -> tuple[Risk, ...]:

@@ -33,31 +33,33 @@ TriggerName = Literal["on_time", "catch_up", "manual", "backfill"]
 # What a token may do; `admin` includes the others.
 ScopeName = Literal["produce", "work", "read", "operate", "admin"]
 
-# Conditions that need an operator's attention: first those of a queue, then of a tenant, then of the cluster.
+# The codes of the problems that the overview can list.
+# BEGIN GENERATED trouble: edit core/problems.py, and run `make generate`.
 TroubleCode = Literal[
     "paused",
     "at-cap",
     "no-worker",
-    "key-blocked",
     "late",
-    "dying",
+    "key-blocked",
     "undecodable",
+    "dying",
     "at-quota",
     "callback-failing",
     "incomplete",
     "node-down",
-    "node-degraded",
-    "no-leader",
-    "disk-low",
-    "clock-off",
-    "dispatch-late",
     "held",
+    "no-leader",
+    "dispatch-late",
+    "disk-low",
+    "node-degraded",
+    "clock-off",
+    "standby-behind",
     "zone-risk",
     "machine-risk",
-    "standby-behind",
     "backup-behind",
     "began-empty",
 ]
+# END GENERATED
 
 # The last part of an event's `type`.
 EventTypeName = Literal[

@@ -6,6 +6,7 @@ import { PauseButton, pauseText } from "../dialogs.js";
 import { count, duration, number, spaced, sum } from "../format.js";
 import { MaintenanceButtons } from "../maintenance.js";
 import { Badge, Empty, Filter, Loaded, Page, Pager, QueueLink, Table, Time, html } from "../parts.js";
+import { problemTone } from "../problems.js";
 import { isPresent, usage } from "./workers.js";
 
 /** What is told of a queue, here in columns and on its own page in large. */
@@ -41,8 +42,7 @@ export function workers({ name, waiting_workers, last_claim_at, trouble }, prese
 }
 
 export function badges({ trouble, paused }) {
-  const tone = (code) => (["no-worker", "late", "key-blocked", "undecodable"].includes(code) ? "bad" : "warn");
-  return [...new Set(paused ? ["paused", ...trouble] : trouble)].map((code) => html` <${Badge} tone=${tone(code)}>${spaced(code)}<//>`);
+  return [...new Set(paused ? ["paused", ...trouble] : trouble)].map((code) => html` <${Badge} tone=${problemTone(code)}>${spaced(code)}<//>`);
 }
 
 const title = (queue) =>

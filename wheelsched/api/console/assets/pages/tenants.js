@@ -3,8 +3,8 @@
 import { href, pick, usePoll } from "../api.js";
 import { duration, number, spaced } from "../format.js";
 import { Badge, Empty, Filter, Loaded, Page, Pager, Table, TenantLink, html } from "../parts.js";
+import { problemTone } from "../problems.js";
 
-const WARNINGS = ["paused", "at-cap", "dying"];
 const GAPS = { "no-leader": "some groups have no leader", incomplete: "some nodes have not reported" };
 const UNITS = ["B", "kB", "MB", "GB", "TB", "PB"];
 
@@ -15,7 +15,7 @@ function bytes(value) {
 
 const withLimit = (used, limit, format = number) => format(used) + (limit === null ? "" : ` of ${format(limit)}`);
 const jobsLink = (tenant, status, jobs) => (jobs ? html`<a href=${href("jobs", { tenant, status })}>${number(jobs)}</a>` : "0");
-const badge = (code) => html` <${Badge} tone=${WARNINGS.includes(code) ? "warn" : "bad"}>${spaced(code)}<//>`;
+const badge = (code) => html` <${Badge} tone=${problemTone(code)}>${spaced(code)}<//>`;
 
 const FIGURES = {
   Queued: ({ name, activity }) => jobsLink(name, "QUEUED", activity.jobs.ready),

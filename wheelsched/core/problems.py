@@ -1,0 +1,251 @@
+"""The table of problems. Each code is declared here once, and programs match it, so never rename one.
+
+The nodes and `wheelsched check` read this table. `make generate` derives `TroubleCode`, the console's severities and the reference page.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from wheelsched.core.problem_kind import REDISCOVERY_MS, CheckReports, ProblemKind, ProblemList, ProblemWitness
+
+QUEUE, TENANT, OVERVIEW, WARNINGS, CHECK = ProblemList
+AT_ONCE, IF_IT_LASTS, NEVER = CheckReports
+LEADERS, LOADED_LEADERS, NAMED_NODES, ALL_NODES, NOTICING_NODE = ProblemWitness
+
+# fmt: off
+_ROWS: Final = (
+    ProblemKind(
+        "paused", QUEUE, NEVER, ALL_NODES,
+        "The queue is paused and has due jobs.",
+        "docs/queues.md#pause-a-queue", severity="warning",
+    ),
+    ProblemKind(
+        "at-cap", QUEUE, AT_ONCE, LOADED_LEADERS,
+        "A job has been due for 10 s, and the queue's `rate_per_s` or the queue's or tenant's `max_concurrency` has been reached.",
+        "docs/runbooks.md#wheelschedqueuegrows", severity="warning", alerts=("WheelschedQueueGrows",), means_busy="always",
+    ),
+    ProblemKind(
+        "no-worker", QUEUE, IF_IT_LASTS, LOADED_LEADERS,
+        "A job has been due for `late_after_s`, and no worker has polled in that time.",
+        "docs/runbooks.md#wheelschednoworker", severity="error", alerts=("WheelschedNoWorker", "WheelschedQueueGrows"),
+        means_busy="if jobs are running",
+    ),
+    ProblemKind(
+        "late", QUEUE, IF_IT_LASTS, LOADED_LEADERS,
+        "A precise job has been due for `late_after_s`, although workers are polling or it is a callback.",
+        "docs/runbooks.md#wheelschedqueuegrows", severity="error", alerts=("WheelschedQueueGrows",), means_busy="always",
+    ),
+    ProblemKind(
+        "key-blocked", QUEUE, AT_ONCE, LOADED_LEADERS,
+        "Under `ordered_keys`, a due job has waited behind the same job for `late_after_s`.",
+        "docs/runbooks.md#wheelschedkeyblocked", severity="error", alerts=("WheelschedKeyBlocked",), means_busy="always",
+    ),
+    ProblemKind(
+        "undecodable", QUEUE, AT_ONCE, ALL_NODES,
+        "In the last two minutes, workers have snoozed jobs whose codec or key they lack.",
+        "docs/runbooks.md#wheelschedjobsundecodable", severity="error", alerts=("WheelschedJobsUndecodable",),
+    ),
+    ProblemKind(
+        "dying", QUEUE, NEVER, ALL_NODES,
+        "Jobs died in the last 15 minutes. The check reports them as failed jobs instead.",
+        "docs/runbooks.md#wheelschedjobsdie", severity="warning", alerts=("WheelschedJobsDie",),
+    ),
+    ProblemKind(
+        "overdue", CHECK, IF_IT_LASTS, LEADERS,
+        "Work has waited for longer than `--overdue`, whatever the cause.",
+        "docs/monitoring.md#why-a-job-is-waiting",
+    ),
+    ProblemKind(
+        "retrying", CHECK, AT_ONCE, LEADERS,
+        "A job has failed at least twice in a row, first longer ago than `--overdue`, and is still being retried.",
+        "docs/on-call.md#2-find-the-jobs",
+    ),
+    ProblemKind(
+        "at-quota", TENANT, AT_ONCE, ALL_NODES,
+        "A tenant has reached `max_pending` or `max_stored_bytes`, or a quota has rejected its jobs in the last minute.",
+        "docs/security.md#quotas-and-rate-limits", severity="error",
+    ),
+    ProblemKind(
+        "callback-failing", TENANT | CHECK, IF_IT_LASTS, ALL_NODES,
+        "The circuit breaker of one of a tenant's callback hosts is not closed.",
+        "docs/callbacks.md#circuit-breaker", severity="error", hidden_by_missing_node="everywhere",
+    ),
+    ProblemKind(
+        "sink-behind", CHECK, IF_IT_LASTS, LEADERS,
+        "A sink is further behind than `--overdue`, or its events expired before they were delivered.",
+        "docs/events.md#sinks-event-webhooks", hidden_by_missing_node="everywhere",
+    ),
+    ProblemKind(
+        "incomplete", TENANT, IF_IT_LASTS, ALL_NODES,
+        "A node is up but did not report its tenants, because it is overloaded or has not been upgraded.",
+        "docs/runbooks.md#wheelscheddispatchlate", severity="error",
+    ),
+    ProblemKind(
+        "unavailable", CHECK, IF_IT_LASTS, ALL_NODES,
+        "No node is available to the check.",
+        "docs/runbooks.md#wheelscheddown",
+    ),
+    ProblemKind(
+        "not-checked", CHECK, AT_ONCE, ALL_NODES,
+        "The check's token was rejected, a named queue does not exist, or the period has too many jobs to read.",
+        "docs/notifications.md#what-it-reports",
+    ),
+    ProblemKind(
+        "cluster-warning", CHECK, AT_ONCE, ALL_NODES,
+        "A node of release 0.6.0 or earlier has a warning, which has no code of its own.",
+        "docs/monitoring.md#cluster-warnings",
+    ),
+    ProblemKind(
+        "node-down", OVERVIEW | WARNINGS, IF_IT_LASTS, NAMED_NODES,
+        "A member did not respond to the overview within 1 s. It is a warning if no node reaches it, which also happens during a restart.",
+        "docs/runbooks.md#wheelschednodemissing", severity="error", alerts=("WheelschedDown", "WheelschedNodeMissing"),
+        rediscovery_ms=0, hidden_by_missing_node="nowhere",
+    ),
+    ProblemKind(
+        "link-broken", WARNINGS, IF_IT_LASTS, NAMED_NODES,
+        "Two running nodes cannot reach each other, or round trips between two active nodes exceed 300 ms.",
+        "docs/runbooks.md#wheelschedlinkbroken", alerts=("WheelschedLinkBroken",),
+    ),
+    ProblemKind(
+        "not-ready", WARNINGS, IF_IT_LASTS, NAMED_NODES,
+        "A node that has run for ten seconds is not ready, for example because of a restore's hold.",
+        "docs/runbooks.md#wheelschednotready", alerts=("WheelschedNotReady",),
+    ),
+    ProblemKind(
+        "held", OVERVIEW, AT_ONCE, LEADERS,
+        "The cluster was restored with `--hold` and has not been released.",
+        "docs/backups.md#restore-a-backup", severity="error", hidden_by_missing_node="nowhere",
+    ),
+    ProblemKind(
+        "no-leader", OVERVIEW | WARNINGS, IF_IT_LASTS, LEADERS,
+        "A group has no reachable leader. This also shows during an election.",
+        "docs/runbooks.md#wheelschednoleader", severity="error", alerts=("WheelschedNoLeader",), hidden_by_missing_node="nowhere",
+    ),
+    ProblemKind(
+        "dispatch-late", OVERVIEW | WARNINGS, IF_IT_LASTS, NAMED_NODES,
+        "A node is firing timers at least 1 s late, so jobs start late however many workers there are.",
+        "docs/runbooks.md#wheelscheddispatchlate", severity="error", alerts=("WheelschedDispatchLate",), warns_after_s=60,
+    ),
+    ProblemKind(
+        "group-stalled", WARNINGS, AT_ONCE, NOTICING_NODE,
+        "A canary job has been unfinished for 90 seconds.",
+        "docs/runbooks.md#wheelschedcanary", alerts=("WheelschedCanary",),
+    ),
+    ProblemKind(
+        "disk-low", OVERVIEW | WARNINGS, AT_ONCE, NAMED_NODES,
+        "A node is rejecting new jobs because its disk is nearly full.",
+        "docs/runbooks.md#wheelscheddiskfull", severity="error", alerts=("WheelschedDiskFull",),
+    ),
+    ProblemKind(
+        "disk-slow", WARNINGS, AT_ONCE, NAMED_NODES,
+        "A node's mean fsync takes 50 ms or more.",
+        "docs/runbooks.md#wheelscheddiskslow", alerts=("WheelschedDiskSlow",),
+        warns_after_s=180,  # One slow fsync on an idle node is forgotten sooner.
+    ),
+    ProblemKind(
+        "store-damaged", WARNINGS, AT_ONCE, NAMED_NODES,
+        "A node has found a damaged file.",
+        "docs/runbooks.md#wheelschedstoredamaged", alerts=("WheelschedStoreDamaged",),
+    ),
+    ProblemKind(
+        "node-degraded", OVERVIEW | WARNINGS, AT_ONCE, ALL_NODES,
+        "A node is [much worse than its peers](reference/cluster.md#sick-nodes).",
+        "docs/runbooks.md#wheelschednodedegraded", severity="warning", alerts=("WheelschedNodeDegraded",),
+    ),
+    ProblemKind(
+        "clock-off", OVERVIEW | WARNINGS, AT_ONCE, NAMED_NODES,
+        "A node's clock differs from the majority's by more than 250 ms.",
+        "docs/runbooks.md#wheelschedclock", severity="warning", alerts=("WheelschedClock",),
+    ),
+    ProblemKind(
+        "replica-behind", WARNINGS, IF_IT_LASTS, ALL_NODES,
+        "A voter lacks more than 100,000 log entries.",
+        "docs/runbooks.md#wheelschedreplicabehind", alerts=("WheelschedReplicaBehind",),
+    ),
+    ProblemKind(
+        "standby-behind", OVERVIEW | WARNINGS, AT_ONCE, ALL_NODES,
+        "A group's [standby lag](regions.md#add-standby-nodes) is at least 60 s.",
+        "docs/runbooks.md#wheelschedstandbybehind", severity="warning", alerts=("WheelschedStandbyBehind",),
+    ),
+    ProblemKind(
+        "zone-risk", OVERVIEW | WARNINGS, AT_ONCE, ALL_NODES,
+        "Groups would lose their majority with one zone, now or once the draining nodes are empty.",
+        "docs/runbooks.md#wheelschedplacementrisk", severity="warning", alerts=("WheelschedPlacementRisk",),
+    ),
+    ProblemKind(
+        "machine-risk", OVERVIEW | WARNINGS, AT_ONCE, ALL_NODES,
+        "Groups would lose their majority with one machine, now or once the draining nodes are empty.",
+        "docs/runbooks.md#wheelschedplacementrisk", severity="warning", alerts=("WheelschedPlacementRisk",),
+    ),
+    ProblemKind(
+        "archive-behind", WARNINGS, AT_ONCE, NOTICING_NODE,
+        "Archiving has failed for two hours.",
+        "docs/runbooks.md#wheelschedarchivebehind", alerts=("WheelschedArchiveBehind",),
+        rediscovery_ms=3_600_000 + REDISCOVERY_MS,  # The archive is written hourly.
+    ),
+    ProblemKind(
+        "backup-behind", OVERVIEW | WARNINGS, AT_ONCE, ALL_NODES,
+        "A group's [continuous backup](backups.md) lags by more than twice `backups.lag_max_s`.",
+        "docs/runbooks.md#wheelschedbackupbehind", severity="warning", alerts=("WheelschedBackupBehind",),
+    ),
+    ProblemKind(
+        "backup-old", WARNINGS, AT_ONCE, NOTICING_NODE,
+        "There is no continuous backup, and the last backup is two days old.",
+        "docs/runbooks.md#wheelschedbackupold", alerts=("WheelschedBackupOld",),
+    ),
+    ProblemKind(
+        "certificate-expires", WARNINGS, AT_ONCE, NAMED_NODES,
+        "The [renewal](security.md#renew-a-certificate) of a certificate or CA is overdue.",
+        "docs/runbooks.md#wheelschedcertificateexpires", alerts=("WheelschedCertificateExpires",),
+    ),
+    ProblemKind(
+        "began-empty", OVERVIEW | WARNINGS, AT_ONCE, ALL_NODES,
+        "The cluster began without data, but `backups.url` has an [earlier timeline](backups.md#timelines) of its name.",
+        "docs/backups.md#restore-a-backup", severity="warning",
+    ),
+    ProblemKind(
+        "data-lost", WARNINGS, AT_ONCE, ALL_NODES,
+        "A member has come back without its data.",
+        "docs/cluster.md#replace-a-node",
+    ),
+    ProblemKind(
+        "node-abandoned", WARNINGS, AT_ONCE, ALL_NODES,
+        "A dead node's replicas have moved, but it is still a member.",
+        "docs/cluster.md#drain-or-remove-a-node",
+    ),
+    ProblemKind(
+        "replication-factor", WARNINGS, AT_ONCE, ALL_NODES,
+        "The nodes' `cluster.replication_factor` is not in effect yet.",
+        "docs/cluster.md#change-the-replication-factor",
+    ),
+    ProblemKind(
+        "zone-unset", WARNINGS, AT_ONCE, ALL_NODES,
+        "Only some nodes have a `node.zone`.",
+        "docs/cluster.md#zones-and-machines",
+    ),
+    ProblemKind(
+        "too-few-groups", WARNINGS, AT_ONCE, ALL_NODES,
+        "There are more nodes than groups.",
+        "docs/backups.md#restore-into-more-groups",
+    ),
+    ProblemKind(
+        "waiting-for-standby", WARNINGS, AT_ONCE, ALL_NODES,
+        "`cluster.standby_lag_max_s` has stopped groups.",
+        "docs/regions.md#limit-the-loss",
+    ),
+    ProblemKind(
+        "no-standby", WARNINGS, AT_ONCE, ALL_NODES,
+        "`cluster.standby_lag_max_s` has no effect, because the cluster has no standby nodes.",
+        "docs/regions.md#limit-the-loss",
+    ),
+)
+# fmt: on
+
+PROBLEMS: Final = {kind.code: kind for kind in _ROWS}
+# A node of a later release may report a code that this one does not know. It is reported at once, and cleared with the most caution.
+_UNKNOWN: Final = ProblemKind("", WARNINGS, AT_ONCE, ALL_NODES, "", "docs/monitoring.md#cluster-warnings")
+
+
+def problem_kind(code: str) -> ProblemKind:
+    return PROBLEMS.get(code, _UNKNOWN)
