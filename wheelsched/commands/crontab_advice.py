@@ -16,6 +16,7 @@ _REWORDINGS: Final = {
     r"create one with every_s and overlap forbid": "write an interval such as @every 1m, and give --overlap forbid",
     r"use every_s for a longer interval": "for a longer interval, write one such as @every 90m",
     r"use every_s for less than a minute": "for less than a minute, write an interval such as @every 30s",
+    r"write MON#1 and leave \* as the day of month": "leave * as the day of week, and let the command check for Monday",
     r"use start_at and end_at for the year": "let the command check for the year",
     r"write '[^']*(#|\dL|\dW|\bL|\bH\b)[^']*'": "write five fields without H, L, W or #",
     r"or import the output of": "or use the output of",

@@ -1,4 +1,8 @@
-"""Build the `warnings` of a schedule: sentences about behaviour that may surprise its author."""
+"""Build the `warnings` of a schedule: sentences about behaviour that may surprise its author.
+
+Clients log each kind of warning once, and tell the kinds apart by the last four words that contain no digit or slash
+(`client/schedule_warnings.py`). So every sentence needs an ending of its own, with none of the schedule's values in it.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from wheelsched.core.instants import format_instant
 from wheelsched.cron.calendar import text_of
 from wheelsched.cron.expression import CronExpression, DstPolicy
 from wheelsched.cron.fields import FIELDS
@@ -23,8 +28,8 @@ _CYCLES: Final = ("hour", "day", "month", "year", "week")
 def warnings(expression: CronExpression, zone: TimeZoneOffsets, now_ms: int) -> tuple[str, ...]:
     """Return sentences that warn a schedule's author about surprising behaviour.
 
-    They cover an expression that never runs, one that runs at the crowded minute 0, a step larger than its field, a misleading zone name,
-    and clock changes in the coming year that affect a run.
+    They cover an expression that never runs, one that runs at the crowded minute 0, a step larger than its field, two restricted day
+    fields, a misleading zone name, and clock changes in the coming year that affect a run.
     """
     found: list[str] = []
     if next_after(expression, zone, now_ms) is None:
@@ -32,10 +37,30 @@ def warnings(expression: CronExpression, zone: TimeZoneOffsets, now_ms: int) -> 
     if expression.minutes == 1 and not expression.hashed_minute:
         found.append("most schedules run at minute 0; if any minute will do, use H to spread the load")
     found.extend(_on_steps(expression))
+    found.extend(_on_days(expression))
     found.extend(_on_zone(zone.name))
     for transition in zone.transitions(now_ms + 1, now_ms + AHEAD_MS + 1):
         found.extend(_on_change(expression, zone, transition))
     return tuple(found)
+
+
+def default_anchor_warnings(every_ms: int, anchor_ms: int, start_ms: int) -> tuple[str, ...]:
+    """Return a warning if an interval that was given no anchor would run at other times when counted from its start, which may be -1."""
+    if start_ms == -1 or (start_ms - anchor_ms) % every_ms == 0:
+        return ()
+    return (
+        f"every_s counts from {format_instant(anchor_ms)}, when it was set, and not from start_at; "
+        "to count from start_at, give anchor_at the same value",
+    )
+
+
+def _on_days(expression: CronExpression) -> Iterator[str]:
+    _, _, days, _, weekdays = expression.resolved.split()
+    if not days.startswith("*") and not weekdays.startswith("*"):
+        yield (
+            f"it runs when either day of month {days} or day of week {weekdays} matches, not only when both do; "
+            "for a day such as the first Monday, write MON#1 and leave * as the day of month"
+        )
 
 
 def _on_steps(expression: CronExpression) -> Iterator[str]:
