@@ -19,6 +19,7 @@ from wheelsched.client.encoding import decode_json, encode_json, encode_object, 
 from wheelsched.client.job_options import NewJob, RetryPolicy
 from wheelsched.client.jobs import Jobs, Listed
 from wheelsched.client.queues import DeadLetters, Queues
+from wheelsched.client.schedule_warnings import log_warnings
 from wheelsched.client.schedules import Schedules
 from wheelsched.client.types import Attempt, Backfilled, Job, Page, Queue, Runs
 from wheelsched.core.errors import WheelschedError
@@ -149,13 +150,14 @@ class EarlierAsyncClient:
         return await self.dead_letters.discard(queue, "all" if job_ids is None else job_ids, error_contains=error_contains, limit=limit)
 
     async def create_schedule(self, name: str, spec: Mapping[str, Any], *, idempotency_key: str | None = None) -> Document:
-        return await self._document("POST", "/v1/schedules", body=_encode({**spec, "name": name}), **self._calls.once(idempotency_key))
+        body = _encode({**spec, "name": name})
+        return _log_warnings(await self._document("POST", "/v1/schedules", body=body, **self._calls.once(idempotency_key)))
 
     async def put_schedule(self, name: str, spec: Mapping[str, Any], *, if_version: int | None = None) -> Document:
-        return await self._document("PUT", _path(name), body=_encode(spec), **at_version(if_version))
+        return _log_warnings(await self._document("PUT", _path(name), body=_encode(spec), **at_version(if_version)))
 
     async def patch_schedule(self, name: str, changes: Mapping[str, Any], *, if_version: int | None = None) -> Document:
-        return await self._document("PATCH", _path(name), body=_encode(changes), **at_version(if_version))
+        return _log_warnings(await self._document("PATCH", _path(name), body=_encode(changes), **at_version(if_version)))
 
     async def put_schedules(
         self, specs: Iterable[Mapping[str, Any]], *, return_errors: bool = False
@@ -245,7 +247,13 @@ class _Stored(msgspec.Struct):
     problem: Document | None = None
 
     def value(self) -> Document | WheelschedError:
-        return _decode(self.schedule) if bytes(self.schedule) else item_error(self.status, self.problem)
+        return _log_warnings(_decode(self.schedule)) if bytes(self.schedule) else item_error(self.status, self.problem)
+
+
+def _log_warnings(stored: Document) -> Document:
+    """Log the warnings of a schedule that was just stored, and return it."""
+    log_warnings(stored.get("name", ""), stored.get("warnings", ()))
+    return stored
 
 
 def _path(name: str) -> str:

@@ -17,6 +17,7 @@ from wheelsched.client.codec_repeats import keep_unchanged_payloads, original_jo
 from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment, wrong_argument
 from wheelsched.client.job_options import WORK, JobOptions, NewJob, Work, WorkOptions, is_function, payload_of, time_of, work_of
+from wheelsched.client.schedule_warnings import log_warnings
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Backfilled, Job, Page, Preview, Runs, Schedule
 from wheelsched.core.errors import IdempotencyKeyReused, NotFound, OutcomeUnknown, VersionMismatch, WheelschedError
@@ -30,9 +31,9 @@ class Timetable(TypedDict, total=False):
         cron: A cron expression.
         time_zone: The IANA time zone for `cron`. The default is UTC.
         every_s: A fixed interval, instead of `cron`.
-        anchor_at: The time from which `every_s` is counted. The default is the schedule's creation.
-        start_at: There are no runs before this time.
-        end_at: There are no runs at or after this time.
+        anchor_at: The time from which `every_s` is counted. The default is the schedule's creation, even with `start_at`.
+        start_at: No run is scheduled before this time.
+        end_at: No run is scheduled at or after this time. Jitter or a start window can delay the last run beyond it.
         skip_dates: Up to 1,000 dates without runs, such as holidays. They are dates in `time_zone`, or in UTC for `every_s`.
     """
 
@@ -255,7 +256,10 @@ def _path(name: str) -> str:
 
 
 class Schedules:
-    """Create, inspect and run schedules. Available as `client.schedules`."""
+    """Create, inspect and run schedules. Available as `client.schedules`.
+
+    Storing a schedule logs its `warnings` to `wheelsched.client.schedules`, once for each kind in a process.
+    """
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -272,7 +276,7 @@ class Schedules:
             idempotency_key: Repeating a create with the same key and options returns the original schedule. The default is a random key.
         """
         body = await self._encode(NewSchedule(name, queue, payload, **options))
-        return await self._schedule("POST", "/v1/schedules", body=body, **self._calls.once(idempotency_key))
+        return await self._store("POST", "/v1/schedules", body=body, **self._calls.once(idempotency_key))
 
     async def put(
         self, name: str, queue: str | NewJob, payload: Any = None, *, if_version: int | None = None, **options: Unpack[ScheduleOptions]
@@ -288,7 +292,7 @@ class Schedules:
             if_version: Raise `VersionMismatch` unless the schedule still has this version.
         """
         body = await self._encode(NewSchedule(name, queue, payload, **options))
-        return await self._schedule("PUT", _path(name), body=body, **at_version(if_version))
+        return await self._store("PUT", _path(name), body=body, **at_version(if_version))
 
     async def put_many(
         self, schedules: Iterable[NewSchedule | Mapping[str, Any]], *, return_errors: bool = False
@@ -305,6 +309,9 @@ class Schedules:
         wanted = [schedule if isinstance(schedule, NewSchedule) else _schedule_from_fields(schedule) for schedule in schedules]
         items = [await by_reference(self._calls, await self._encode(schedule)) for schedule in wanted]
         results = await self._calls.send_many("/v1/schedules:batch", "schedules", items, _Stored)
+        for result in results:
+            if isinstance(result, Schedule):
+                log_warnings(result.name, result.warnings)
         if not return_errors and any(isinstance(result, WheelschedError) for result in results):
             raise BatchFailed(results, "schedules")
         return results
@@ -319,14 +326,14 @@ class Schedules:
         body = _own({field: value for field, value in changes.items() if field in _OWN})
         nested = {field: value for field, value in changes.items() if field not in _OWN}
         if not nested:
-            return await self._schedule("PATCH", _path(name), body=encode_object(body), **at_version(if_version))
+            return await self._store("PATCH", _path(name), body=encode_object(body), **at_version(if_version))
         tries = 0
         while True:
             tries += 1
             current = await self._calls.ask("GET", _path(name), _Current)
             merged = seal_request(self._calls.codec, encode_object({**body, **current.changed(nested)}))
             try:
-                return await self._schedule("PATCH", _path(name), body=merged, **at_version(if_version or current.version))
+                return await self._store("PATCH", _path(name), body=merged, **at_version(if_version or current.version))
             except (VersionMismatch, OutcomeUnknown):
                 # Somebody else changed it meanwhile, or this very change did.
                 if if_version is not None or tries > self._calls.transport.retries:
@@ -447,6 +454,11 @@ class Schedules:
         if codec is None:
             return body
         return await keep_unchanged_payloads(self._calls, codec, _path(schedule.name), seal_request(codec, body))
+
+    async def _store(self, method: str, path: str, **options: Any) -> Schedule:
+        stored = await self._schedule(method, path, **options)
+        log_warnings(stored.name, stored.warnings)
+        return stored
 
     async def _schedule(self, method: str, path: str, **options: Any) -> Schedule:
         if "body" in options:
