@@ -21,6 +21,7 @@ from wheelsched.client import AsyncClient, Backoff, NewSchedule, Schedule
 from wheelsched.client.codec import fields_of
 from wheelsched.client.codec_repeats import is_same_json
 from wheelsched.client.encoding import encode_json, encode_object
+from wheelsched.client.schedule_warnings import log_warnings
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.core.envelopes import MARK
 from wheelsched.core.errors import Forbidden, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
@@ -171,6 +172,8 @@ async def _store(
             failed.append((schedule, before))
         elif not (keep_edits and before is not None and _has_definition(before, schedule) and _has_payloads(client, before, schedule)):
             needed.append((schedule, before))
+        else:
+            log_warnings(before.name, before.warnings)
     results = await client.schedules.put_many([schedule for schedule, _ in needed], return_errors=True)
     for (schedule, before), result in zip(needed, results, strict=True):
         if isinstance(result, WheelschedError):
