@@ -18,6 +18,7 @@ from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
 from wheelsched.cli.options import DURATION, JSON, KEY, TIME, CommandContext, given_options, remote_options, work_options
+from wheelsched.client.schedule_warnings import is_logged, log_warnings
 from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy
 
@@ -51,7 +52,7 @@ def when(schedule: Mapping[str, Any]) -> str:
     """Describe a schedule's timing, such as `0 9 * * *`, `every 90 s` or `manual`."""
     if schedule.get("cron"):
         return str(schedule["cron"])
-    return f"every {schedule['every_s']:g} s" if schedule.get("every_s") else "manual"
+    return f"every {schedule['every_s']:.12g} s" if schedule.get("every_s") else "manual"
 
 
 def schedule_cells(schedule: dict[str, Any]) -> tuple[object, ...]:
@@ -195,7 +196,14 @@ def _put_many(session: CommandContext, source: IO[bytes]) -> int:
     items = ((line, text) for line, text, _ in lines_of(source, "a name and a job_template"))
     resume_hint = "repeat the command; schedules that were already stored will not change"
     sent = send(
-        session, "/v1/schedules:batch", "schedules", items, doing="storing schedules", done="schedules stored", resume_hint=resume_hint
+        session,
+        "/v1/schedules:batch",
+        "schedules",
+        items,
+        doing="storing schedules",
+        done="schedules stored",
+        resume_hint=resume_hint,
+        on_done=lambda _line, result: log_warnings(result.schedule["name"], result.schedule.get("warnings", ())),
     )
     report_lines(session, sent, "schedules stored")
     return FAILURE if sent.refused else OK
@@ -237,18 +245,20 @@ def set_(session: CommandContext, name: str, unset: tuple[str, ...], if_version:
 
 
 def _report(session: CommandContext, schedule: dict[str, Any]) -> None:
-    """Print a schedule that was just stored, with its next runs and warnings."""
+    """Print a schedule that was just stored, with its next run. The client has logged most of its warnings, which go to stderr."""
     output = session.output
     if output.as_json:
         output.document(schedule)
         return
     zone = f" {schedule['time_zone']}" if schedule.get("time_zone") else ""
     paused = ", paused" if schedule.get("paused") else ", in shadow mode" if schedule.get("shadow") else ""
-    output.say(f"{schedule['name']} version {schedule['version']}: {when(schedule)}{zone}{paused}")
+    timing = schedule["words"].lower() if schedule.get("every_s") and schedule.get("words") else when(schedule)
+    output.say(f"{schedule['name']} version {schedule['version']}: {timing}{zone}{paused}")
     if schedule.get("next_runs"):
         output.say(f"  next {_both(schedule, 0)}")
     for warning in schedule.get("warnings") or ():
-        output.say(f"  note: {warning}")
+        if not is_logged(warning):
+            output.say(f"  note: {warning}")
 
 
 def _both(found: Mapping[str, Any], index: int) -> str:
@@ -347,6 +357,7 @@ def preview_here(spec: Mapping[str, Any], *, name: str | None, after: str | None
     from wheelsched.core.instants import format_instant
     from wheelsched.cron import ScheduleTiming, ZoneData, parse, warnings
     from wheelsched.cron.holidays import parse_day
+    from wheelsched.cron.schedule_warnings import default_anchor_warnings
 
     if spec.get("cron") is not None and spec.get("every_s") is not None:
         raise click.UsageError("give --every or a cron expression, not both")
@@ -359,11 +370,12 @@ def preview_here(spec: Mapping[str, Any], *, name: str | None, after: str | None
     skip_days = [parse_day(text) for text in spec.get("skip_dates", ())]
     if spec.get("cron") is None:
         if not EVERY_S_MIN <= spec["every_s"] <= DELAY_S_MAX:
-            raise click.UsageError(f"--every {spec['every_s']:g} s is out of range; use {EVERY_S_MIN} to {DELAY_S_MAX:,} s")
+            raise click.UsageError(f"--every {spec['every_s']:.12g} s is out of range; use {EVERY_S_MIN} to {DELAY_S_MAX:,} s")
         anchor_ms = instants["anchor_at"] if instants["anchor_at"] >= 0 else now_ms
         timing = ScheduleTiming.of_interval(round(spec["every_s"] * 1000), anchor_ms, *bounds)
         runs = timing.skipping(skip_days).upcoming(after_ms, count)
-        return {"next_runs": [format_instant(at_ms) for at_ms in runs], "next_runs_local": [], "warnings": []}
+        advice = default_anchor_warnings(timing.every_ms, anchor_ms, instants["start_at"]) if instants["anchor_at"] < 0 else ()
+        return {"next_runs": [format_instant(at_ms) for at_ms in runs], "next_runs_local": [], "warnings": list(advice)}
     expression = parse(spec["cron"], name=name)
     zone = ZoneData.of_package().zone(spec.get("time_zone") or "UTC")
     runs = ScheduleTiming.of_cron(expression, zone, *bounds).skipping(skip_days).upcoming(after_ms, count)

@@ -371,7 +371,7 @@ def _add(collector: ImportPlanBuilder, entry: _BeatEntry, settings: CelerySettin
         zone = entry.zone or settings.zone(collector)
     else:
         every_s = _seconds(entry.timing.every_s)
-        source = f"every {every_s:g} s"
+        source = f"every {every_s:.12g} s"
         if entry.start_at_ms is None:
             warnings.append("beat counts an interval from its last run, but every_s counts from the import")
         if entry.timing.relative:

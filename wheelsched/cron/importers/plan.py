@@ -114,7 +114,7 @@ class ScheduleToImport:
     @property
     def when(self) -> str:
         """Return the timing for display, such as `0 3 * * *` or `every 90 s`."""
-        return self.cron if self.cron is not None else f"every {self.every_s:g} s"
+        return self.cron if self.cron is not None else f"every {self.every_s:.12g} s"
 
     def spec(self, *, shadow: bool = False) -> dict[str, Any]:
         """Return the body of `PUT /v1/schedules/{name}`, omitting fields that have the server's defaults."""
