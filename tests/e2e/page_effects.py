@@ -200,6 +200,17 @@ def check_running_workers(reader, client):
     result_of(client, client.schedules.run("invoices.billing.send_invoices"))
 
 
+@effect_of("apscheduler-rq")
+def check_apscheduler_guide(reader, client):
+    with reader.names["worker_thread"]():
+        wait_for_schedule(client, "bot.bot.tidy")
+        assert [result_of(client, client.schedules.run(name)) for name in ("bot.bot.tidy", "7-stand-up")] == ["tidied", "told 7: stand-up"]
+    (dentist,) = jobs_in(client, "bot", job_key="7:dentist")
+    assert (dentist.status, dentist.retry["max_attempts"]) == ("SCHEDULED", 1)
+    stored = {each.name: (each.time_zone, each.overlap, each.retry["max_attempts"]) for each in client.schedules.list()}
+    assert stored == dict.fromkeys(["7-stand-up", "bot.bot.tidy"], ("Europe/Berlin", "forbid", 1))
+
+
 @effect_of("schedules")
 def check_schedules(reader, client):
     for name, team in {"reports.reports.digest": "everyone", "digest": "sales"}.items():
