@@ -94,7 +94,6 @@ async def test_each_trigger_has_the_same_next_times_as_in_apscheduler(stored_at)
                 assert expected and await our_times(node.client, ours, zone, now) == expected, (theirs, zone)
 
 
-
 def stated_difference(sentence):
     """Return the local times that only APScheduler has, and those that only wheelsched has, according to a sentence of the guide."""
     if found := re.fullmatch(r"It runs at (\S+) there, and (?:at (\S+)|is skipped) here\.", sentence):
