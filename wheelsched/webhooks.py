@@ -67,8 +67,11 @@ def verify(
 ) -> Callback:
     """Check a callback's signature and return its contents.
 
-    Raises `InvalidSignature` if a header is missing or malformed, the timestamp is out of range, or no signature matches. Raises ValueError
-    if a secret is malformed.
+    Raises `InvalidSignature` if a header is missing or malformed, the timestamp is out of range, or no signature matches. Respond to
+    that with 401.
+
+    Raises ValueError if a secret is empty or malformed or `tolerance_s` is negative, and TypeError if `secrets` is None. Those are mistakes
+    in the receiver, so respond with 503, which makes the job wait.
 
     Args:
         body: The request body exactly as received, before any parsing.
@@ -77,11 +80,15 @@ def verify(
         tolerance_s: How far the request's timestamp may be from the current time, in either direction.
         now: Returns the current Unix time. Replace it in tests.
     """
+    if secrets is None:
+        raise TypeError(f"the signing secret is missing: expected {SECRET_PREFIX} followed by base64, not None")
     keys = [_key_of(secret) for secret in ((secrets,) if isinstance(secrets, str) else secrets)]
     del secrets  # An error tracker would send it with the traceback.
     _check_keys(keys)
     if not keys:
         raise ValueError("at least one signing secret is required")
+    if tolerance_s < 0:
+        raise ValueError(f"tolerance_s must be 0 or more, not {tolerance_s}")
     found = {name.lower(): value for name, value in headers.items()}
     try:
         message_id, timestamp, signatures = (found[f"webhook-{name}"] for name in ("id", "timestamp", "signature"))

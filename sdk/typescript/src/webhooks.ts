@@ -37,7 +37,10 @@ export interface VerifyOptions {
 }
 
 /**
- * Checks a callback's signature and returns its contents. Throws `InvalidSignatureError` if it cannot be verified.
+ * Checks a callback's signature and returns its contents. Throws `InvalidSignatureError` if it cannot be verified. Respond to that with 401.
+ *
+ * Any other error is a mistake in the receiver, such as a missing or malformed secret, or a body that has been parsed. Respond with 503,
+ * which makes the job wait.
  *
  * @param body The request body exactly as received, before any parsing.
  * @param secrets This host's signing secret, or several during a rotation. One match is enough.
@@ -50,6 +53,7 @@ export function verifyCallback<Payload = unknown>(
 ): Callback<Payload> {
   const keys = keysOf(secrets);
   const bytes = bytesOf(body);
+  if (!(toleranceS >= 0)) throw new RangeError(`toleranceS must be 0 or more, not ${toleranceS}`);
   const entries = Symbol.iterator in headers ? [...headers] : Object.entries(headers);
   const found = new Map(entries.map(([name, value]) => [name.toLowerCase(), Array.isArray(value) ? value.join(" ") : value]));
   const required = (name: string) => {

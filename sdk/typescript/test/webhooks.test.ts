@@ -55,3 +55,10 @@ test("a malformed secret or a parsed body is the caller's mistake", () => {
   }
   assert.throws(() => verifyCallback({} as never, {}, SECRET), /express\.raw/);
 });
+
+test("an invalid tolerance is the caller's mistake, not the sender's", () => {
+  const headers = signCallback("{}", { idempotencyKey: "k", secrets: SECRET });
+  for (const toleranceS of [Number.NaN, -1]) {
+    assert.throws(() => verifyCallback("{}", headers, SECRET, { toleranceS }), { name: "RangeError", message: /toleranceS/ });
+  }
+});
