@@ -70,6 +70,8 @@ class StandIn:
             call = verify(await request.read(), request.headers, self._signing_secret)
         except InvalidSignature:
             return web.Response(status=401)
+        except ValueError as error:  # The secret is malformed. With 503, the job waits until that is fixed.
+            return web.Response(status=503, text=str(error))
         self._record("webhooks", call.idempotency_key, call.payload["reference"], call.payload["cents"])
         return web.Response(status=204)
 
