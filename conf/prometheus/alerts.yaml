@@ -239,6 +239,15 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedclock
 
+      - alert: WheelschedDataAhead
+        expr: max(wheelsched_data_ahead_seconds) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: 'The data is {{ $value | humanizeDuration }} ahead of the clock, so schedules may not be running'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          runbook_url: docs/runbooks.md#wheelscheddataahead
+
       - alert: WheelschedReplicaBehind
         expr: wheelsched_replica_lag_entries > 100000
         for: 10m

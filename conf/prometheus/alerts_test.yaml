@@ -44,6 +44,7 @@ tests:
       - {series: 'wheelsched_fsync_seconds_bucket{le="5.0"}', values: '0+1000x70'}
       - {series: 'wheelsched_fsync_seconds_bucket{le="+Inf"}', values: '0+1000x70'}
       - {series: 'wheelsched_clock_offset_seconds{peer="n2"}', values: '0.15x70'}
+      - {series: wheelsched_data_ahead_seconds, values: '0x70'}
       - {series: wheelsched_node_degraded, values: '0x64 1 0x4'}
       - {series: 'wheelsched_replica_lag_entries', values: '90000x70'}
       - {series: 'wheelsched_audit_repairs_total', values: '1x70'}
@@ -289,6 +290,14 @@ tests:
       - {series: 'wheelsched_ready', values: '0+0x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedClock"}', value: 1}]}
+
+  - name: WheelschedDataAhead
+    interval: 1m
+    input_series:
+      - *scraped
+      - {series: 'wheelsched_data_ahead_seconds', values: '86400-60x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDataAhead"}', value: 1}]}
 
   - name: WheelschedReplicaBehind
     interval: 1m

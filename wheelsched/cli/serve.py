@@ -30,6 +30,7 @@ from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 from wheelsched.cli.processes.preflight import check_no_data_left_out, prepare_machine
 from wheelsched.cli.processes.supervisor import ProcessSupervisor
+from wheelsched.cli.unset_clock import wait_until_set
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.node_process_layout import own_http_port, process_names, split_process_name
 from wheelsched.core.platforms import call_on_signal
@@ -103,7 +104,7 @@ def dev(
     settings = load()
     if settings.cluster.nodes or settings.http.tls.cert_file or settings.backups.url:
         reject_on_windows("a node with cluster.nodes, http.tls or backups.url")
-    return run_node(settings, load, output)
+    return run_node(settings, load, output, is_dev=True)
 
 
 @click.command()
@@ -159,12 +160,18 @@ async def _supervise(settings: Settings, load: Callable[[], Settings], output: O
 
 
 def run_node(
-    settings: Settings, load: Callable[[], Settings], output: Output, *, without: tuple[str, ...] = (), if_removed: int = OK
+    settings: Settings,
+    load: Callable[[], Settings],
+    output: Output,
+    *,
+    without: tuple[str, ...] = (),
+    if_removed: int = OK,
+    is_dev: bool = False,
 ) -> int:
     """Run a node until a signal stops it, and return the exit code.
 
     `load` reads the settings again on each SIGHUP. `without` names nodes not to wait for on a cluster's first start. `if_removed` is the
-    exit code for a node that stops because it has left its cluster.
+    exit code for a node that stops because it has left its cluster. With `is_dev`, any date will do, because people test with old ones.
     """
     allow_open_files()
     reuse_large_buffers()
@@ -174,7 +181,7 @@ def run_node(
     if not trusts_any_authority():
         log.warning("no_trusted_authorities", remedy=NO_AUTHORITY_REMEDY)
     tracing.start_export("wheelsched")
-    return run_loop(lambda: _serve(settings, load, output, without, if_removed))
+    return run_loop(lambda: _serve(settings, load, output, without, if_removed, is_dev))
 
 
 def _log_ineffective(settings: Settings) -> None:
@@ -219,7 +226,9 @@ def _first(group: BaseExceptionGroup[Any]) -> Exception:
     return error
 
 
-async def _serve(settings: Settings, load: Callable[[], Settings], output: Output, without: tuple[str, ...], if_removed: int) -> int:
+async def _serve(
+    settings: Settings, load: Callable[[], Settings], output: Output, without: tuple[str, ...], if_removed: int, is_dev: bool
+) -> int:
     stop, reload = _StopSignal(), ConfigReloadHandler(settings, load)
     stop.listen()
     reload.listen()
@@ -232,7 +241,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
         check_aiohttp(asyncio.get_running_loop())
     except UnsupportedAiohttp as error:
         raise CommandFailed(str(error)) from error
-    opening = asyncio.ensure_future(_open(settings, output, without))
+    opening = asyncio.ensure_future(_open(settings, output, without, is_dev))
     if await stop.wait_or(opening):
         # A cluster's first start waits for all of its nodes. Nothing has been served yet, so it is safe to cancel.
         opening.cancel()
@@ -274,12 +283,15 @@ async def _run(node: Node) -> None:
         ) from group
 
 
-async def _open(settings: Settings, output: Output, without: tuple[str, ...]) -> Node:
+async def _open(settings: Settings, output: Output, without: tuple[str, ...], is_dev: bool) -> Node:
     """Open the node and return it, ready to run."""
     from wheelsched.api.codec.job_history import archive_line
     from wheelsched.node import open_node
+    from wheelsched.node.build import open_real_clock
     from wheelsched.store.errors import StoreError
 
+    if settings.clock.kind == "real" and not is_dev:
+        await wait_until_set(open_real_clock(settings))
     own = own_address(settings)
     if own is not None:
         names = ", ".join(node.id for node in settings.cluster.nodes)

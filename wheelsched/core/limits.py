@@ -96,3 +96,6 @@ assert PAYLOAD_BYTES_MAX * 2 <= COMMAND_BYTES_MAX, "a command holds a payload an
 assert COMMAND_BYTES_MAX <= ENTRY_BYTES_MAX
 assert PAYLOAD_BYTES_DEFAULT <= PAYLOAD_BYTES_MAX < REQUEST_BYTES_MAX <= BATCH_BYTES_MAX
 assert LOG_BYTES_MAX // LOG_LINE_OVERHEAD_BYTES < LOG_LINES_MAX // 2, "the lines that are read from either end fill a log"
+
+# A clock that goes back by more than this was wrong, or is now. A smaller step is an ordinary correction.
+CLOCK_STEP_BACK_MS_MAX = 60_000

@@ -20,7 +20,7 @@ class ProblemList(Flag):
     CHECK = auto()  # `wheelsched check` finds it by itself
 
 
-# The lists whose codes make up `TroubleCode`. Nodes send these to each other, and an earlier release cannot decode a new one.
+# The lists whose codes make up `TroubleCode`. Nodes send a queue's codes to each other, and an earlier release cannot decode a new one.
 TROUBLE_LISTS: Final = ProblemList.QUEUE | ProblemList.TENANT | ProblemList.OVERVIEW
 
 

@@ -155,8 +155,13 @@ _ROWS: Final = (
     ),
     ProblemKind(
         "clock-off", OVERVIEW | WARNINGS, AT_ONCE, NAMED_NODES,
-        "A node's clock differs from the majority's by more than 250 ms.",
+        "A node's clock differs from the majority's by more than 250 ms. If it is ahead, the node may be using the others' time instead.",
         "docs/runbooks.md#wheelschedclock", severity="warning", alerts=("WheelschedClock",),
+    ),
+    ProblemKind(
+        "data-ahead", OVERVIEW | WARNINGS, AT_ONCE, LEADERS,
+        "The stored data is dated more than a minute in the future, because a clock was ahead or is now behind. Schedules may not run.",
+        "docs/runbooks.md#wheelscheddataahead", severity="error", alerts=("WheelschedDataAhead",), hidden_by_missing_node="nowhere",
     ),
     ProblemKind(
         "replica-behind", WARNINGS, IF_IT_LASTS, ALL_NODES,

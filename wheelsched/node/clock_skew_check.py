@@ -15,6 +15,8 @@ SETTLE_MS = 10_000
 # Running peers respond within a ping or two. After this long, the responses received so far are enough.
 HEARD_MS = 2_000
 POLL_MS = 20
+# If NTP steps all the clocks, the nodes confirm each other's leaps well within this time.
+LASTING_LEAP_MS = 10_000
 
 log = structlog.get_logger()
 
@@ -34,6 +36,13 @@ class ClockSkewMonitor:
     offsets: ClockOffsets
     is_off: bool = False
     has_measured_majority: bool = False
+    _agreed_at_mono_ms: int | None = None  # when this node last used its machine's time
+
+    @property
+    def lasting_leap_ms(self) -> int:
+        """How far this machine's clock is ahead of the time that the node uses, if its peers have long failed to confirm that."""
+        is_lasting = self._agreed_at_mono_ms is not None and self.clock.mono_ms() - self._agreed_at_mono_ms >= LASTING_LEAP_MS
+        return self.clock.doubted_ms if is_lasting else 0
 
     def check(self) -> None:
         """Update `is_off`, and accept a forward jump of the clock if the majority confirms it. Call this several times a second."""
@@ -43,6 +52,8 @@ class ClockSkewMonitor:
         if (doubted_ms := clock.doubted_ms) and self.offsets.is_confirmed(wall_ms=clock.machine_wall_ms(), mono_ms=mono_ms):
             log.info("clock_leap_confirmed", ms=doubted_ms)
             clock.believe()
+        if self._agreed_at_mono_ms is None or not clock.doubted_ms:
+            self._agreed_at_mono_ms = mono_ms
         is_off = self.offsets.is_off(wall_ms=clock.wall_ms(), mono_ms=mono_ms)
         if is_off != self.is_off:
             self.is_off = is_off

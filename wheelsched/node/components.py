@@ -26,6 +26,7 @@ from wheelsched.node.format_upgrade import FormatUpgrader
 from wheelsched.node.meta_effects import effects_of_rows
 from wheelsched.node.virtual_time import VirtualClockTask, VirtualTimeDriver
 from wheelsched.runtime.clock import VirtualClock
+from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.file_watcher import FileWatcher
 from wheelsched.runtime.loop_lag import LoopLagMonitor
 from wheelsched.runtime.metrics import Metrics
@@ -44,6 +45,7 @@ from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.callbacks.target_health import TargetHealthService
 from wheelsched.services.claims import ClaimService
 from wheelsched.services.diagnostics.cluster_overview import ClusterOverviewService
+from wheelsched.services.diagnostics.data_time import DataTime
 from wheelsched.services.diagnostics.dead_letters import DeadLetterGrouper
 from wheelsched.services.diagnostics.demand import WorkerDemandCounter
 from wheelsched.services.diagnostics.job_search import JobSearchService
@@ -143,6 +145,8 @@ class NodeComponents:
 
         # Replication, the scheduler, and routing to other nodes.
         replicas = self.replicas = self.make_replicas(self)
+        expiry = self.expiry = ExpiryClock(clock)
+        self.data_time = DataTime(replicas, clock)
         archive_line = self.archive_line
         line_of = None if archive_line is None else lambda state: archive_line(self.jobs, state)
         dispatcher = self.dispatcher = Dispatcher(
@@ -155,11 +159,12 @@ class NodeComponents:
             metrics,
             self.read_zones(),
             group_count=self.group_count,
+            expiry=expiry,
             callback_slots=settings.executor.max_concurrency,
             executor_count=settings.executor.processes,
             weight_of=self._weight_of,
             is_contended=self.is_contended,
-            make_purger=partial(ArchivingPurger, settings, store, replicas, clock, rng, line_of) if settings.archive.url else None,
+            make_purger=partial(ArchivingPurger, settings, store, replicas, clock, expiry, rng, line_of) if settings.archive.url else None,
         )
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
         self.meta_gate: MetaGate | None = None  # a single node always has the latest settings
@@ -196,7 +201,9 @@ class NodeComponents:
         # Callbacks, blobs and backups.
         self.targets = TargetHealthService(dispatcher.callbacks, leaders, clock, settings.node.id)
         self.signing = SigningKeyService(store, clock, leaders.propose_meta, leaders.catch_up)
-        self.blobs = BlobService(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold, lambda: self.upgrade.format)
+        self.blobs = BlobService(
+            settings, store, replicas, leaders, clock, expiry, rng, lambda: dispatcher.on_hold, lambda: self.upgrade.format
+        )
         self.archive = dispatcher.purger if isinstance(dispatcher.purger, ArchivingPurger) else None
         self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
         self.detached_backups = DetachedBackups(self.backups, leaders)
@@ -220,7 +227,7 @@ class NodeComponents:
         self.selections = BulkJobSelector(store, replicas, jobs, dispatcher.timetable, leaders)
         self.recent_jobs = RecentJobLister(store, jobs, leaders)
         self.job_search = JobSearchService(store, dispatcher.queues, jobs, leaders)
-        self.waits = WaitExplainer(dispatcher, jobs, queues, leaders, clock, settings.node.id)
+        self.waits = WaitExplainer(dispatcher, jobs, queues, leaders, clock, self.data_time, settings.node.id)
         self.dead_letters = DeadLetterGrouper(dispatcher, jobs, queues, leaders)
         self.overviews = OverviewService(
             store,
@@ -230,6 +237,7 @@ class NodeComponents:
             clock,
             name_of=self._name_of,
             is_clock_off=self._is_clock_off,
+            describe_data_ahead=self.describe_data_ahead,
             membership=lambda: self.membership,
             backup_trouble=lambda: self.continuous_backups.trouble(),
         )
@@ -252,6 +260,7 @@ class NodeComponents:
             replicas,
             leaders,
             clock,
+            expiry,
             rng,
             self.blobs,
             feed_id=self.feed.identity,
@@ -319,7 +328,15 @@ class NodeComponents:
         return b"" if self.membership is None else self.membership.cluster_id
 
     def _is_clock_off(self) -> bool:
-        return self.network is not None and self.network.clock_guard is not None and self.network.clock_guard.is_off
+        return (guard := self.clock_guard) is not None and (guard.is_off or bool(guard.lasting_leap_ms))
+
+    @property
+    def clock_guard(self) -> ClockSkewMonitor | None:
+        return None if self.network is None else self.network.clock_guard
+
+    def describe_data_ahead(self) -> str:
+        """Describe data that is ahead of the clock, unless the other nodes show that only this node's clock is wrong."""
+        return "" if self.clock_guard is not None and self.clock_guard.is_off else self.data_time.describe()
 
     def _on_gate_changed(self, is_open: bool) -> None:
         if is_open:

@@ -55,6 +55,7 @@ class GaugeCollector:
         yield "executor_restarts_total", (), node.metrics.executor_restarts
         yield "archive_lag_seconds", (), node.archive.lag_s if node.archive else 0
         yield "archive_dropped_total", (), node.archive.dropped_count if node.archive else 0
+        yield "data_ahead_seconds", (), node.data_time.ahead_ms() / 1000 if node.describe_data_ahead() else 0
         yield "time_zone_data_info", (node.zones.version,), 1
         yield "certificate_end_timestamp_seconds", (), earliest_end_s(node.certificates.of_ports())
         if done_at_ms := node.backups.last_known().at_ms:

@@ -117,6 +117,8 @@ class Node(NodeComponents):
         """Replay the log and load the jobs that are due now or soon. Call this once, before `run`."""
         entries = self.replicas.recover()
         self._started = True
+        if not self.clock_is_virtual and (stored_ms := self.data_time.latest_ms()):
+            self.expiry.continue_from(stored_ms)
         self._load_meta_rows()
         await self.replicas.lead_alone()
         if self.network is None:

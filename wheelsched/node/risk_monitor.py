@@ -12,6 +12,7 @@ from wheelsched.cluster.membership.rpcs import Risk
 from wheelsched.core.problems import problem_kind
 from wheelsched.node.canaries import CanaryRunner
 from wheelsched.node.node import Node
+from wheelsched.services.diagnostics.data_time import DATA_AHEAD
 from wheelsched.services.diagnostics.overview import DISPATCH_LATE_MS
 
 INTERVAL_S: Final = 1.0
@@ -37,6 +38,11 @@ class RiskMonitor:
         node, name = self._node, self._node.settings.node.id
         for file, detail in node.certificates.check().items():
             yield Risk("certificate-expires", f"on {name}, {detail}", name, file)
+        if node.clock_guard is not None and (leap_ms := node.clock_guard.lasting_leap_ms):
+            detail = f"the clock of {name} is {leap_ms / 1_000:,.1f} s ahead, so it uses the other nodes' time; synchronise it with NTP"
+            yield Risk("clock-off", detail, name)
+        if detail := node.describe_data_ahead():
+            yield Risk(DATA_AHEAD, detail)
         if (lag_ms := node.dispatcher.firing.lag_ms()) >= DISPATCH_LATE_MS:
             yield Risk("dispatch-late", f"{name} is firing timers {lag_ms / 1_000:,.1f} s late", name)
         if (fsync_ms := node.vitals.recent_fsync_ms()) >= FSYNC_MS_MIN:

@@ -139,6 +139,7 @@ SECTIONS: Final = {
         MetricFamily("gauge", "node_degraded", "1 while this node may lead no group, because it is much worse than its peers."),
         MetricFamily("gauge", "peer_up", "1 while this node is connected to the peer.", "peer"),
         MetricFamily("gauge", "clock_offset_seconds", "How far the peer's clock is ahead of this node's; absent if unknown.", "peer"),
+        MetricFamily("gauge", "data_ahead_seconds", "How far the stored data is ahead of the clock; 0 unless that is over a minute."),
         MetricFamily("gauge", "groups_at_zone_risk", "Groups that would lose their majority with one zone; 0 if no node names a zone."),
         MetricFamily("gauge", "groups_at_machine_risk", "Groups that would lose their majority with one machine; 0 if no node names one."),
         MetricFamily("gauge", "standby", "1 while this node is a standby node, which serves no callers."),

@@ -59,6 +59,7 @@ from wheelsched.model.rows import (
 from wheelsched.model.states import LANES, Status, TimingLane
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.clock import VirtualClock
+from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.runtime.wakeup import InterruptibleSleep
 from wheelsched.scheduler.bulk_job_changes import Tracker
@@ -136,6 +137,7 @@ class Dispatcher:
         zones: ZoneData,
         *,
         group_count: int,
+        expiry: ExpiryClock,
         callback_slots: int,
         executor_count: int = 1,
         weight_of: Callable[[str], int] = lambda _tenant: 1,
@@ -155,6 +157,7 @@ class Dispatcher:
         self._heads = heads
         self._replicas = replicas
         self._clock = clock
+        self.expiry = expiry
         self._metrics = metrics
         self._group_count = group_count
         hold = self._hold = RestoreHold()
@@ -294,7 +297,7 @@ class Dispatcher:
             firing=self.firing,
         )
         self.purger = (
-            JobPurger(self.queues, store, replicas, clock, led=self.led, interval_s=settings.purge_interval_s)
+            JobPurger(self.queues, store, replicas, clock, expiry, led=self.led, interval_s=settings.purge_interval_s)
             if make_purger is None
             else make_purger(self.queues, self.led)
         )

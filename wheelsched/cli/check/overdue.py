@@ -59,10 +59,10 @@ class OverdueSearch:
                 wait = self._api.get(f"/v1/jobs/{job['job_id']}/waiting")  # Only this says when a retry or a snooze became due.
                 since_ms = parse_instant(wait["since"])
                 is_held = any(reason["code"] in _HELD_RUN_CODES for reason in wait["reasons"])
-                if wait["status"] == "SCHEDULED":
-                    since_ms = max(since_ms, parse_instant(job["fire_at"]))
-                elif _waits_since_fire_at(job):
+                if self._waits_since_fire_at(job):
                     since_ms = parse_instant(job["fire_at"])
+                elif wait["status"] == "SCHEDULED":
+                    since_ms = max(since_ms, parse_instant(job["fire_at"]))
                 if (wait["status"] == "QUEUED" or is_held) and since_ms <= self._before_ms:
                     return self._describe(f"{job['job_id']} has", self._now_ms - since_ms, wait)
         for job, wait_ms in islice(self._overdue_replacements(), _LOOKUPS_MAX):
@@ -107,7 +107,8 @@ class OverdueSearch:
         """Yield the queued jobs that are overdue together with the jobs that they replaced, each with that whole wait."""
         if not count_jobs(self._queue, "CANCELLED"):
             return
-        if queued := [job for jobs in self._pages(("QUEUED",), self._now_ms + _DATE_ERROR_MS) for job in jobs if work_of(job)]:
+        pages = self._pages(("QUEUED",), self._now_ms + _DATE_ERROR_MS)
+        if queued := [job for jobs in pages for job in jobs if work_of(job) and not self._is_dated_ahead(job)]:
             replaced = ReplacedJobs(job for jobs in self._pages(("CANCELLED",), self._now_ms, order="desc") for job in jobs)
             waits = ((job, replaced.total_wait_ms(job, self._now_ms)) for job in queued)
             yield from ((job, wait_ms) for job, wait_ms in waits if wait_ms >= self._patience_ms)
@@ -125,7 +126,15 @@ class OverdueSearch:
 
     def _may_be_overdue(self, job: Document) -> bool:
         is_in_window = parse_instant(job["run_at"]) <= self._now_ms < window_end_ms(job)
-        return not is_in_window and (_waits_since_fire_at(job) or parse_instant(job["updated_at"]) <= self._before_ms)
+        return not is_in_window and (self._waits_since_fire_at(job) or parse_instant(job["updated_at"]) <= self._before_ms)
+
+    def _waits_since_fire_at(self, job: Document) -> bool:
+        """Return whether a job's wait counts from its due time, even if it was created later. It may have inherited that by its key."""
+        return self._is_dated_ahead(job) or (job["status"] == "QUEUED" and "job_key" in job and has_only_waited(job))
+
+    def _is_dated_ahead(self, job: Document) -> bool:
+        """Return whether a wrong clock has frozen the job's timestamps in the future. Only its due times are right then."""
+        return parse_instant(job["updated_at"]) > self._now_ms + _DATE_ERROR_MS
 
     def _failure_times_ms(self, job: Document) -> list[int]:
         """Return when the job's attempts have failed since its last snooze or redrive, oldest first."""
@@ -138,13 +147,11 @@ class OverdueSearch:
         failed = takewhile(lambda each: each["outcome"] in _FAILED_OUTCOMES, reversed(ended))
         times_ms = [parse_instant(each["ended_at"]) for each in failed]
         if len(times_ms) == len(ended) >= _RETRIES_KEPT:
-            times_ms.append(max(parse_instant(job["started_at"]), due_ms))  # This stands for the failures that the history has dropped.
+            started_ms = due_ms if self._is_dated_ahead(job) else parse_instant(job["started_at"])
+            times_ms.append(max(started_ms, due_ms))  # This stands for the failures that the history has dropped.
+        elif len(times_ms) == len(ended) > 1 and self._is_dated_ahead(job):
+            times_ms[-1] = due_ms
         return sorted(times_ms)
-
-
-def _waits_since_fire_at(job: Document) -> bool:
-    """Return whether a job's wait counts from its due time even if it was created later. It may have inherited that time by its key."""
-    return job["status"] == "QUEUED" and "job_key" in job and has_only_waited(job)
 
 
 def format_age(ms: int) -> str:

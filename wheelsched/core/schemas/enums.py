@@ -53,6 +53,7 @@ TroubleCode = Literal[
     "disk-low",
     "node-degraded",
     "clock-off",
+    "data-ahead",
     "standby-behind",
     "zone-risk",
     "machine-risk",

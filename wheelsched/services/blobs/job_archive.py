@@ -29,6 +29,7 @@ from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
+from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.upkeep.retention import SLICE_JOBS, JobPurger
@@ -59,12 +60,13 @@ class ArchivingPurger(JobPurger):
         store: Store,
         replicas: MultiRaft,
         clock: Clock,
+        expiry: ExpiryClock,
         rng: Rng,
         line_of: Callable[[JobState], bytes] | None,
         queues: QueueRegistry,
         led: Sequence[int],
     ) -> None:
-        super().__init__(queues, store, replicas, clock, led=led, interval_s=EVERY_S)
+        super().__init__(queues, store, replicas, clock, expiry, led=led, interval_s=EVERY_S)
         self.line_of = line_of
         self.dropped_count = 0
         self._objects = ObjectStore(settings.archive.url, "archive.url")
@@ -82,7 +84,7 @@ class ArchivingPurger(JobPurger):
     @property
     def lag_s(self) -> float:
         """Return how long expired jobs have been waiting while archiving fails, or 0 if it is not failing."""
-        return max(self._clock.wall_ms() - self._over_since_ms, 0) / 1000 if self._is_failing else 0.0
+        return max(self._now_ms() - self._over_since_ms, 0) / 1000 if self._is_failing else 0.0
 
     def _is_time(self, now_ms: int) -> bool:
         # Sweep sooner if work is left or the disk is low. A group whose leader changes often would never reach the full hour.
@@ -140,7 +142,7 @@ class ArchivingPurger(JobPurger):
         self._files[format_instant(state.finished_at_ms)[:10]] += line
         self._purges[group, command].append((state.job_id, state.version))
         self._collected.add(state.job_id)
-        retention_ms = self._clock.wall_ms() - command.before_ms
+        retention_ms = self._now_ms() - command.before_ms
         self._over_since_ms = min(self._over_since_ms, max(state.finished_at_ms + retention_ms, kept_until_ms(state)))
 
     async def _write_and_purge(self) -> None:

@@ -25,6 +25,7 @@ from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
 from wheelsched.runtime.bandwidth import BandwidthLimit
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
+from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.pacer import pace
 from wheelsched.runtime.per_process_settings import has_local_blobs
 from wheelsched.services.blobs.replicated import ReplicatedBlobs
@@ -68,6 +69,7 @@ class BlobService:
         replicas: MultiRaft,
         leaders: LeaderRouter,
         clock: Clock,
+        expiry: ExpiryClock,
         rng: Rng,
         is_held: Callable[[], bool],
         cluster_format: Callable[[], int],
@@ -76,6 +78,7 @@ class BlobService:
         self._replicas = replicas
         self._leaders = leaders
         self._clock = clock
+        self._expiry = expiry
         self._rng = rng
         self._is_held = is_held
         self._cluster_format = cluster_format
@@ -186,7 +189,7 @@ class BlobService:
         async with self._sweep_lock:
             now_ms = self._clock.mono_ms()
             if now_ms >= self._sweep_at_ms and self._replicas.leads(keys.META_GROUP) and not self._is_held():
-                is_done = await self.sweep("", self._clock.wall_ms() - KEPT_MS)
+                is_done = await self.sweep("", self._expiry.now_ms(is_disk_low=not (self._store.writable or self._may_be_shared)) - KEPT_MS)
                 self._sweep_at_ms = now_ms + (SWEEP_EVERY_MS if is_done else SWEEP_RETRY_MS)
 
     async def sweep(self, tenant: str, before_ms: int) -> bool:
@@ -253,7 +256,7 @@ class BlobService:
                 since = await objects.get(name + _UNUSED) or b""
                 if not since.isdigit():
                     await objects.put(name + _UNUSED, io.BytesIO(b"%d" % now_ms))
-                elif int(since) + keep_ms <= now_ms:
+                elif int(since) + keep_ms <= self._expiry.now_ms():
                     expired += (name, name + _UNUSED)
         return expired
 

@@ -26,6 +26,7 @@ from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queue_stats import STEP_COUNT, STEP_MS, Quantiles, TenantActivityHistory
 from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.services.diagnostics.data_time import DATA_AHEAD
 from wheelsched.services.queue_problems import NEVER, DetectedProblem, QueueBacklogReport
 from wheelsched.services.queues import QueueService, worst_quantiles
 from wheelsched.store import Store
@@ -101,6 +102,7 @@ class OverviewService:
         *,
         name_of: Callable[[int], str],
         is_clock_off: Callable[[], bool],
+        describe_data_ahead: Callable[[], str],
         membership: Callable[[], MembershipService | None],
         backup_trouble: Callable[[], Iterator[tuple[TroubleCode, int, str]]],
     ) -> None:
@@ -112,6 +114,7 @@ class OverviewService:
         self._group_count = leaders.group_count
         self._name_of = name_of
         self._is_clock_off = is_clock_off
+        self._describe_data_ahead = describe_data_ahead
         self._membership = membership
         self._backup_trouble = backup_trouble
         self._first_step = clock.wall_ms() // STEP_MS
@@ -247,6 +250,8 @@ class OverviewService:
             yield "no-leader", 0, unled, "; ".join(causes)
         if self._dispatcher.on_hold:
             yield "held", 0, self._group_count, HELD
+        if detail := self._describe_data_ahead():
+            yield DATA_AHEAD, 0, self._group_count, detail
         for node, condition in conditions.items():
             if condition.is_disk_low:
                 yield "disk-low", node, 1, f"the disk of node {self._name_of(node)} is nearly full; it is rejecting new jobs"

@@ -14,6 +14,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import format_job_id, group_of
 from wheelsched.core.instants import format_instant
+from wheelsched.core.problems import problem_kind
 from wheelsched.core.schemas.callback_rewrites import rewrite_target
 from wheelsched.core.schemas.callbacks import StoredCallbackTarget, decode_target, origin_of
 from wheelsched.core.schemas.enums import WaitCode
@@ -25,6 +26,7 @@ from wheelsched.model.states import FINAL, LEASED, Outcome, Status, TimingLane
 from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.parking.concurrency_caps import cap_name
+from wheelsched.services.diagnostics.data_time import DATA_AHEAD, DataTime
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queue_problems import (
@@ -66,7 +68,14 @@ class WaitExplainer:
     """Checks a job against everything that can delay it: its timing, pauses, limits, circuit breakers and the backlog."""
 
     def __init__(
-        self, dispatcher: Dispatcher, jobs: JobService, queues: QueueService, leaders: LeaderRouter, clock: Clock, node_name: str
+        self,
+        dispatcher: Dispatcher,
+        jobs: JobService,
+        queues: QueueService,
+        leaders: LeaderRouter,
+        clock: Clock,
+        data_time: DataTime,
+        node_name: str,
     ) -> None:
         self._node_name = node_name
         self._dispatcher = dispatcher
@@ -74,6 +83,7 @@ class WaitExplainer:
         self._queues = queues
         self._leaders = leaders
         self._clock = clock
+        self._data_time = data_time
         self._group_count = leaders.group_count
         leaders.serve(WAITING, self._read_here)
         leaders.serve(AHEAD, self._ahead_here)
@@ -102,6 +112,9 @@ class WaitExplainer:
                 # This has no code of its own, because the node that asked may run a release that could not decode one.
                 code, detail = wait.reasons[-1]
                 wait.reasons[-1] = code, f"{detail}; node {self._node_name} cannot connect to {host}, although other nodes can"
+        if wait is not None and wait.until_ms is not None and wait.reasons and (ahead := self._data_time.describe()):
+            code, detail = wait.reasons[0]
+            wait.reasons[0] = code, f"{detail}; {ahead} (see {problem_kind(DATA_AHEAD).runbook})"
         return wait
 
     async def _explain(self, tenant: str, record: JobRecord) -> JobWaitExplanation | None:

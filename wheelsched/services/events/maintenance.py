@@ -67,7 +67,7 @@ class EventFeedMaintenance:
         if now_ms >= self._trim_at_ms:
             self._trim_at_ms = now_ms + _TRIM_EVERY_MS
             for group in list(self._dispatcher.led):
-                before_ms = self._clock.wall_ms() - self._keep_ms
+                before_ms = self._dispatcher.expiry.now_ms(is_disk_low=not self._store.writable) - self._keep_ms
                 # The upper bound fails only if the clock has been set back.
                 if not before_ms <= self._next_cutoff_ms.get(group, 0) <= before_ms + self._keep_ms:
                     with suppress(WheelschedError):  # left to the next trim or the group's next leader
@@ -81,7 +81,7 @@ class EventFeedMaintenance:
         await self._store.read_ahead(keys.META, [key_of(group, EVENTS, tenant) for tenant in known_tenants])
         start = key_of(group, EVENTS)
         end = keys.prefix_end(start)
-        oldest_ms = self._clock.wall_ms()
+        oldest_ms = before_ms + self._keep_ms
         while True:
             oldest: dict[str, int] = {}  # time of each tenant's oldest event; one seek per tenant
             while len(oldest) < _TRIMMED_AT_ONCE and (rows := self._store.scan(keys.META, start, end, 1)):

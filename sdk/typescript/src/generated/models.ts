@@ -1379,7 +1379,7 @@ export interface Queue {
   startsPerS: number;
   /** The time to drain the QUEUED jobs at the current start rate. */
   emptyInS: number | null;
-  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "undecodable" | "zone-risk">;
+  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "undecodable" | "zone-risk">;
   settings: QueueSettingsInfo;
   /** The settings that have no effect or an unintended one, and why. Omitted if there are none. */
   warnings?: Array<string>;
@@ -1924,7 +1924,7 @@ export interface TenantActivity {
   /** Its share of all tenants' creates and starts, from 0 to 1. */
   loadShare: number;
   /** The codes of its problems, worst first. */
-  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "undecodable" | "zone-risk">;
+  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "undecodable" | "zone-risk">;
 }
 
 /** A tenant. `usage` is omitted while a group has no leader. `deleting` is true while its data is being deleted. */
@@ -2072,7 +2072,7 @@ export interface TroubleEventData {
 export interface TroubleInfo {
   /** Only with `allTenants`, and omitted for a problem of the cluster. */
   tenant?: string;
-  code: "at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "undecodable" | "zone-risk";
+  code: "at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "undecodable" | "zone-risk";
   severity: "error" | "warning";
   queue: string | null;
   /** The number of jobs affected or, for a cluster problem, of nodes or groups. */

@@ -14,7 +14,7 @@ import io
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import ClassVar, Final
 
 import msgspec
 import structlog
@@ -24,9 +24,12 @@ from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import NotLeader
 from wheelsched.core.ids import PARTITION_COUNT
+from wheelsched.core.limits import CLOCK_STEP_BACK_MS_MAX
 from wheelsched.core.settings import Settings
 from wheelsched.model.commands import decode_entry
+from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Entry, EntryKind
+from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.pacer import pace
 from wheelsched.services.backup.continuous import layout, pruning
 from wheelsched.services.backup.continuous.blob_mirror import BlobMirror
@@ -53,8 +56,25 @@ _CLOCK_STEP_MS: Final = 5_000
 log = structlog.get_logger()
 
 
-class ForeignHistory(BackupUnusable):
+class TimelineEnded(BackupUnusable):
+    """This cluster must continue its backup on a new timeline, and leave the old one as it is."""
+
+    reason: ClassVar[str]
+
+
+class ClockWentBack(TimelineEnded):
+    """Nobody knows which clock was right, and one timeline cannot hold two states for the same time."""
+
+    reason = "the clock went back"
+
+    def __init__(self, by_ms: int) -> None:
+        super().__init__(f"the clock went back by {by_ms // 1_000:,} s, so the backup will continue on a new timeline")
+
+
+class ForeignHistory(TimelineEnded):
     """The backup was continued by a cluster that shares this one's past, because one of them started from a copied data directory."""
+
+    reason = "a copy of this cluster wrote to the old one"
 
     def __init__(self, head: str) -> None:
         super().__init__(
@@ -79,6 +99,7 @@ class BackupContext:
     objects: ObjectStore
     replicas: MultiRaft
     clock: Clock
+    expiry: ExpiryClock
     rng: Rng
     fetch_entries: Callable[[int, int], Awaitable[list[Entry]]]
     blobs: BlobMirror | None
@@ -88,6 +109,11 @@ class BackupContext:
 
     def new_tag(self) -> str:
         return f"{self.rng.getrandbits(48):012x}"
+
+    def check_step_back(self, by_ms: int) -> None:
+        """Raise `ClockWentBack` if a step of this size needs a new timeline. Before format 4, a cluster cannot switch timelines."""
+        if by_ms > CLOCK_STEP_BACK_MS_MAX and self.replicas.group_state(META_GROUP).format >= 4:
+            raise ClockWentBack(by_ms)
 
     async def put(self, name: str, data: bytes) -> None:
         await self.objects.put(name, io.BytesIO(data))
@@ -157,6 +183,8 @@ class GroupBackupWriter:
             await self.confirm_leadership()
             state = self._replicas.group_state(self.group)
             index, counters, now_ms = state.applied_index, layout.counters_of(state), self._context.clock.wall_ms()
+            if self._chains:
+                self._context.check_step_back(self._chains[-1].until_ms - min(until_ms, now_ms))
             if self._context.blobs is not None:
                 await self._context.blobs.copy_new()
             chain = await self._upload_log(index, counters, now_ms)
@@ -378,7 +406,7 @@ class GroupBackupWriter:
     # Pruning.
 
     def _expired_before_ms(self) -> int:
-        return self._context.clock.wall_ms() - self._context.settings.backups.keep_s * 1_000
+        return self._context.expiry.now_ms() - self._context.settings.backups.keep_s * 1_000
 
     def _without_expired(self, head: GroupHead) -> GroupHead:
         head = _copy(head)

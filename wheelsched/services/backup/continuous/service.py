@@ -24,6 +24,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import NotLeader, Unavailable, WheelschedError
 from wheelsched.core.instants import format_instant
+from wheelsched.core.limits import CLOCK_STEP_BACK_MS_MAX
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.core.settings import Settings
 from wheelsched.model.backups import TIMELINE_KEY, timeline_id
@@ -32,12 +33,13 @@ from wheelsched.model.events import FEED_ID_KEY
 from wheelsched.model.keys import META, META_GROUP
 from wheelsched.raft import Entry, EntryKind, is_sound
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
+from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.metrics import Samples
 from wheelsched.services.backup.continuous import layout
 from wheelsched.services.backup.continuous.base_copies import BaseCopyUploader
 from wheelsched.services.backup.continuous.blob_mirror import BlobMirror
 from wheelsched.services.backup.continuous.empty_start import EarlierTimelineFinder, began_empty
-from wheelsched.services.backup.continuous.group_writer import READ_BYTES, BackupContext, ForeignHistory, GroupBackupWriter
+from wheelsched.services.backup.continuous.group_writer import READ_BYTES, BackupContext, GroupBackupWriter, TimelineEnded
 from wheelsched.services.backup.continuous.stopped_nodes import StoppedNodes
 from wheelsched.services.backup.continuous.timelines import read_heads
 from wheelsched.services.backup.format import BackupUnusable, group_name
@@ -107,6 +109,7 @@ class ContinuousBackupService:
         replicas: MultiRaft,
         leaders: LeaderRouter,
         clock: Clock,
+        expiry: ExpiryClock,
         rng: Rng,
         blobs: BlobService,
         *,
@@ -118,6 +121,8 @@ class ContinuousBackupService:
         self._replicas = replicas
         self._leaders = leaders
         self._clock = clock
+        self._expiry = expiry
+        self._clock_offset_ms = clock.wall_ms() - clock.mono_ms()  # at the last review
         self._rng = rng
         self._blobs = blobs
         self._store = store
@@ -136,6 +141,7 @@ class ContinuousBackupService:
         self._reports = {group: GroupBackupReport(group=group) for group in self._groups}
         self._errors: dict[int | None, str] = {}  # by group; None stands for base copies
         self._conflict = ""  # stops all writers, because an idle group's log cannot tell two copies of a cluster apart
+        self._conflict_reason = ""
         self._pruning_error = ""
         self._prune_at_ms = 0
         self._pruning_failures = 0
@@ -248,7 +254,15 @@ class ContinuousBackupService:
                 return await self._update_writers()
         return False
 
+    def _check_clock(self) -> None:
+        """Notice a step back that may be undone before the next upload. The entries in between would be restored to earlier times."""
+        earlier_ms, self._clock_offset_ms = self._clock_offset_ms, self._clock.wall_ms() - self._clock.mono_ms()
+        if self._context is not None and self._writers and earlier_ms - self._clock_offset_ms > CLOCK_STEP_BACK_MS_MAX:
+            with self._noting_errors(META_GROUP):
+                self._context.check_step_back(earlier_ms - self._clock_offset_ms)
+
     async def _update_writers(self) -> bool:
+        self._check_clock()
         if self.is_held() or self._is_standby():
             self._began_ms = self._clock.wall_ms()
         if self.is_held():
@@ -260,9 +274,7 @@ class ContinuousBackupService:
         feed_id = await self._feed_id() if led else self._store.get(META, FEED_ID_KEY)
         if feed_id and (timeline := timeline_id(feed_id, self._store.get(META, TIMELINE_KEY)).hex()) != self.timeline:
             if self._conflict:
-                log.warning(
-                    "backup_timeline_switched", old=self.timeline, new=timeline, reason="a copy of this cluster wrote to the old one"
-                )
+                log.warning("backup_timeline_switched", old=self.timeline, new=timeline, reason=self._conflict_reason)
             self._open(timeline)
         for writer, task in list(self._writers.values()):
             if not self._is_current(writer):
@@ -292,6 +304,7 @@ class ContinuousBackupService:
                 self._blobs,
                 copies,
                 self._clock,
+                self._expiry,
                 settings.keep_s * 1_000,
                 self._count_stored,
                 has_siblings=self._settings.cluster.processes > 1,
@@ -302,6 +315,7 @@ class ContinuousBackupService:
             open_bucket(settings.url),
             self._replicas,
             self._clock,
+            self._expiry,
             self._rng,
             fetch_entries=self._fetch_entries,
             blobs=self._mirror,
@@ -404,9 +418,9 @@ class ContinuousBackupService:
         with LogAndSuppressErrors("backup"), suppress(WheelschedError):
             try:
                 yield
-            except ForeignHistory as error:
+            except TimelineEnded as error:
                 if timeline == self.timeline:
-                    self._conflict = str(error)
+                    self._conflict, self._conflict_reason = str(error), error.reason
                     log.warning("backup_upload_failed", group=None, error=self._conflict)
 
     async def _prune(self, writers: Sequence[GroupBackupWriter]) -> None:
@@ -442,8 +456,8 @@ class ContinuousBackupService:
                 text = ""
             except (WheelschedError, BackupUnusable, ViewFailed) as error:
                 text = _describe(error)
-                if isinstance(error, ForeignHistory):
-                    self._conflict = text
+                if isinstance(error, TimelineEnded):
+                    self._conflict, self._conflict_reason = text, error.reason
         if not text:
             self._errors.pop(group, None)
             return
@@ -531,7 +545,10 @@ class ContinuousBackupService:
 
     def lag_s(self, report: GroupBackupReport) -> float:
         """Return how many seconds of a group's changes a restore would lose. Before the first base copy, count from this node's start."""
-        return max(self._clock.wall_ms() - (report.until_ms or self._began_ms), 0) / 1_000
+        lag_ms = self._clock.wall_ms() - (report.until_ms or self._began_ms)
+        if report.error and -lag_ms > CLOCK_STEP_BACK_MS_MAX:  # Uploads fail, and a clock that went back would hide for how long.
+            return -lag_ms / 1_000
+        return max(lag_ms, 0) / 1_000
 
     def error_of(self, reports: Sequence[GroupBackupReport]) -> str:
         """Return why the backup is failing, or an empty string if it is not."""
