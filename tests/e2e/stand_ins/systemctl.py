@@ -61,5 +61,7 @@ match sys.argv[1:]:
             start(file.name)
     case ["daemon-reload"]:
         pass  # each start reads its unit
+    case ["enable", "systemd-time-wait-sync"]:
+        pass  # it takes effect at the next boot
     case other:
         sys.exit(f"this stand-in for systemctl does not know {other}")
