@@ -23,7 +23,7 @@ from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.pacer import pacing
-from wheelsched.scheduler.callbacks import callback_targets, circuit_breaker, target_state
+from wheelsched.scheduler.callbacks import callback_targets, circuit_breaker, parked_callbacks, target_state
 from wheelsched.scheduler.callbacks.callback_queue import CONTENDED_JOBS_MAX
 from wheelsched.scheduler.callbacks.circuit_breaker import BreakerState, CircuitBreakerCallOutcome
 from wheelsched.scheduler.parking.parked_jobs import LimitBlockedJobs, ReadyQueueRef
@@ -598,7 +598,7 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
     assert known.oldest_parked(queue, lambda lane, at: at[0]) == (10_001 - 3 * callback_targets.SWEPT, 0)
     looks = 0
     assert known.oldest_parked(queue, lambda lane, at: None) is None
-    assert looks <= callback_targets.DROPPED
+    assert looks <= parked_callbacks.DROPPED
     assert known.has_parked(queue)
     assert known.statistics()[0] == 3 * callback_targets.SWEPT - 1
     known.forget_parked()

@@ -52,11 +52,6 @@ from wheelsched.scheduler.callbacks.target_state import (
 from wheelsched.scheduler.parking.parked_jobs import ReadyQueueRef
 from wheelsched.scheduler.ready.queues import QueueState
 
-# isort: split
-# These constants remain importable from here.
-from wheelsched.scheduler.callbacks.parked_callbacks import DROPPED  # noqa: F401
-from wheelsched.scheduler.callbacks.target_state import OWN_ROUTES, SUSPECT_ROUTES_MAX  # noqa: F401
-
 # How long a target is remembered after its last call. A failing one is remembered for as long as its breaker could hold back jobs.
 KNOWN_MS: Final = 600_000
 FAILED_KNOWN_MS: Final = FAILING_AFTER_MS

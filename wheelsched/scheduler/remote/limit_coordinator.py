@@ -40,20 +40,6 @@ from wheelsched.scheduler.remote.limit_messages import (
     QueueLimitUsage,
 )
 
-# isort: split
-# These constants remain importable from here.
-from wheelsched.scheduler.remote.limit_ledgers import (  # noqa: F401
-    ASK_AGAIN_MS,
-    FRESH_MS,
-    START_DOUBT_MS,
-    TOKENS_AGAIN_MS,
-    TOKENS_GONE_MS,
-    TOKENS_USED_MS,
-    TURN_MS,
-    WAITING_MS,
-)
-from wheelsched.scheduler.remote.limit_messages import TOKENS_MS  # noqa: F401
-
 Name = tuple[str, str]  # (tenant, queue)
 Limits = Callable[[str, str], tuple[int, float]]  # a queue's max_concurrency and rate_per_s; negative means no limit
 
