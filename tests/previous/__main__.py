@@ -12,7 +12,6 @@ from pathlib import Path
 
 from tests.harness.pages import blocks_of
 from tests.harness.releases import RELEASES, ROOT, release_tree
-from tests.previous.repeats import has_unchanged_helpers, unchanged_tests
 from tests.previous.selection import Module, Selection, read_module
 
 TEST_FOLDERS = ("tests/e2e", "tests/integration", *(f"tests/unit/{name}" for name in ("cli", "client", "webhooks", "worker")), "examples")
@@ -68,12 +67,10 @@ def select_tests(release: Path, tree: Path) -> dict[str, list[str]]:
     return found
 
 
-def find_repeats(commit: str, release: Path, tests: dict[str, list[str]]) -> tuple[list[str], list[str]]:
-    """Return the tests that today's suite has too, and those of them whose helpers in other files are also unchanged."""
-    names = [name for name in tests if (ROOT / name).exists()]
-    unchanged = [f"{name}::{test}" for name in names for test in unchanged_tests(release, name) if test in tests[name]]
-    unchanged = [test for test in unchanged if not runs_changed_files(commit, test)]
-    return unchanged + unchanged_pages(release), [test for test in unchanged if has_unchanged_helpers(release, *test.split("::"))]
+def unchanged_tests(commit: str, release: Path, tests: dict[str, list[str]]) -> list[str]:
+    """Return the tests that today's suite runs too: their file has the same bytes, and so do the pages or examples that they run."""
+    names = [name for name in tests if (ROOT / name).exists() and (ROOT / name).read_bytes() == (release / name).read_bytes()]
+    return [f"{name}::{test}" for name in names for test in tests[name] if not runs_changed_files(commit, f"{name}::{test}")]
 
 
 def unchanged_pages(release: Path) -> list[str]:
@@ -89,7 +86,7 @@ def unchanged_pages(release: Path) -> list[str]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--release", default=RELEASES[-1], help="The release's commit.")
-    parser.add_argument("--all", action="store_true", help="Also run the tests that today's suite still has unchanged.")
+    parser.add_argument("--all", action="store_true", help="Also run the files that today's suite still has unchanged.")
     options, pytest_options = parser.parse_known_args()
     gc.disable()  # The syntax trees are needed to the end, and the collector would examine them again and again.
     release = release_tree(options.release)
@@ -99,11 +96,10 @@ def main() -> int:
         for private in (folder, tree):
             os.chmod(private, 0o755)  # Some tests run a server as another user.
         tests = select_tests(release, tree)
-        unchanged, identical = ([], []) if options.all else find_repeats(options.release, release, tests)
-        # The plugin would leave these out, so a file that has no others need not be collected. End-to-end tests are slow by default.
-        repeats = {*identical, *(test for test in unchanged if test.startswith("tests/e2e/"))}
-        files = [name for name in tests if any(f"{name}::{test}" not in repeats for test in tests[name])]
-        plan = {"release": options.release, "source": str(release), "unchanged": unchanged, "identical": identical}
+        unchanged = [] if options.all else unchanged_tests(options.release, release, tests) + unchanged_pages(release)
+        # The plugin would leave these out, so a file that has no others need not be collected.
+        files = [name for name in tests if any(f"{name}::{test}" not in unchanged for test in tests[name])]
+        plan = {"release": options.release, "source": str(release), "unchanged": unchanged}
         (tree / "previous.json").write_text(json.dumps(plan))
         command = [sys.executable, "-m", "pytest", "-p", "tests.previous.plugin", *pytest_options, "tests/previous/checks.py", *files]
         return subprocess.run(command, cwd=tree, check=False).returncode

@@ -1,7 +1,4 @@
-"""A pytest plugin that leaves out a release's tests of corrected results, and those that today's suite runs too.
-
-A slow test is left out if it is unchanged, and a quick one only if its helpers in other files are unchanged as well.
-"""
+"""A pytest plugin that leaves out a release's tests of corrected results, and those that today's suite runs too."""
 
 import json
 from pathlib import Path
@@ -16,11 +13,10 @@ CORRECTED = [test for tests in CORRECTIONS.get(PLAN["release"], {}).values() for
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    unchanged, identical, kept, left_out = set(PLAN["unchanged"]), set(PLAN["identical"]), [], []
+    unchanged, kept, left_out = set(PLAN["unchanged"]), [], []
     for item in items:
         names = item.name, item.originalname
-        repeats = unchanged if item.get_closest_marker("slow") else identical
-        is_repeat = item.parent.nodeid in repeats or any(f"{item.parent.nodeid}::{name}" in repeats for name in names)
+        is_repeat = item.parent.nodeid in unchanged or any(f"{item.parent.nodeid}::{name}" in unchanged for name in names)
         is_corrected = any(f"{item.path.name}::{name}" in CORRECTED + RACES for name in names)
         (left_out if is_repeat or is_corrected else kept).append(item)
     config.hook.pytest_deselected(items=left_out)

@@ -36,23 +36,20 @@ class Module:
     def tests(self):
         return [name for name in self._definitions if name.startswith(("test_", "Test")) and not imports_of(self._definitions[name][0])]
 
-    def needed_by(self, *roots, without=()):
-        """Return the statements or names in `roots`, and all the statements that those refer to. An argument may name a fixture.
-
-        The names in `without` are not followed.
-        """
+    def needed_by(self, *roots):
+        """Return the statements or names in `roots`, and all the statements that those refer to. An argument may name a fixture."""
         found, pending = [], list(roots)
         while pending:
             each = pending.pop()
             if isinstance(each, str):
-                pending += () if each in without else self._definitions.get(each, ())
+                pending += self._definitions.get(each, ())
             elif each not in found:
                 found.append(each)
                 pending += _names_in(each)
         return found
 
-    def needed_by_test(self, name, without=()):
-        return self.needed_by(name, "pytestmark", *self._automatic_fixtures, without=without)
+    def needed_by_test(self, name):
+        return self.needed_by(name, "pytestmark", *self._automatic_fixtures)
 
     @functools.cached_property
     def _automatic_fixtures(self):
