@@ -7,7 +7,6 @@ import ctypes
 import json
 import socket
 import struct
-import time
 from typing import Any
 
 import msgspec
@@ -15,6 +14,7 @@ import pytest
 
 from tests.harness.serving import NOW_MS, ServedNode, on_both_loops, serving
 from wheelsched.api import undelivered_claims
+from wheelsched.api.handlers import attempts
 from wheelsched.api.handlers.attempts import _cut_error
 from wheelsched.core.ids import format_token
 from wheelsched.core.schemas.attempts import Claimed, CompletionResults, HeartbeatResults
@@ -232,12 +232,19 @@ async def test_an_error_that_is_a_long_number_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("members", [100, 600, 30_000])
-def test_a_large_error_is_cut_in_a_blink(members: int) -> None:
-    """Up to 1 MiB of it: nothing else runs meanwhile, no heartbeat and no vote."""
-    error = json.dumps({f"field_{number}": "is missing " * (60_000 // members) for number in range(members)})
-    began_s = time.thread_time()
-    assert len(_cut_error(error.encode())) <= 4_096
-    assert time.thread_time() - began_s < 0.3
+def test_cutting_a_large_error_encodes_it_only_a_few_times(members: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The event loop waits for the cut, so its work must not grow with the number of fields times the error's size."""
+    error = json.dumps({f"field_{number}": "is missing " * (60_000 // members) for number in range(members)}).encode()
+    encode, sizes = attempts.encode, []
+
+    def counting_encode(value):
+        sizes.append(len(encoded := encode(value)))
+        assert sum(sizes) < 4 * len(error) and len(sizes) < 3_000
+        return encoded
+
+    monkeypatch.setattr(attempts, "encode", counting_encode)
+    assert len(_cut_error(error)) <= 4_096
+    assert sizes
 
 
 async def test_a_release_gives_the_job_back_uncounted() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-import time
+import threading
 from typing import Any
 
 import msgspec
@@ -13,7 +13,9 @@ import pytest
 
 from tests.harness.node import open_test_node
 from tests.harness.serving import NOW_MS, ServedNode, serving
+from tests.harness.work import counting_lines, most_in_one_iteration
 from wheelsched.api.app import Api
+from wheelsched.api.codec import batch_items, create_requests
 from wheelsched.api.context.request import Request
 from wheelsched.api.handlers.create_jobs import create_batch
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
@@ -715,16 +717,33 @@ async def test_traceparent_reaches_the_attempt_or_is_ignored() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ['"\\u003a"]}', '{"queue":"mail"}],"unknown":1}', '{"queue":"mail"}],"jobs":[]}'])
-async def test_a_large_batch_with_anything_odd_lets_others_have_their_turn(end: str) -> None:
-    """To say what is wrong with it takes seconds."""
+async def test_a_large_invalid_batch_does_not_block_the_event_loop(end: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lines of Python do not show the decoder's work, so the bytes that it is given on the loop's thread are counted too."""
     item = json.dumps({"queue": "mail", "payload": {f"name_{number}": [number] for number in range(2_000)}})
+    body = f'{{"jobs":[{f"{item}," * 250}{end}'.encode()
+    loop_thread, decoded = threading.current_thread(), []
+
+    def counting(decode):
+        def counting_decode(*arguments):
+            size = sum(len(argument) for argument in arguments if isinstance(argument, bytes))
+            decoded.append(size if threading.current_thread() is loop_thread else 0)
+            return decode(*arguments)
+
+        return counting_decode
+
+    for module, name in ((batch_items, "decode_part"), (batch_items, "decode_batch"), (create_requests, "_parse_item")):
+        monkeypatch.setattr(module, name, counting(getattr(module, name)))
     async with open_test_node() as node:
-        request = Request(Api(node.node).shared, "POST", "/v1/jobs:batch", {}, f'{{"jobs":[{f"{item}," * 250}{end}'.encode(), "req_1")
-        call = asyncio.ensure_future(create_batch(node.node, request))
-        longest_s = 0.0
-        while not call.done():
-            began_s = time.thread_time()
-            await asyncio.sleep(0)
-            longest_s = max(longest_s, time.thread_time() - began_s)
-    assert longest_s < 0.2
+        request = Request(Api(node.node).shared, "POST", "/v1/jobs:batch", {}, body, "req_1")
+
+        async def create():
+            await asyncio.sleep(0)  # This lets the counts start first.
+            return await create_batch(node.node, request)
+
+        with counting_lines() as work:
+            call = asyncio.ensure_future(create())
+            counts = (lambda: work.lines, lambda: sum(decoded))
+            lines, decoded_bytes = await asyncio.gather(*(most_in_one_iteration(call, count) for count in counts))
+    assert decoded and decoded_bytes < len(body) / 2
+    assert lines < 100_000
     assert isinstance(call.exception(), InvalidRequest) or b"is a string; expected an object" in call.result().body

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import gc
-import time
 from collections.abc import Coroutine
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import pytest
 
 from tests.harness.node import open_test_node
+from tests.harness.work import counting_lines, most_in_one_iteration
 from wheelsched.api.app import Api
 from wheelsched.api.context.request import Request
 from wheelsched.api.handlers.queues import list_queues
@@ -56,16 +56,11 @@ async def test_who_asks_for_a_thousand_queues_lets_others_have_their_turn() -> N
 
 
 async def in_short_turns(call: Coroutine[Any, Any, T]) -> T:
-    """What a call gives; none of its turns may take long. 2 ms are meant, and they were 30 and 100."""
-    task = asyncio.ensure_future(call)
-    longest_s = 0.0
-    gc.disable()  # what other tests left behind would be looked through in one of the turns
-    try:
-        while not task.done():
-            began_s = time.thread_time()
-            await asyncio.sleep(0)
-            longest_s = max(longest_s, time.thread_time() - began_s)
-    finally:
-        gc.enable()
-    assert longest_s < 0.015
+    """Return the call's result, and fail if it runs too many lines in one iteration of the event loop."""
+    with counting_lines() as work, pytest.MonkeyPatch.context() as patch:
+        # A scrape measures its slices with this clock, on which each line takes a microsecond.
+        patch.setattr("wheelsched.runtime.metrics.time", SimpleNamespace(perf_counter=lambda: work.lines / 1e6))
+        task = asyncio.ensure_future(call)
+        lines = await most_in_one_iteration(task, lambda: work.lines)
+    assert 0 < lines < 20_000
     return await task

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections import Counter
 from datetime import UTC, datetime
 from itertools import pairwise
@@ -18,6 +17,7 @@ import pytest
 
 from tests.harness.checks import check_audit, check_rows
 from tests.harness.node import DirectNode, open_test_node
+from tests.harness.work import counting_lines
 from tests.harness.zone_data import zone_data
 from wheelsched.core.errors import ConcurrencyLimit, InvalidSchedule, Unavailable
 from wheelsched.cron import ZoneData
@@ -190,13 +190,13 @@ async def test_a_run_that_waits_in_the_buffer_is_late_from_its_start_on() -> Non
 
 
 async def test_windows_that_overlap_are_looked_through_quickly() -> None:
-    """Each second a run that starts somewhere within its day: what was missed is decided all the same, and in no time."""
+    """The outage covers 86,400 occurrences with overlapping windows, and the node must not visit each of them."""
     async with open_test_node(start_ms=START_MS) as node:
         await node.put_schedule(every_s=1, anchor_ms=START_MS, window_s=86_400, missed="skip")
         await node.advance(to=(await node.schedule()).course.next_fire_at_ms - 1)
-        began = time.process_time()
-        await outage(node, 24 * HOUR_MS)
-        assert time.process_time() - began < 2
+        with counting_lines() as work:
+            await outage(node, 24 * HOUR_MS)
+        assert 0 < work.lines < 2 * 86_400
         course = (await node.schedule()).course
         assert node.now_ms - 24 * HOUR_MS < course.next_at_ms <= node.now_ms < course.next_fire_at_ms
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 
 import msgspec
 import pytest
@@ -11,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Raw
 
+from tests.harness.work import counting_lines
 from wheelsched.core.json_lone_surrogates import decode_with_halves, hide_halves
 
 
@@ -58,10 +58,10 @@ def test_an_escape_that_is_none_stays_malformed(text: bytes) -> None:
         decode_with_halves(msgspec.json.Decoder(Raw).decode, text)
 
 
-@pytest.mark.slow
-def test_escapes_by_the_million_cost_no_call_each() -> None:
-    """Eight megabytes of line breaks around one half: more than half a second when each escape was looked at in Python."""
-    body = b'"' + b"\\n\\\\" * 2_000_000 + b'\\ud83d"'
-    began_s = time.process_time()
-    assert hide_halves(body).endswith(b'\xffud83d"')
-    assert time.process_time() - began_s < 0.3
+@pytest.mark.parametrize("escapes", [b"\\n", b"\\n\\\\", b"\\udc00"])
+def test_no_python_code_runs_for_each_escape(escapes: bytes) -> None:
+    body = b'"' + escapes * 10_000 + b'\\ud83d"'
+    with counting_lines() as work:
+        hidden = hide_halves(body)
+    assert hidden.endswith(b'\xffud83d"')
+    assert 0 < work.lines < 1_000  # `re` may have to compile the replacement.

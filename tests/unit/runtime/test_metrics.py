@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import timeit
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
+from tests.harness.work import counting_lines
 from wheelsched.model.states import Outcome, Status, TimingLane
 from wheelsched.runtime.metrics import Histogram, Metrics, QueueLabelLimiter
 
@@ -78,8 +78,10 @@ def test_quantile_is_the_bound_of_its_bucket() -> None:
     assert (histogram.quantile(0.5), histogram.quantile(0.99), histogram.quantile(1.0)) == (1, 4, float("inf"))
 
 
-def test_observing_is_cheap() -> None:
-    """Within a hundred times of what it should cost, so that only a change of kind (a lock, an allocation) fails here."""
+def test_observing_only_adds_to_a_bucket_and_the_sum() -> None:
+    """Every job is observed, so a lock, a lookup by label or a loop over the buckets would be too much."""
     metrics = Metrics()
-    each_s = min(timeit.repeat(lambda: metrics.lateness.observe(0, 0.004), number=2_000, repeat=5)) / 2_000
-    assert each_s < 20e-6
+    with counting_lines() as work:
+        metrics.lateness.observe(0, 0.004, count=1_000)
+    assert metrics.lateness.classes[0].count == 1_000
+    assert 0 < work.lines <= 4

@@ -8,7 +8,6 @@ import os
 import random
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -470,27 +469,25 @@ def test_environment_chooses_the_twin(native: Any, pure: str) -> None:
 
 
 @pytest.mark.slow
-def test_no_call_stalls_on_a_slot_of_millions(native: Any) -> None:
-    """1.5M timers at one far instant, a third cancelled: cascade, compaction and drain stay short calls of CPU time.
-
-    The bound is ten times what is aimed at, because tests run on loaded machines; the benchmark shows the real figure.
-    """
-    count, at_ms = 1_500_000, (1 << 34) + 7
+@pytest.mark.parametrize("cancelled_count", [200_000, 500_000], ids=["resolved when due", "compacted by the cancels"])
+def test_each_call_does_a_bounded_part_of_a_huge_slots_work(native: Any, cancelled_count: int) -> None:
+    """A cancelled timer counts in `len` until its tombstone is resolved, so the drop in `len` shows how much a call has resolved."""
+    count, at_ms = 600_000, (1 << 34) + 7
     wheel = native.TimingWheel(0)
     for start in range(0, count, 50_000):
         wheel.add_batch(pack([(at_ms, serial, 1, 0) for serial in range(start, start + 50_000)]))
-    worst_ns, fired = 0, 0
+    for serial in range(cancelled_count):
+        before = len(wheel)
+        wheel.cancel(at_ms, serial, 1)
+        assert before - len(wheel) <= CASCADE_MAX
+    left = len(wheel)
+    assert (left < count) == (cancelled_count > count / 2)
 
-    def timed(call: Callable[[], Any]) -> Any:
-        nonlocal worst_ns
-        start_ns = time.thread_time_ns()
-        answer = call()
-        worst_ns = max(worst_ns, time.thread_time_ns() - start_ns)
-        return answer
-
-    for serial in range(0, count, 3):
-        timed(lambda serial=serial: wheel.cancel(at_ms, serial, 1))
+    fired = calls_before_due = 0
     while wheel.hand_ms < at_ms:
-        fired += len(timed(lambda: wheel.advance(at_ms, 65_536))) // TIMER.size
-    assert fired == count - len(range(0, count, 3))
-    assert worst_ns < 50_000_000  # the 88 ms of a design with one large table were found here
+        before, calls_before_due = len(wheel), calls_before_due + (wheel.next_deadline() < at_ms)
+        due_count = len(wheel.advance(at_ms, 65_536)) // TIMER.size
+        assert before - len(wheel) - due_count <= CASCADE_MAX
+        fired += due_count
+    assert fired == count - cancelled_count
+    assert calls_before_due >= left / CASCADE_MAX
