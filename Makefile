@@ -17,6 +17,9 @@ STAMP := $(VENV)/.setup-done
 PYTHON3 ?= python3
 # The versions of Python that pyproject.toml lists. CI tests the first and the last.
 PYTHONS := $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)",/\1/p' pyproject.toml)
+# The release check runs on the last.
+NEWEST_PYTHON := python$(lastword $(PYTHONS))
+NEWEST_VENV := build/$(NEWEST_PYTHON)
 PYTHON_VERSION := $(shell "$$(command -v $(PYTHON) || echo $(PYTHON3))" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null)
 IS_SUPPORTED := $(filter $(PYTHON_VERSION),$(PYTHONS))
 # A later Python gets the latest packages instead, because the locked ones may have no wheels for it.
@@ -114,8 +117,16 @@ test-previous: $(VENV)/.extra-test $(NODE_STAMP)
 	$(PYTHON) -m tests.previous $(if $(RELEASE),--release $(RELEASE)) -q --durations=5 -n 2 --dist loadgroup
 
 # Everything that CI omits, in named parts. PARTS=list shows them, and PARTS="plain mutants" runs only those.
-release-check soak: $(VENV)/.extra-test $(NODE_STAMP)
-	@VENV=$(VENV) .ci/release-check $(PARTS)
+# It skips a part whose last pass still holds, unless FORCE=1 is given. AT_ONCE=1 runs the parts in turn.
+release-check soak: $(if $(filter list,$(PARTS)),,$(VENV)/.extra-test $(NODE_STAMP) newest-venv)
+	@VENV=$(VENV) NEWEST_VENV=$(NEWEST_VENV) exec $(PYTHON3) .ci/release-check $(if $(filter-out 0,$(FORCE)),--force) \
+	  $(if $(AT_ONCE),--at-once $(AT_ONCE)) $(PARTS)
+
+.PHONY: newest-venv
+newest-venv:
+	@command -v $(NEWEST_PYTHON) >/dev/null || { \
+	  echo "the release check needs $(NEWEST_PYTHON); install it, or run: .ci/run make release-check" >&2; exit 1; }
+	@$(MAKE) --silent VENV=$(NEWEST_VENV) PYTHON3=$(NEWEST_PYTHON) $(NEWEST_VENV)/.extra-test
 
 # make demo DEMO=cluster: three nodes, and the one that leads most is killed.
 # DEMO=region: all three are killed, and three standby nodes take over. DEMO=watch: the node stays, for a look at its console.
@@ -180,9 +191,11 @@ docs: $(VENV)/.extra-docs
 	@$(PYTHON) docs/build_site.py
 
 # The last step of docs/contributing/releasing.md. It records the public API and, for a new format, data fixtures. Neither changes again.
+# It also saves the release check's results, which the next release needs in order to skip a part.
 release-record: $(VENV)/.extra-test
 	$(PYTHON) -m tests.public.record $(VERSION)
 	$(PYTHON) -m tests.formats.record
+	$(PYTHON) .ci/release-check --save
 	$(PYTHON) -m pytest -q tests/public tests/unit/services/test_split.py
 	$(PYTHON) -m pytest -q tests/e2e/test_recorded_data.py::test_{a_single_node,three_nodes}'[$(FORMAT)-'{directory,backup,continuous}']' \
 	  tests/e2e/test_recorded_data.py::test_the_data_of_dev_is_split_into_32_groups_on_three_nodes

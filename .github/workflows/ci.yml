@@ -5,8 +5,6 @@ on:
     branches: [main]
     tags: ["v*"]
   pull_request:
-  schedule:
-    - cron: "17 3 * * 0" # runs the release check instead of the usual checks
 
 permissions:
   contents: read
@@ -16,9 +14,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: ${{ fromJSON(github.event_name == 'schedule' && '["release"]' || '["lint", "quick", "slow", "processes", "drill", "versions", "packages", "previous"]') }}
+        part: ["lint", "quick", "slow", "processes", "drill", "versions", "packages", "previous"]
     runs-on: ubuntu-latest
-    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
+    timeout-minutes: 90
     container:
       image: python:3.11-bookworm
       options: --privileged --init # The tests create network namespaces and mount file systems.
@@ -31,9 +29,7 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - if: github.event_name == 'schedule'
-        run: apt-get update && apt-get install -y --no-install-recommends buildah clang debootstrap libclang-rt-dev mmdebstrap
-      - run: .ci/run ${{ github.event_name == 'schedule' && 'make release-check' || format('--part {0}', matrix.part) }}
+      - run: .ci/run --part ${{ matrix.part }}
 
   wheels:
     if: github.event_name == 'push'

@@ -1,0 +1,1 @@
+"""The modules of `.ci/release-check`. They need only the standard library."""

@@ -1,0 +1,263 @@
+"""The parts of `make release-check`. To add one, add an entry to `PARTS`; `part.py` explains the fields.
+
+A part fails after an hour, and shares the machine with two others, so divide one that takes more than 20 minutes by itself.
+"""
+
+from release.part import WHOLE_TREE, Part
+
+PYTHON = "$VENV/bin/python"
+MAKE = "make VENV=$VENV"
+PYTEST = f"{PYTHON} -m pytest -q --durations=5"
+PYTEST_PARALLEL = f"{PYTEST} -n 3 --dist loadgroup"
+IN_FULL = "WHEELSCHED_TEST_ALL=1 WHEELSCHED_TEST_ZONES=1"
+SOAK = f"{IN_FULL} {PYTEST} -m 'soak and not alone'"
+SIM = f"{PYTHON} -m tests.sim"
+
+CELERY = "tests/e2e/test_celery*.py"
+RELEASES = "tests/e2e/test_{earlier_programs,recorded_data,systemd_procedures,upgrade}.py"
+FAULTS = "tests/e2e/test_{continuous_backup_chaos,crash,failover,flow_kills,long_poll}.py"
+CLIENTS = "tests/e2e/test_generated_clients.py"
+CALLBACKS = "tests/e2e/test_{apache,callback_credentials,callback_rewrites}.py"
+OAUTH = "tests/e2e/test_{refused,revoked}_tokens.py"
+NOTIFICATIONS = "tests/e2e/test_notifications.py"
+MONTH = "tests/integration/diagnostics/test_check_month.py"
+MEMBERSHIP = "tests/sim/test_membership_sim.py"
+QUIET = "tests/sim/test_quiet.py"
+BENCHMARKS = "tests/integration/benchmarks"
+
+# What parts use. Packing the TypeScript SDK rewrites sdk/typescript/dist, and `apt-get update` does not wait for its lock.
+TYPESCRIPT_BUILD, EXECUTABLE_BUILD, APT, POD_IMAGES = "sdk/typescript/dist", "build/bin", "apt", "the pods' images"
+RELEASE_EXTRA = f"{MAKE} $VENV/.extra-release"
+BINARY_EXTRAS = f"{MAKE} $VENV/.extra-{{binary,notify,otel}}"
+
+# The inputs of the parts that read no page of the manual.
+CODE = (*WHOLE_TREE, ":!*.md")
+# The rules and rows behind the compiled parsers and the schedules.
+ENGINE = ("wheelsched/engine", "wheelsched/model")
+PARSERS = (
+    *ENGINE,
+    "wheelsched/_native",
+    "wheelsched/api/codec",
+    "wheelsched/api/connection.py",
+    "wheelsched/api/handlers/create_jobs.py",
+    "wheelsched/**/*fast_path.py",
+    "wheelsched/core/schemas/strict_json.py",
+    "wheelsched/core/limits.py",
+    ".ci/address-sanitizer",
+)
+
+
+def without(*paths: str) -> str:
+    return f"$(printf -- '--ignore=%s ' {' '.join(paths)})"
+
+
+def on_pods(name: str, summary: str, files: str) -> Part:
+    command = f"{MAKE} pods-test ARGS='{files}'"
+    return Part(name, f"{summary} It needs root and micromamba.", command, uses=(POD_IMAGES, TYPESCRIPT_BUILD, APT), prepare=RELEASE_EXTRA)
+
+
+PARTS = [
+    Part(
+        "unit",
+        "The unit and contract tests with all their seeds and time zones.",
+        f"{IN_FULL} {PYTEST_PARALLEL} tests/{{unit,contract,public}}",
+        inputs=(".",),
+        prepare=f"{MAKE} $VENV/.extra-dev",
+    ),
+    Part(
+        "integration",
+        "The integration tests with all their seeds, and the example's tests.",
+        f"{IN_FULL} {PYTEST_PARALLEL} tests/integration examples {without(BENCHMARKS, MONTH)}",
+    ),
+    Part("check-month", "A simulated month of incidents, which the check must report.", f"{IN_FULL} {PYTEST} {MONTH}"),
+    Part(
+        "properties",
+        "Thousands of examples for each property.",
+        f"HYPOTHESIS_PROFILE=thorough {PYTEST_PARALLEL} -m hypothesis tests/{{unit,contract,integration}}",
+    ),
+    Part(
+        "plain",
+        "The unit, contract and integration tests without compiled code.",
+        f"WHEELSCHED_PURE=1 {PYTEST_PARALLEL} tests/{{unit,contract,integration}} {without(BENCHMARKS)}",
+        prepare=f"{MAKE} $VENV/.extra-dev",
+    ),
+    Part(
+        "latest",
+        "The SDKs on the newest Python, Node.js and libraries, without the lock file. It needs micromamba.",
+        ".ci/latest",
+        uses=(TYPESCRIPT_BUILD,),
+    ),
+    Part(
+        "oldest-libraries",
+        "More tests with the oldest supported Celery and other libraries.",
+        ".ci/previous-celery all; .ci/lowest-libraries all",
+        newest_python=False,  # Those versions do not support it.
+    ),
+    Part(
+        "sanitizer",
+        "The compiled modules under AddressSanitizer, with all the generated examples.",
+        f"{IN_FULL} .ci/address-sanitizer",
+        inputs=(
+            *PARSERS,
+            "tests/conftest.py",
+            "tests/support/fixtures.py",
+            "tests/integration/jobs/test_batches.py",
+            *(f"tests/contract/test_native_{name}.py" for name in ("batches", "heads", "rows")),
+        ),
+    ),
+    Part(
+        "simulations", "The simulators' tests with all their seeds.", f"{IN_FULL} {PYTEST_PARALLEL} tests/sim {without(MEMBERSHIP, QUIET)}"
+    ),
+    Part(
+        "quiet", "Thousands of single faults in a quiet cluster, after which a due job must start.", f"{IN_FULL} {PYTEST_PARALLEL} {QUIET}"
+    ),
+    Part("membership", "New seeds of the membership simulation.", f"{IN_FULL} {PYTEST_PARALLEL} {MEMBERSHIP}", inputs=CODE),
+    Part("mutants", "Every planted bug, which the simulators must find.", f"{SIM} mutants", inputs=CODE),
+    Part(
+        "raft-mutants",
+        "The same for the Raft core.",
+        f"{SIM} raft-mutants",
+        inputs=(
+            "wheelsched/raft",
+            "wheelsched/core/invariants.py",
+            "tests/sim/__main__.py",
+            "tests/sim/raft_mutants.py",
+            "tests/vectors/raft",
+        ),
+    ),
+    Part("chaos", "A hundred faults against a real cluster.", f"{MAKE} chaos", inputs=CODE),
+    Part(
+        "handlers",
+        "More generated handlers, and every outcome of an attempt in a process pool.",
+        f"{IN_FULL} {PYTEST_PARALLEL} tests/attempts",
+    ),
+    Part("celery", "The other pools, brokers and sizes of the Celery tests.", f"{SOAK} {CELERY}"),
+    Part("releases", "The earlier releases' guides, and their upgrades under load.", f"{IN_FULL} {PYTEST_PARALLEL} {RELEASES}"),
+    Part(
+        "previous",
+        "All the public tests of the last release, including the unchanged ones.",
+        f"{PYTHON} -m tests.previous --all -q -n 5 --dist loadgroup",
+    ),
+    Part(
+        "faults",
+        "Many more kills, hang-ups and broken links.",
+        f"E2E_CRASH_ROUNDS=${{ROUNDS:-60}} E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 E2E_FLOW_KILLS=20 {IN_FULL} {PYTEST} {FAULTS}",
+        alone=True,
+    ),
+    Part("clients", "The generated Go and Java clients.", f"{IN_FULL} {PYTEST} {CLIENTS}"),
+    Part("callbacks", "Large backlogs of callbacks, and a real Apache.", f"{SOAK} {CALLBACKS}", packages="apache2-bin"),
+    Part("oauth", "Callbacks whose OAuth tokens are rejected or revoked.", f"{SOAK} {OAUTH}"),
+    Part("notifications", "What the check reports through restarts and outages.", f"{SOAK} {NOTIFICATIONS}"),
+    Part(
+        "processes",
+        "The remaining long tests of real processes, such as large disks and the cluster demo.",
+        f"{SOAK} tests/e2e {without(CELERY, RELEASES, FAULTS, CLIENTS, CALLBACKS, OAUTH, NOTIFICATIONS)}",
+        uses=(TYPESCRIPT_BUILD,),
+    ),
+    Part(
+        "alone",
+        "The long tests that a busy machine would fail, such as Celery on a cluster.",
+        f"{IN_FULL} {PYTEST} -m 'soak and alone' tests/e2e",
+        alone=True,
+    ),
+    Part("drill", "The drill with a new seed, and against a release whose faults it must find.", f"{IN_FULL} {PYTEST} -m soak tests/drill"),
+    Part("zones", "The loss of a zone, which must lose no job.", f"{IN_FULL} {PYTEST} -m soak -k zones {BENCHMARKS}", alone=True),
+    Part(
+        "fuzz-http",
+        "Generated and damaged HTTP requests.",
+        f"E2E_SCHEMA_EXAMPLES=100 E2E_SOCKET_ROUNDS=20000 {PYTEST_PARALLEL} tests/e2e/test_fuzz_{{schema,sockets}}.py",
+    ),
+    Part(
+        "fuzz",
+        "Ten minutes of libFuzzer on the compiled parsers.",
+        ".ci/address-sanitizer fuzz 10",
+        inputs=(*PARSERS, "tests/fuzz", "tests/fuzz/request_parsers.py"),
+        prepare=f"{MAKE} $VENV/.extra-fuzz",
+        packages="clang libclang-rt-dev",
+    ),
+    Part(
+        "cron-year",
+        "A virtual year of schedules.",
+        f"{SIM} cron-year",
+        inputs=(
+            *ENGINE,
+            "wheelsched/cron",
+            "wheelsched/scheduler/schedules",
+            "wheelsched/scheduler/structures",
+            "wheelsched/services/schedules.py",
+            "tests/sim/__main__.py",
+            "tests/sim/cron_year.py",
+        ),
+    ),
+    Part("alerts", "The alerts in a real Prometheus. It needs root.", f"unshare -m {SIM} alerts"),
+    Part(
+        "executable",
+        "The longer checks of the single executable. It needs root.",
+        f"{IN_FULL} {MAKE} binary-test",
+        uses=(EXECUTABLE_BUILD,),
+        prepare=BINARY_EXTRAS,
+    ),
+    Part(
+        "image",
+        "The container image. It needs root and micromamba.",
+        f"{MAKE} image-test",
+        prepare=RELEASE_EXTRA,
+        packages="buildah debootstrap",
+    ),
+    Part(
+        "systemd",
+        "The guides under a real systemd. It needs root and /dev/fuse.",
+        f"{MAKE} systemd-test",
+        uses=(EXECUTABLE_BUILD,),
+        prepare=BINARY_EXTRAS,
+        packages="mmdebstrap",
+    ),
+    on_pods("pods-clients", "Clients and workloads on real pods.", "tests/pods/check_failover.py tests/pods/check_workloads.py"),
+    on_pods("pods-procedures", "The Kubernetes guide's rollout, restore, upgrade and rollback.", "tests/pods/check_procedures.py"),
+    on_pods("pods-members", "Scaling the cluster and replacing a volume.", "tests/pods/check_members.py"),
+    on_pods("pods-guards", "The upgrades that the chart rejects.", "tests/pods/check_guards.py"),
+    on_pods("pods-repairs", "The repairs of failed rollouts.", "tests/pods/check_repairs.py"),
+    Part("windows", "A developer's work on Windows, under Wine.", f"{MAKE} windows-test", uses=(APT,), prepare=RELEASE_EXTRA),
+    Part("macos", "The same work on Linux, without the calls that macOS lacks.", f"{IN_FULL} {PYTEST} tests/platforms"),
+    Part("arm64", "The golden logs and a compiled node on arm64, under QEMU.", f"{MAKE} arm-test", uses=(APT,), prepare=RELEASE_EXTRA),
+    Part(
+        "may-stop", "A thousand faulty clusters, in which a node stops once --may-stop agrees.", f"{SIM} may-stop --seeds 1000", inputs=CODE
+    ),
+    Part(
+        "celery-canvas",
+        "Celery's own integration tests of chains, groups and chords.",
+        ".ci/celery-applications celery t/integration/test_canvas.py",
+    ),
+    Part(
+        "celery-suite",
+        "Celery's other integration tests.",
+        ".ci/celery-applications celery t/integration --ignore t/integration/test_canvas.py",
+    ),
+    Part("airflow", "An Airflow DAG, while each node of three is frozen.", ".ci/celery-applications airflow"),
+    # These check the benchmarks' scripts, so they run before measuring, in the environment that `make bench` uses.
+    Part(
+        "load-benchmarks",
+        "The benchmarks of backlogs, faults and heavy neighbours, at a tiny size.",
+        f"{IN_FULL} {PYTEST} -m 'soak and load_benchmark' {BENCHMARKS}",
+        alone=True,
+        newest_python=False,
+        by_default=False,
+    ),
+    Part(
+        "instructions",
+        "The benchmarks that count instructions, at a tiny size.",
+        f"{IN_FULL} {PYTEST_PARALLEL} -m 'soak and instruction_benchmark' {BENCHMARKS}",
+        packages="valgrind",
+        newest_python=False,
+        by_default=False,
+    ),
+    Part(
+        "benchmarks",
+        "The remaining benchmarks at a tiny size.",
+        f"{IN_FULL} {PYTEST} -m 'soak and not (load_benchmark or instruction_benchmark)' {BENCHMARKS}",
+        alone=True,
+        prepare=f"{MAKE} benchmarks/peers/node_modules/.installed",
+        newest_python=False,
+        by_default=False,
+    ),
+]

@@ -1,0 +1,282 @@
+"""The release check resumes, skips and schedules its parts as documented. Most tests give it small stand-in parts in a new repository."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.http_calls import wait_until
+from tests.harness.releases import ROOT
+
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
+FILES = {
+    ".gitignore": "build/\n__pycache__/\n",
+    "requirements.lock": "library==1\n",
+    "src/a.py": "",
+    "other/b.py": "",
+    "tests/__init__.py": "",
+    "tests/test_a.py": "from tests import helper\n",
+    "tests/helper.py": "def run():\n    from tests.deeper import value\n",
+    "tests/deeper.py": "value = 1\n",
+    "tests/test_b.py": "",
+}
+A_INPUTS = ("src", "tests/test_a.py")
+# A part that waits like this runs until the test creates the file.
+WAIT = "until [[ -e build/go ]]; do sleep 0.02; done"
+
+
+class Checkout:
+    def __init__(self, root: Path):
+        self.root = root
+        self.environment = {"PATH": os.environ["PATH"], "VENV": "build/venv"}
+        self.set_python("3.14.0")
+
+    def write(self, name, text):
+        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.root / name).write_text(text)
+
+    def set_python(self, version, venv="build/venv"):
+        self.write(f"{venv}/bin/python", f"#!/bin/sh\necho {version}\n")
+        (self.root / venv / "bin/python").chmod(0o755)
+
+    def declare(self, **parts):
+        """Declare parts by their fields. Each notes its start, then runs its `command` if it has one, and notes its end."""
+        entries = []
+        for name, fields in parts.items():
+            command = f"echo +{name} >>build/events; {fields.get('command', 'true')}; echo -{name} >>build/events"
+            entries.append(f"Part({name!r}, 'A stand-in.', **{fields | {'command': command}})")
+        self.write(".ci/release/parts.py", f"from release.part import Part\nPARTS = [{', '.join(entries)}]\n")
+
+    def git(self, *arguments):
+        command = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", *arguments]
+        return subprocess.check_output(command, cwd=self.root, env=self.environment, text=True).strip()
+
+    def commit(self):
+        self.git("add", "-A")
+        self.git("commit", "-qm", "change")
+        return self.git("rev-parse", "--short", "HEAD")
+
+    def start(self, *arguments):
+        self.write("build/events", "")
+        return self.start_another(*arguments)
+
+    def start_another(self, *arguments):
+        command = [sys.executable, "-B", self.root / ".ci/release-check", *arguments]
+        return subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+    def finish(self, process, exit_code=0):
+        """Wait for a run, and return the parts that it started."""
+        self.output = process.communicate(timeout=120)[0]
+        assert process.returncode == exit_code, self.output
+        return sorted(event[1:] for event in self.events() if event[0] == "+")
+
+    def run(self, *arguments, exit_code=0):
+        return self.finish(self.start(*arguments), exit_code)
+
+    def events(self):
+        return (self.root / "build/events").read_text().split()
+
+    def wait_for(self, *events):
+        wait_until(lambda: set(events) <= set(self.events()), timeout_s=60)
+
+    def results(self, name="build/release-check/results.jsonl"):
+        return [json.loads(line) for line in (self.root / name).read_text().splitlines()]
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    made = Checkout(tmp_path / "checkout")
+    shutil.copytree(ROOT / ".ci/release", made.root / ".ci/release", ignore=shutil.ignore_patterns("__pycache__", "results.jsonl"))
+    shutil.copy(ROOT / ".ci/release-check", made.root / ".ci")
+    for name, text in FILES.items():
+        made.write(name, text)
+    made.declare(a={"inputs": A_INPUTS}, b={"inputs": ("other",)})
+    made.git("init", "-q")
+    made.commit()
+    yield made
+    made.write("build/go", "")  # This ends any part that a failed test has left waiting.
+
+
+def test_a_pass_is_recorded_and_skipped_until_the_run_is_forced(checkout):
+    commit = checkout.git("rev-parse", "--short", "HEAD")
+    assert checkout.run() == ["a", "b"]
+    assert {(each["part"], each["outcome"], each["commit"]) for each in checkout.results()} == {(name, "passed", commit) for name in "ab"}
+    assert checkout.run() == []
+    assert f"a: skipped, because none of its inputs changed since it passed at {commit} on " in checkout.output
+    assert checkout.run("--force", "b") == ["b"]
+    assert len(checkout.results()) == 3
+
+
+@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+def test_an_interrupted_run_resumes_without_repeating_a_finished_part(checkout, stop):
+    checkout.declare(a={}, b={"command": f"echo $$ >build/pid; echo waiting >>build/events; {WAIT}"}, c={})
+    process = checkout.start("--at-once", "1")
+    checkout.wait_for("waiting")
+    part = Path("/proc", (checkout.root / "build/pid").read_text().strip())
+    process.send_signal(stop)
+    assert checkout.finish(process, -stop if stop == signal.SIGKILL else 130) == ["a", "b"]
+    assert part.exists() == (stop == signal.SIGKILL)
+    checkout.write("build/go", "")
+    assert checkout.run() == ["b", "c"]
+
+
+def test_a_part_that_exits_cleanly_when_it_is_interrupted_has_not_passed(checkout):
+    checkout.declare(a={"command": f"trap 'exit 0' INT; echo waiting >>build/events; {WAIT}"})
+    process = checkout.start()
+    checkout.wait_for("waiting")
+    process.terminate()
+    checkout.finish(process, 130)
+    assert [each["outcome"] for each in checkout.results()] == ["was interrupted"]
+
+
+def test_a_failed_part_stops_no_other_and_runs_again_even_after_an_earlier_pass(checkout):
+    checkout.declare(a={"command": "echo the cause; test ! -e build/broken"}, b={})
+    checkout.run()
+    checkout.write("build/broken", "")
+    assert checkout.run("--force", "--at-once", "1", exit_code=1) == ["a", "b"]
+    assert "the cause" in checkout.output and "these parts remain: a\n" in checkout.output
+    (checkout.root / "build/broken").unlink()
+    assert checkout.run() == ["a"]
+    assert "a: will run, because it failed at" in checkout.output
+
+
+def test_a_part_fails_at_its_time_limit(checkout):
+    checkout.declare(a={"command": WAIT})
+    checkout.run("--limit-s", "1", exit_code=1)
+    assert [each["outcome"] for each in checkout.results()] == ["timed out"]
+
+
+CHANGES = {
+    "an uncommitted edit": (lambda it: it.write("src/a.py", "edited"), "a", "files"),
+    "a committed edit": (lambda it: (it.write("src/a.py", "edited"), it.commit()), "a", "files"),
+    "an untracked file": (lambda it: it.write("src/new.py", ""), "a", "files"),
+    "a deleted file": (lambda it: (it.root / "src/a.py").unlink(), "a", "files"),
+    "its test": (lambda it: it.write("tests/test_a.py", "from tests import helper  # edited"), "a", "files"),
+    "a helper's helper": (lambda it: it.write("tests/deeper.py", "value = 2"), "a", "files"),
+    "a pinned package": (lambda it: it.write("requirements.lock", "library==2"), "ab", "files"),
+    "its command": (lambda it: it.declare(a={"inputs": A_INPUTS, "command": ":"}, b={"inputs": ("other",)}), "a", "definition"),
+    "Python": (lambda it: it.set_python("3.14.1"), "ab", "Python"),
+    "a test's size": (lambda it: it.environment.update(E2E_CRASH_ROUNDS="1"), "ab", "environment variables"),
+    "another test": (lambda it: (it.write("tests/test_b.py", "edited"), it.commit()), "", None),
+}
+
+
+@pytest.mark.parametrize(("change", "repeated", "kind"), CHANGES.values(), ids=CHANGES)
+def test_a_change_repeats_exactly_the_parts_whose_input_it_is(checkout, change, repeated, kind):
+    checkout.run()
+    change(checkout)
+    assert checkout.run() == list(repeated)
+    assert all(f"{name}: will run, because its {kind} changed since it passed" in checkout.output for name in repeated)
+
+
+def test_by_default_the_inputs_are_the_whole_tree_without_other_parts_entries(checkout):
+    checkout.declare(a={})
+    checkout.run()
+    checkout.declare(a={}, b={})
+    checkout.write("output.log", "")
+    assert checkout.run() == ["b"]
+    checkout.write("docs/new.md", "")
+    assert checkout.run() == ["a", "b"]
+
+
+def test_a_pass_does_not_count_if_an_input_changed_while_the_part_ran(checkout):
+    checkout.declare(a={"command": "[[ -e build/go ]] || echo edited >src/a.py"})
+    checkout.run(exit_code=1)
+    checkout.write("src/a.py", FILES["src/a.py"])
+    checkout.write("build/go", "")
+    assert checkout.run() == ["a"]
+
+
+def test_a_torn_line_in_the_record_loses_only_that_result(checkout):
+    checkout.run("--at-once", "1")
+    record = checkout.root / "build/release-check/results.jsonl"
+    record.write_text(record.read_text()[:-20])
+    assert checkout.run() == ["b"]
+    assert checkout.run() == []
+
+
+def test_a_fresh_clone_skips_only_what_passed_for_the_last_release(checkout, tmp_path):
+    checkout.declare(a={}, b={"inputs": ("other",)}, failing={"command": "false"}, unmeasured={})
+    checkout.commit()
+    checkout.run("a", "b", "failing", exit_code=1)
+    assert checkout.git("status", "--porcelain") == ""
+    checkout.run("--save")
+    checkout.commit()
+    checkout.git("clone", "-q", ".", tmp_path / "clone")
+    clone = Checkout(tmp_path / "clone")
+    assert clone.run(exit_code=1) == ["failing", "unmeasured"]
+    clone.write("src/a.py", "edited")
+    assert clone.run("a", "b") == ["a"]
+    clone.run("--save")
+    assert clone.results(".ci/release/results.jsonl")[1] in checkout.results()
+
+
+def test_parts_run_at_once_up_to_the_limit(checkout):
+    checkout.declare(**{name: {"command": WAIT} for name in "abc"}, d={})
+    process = checkout.start()
+    checkout.wait_for("+a", "+b", "+c")
+    checkout.write("build/go", "")
+    checkout.finish(process)
+    assert checkout.events()[3].startswith("-")
+    assert checkout.output.index("d: started") > checkout.output.index(": passed at")
+
+
+def test_a_part_waits_for_the_machine_or_a_resource_and_does_not_hold_up_others(checkout):
+    checkout.declare(alone={"alone": True}, a={"uses": ("x",), "command": WAIT}, b={"uses": ("y", "x")}, c={}, last={"alone": True})
+    process = checkout.start("--at-once", "5")
+    checkout.wait_for("+a", "-c")
+    checkout.write("build/go", "")
+    checkout.finish(process)
+    assert checkout.events()[3:] == ["-a", "+b", "-b", "+alone", "-alone", "+last", "-last"]
+
+
+def test_preparations_run_once_before_any_part_and_a_failed_one_fails_its_part(checkout):
+    prepare = {"prepare": "echo installed >>build/events"}
+    checkout.declare(a={}, b=prepare, c=prepare, d={"prepare": "false"})
+    assert checkout.run(exit_code=1) == ["a", "b", "c"]
+    assert checkout.events()[0] == "installed" and checkout.events().count("installed") == 1
+    assert "these parts remain: d\n" in checkout.output
+
+
+def test_a_part_gets_the_newest_python_unless_it_declines(checkout):
+    checkout.set_python("3.15.0", "build/newest")
+    checkout.environment["NEWEST_VENV"] = "build/newest"
+    show = {"command": "$VENV/bin/python >>build/events"}
+    checkout.declare(a=show, b=show | {"newest_python": False})
+    checkout.run("--at-once", "1")
+    assert checkout.events() == ["+a", "3.15.0", "-a", "+b", "3.14.0", "-b"]
+
+
+def test_a_second_run_in_the_same_checkout_is_rejected(checkout):
+    checkout.declare(a={"command": WAIT})
+    first = checkout.start()
+    checkout.wait_for("+a")
+    checkout.finish(checkout.start_another(), 2)
+    assert "another release check is running" in checkout.output
+    checkout.write("build/go", "")
+    assert checkout.finish(first) == ["a"]
+
+
+def test_an_optional_part_runs_only_if_named_and_an_unknown_name_runs_nothing(checkout):
+    checkout.declare(a={"packages": "clang"}, b={"by_default": False})
+    assert checkout.run("a", "typo", exit_code=2) == [] and "there is no part 'typo'" in checkout.output
+    assert checkout.run("--matrix") == [] and json.loads(checkout.output) == [{"part": "a", "packages": "clang"}]
+    assert checkout.run() == ["a"]
+    assert checkout.run("b") == ["b"]
+
+
+def test_each_real_part_has_its_own_name_a_valid_command_and_inputs_that_exist(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / ".ci")
+    from release.part import git
+    from release.parts import PARTS
+
+    listed = subprocess.check_output(["make", "--silent", "soak", "PARTS=list"], cwd=ROOT, text=True)
+    assert [line.split()[0] for line in listed.splitlines()] == list({part.name: part for part in PARTS})
+    subprocess.run(["bash", "-n"], input="\n".join(f"{part.command}\n{part.prepare}" for part in PARTS), text=True, check=True)
+    inputs = {name for part in PARTS for name in part.inputs if not name.startswith(":!")}
+    assert [name for name in inputs if not git("ls-files", "--", name)] == []
