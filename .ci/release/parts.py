@@ -211,15 +211,31 @@ PARTS = [
         uses=(EXECUTABLE_BUILD,),
         prepare=BINARY_EXTRAS,
         packages="mmdebstrap",
+        newest_python=False,  # pip chooses the machines' packages for the Python that runs it, and they have the oldest.
     ),
     on_pods("pods-clients", "Clients and workloads on real pods.", "tests/pods/check_failover.py tests/pods/check_workloads.py"),
     on_pods("pods-procedures", "The Kubernetes guide's rollout, restore, upgrade and rollback.", "tests/pods/check_procedures.py"),
     on_pods("pods-members", "Scaling the cluster and replacing a volume.", "tests/pods/check_members.py"),
     on_pods("pods-guards", "The upgrades that the chart rejects.", "tests/pods/check_guards.py"),
     on_pods("pods-repairs", "The repairs of failed rollouts.", "tests/pods/check_repairs.py"),
-    Part("windows", "A developer's work on Windows, under Wine.", f"{MAKE} windows-test", uses=(APT,), prepare=RELEASE_EXTRA),
+    # This part and `arm64` emulate the oldest Python, so they install packages for that one.
+    Part(
+        "windows",
+        "A developer's work on Windows, under Wine.",
+        f"{MAKE} windows-test",
+        uses=(APT,),
+        prepare=RELEASE_EXTRA,
+        newest_python=False,
+    ),
     Part("macos", "The same work on Linux, without the calls that macOS lacks.", f"{IN_FULL} {PYTEST} tests/platforms"),
-    Part("arm64", "The golden logs and a compiled node on arm64, under QEMU.", f"{MAKE} arm-test", uses=(APT,), prepare=RELEASE_EXTRA),
+    Part(
+        "arm64",
+        "The golden logs and a compiled node on arm64, under QEMU.",
+        f"{MAKE} arm-test",
+        uses=(APT,),
+        prepare=RELEASE_EXTRA,
+        newest_python=False,
+    ),
     Part(
         "may-stop", "A thousand faulty clusters, in which a node stops once --may-stop agrees.", f"{SIM} may-stop --seeds 1000", inputs=CODE
     ),
