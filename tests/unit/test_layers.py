@@ -304,6 +304,7 @@ def test_only_repository_wide_tests_lie_directly_in_the_unit_folder() -> None:
         "test_layers",
         "test_lock_file",
         "test_make_setup",
+        "test_release_check",
         "test_sdk_distribution",
         "test_skips",
     }
