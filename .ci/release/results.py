@@ -15,6 +15,7 @@ from release.part import RELEASED_RESULTS, ROOT
 FOLDER: Final = ROOT / "build/release-check"
 LOCAL_RESULTS: Final = FOLDER / "results.jsonl"
 PASSED: Final = "passed"
+INTERRUPTED: Final = "was interrupted"
 
 
 @dataclass(frozen=True)

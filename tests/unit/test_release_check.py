@@ -180,7 +180,7 @@ def test_by_default_the_inputs_are_the_whole_tree_without_other_parts_entries(ch
     checkout.declare(a={}, b={})
     checkout.write("output.log", "")
     assert checkout.run() == ["b"]
-    checkout.write("docs/new.md", "")
+    checkout.write("anywhere/new.txt", "")
     assert checkout.run() == ["a", "b"]
 
 
