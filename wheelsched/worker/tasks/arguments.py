@@ -27,6 +27,16 @@ class _Payload(msgspec.Struct, forbid_unknown_fields=True):
     task: str | None = None
     args: list[msgspec.Raw] | None = None
     kwargs: dict[str, msgspec.Raw] | None = None
+    # The jobs of a Django task have these too. They are ignored, so that the task can become a function while its jobs wait.
+    priority: Any = None
+    run_after: Any = None
+    enqueued_at: Any = None
+
+    def __post_init__(self) -> None:
+        if self.task is None or self.args is None or self.kwargs is None:  # The field is more likely a misplaced argument.
+            for name in ("priority", "run_after", "enqueued_at"):
+                if getattr(self, name) is not None:
+                    raise ValueError(f"Object contains unknown field `{name}`")
 
 
 class _Unannotated(Schema):
@@ -69,7 +79,7 @@ class ArgumentsSchema(Schema):
         return self._convert(payload.args or (), payload.kwargs or {}, lambda schema, value: schema.decode(bytes(value)))
 
     def prepare(self, value: Any) -> Any:
-        if not isinstance(value, Mapping) or not value.keys() <= set(_Payload.__struct_fields__):
+        if not isinstance(value, Mapping) or not value.keys() <= {"task", "args", "kwargs"}:
             return super().prepare(value)
         args, kwargs = self._convert(value.get("args") or (), value.get("kwargs") or {}, lambda schema, item: schema.prepare(item))
         return {**value, "args": args, "kwargs": kwargs}
