@@ -87,6 +87,7 @@ class WithNode:
         self.node = self.enterContext(SyncTestNode())
 
 
+@override_settings(TASKS={"default": {"BACKEND": "wheelsched.django.Backend"}})
 class TasksApi(WithNode, TestCase):
     def finish(self, result):
         self.node.work_off(app)

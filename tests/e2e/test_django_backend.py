@@ -1,0 +1,64 @@
+"""The backend for Django's Tasks API: its option `outbox`, its errors and checks, and the versions of django-tasks."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.test_django_worker import append
+from tests.e2e.test_examples import DJANGO_PYTHON, Project
+
+pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
+
+TWO_DATABASES = """
+DATABASES["orders"] = DATABASES["default"] | {"NAME": "orders.sqlite3"}
+WHEELSCHED["OUTBOX_DATABASES"] = ["default", "orders"]
+"""
+# On Django 6, this also makes the package, instead of `django.tasks`, supply the backend's classes.
+UNUSUAL_SETTINGS = """
+from cryptography.fernet import Fernet
+from wheelsched.client import Codec
+
+key = Fernet(b"A" * 43 + b"=")
+WHEELSCHED["CODEC"] = Codec(key.encrypt, key.decrypt)
+USE_TZ, TIME_ZONE = False, "Asia/Tokyo"
+INSTALLED_APPS += ["django_tasks"]
+"""
+
+
+@pytest.fixture
+def project(tmp_path):
+    return Project("django_shop", tmp_path, DJANGO_PYTHON, WHEELSCHED_URL="http://127.0.0.1:1")
+
+
+@pytest.mark.parametrize("settings", ["", UNUSUAL_SETTINGS], ids=["usual", "with a codec and naive times"])
+def test_the_backend_passes_its_checks(project, settings):
+    append(project, "config/settings.py", TWO_DATABASES + settings)
+    checks = shutil.copy(Path(__file__).with_name("programs") / "django_backend_checks.py", project.folder / "shop/test_backend.py")
+    assert f"Ran {Path(checks).read_text().count('def test_')} tests" in project.run("manage.py", "test", "shop.test_backend")
+
+
+def test_the_check_warns_in_a_project_that_has_not_imported_the_tasks_api(project):
+    (project.folder / "shop/tasks.py").unlink()
+    (project.folder / "shop/views.py").write_text("urlpatterns = []")
+    append(project, "config/settings.py", "TASKS['default']['QUEUES'] = []\n")
+    assert "(wheelsched.W001) TASKS['default'] must list its QUEUES" in project.run("manage.py", "check")
+
+
+def pretend_version(project, version):
+    append(project, "config/settings.py", f"import django_tasks\ndjango_tasks.__version__ = {version!r}\n")
+    append(project, "config/settings.py", "INSTALLED_APPS += ['django_tasks']\n")
+
+
+def test_with_an_old_package_a_process_enqueues_but_the_worker_refuses_to_start(project):
+    pretend_version(project, "0.10.0")
+    problem = "django-tasks 0.10.0 is too old to run tasks on wheelsched; install django-tasks 0.12 or later"
+    assert f"(wheelsched.W001) {problem}" in project.run("manage.py", "check")
+    project.run("manage.py", "migrate")
+    assert "READY" in project.run("manage.py", "shell", "-c", "from shop.tasks import *; print(count_orders.enqueue('').status)")
+    assert problem in project.run("manage.py", "wheelsched", "worker", "--noreload", exit_code=2)
+
+
+def test_a_package_that_cannot_even_enqueue_is_named(project):
+    pretend_version(project, "0.11.0")
+    assert "django-tasks 0.11.0 is too old" in project.run("manage.py", "wheelsched", "worker", "--noreload", exit_code=2)

@@ -1,0 +1,86 @@
+"""System checks of the setting `TASKS`. All are warnings, because a process that only enqueues may work in spite of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from django.apps import apps
+from django.conf import settings
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
+from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.schemas.base import check_name
+from wheelsched.django.conf import get_outbox_databases
+
+
+def check_backends(**_: Any) -> list[Any]:
+    """Check each of our backends. The Tasks API registers its own check only if it happens to be imported before the checks run."""
+    given = getattr(settings, "TASKS", None)
+    return [warning for alias in given for warning in check_backend(alias)] if isinstance(given, Mapping) else []
+
+
+def check_backend(alias: str) -> list[Any]:
+    """Return the warnings about `TASKS[alias]`, if that is one of our backends."""
+    try:
+        backend = _load_backend(alias)
+    except ImproperlyConfigured as error:
+        return [checks.Warning(str(error), id="wheelsched.W001")]
+    return [] if backend is None else [checks.Warning(problem, id=f"wheelsched.{code}") for code, problem in _find_problems(backend)]
+
+
+def _find_problems(backend: Any) -> Iterator[tuple[str, str]]:
+    from wheelsched.django.tasks_api import require_current_version
+
+    name = f"TASKS[{backend.alias!r}]"
+    try:
+        require_current_version()
+    except ImproperlyConfigured as error:
+        yield "W001", str(error)
+    for queue in backend.wheelsched_queues:
+        try:
+            check_name(queue, "", "queue")
+        except InvalidRequest as error:
+            yield "W002", f"{name}: {error.detail}"
+    if (problem := find_shared_queue(backend)) is not None:
+        yield "W003", problem
+    if backend.options.get("outbox") and not (apps.is_installed("wheelsched.django") and get_outbox_databases()):
+        remedy = "list wheelsched.django in INSTALLED_APPS, and a database in WHEELSCHED['OUTBOX_DATABASES']"
+        yield "W004", f"{name} has the option outbox, but the project has no outbox; {remedy}"
+
+
+def find_shared_queue(backend: Any) -> str | None:
+    """Return what is wrong if `backend` has a queue of one of our backends that comes before it in `TASKS`."""
+    for alias in settings.TASKS:
+        if alias == backend.alias:
+            break
+        try:
+            other = _load_backend(alias)
+        except ImproperlyConfigured:
+            continue  # That backend's own check reports it.
+        if other is not None and (shared := {*other.wheelsched_queues} & {*backend.wheelsched_queues}):
+            return f"TASKS[{alias!r}] and TASKS[{backend.alias!r}] both have the queue {min(shared)!r}; each alias needs its own QUEUES"
+    return None
+
+
+def _load_backend(alias: str) -> Any:
+    """Return a new backend for `alias`, or None if it is not one of ours. Raise `ImproperlyConfigured` if it is ours and unusable."""
+    params = settings.TASKS[alias]
+    path = ""
+    try:
+        kind = import_string(path := params["BACKEND"])
+    except Exception as error:
+        if isinstance(error, ImproperlyConfigured) and path.startswith("wheelsched."):
+            raise
+        return None  # The Tasks API reports another backend's error when that backend is used.
+    if not hasattr(kind, "wheelsched_queues"):
+        return None
+    try:
+        backend = kind(alias, params)
+    except (AttributeError, TypeError) as error:
+        raise ImproperlyConfigured(f"TASKS[{alias!r}] is invalid: {error}") from error
+    if not all(isinstance(queue, str) for queue in backend.queues):
+        raise ImproperlyConfigured(f"TASKS[{alias!r}] has the QUEUES {params['QUEUES']!r}; each must be a string")
+    return backend
