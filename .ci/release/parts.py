@@ -249,6 +249,13 @@ PARTS = [
         "Celery's other integration tests.",
         ".ci/celery-applications celery t/integration --ignore t/integration/test_canvas.py",
     ),
+    Part("wagtail", "A stock Wagtail site on the Django backend's outbox, with PostgreSQL.", ".ci/wagtail"),
+    Part(
+        "node-frameworks",
+        "The examples for Express, Fastify, NestJS, Next.js and Jest, built for production.",
+        ".ci/node-frameworks",
+        uses=(TYPESCRIPT_BUILD,),
+    ),
     Part("airflow", "An Airflow DAG, while each node of three is frozen.", ".ci/celery-applications airflow"),
     # These check the benchmarks' scripts, so they run before measuring, in the environment that `make bench` uses.
     Part(
