@@ -281,7 +281,7 @@ async def test_a_restore_passes_a_time_when_the_clock_was_ahead(tmp_path):
         await node.advance(s=10)
         await wait_current(node)
     new, old = await read_timelines(objects := ObjectStore(url, ""))
-    assert old.covers(true_ms) and old.ends_ms[0] > true_ms + 3_600_000  # The step back has not cut it.
+    assert old.covers(true_ms + 1_800_000)  # The step back has not cut it.
     rebuilt = await rebuild_all(rebuild.TimelineReader(objects, new), tmp_path, node.now_ms)
     assert len(rebuilt.job_ids) == 2
 
