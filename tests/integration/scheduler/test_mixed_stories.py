@@ -177,7 +177,8 @@ async def test_in_the_end_every_job_is_in_the_archive_and_every_blob_is_gone(see
         await story.call("POST", "/v1/jobs:cancel", {"job_ids": sorted(wanted)})
         await node.advance(s=92 * 86_400)
         await node.advance(s=7_200)  # the tasks of a dead flow are purged within an hour of the flow itself
-        await node.advance(s=86_400)  # and their blobs at the next daily sweep
+        await node.advance(s=86_400)  # the next daily sweep finds their blobs unused
+        await node.advance(s=7 * 86_400)  # and one deletes them a week later
         assert not check_rows(node.store, 1)
     assert wanted <= archived_in(tmp_path / "archive") and not list((tmp_path / "blobs").rglob("blob_*"))
 

@@ -28,6 +28,12 @@ DAY_S = 86_400
 LARGE = {"text": "é" * 40_000}
 
 
+@pytest.fixture(autouse=True)
+def without_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a sweep delete what it finds unreferenced at once. `test_blob_grace.py` tests the week that it normally waits."""
+    monkeypatch.setattr("wheelsched.services.blobs.service.SHARED_GRACE_MS", 0)
+
+
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[DirectNode]:
     async with open_test_node(settings={"blobs": {"url": store_url(tmp_path)}}) as opened:

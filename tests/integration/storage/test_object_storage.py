@@ -99,6 +99,7 @@ async def test_no_exception_from_a_store_stops_a_background_task(tmp_path: Path,
             patch.setattr(ObjectStore, operation, fail)
             await node.advance(s=31 * DAY_S)
         await node.advance(s=DAY_S)
+        await node.advance(s=7 * DAY_S)
     assert (len(archived(archive)), names_in(blobs)) == (1, [])
 
 

@@ -40,6 +40,9 @@ UPLOAD_BYTES_PER_S: Final = 32 * 1024 * 1024
 LOOK_UP_S: Final = 5.0
 SWEEP_EVERY_MS: Final = 86_400_000
 SWEEP_RETRY_MS: Final = 600_000
+# A node that has started without its data references no blob, although a shared store may be full of its own. So the daily sweep of such
+# a store deletes a blob only this long after it first found it unreferenced, which leaves time to restore a backup.
+SHARED_GRACE_MS: Final = 7 * 86_400_000
 CHECK_INTERVAL_S: Final = 10.0
 _UNUSED: Final = ".unused"
 
@@ -193,11 +196,12 @@ class BlobService:
                 self._sweep_at_ms = now_ms + (SWEEP_EVERY_MS if is_done else SWEEP_RETRY_MS)
 
     async def sweep(self, tenant: str, before_ms: int) -> bool:
-        """Delete the unreferenced blobs uploaded before `before_ms`, for one tenant or, if `tenant` is empty, for all.
+        """Delete the unreferenced blobs uploaded before `before_ms`, for a deleted tenant or, if `tenant` is empty, for all.
 
         Return False if the sweep did not finish, for example because the object store or a group did not respond.
         """
-        is_done = self.objects is None or await self.sweep_store(self.objects, tenant, before_ms, self._keep_ms)
+        keep_ms = max(self._keep_ms, SHARED_GRACE_MS) if self._may_be_shared and not tenant else self._keep_ms
+        is_done = self.objects is None or await self.sweep_store(self.objects, tenant, before_ms, keep_ms)
         with LogAndSuppressErrors("blob sweep"):
             return (not self._can_replicate or await self._sweep_replicated(tenant, before_ms)) and is_done
         return False
