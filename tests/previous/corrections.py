@@ -4,7 +4,18 @@ A better default or a new name is no reason for an entry. A Python test is writt
 """
 
 CORRECTIONS = {
-    "f177655f": {},
+    "f177655f": {
+        "The daily sweep deleted a shared store's unreferenced blobs at once, even on a node that had lost its data.": [
+            "test_blobs.py::test_a_blob_is_kept_until_the_last_job_that_names_it_is_purged",
+            "test_blobs.py::test_each_job_of_a_batch_without_keys_keeps_its_blob",
+            "test_blobs.py::test_a_change_a_discard_and_the_end_of_a_schedule_let_go",
+            "test_blobs.py::test_a_flow_keeps_the_blobs_of_tasks_that_have_not_started",
+            "test_blobs.py::test_the_sweep_asks_every_leader_and_deletes_nothing_without_one",
+            "test_blobs.py::test_a_store_out_of_reach_refuses_what_needs_it_and_postpones_the_sweep",
+            "test_mixed_stories.py::test_in_the_end_every_job_is_in_the_archive_and_every_blob_is_gone",
+            "test_object_storage.py::test_no_exception_from_a_store_stops_a_background_task",
+        ]
+    },
     "ce998c4c": {
         "A crontab worker gave no warning about a line that would not run because it was paused.": [
             "test_crontab_identity.py::test_an_unedited_file_keeps_its_schedules_beside_a_worker_of_the_last_release"
