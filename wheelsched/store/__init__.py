@@ -21,7 +21,17 @@ from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreEr
 from wheelsched.store.sorted_files import SortedFileArea
 from wheelsched.store.views import StoreView
 
-__all__ = ["DataDirectoryUnusable", "Rows", "Store", "StoreCorrupt", "StoreCursor", "StoreError", "StoreFailed", "StoreStatistics"]
+__all__ = [
+    "CompactionResult",
+    "DataDirectoryUnusable",
+    "Rows",
+    "Store",
+    "StoreCorrupt",
+    "StoreCursor",
+    "StoreError",
+    "StoreFailed",
+    "StoreStatistics",
+]
 
 Rows = list[tuple[bytes, bytes]]
 
@@ -40,6 +50,15 @@ class StoreStatistics:
     memory_bytes: int
     sync_count: int
     sync_ms_recent: tuple[float, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class CompactionResult:
+    """A store's size before and after a full compaction. `old_paths` names the files and folders that may still hold deleted rows."""
+
+    bytes_before: int
+    bytes_after: int
+    old_paths: tuple[str, ...] = ()
 
 
 class StoreCursor(Protocol):
@@ -157,6 +176,17 @@ class Store(Protocol):
 
     def check_disk(self) -> None:
         """Measure the free disk space again. This is cheap, and should be called about once a second."""
+        ...
+
+    def check_space_to_compact(self) -> None:
+        """Raise `NotEnoughSpace` if `compact_all` could fill the disk."""
+        ...
+
+    async def compact_all(self) -> CompactionResult:
+        """Rewrite the store's files without the rows that have been deleted so far, without blocking the event loop.
+
+        Raise `NotEnoughSpace` if the disk is too full to begin or to continue. Run only one call at a time.
+        """
         ...
 
     def statistics(self) -> StoreStatistics: ...

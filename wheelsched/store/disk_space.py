@@ -81,6 +81,10 @@ class DiskSpaceMonitor:
                 self._size_thread.start()
         self._checks += 1
 
+    def read_size(self) -> int:
+        """Return the database's size right now. This takes a system call for each file."""
+        return _files_bytes(self._db_path)
+
     def _measure_size(self) -> None:
         # The size is only a statistic. If no file descriptor is available to measure it, keep the previous value.
         with suppress(OSError):

@@ -17,3 +17,7 @@ class StoreCorrupt(StoreError):
 
 class StoreFailed(StoreError):
     """The store is closed, or an earlier read, write or sync failed and left the contents of the disk unknown."""
+
+
+class NotEnoughSpace(Exception):
+    """The disk has too little free space for a compaction. The store is unharmed."""

@@ -14,7 +14,7 @@ from typing import NoReturn
 
 from wheelsched.core.invariants import invariant
 from wheelsched.model.keys import FAMILIES, prefix_end
-from wheelsched.store import Rows, StoreStatistics
+from wheelsched.store import CompactionResult, Rows, StoreStatistics
 from wheelsched.store.errors import StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.memory_files import MemoryFileArea, MemoryView
@@ -131,6 +131,12 @@ class MemoryStore(WriteBufferedStore):
 
     def check_disk(self) -> None:
         pass
+
+    def check_space_to_compact(self) -> None:
+        """Do nothing, because this store has no files."""
+
+    async def compact_all(self) -> CompactionResult:
+        return CompactionResult(0, 0)
 
     def statistics(self) -> StoreStatistics:
         return StoreStatistics(

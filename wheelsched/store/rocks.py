@@ -23,7 +23,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
@@ -34,14 +34,14 @@ import structlog
 
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, JOBS, RAFT_LOG, RAFT_META
-from wheelsched.store import Rows, StoreStatistics, wal_check
+from wheelsched.store import CompactionResult, Rows, StoreStatistics, full_compaction, wal_check
 from wheelsched.store.blob_files import BLOB_BYTES_MIN, BlobGarbageMonitor, is_mostly_blobs
 from wheelsched.store.checkpoints import wal_bytes
 from wheelsched.store.damage import REMEDY, check_not_damaged, is_corruption, record_damage
 from wheelsched.store.data_directory import DB_NAME, IDENTITY_KEY, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk, spare_bytes
 from wheelsched.store.drained_ranges import DrainedRangeCompactor
-from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
+from wheelsched.store.errors import DataDirectoryUnusable, NotEnoughSpace, StoreCorrupt, StoreError, StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.group_commit import GroupCommitSyncer
 from wheelsched.store.read_ahead import ReadAheadPool
@@ -403,6 +403,39 @@ class RocksStore(WriteBufferedStore):
     def _on_ingested(self, family: str) -> None:
         if family in self._empty_spans:
             self._empty_spans[family] = DeletedKeyRanges()
+
+    # ---- full compaction
+
+    def check_space_to_compact(self, families: Sequence[str] = FAMILIES) -> None:
+        """Raise `NotEnoughSpace` unless the disk can take a second copy of the largest family. Families are rewritten one at a time."""
+        needed_bytes = max(full_compaction.family_bytes(self._columns[family]) for family in families)
+        if needed_bytes > self._disk.spare_bytes:
+            raise NotEnoughSpace(
+                f"the compaction needs up to {-(-needed_bytes // MIB):,} MiB, but the disk can spare only "
+                f"{self._disk.spare_bytes // MIB:,} MiB; free some space or enlarge the volume"
+            )
+
+    async def compact_all(self) -> CompactionResult:
+        """Flush the memtables, which replaces the WAL, and rewrite every table file and blob file.
+
+        The flushes and compactions run on a thread, and release the GIL. Only the four switches of blob collection hold it.
+        """
+        self.check_space_to_compact()
+        path = self._directory.db_path
+        self.flush()
+        bytes_before = await asyncio.to_thread(self._disk.read_size)
+        old_paths = await asyncio.to_thread(full_compaction.written_wal_files, path)
+        await asyncio.to_thread(self._flush_memtables)
+        old_paths += await asyncio.to_thread(full_compaction.data_files, path)
+        for family in FAMILIES:
+            self.check_space_to_compact([family])
+            monitor = self._blob_garbage.get(family)
+            with nullcontext() if monitor is None else monitor.collecting_all(self._columns[family]):
+                await asyncio.to_thread(self.files.compact, family, b"", BEYOND_ALL_KEYS, is_thorough=True)
+        old_paths += await asyncio.to_thread(full_compaction.copy_folders, path)
+        left = await full_compaction.wait_deleted(old_paths)
+        bytes_after = await asyncio.to_thread(self._disk.read_size)
+        return CompactionResult(bytes_before, bytes_after, tuple(each.relative_to(path.parent).as_posix() for each in left))
 
     # ---- disk space, statistics and closing
 

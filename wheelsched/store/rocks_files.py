@@ -144,11 +144,14 @@ class RocksFileArea:
             raise self._failure.fail(f"ingestion of {path} failed", error) from error
         return True
 
-    def compact(self, family: str, first: bytes, last: bytes) -> None:
-        """Rewrite an inclusive key range without its deleted rows. This blocks, but releases the GIL."""
-        options = rocksdict.CompactOptions()
+    def compact(self, family: str, first: bytes, last: bytes, *, is_thorough: bool = False) -> None:
+        """Rewrite an inclusive key range without its deleted rows. This blocks, but releases the GIL.
+
+        `is_thorough` also rewrites the files that reach the lowest level meanwhile, which a concurrent compaction may have left garbage in.
+        """
+        options, bottom = rocksdict.CompactOptions(), rocksdict.BottommostLevelCompaction
         options.set_exclusive_manual_compaction(False)
-        options.set_bottommost_level_compaction(rocksdict.BottommostLevelCompaction.force_optimized())
+        options.set_bottommost_level_compaction(bottom.force() if is_thorough else bottom.force_optimized())
         self.compaction_count += 1
         try:
             self._column(family).compact_range(first, last, options)
