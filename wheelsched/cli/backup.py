@@ -63,11 +63,11 @@ def backup(session: CommandContext, path: str, data_dirs: tuple[Path, ...]) -> i
         while not taking.wait(_POLL_S):
             if bar is not None and task is not None and (found := backups_to(session.remote, path)):
                 now = found[0]
-                description = f"groups, {now['rows']:,} rows, {_size(now['bytes'])}"
+                description = f"groups, {now['rows']:,} rows, {format_size(now['bytes'])}"
                 bar.update(task, total=now["groups"], completed=now["groups_done"], description=description)
     done = taking.result()
     session.output.result(
-        done, f"{done['path']}: backup {done['id']}, {done['rows']:,} rows of {done['groups']} groups, {_size(done['bytes'])}"
+        done, f"{done['path']}: backup {done['id']}, {done['rows']:,} rows of {done['groups']} groups, {format_size(done['bytes'])}"
     )
     session.output.say(f"check it with `wheelsched verify {done['path']}`")
     return OK
@@ -92,7 +92,9 @@ def _back_up_stopped(output: Output, data_dirs: Sequence[Path], path: str) -> in
         raise CommandFailed(f"cannot write the backup: {error}; both {path} and the data directories need free space") from error
     if output.as_json:
         output.document({"path": path} | _summary(manifest))
-    output.say(f"{path}: backup {manifest.id}, {manifest.row_count:,} rows of {len(manifest.groups)} groups, {_size(manifest.byte_count)}")
+    output.say(
+        f"{path}: backup {manifest.id}, {manifest.row_count:,} rows of {len(manifest.groups)} groups, {format_size(manifest.byte_count)}"
+    )
     output.say(f"it lacks any write that had not reached these nodes; check it with `wheelsched verify {path}`")
     return OK
 
@@ -158,7 +160,7 @@ def verify(output: Output, path: str, timeline: str | None) -> int:
     if manifest is not None:
         output.say(
             f"backup {manifest.id} of cluster {manifest.cluster}, {manifest.began_at} to {manifest.ended_at}: "
-            f"{manifest.row_count:,} rows of {len(manifest.groups)} groups, {_size(manifest.byte_count)}"
+            f"{manifest.row_count:,} rows of {len(manifest.groups)} groups, {format_size(manifest.byte_count)}"
         )
     for fault in faults:
         output.say(fault, mark=click.style("problem: ", fg="red"))
@@ -314,7 +316,7 @@ def _summary(manifest: BackupManifest) -> dict[str, Any]:
     }
 
 
-def _size(count: float) -> str:
+def format_size(count: float) -> str:
     for unit in ("bytes", "KiB", "MiB", "GiB"):
         if count < 1024:
             return f"{count:,.0f} {unit}" if unit == "bytes" else f"{count:.1f} {unit}"

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import click
 
+from wheelsched.cli.compaction import compact
 from wheelsched.cli.copy_progress import MoveEstimate, describe_copy
 from wheelsched.cli.errors import OK, UNREACHABLE, CommandFailed
 from wheelsched.cli.options import CommandContext, remote_options
@@ -40,6 +41,9 @@ def cluster() -> None:
       wheelsched cluster add n4 --http 10.0.0.4:8080 --peer 10.0.0.4:7080 --watch
       wheelsched cluster drain n2 --watch
     """
+
+
+cluster.add_command(compact)
 
 
 @cluster.command()

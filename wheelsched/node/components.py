@@ -219,7 +219,7 @@ class NodeComponents:
             propose_later=propose_meta_later,
             on_tenant_gone=self._forget_tenant,
         )
-        self.tenants = TenantService(store, self.access, leaders, self._sweep_blobs, clock)
+        self.tenants = TenantService(store, self.access, leaders, self.sweep_blobs, clock)
         self.audit = AuditLog(store, leaders)
         self.quotas = QuotaEnforcer(leaders, self.access, dispatcher, partial(self.blobs.replicated.stored_bytes, dispatcher.led))
 
@@ -320,7 +320,8 @@ class NodeComponents:
     def _weight_of(self, tenant: str) -> int:
         return self.access.weight_of(tenant)
 
-    async def _sweep_blobs(self, tenant: str, before_ms: int) -> bool:
+    async def sweep_blobs(self, tenant: str, before_ms: int) -> bool:
+        """Delete a deleted tenant's blobs from before `before_ms`. Return False if some may be left."""
         # A restore to just before a tenant's deletion needs its newest blobs too.
         return await self.continuous_backups.copy_blobs() and await self.blobs.sweep(tenant, before_ms)
 

@@ -29,10 +29,12 @@ from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, Reply, ResumeDispatchAfterRestore
 from wheelsched.node.certificate_watch import CertificateWatch
+from wheelsched.node.cluster_compaction import ClusterCompactor
 from wheelsched.node.components import NodeComponents
 from wheelsched.node.damage_check import DamageChecker
 from wheelsched.node.health_checks import hand_over_leaderships, release_workers, watch_disk, watch_leader_health
 from wheelsched.node.last_resort import LastResort
+from wheelsched.node.local_compaction import LocalCompactor
 from wheelsched.node.vitals import VitalsSampler
 from wheelsched.runtime.pacer import pacing
 from wheelsched.scheduler.firing.due_row_reader import DueRowReader
@@ -77,6 +79,7 @@ class Node(NodeComponents):
         self.checker = DamageChecker(self, lambda: self.cluster.view(), self._fail)  # `join` replaces `cluster`
         self.vitals = VitalsSampler(self)
         self.last_resort = LastResort(self.clock, lambda: self.cluster.view())
+        self.compactions = ClusterCompactor(self, lambda: self.cluster.view())
         self._hands_over = True
         self.promotion: ForcedPromotionCoordinator | None = None  # set by `join`
         self.certificates = CertificateWatch(self.settings.executor.secrets_dir)
@@ -85,6 +88,7 @@ class Node(NodeComponents):
         self.background_tasks["disk"] = partial(watch_disk, self, self.stop)
         self.background_tasks |= {"damage check": self.checker.run, "rebuild": self.checker.delete_damaged_database}
         self.background_tasks |= {"vitals": self.vitals.run, "certificates": self.certificates.run}
+        self.background_tasks |= {"cluster compaction": self.compactions.run, "compaction": LocalCompactor(self).run}
         if self.settings.store.kind == "rocksdb":
             reader = DueRowReader(self.store, self.clock, self._held_groups, horizon_ms=round(self.settings.scheduler.horizon_s * 1_000))
             self.background_tasks["read ahead"] = reader.run

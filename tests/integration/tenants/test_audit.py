@@ -49,6 +49,7 @@ CALLS: list[tuple[str, str, Any, str]] = [
     ("POST", "/v1/time-zones:reload", None, "ZONES"),
     ("POST", "/v1/clock:advance", {"by_s": 1}, ""),
     ("POST", "/v1/backups", {"path": "FOLDER"}, "BACKUP"),
+    ("POST", "/v1/cluster:compact", None, "COMPACTION"),
 ]
 # The first needs a target that was called, the others a cluster.
 ELSEWHERE = {"callbacks_reset", "cluster_add_node", "cluster_remove_node", "cluster_drain_node", "cluster_transfer", "backups_release_hold"}
@@ -92,7 +93,7 @@ async def test_each_call_that_changes_something_leaves_one_entry(tmp_path: Path)
             assert len(found) == before + 1, path
             entry = found[0]
             tested.add(entry["action"])
-            if thing not in ("ZONES", "BACKUP"):
+            if thing not in ("ZONES", "BACKUP", "COMPACTION"):
                 assert entry["object"] == (last if path == "/v1/tokens" else named), path
             assert entry["actor"] == {"token_id": None, "name": "admin-file"}
             assert "a secret" not in str(entry)

@@ -39,6 +39,15 @@ class LogCompactor:
         if up_to > start:
             self._drop_entries(replica, up_to)
 
+    def trim(self, replica: Replica, up_to: int) -> None:
+        """Drop a group's applied entries up to `up_to`, however short its log is, except those that the receiver of a snapshot needs."""
+        raft = replica.raft
+        if replica.installation is not None or raft.is_installing:
+            return
+        up_to = min(up_to, replica.state.applied_index, raft.applied_index, raft.log.durable, *self._snapshots.wanted_from(replica))
+        if up_to >= self._log.first_index(replica.group):
+            self._drop_entries(replica, up_to)
+
     def _drop_entries(self, replica: Replica, up_to: int) -> None:
         ranges, puts = self._log.compact(replica.group, up_to)
         self._store.write(puts, ranges)

@@ -292,6 +292,14 @@ class MultiRaft:
         """Keep each group's entries after `index_of(group)`, or all of them if that is 0, within the size limit for all logs."""
         self._compactor.backed_up_to = index_of
 
+    def trim_log(self, group: int, up_to: int) -> int:
+        """Drop the group's log up to `up_to` if possible, and return the index of the last entry that is gone.
+
+        The caller must have checked that no peer and no backup needs those entries.
+        """
+        self._compactor.trim(self._replicas[group], up_to)
+        return self._log.first_index(group) - 1
+
     def applied_index(self, group: int) -> int:
         """Return the index of the last entry that this node has applied in the group."""
         return self._replicas[group].state.applied_index

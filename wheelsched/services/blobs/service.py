@@ -206,6 +206,18 @@ class BlobService:
             return (not self._can_replicate or await self._sweep_replicated(tenant, before_ms)) and is_done
         return False
 
+    async def owners_on_nodes(self) -> set[str]:
+        """Return the tenants that have blobs on the nodes' own disks, which leaves out a shared store."""
+        owners: set[str] = set()
+        if self._can_replicate:
+            async for page in self.replicated.pages(""):
+                owners.update(tenant for tenant, _ in page)
+        if self.is_local and self.objects is not None:
+            for day in await self.objects.folders():
+                async for names in self.objects.names(day):
+                    owners.update(name.split("/")[1] for name in names if name.count("/") == 2)
+        return owners
+
     async def _sweep_replicated(self, tenant: str, before_ms: int) -> bool:
         count = 0
         try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Final, Literal
@@ -185,6 +185,15 @@ class ContinuousBackupService:
             await self._mirror.copy_new()
             return True
         return False
+
+    async def catch_up(self, wanted: Mapping[int, int]) -> Mapping[int, int]:
+        """Try to back up each group's log up to the wanted index now. Return the index up to which the backup no longer needs each log."""
+        if not self.is_on or self.is_held():  # the backup of a held cluster begins with base copies, after its release
+            return wanted
+        if behind := [report.group for report in await self.reports() if report.index < wanted.get(report.group, 0)]:
+            await self._upload_everywhere(behind)
+            await self.reports()
+        return {group: self._reports[group].index for group in wanted}
 
     # Stopping.
 
