@@ -4,6 +4,7 @@
 that its page only defines. It does not repeat the page's own assertions.
 """
 
+import gzip
 import os
 import re
 import sqlite3
@@ -113,6 +114,16 @@ def check_encryption(reader, client):
     job = sys.modules["vault"].last_digits.delay("4111 1111 1111 1234")
     stored = client.request("GET", f"/v1/jobs/{job.job_id}")
     assert b"wheelsched.codec" in stored and b"4111 1111" not in stored
+
+
+@effect_of("erase")
+def check_erase(reader, client):
+    assert "no node kept deleted data" in reader.shown
+    kept = b'{"tenant": "bolt", "payload": 1.10}\n'
+    (path := Path("archive/date=2026-11-05/n1-1.jsonl.gz")).parent.mkdir(parents=True)
+    path.write_bytes(gzip.compress(b'{"tenant": "acme"}\n' + kept))
+    sys.modules["erase_from_archive"].erase("archive", "acme")
+    assert list(path.parent.iterdir()) == [path] and gzip.decompress(path.read_bytes()) == kept
 
 
 @effect_of("events")
