@@ -9,6 +9,8 @@
 `sweep`   Restart a node with 200,000 jobs and about 8,000 queues. Compare the lateness of precise jobs in the first five seconds, while
           the new leader looks through all queues for expired jobs, with that afterwards.
 `backup`  Back up 2 million jobs to a directory, give 1% of them a new payload, bring the backup up to date, and restore it.
+`compact` Create a million jobs, delete one tenant, and compact the node. Measure the lateness of precise jobs during the compaction
+          and before it. This part needs release 0.9.0 or later.
 
 The jobs belong to 100 tenants, and have the caller's own keys and 500-byte payloads. The data goes to `$BENCH_DIR` or the temporary
 directory, which must be on a disk. Everything is measured for the working tree, or for `--commit`, and with `--beside` for a second tree.
@@ -351,6 +353,47 @@ def backup(setup: Setup) -> list[Figure]:
     ]
 
 
+def compact(setup: Setup) -> list[Figure]:
+    async def create(load: TenantLoad) -> None:
+        await create_waiting(load, setup.jobs)
+        await load.request("DELETE", f"/v1/tenants/t{TENANTS - 1}", None)
+        while (await load.request("GET", f"/v1/tenants/t{TENANTS - 1}", None))[0] != 404:  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+
+    async def run_compaction(load: TenantLoad) -> Any:
+        found = await load.must("POST", "/v1/cluster:compact", None, {})
+        while found["state"] != "done":
+            await asyncio.sleep(0.25)
+            (found,) = (await load.must("GET", "/v1/cluster/compactions", None, None))["compactions"]
+        if not found["complete"]:
+            raise BenchmarkFailed(f"the compaction is incomplete: {found}")
+        return found
+
+    async def measure(load: TenantLoad) -> list[Figure]:
+        load.add_worker(0)
+        await load.wait_started(await create_precise_until(load, asyncio.ensure_future(asyncio.sleep(PROBE_ALONE_S))))
+        before_ms = load.take_lateness()[PRECISE]
+        compaction = asyncio.ensure_future(run_compaction(load))
+        await load.wait_started(await create_precise_until(load, compaction))
+        during_ms, found = load.take_lateness()[PRECISE], compaction.result()
+        return [
+            Figure("precise p99 before the compaction", percentile(before_ms, 0.99), "ms"),
+            Figure("precise p99 during the compaction", percentile(during_ms, 0.99), "ms", 1_000),
+            Figure("latest precise job during the compaction", max(during_ms), "ms"),
+            Figure("precise jobs during the compaction", len(during_ms), "jobs"),
+            Figure("rejected requests", load.rejected.total(), "requests", 0),
+            Figure("duration of the compaction", (instant_ms(found["ended_at"]) - instant_ms(found["began_at"])) / 1_000, "s"),
+            Figure("freed", found["nodes"][0]["freed_bytes"] / 1e6, "MB"),
+            Figure("size afterwards", found["nodes"][0]["disk_bytes"] / 1e6, "MB"),
+        ]
+
+    with setup.node(copies=2) as cluster:
+        with_load(cluster, create)
+        wait_until_quiet(cluster)
+        figures: list[Figure] = with_load(cluster, measure, tenants=0)
+    return figures
+
+
 def run_command(tree: Path, *arguments: str | Path, temporary: Path | None = None) -> None:
     """Run the `wheelsched` command of a source tree, with `temporary` as its TMPDIR."""
     environment = os.environ | {"PYTHONPATH": str(tree)} | ({"TMPDIR": str(temporary)} if temporary else {})
@@ -365,6 +408,7 @@ PARTS: Final = {
     "cold": (cold, 2_000_000),
     "sweep": (sweep, 200_000),
     "backup": (backup, 2_000_000),
+    "compact": (compact, 1_000_000),
 }
 
 

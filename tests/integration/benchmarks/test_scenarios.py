@@ -90,6 +90,7 @@ RUNS = [
         measured("precise p99", "the same without the flexible jobs", "first page of one tenant's jobs"),
         soak=True,
     ),
+    Run("backlog compact --jobs 5000 --groups 2", measured("precise p99 during the compaction", "freed"), soak=True),
     Run("backlog sweep --jobs 5000 --groups 2", measured("precise p99 just after a restart", "precise p99 later"), soak=True),
     Run("bad_day empty_polls:2 --nodes 1 --seconds 1", measured("empty_polls:2: p99", "empty_polls:2: the neighbour took"), soak=True),
     Run(
