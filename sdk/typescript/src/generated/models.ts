@@ -530,6 +530,28 @@ export interface ClusterRisk {
   runbook: string;
 }
 
+/**
+ * A compaction and its progress. `complete` becomes true when it is done and no node has kept anything that was deleted before it
+ * began. `waitingFor` names the deleted tenants whose removal it is waiting for. `nodes` is empty until then. `kept` has the reasons
+ * that concern no single node.
+ */
+export interface CompactionInfo {
+  id: string;
+  state?: "done" | "preparing" | "running";
+  complete?: boolean;
+  waitingFor?: Array<string>;
+  nodes?: Array<NodeCompaction>;
+  kept?: Array<KeptData>;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  beganAt: string;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  endedAt?: string | null;
+}
+
+export interface CompactionList {
+  compactions: Array<CompactionInfo>;
+}
+
 export interface Completion {
   outcome: "cancelled" | "fatal_failure" | "retryable_failure" | "succeeded";
   /** A string or an object, truncated to 4 KiB. */
@@ -1176,6 +1198,12 @@ export interface JobTemplateInfo {
   labels: Record<string, string>;
 }
 
+/** A reason why deleted data may still be on a disk. `detail` is a sentence that includes the remedy. */
+export interface KeptData {
+  code: string;
+  detail: string;
+}
+
 export interface LastRun {
   jobId: string;
   /** The occurrence's scheduled time, or null for a manual run. */
@@ -1262,6 +1290,18 @@ export interface NodeAdd {
   replace?: boolean | undefined;
   /** Add a standby node, which keeps copies in another region until it is promoted. */
   standby?: boolean | undefined;
+}
+
+/**
+ * One node's part of a compaction. Once it is done, `freedBytes` is how much its database has shrunk, and `diskBytes` is the new
+ * size. `kept` says why the node may still have deleted data.
+ */
+export interface NodeCompaction {
+  node: string;
+  state?: "done" | "failed" | "running" | "waiting";
+  freedBytes?: number | null;
+  diskBytes?: number | null;
+  kept?: Array<KeptData>;
 }
 
 /** An empty request body, or an empty object. */
