@@ -130,6 +130,19 @@ def running(cluster):
         cluster.kill()
 
 
+@contextmanager
+def restored_from(bucket, folder):
+    """Run a single node with two groups that was restored from a continuous backup."""
+    node, settings = NodeProcess(folder / "restored", settings={"cluster.group_count": 2}), folder / "restored.yaml"
+    settings.write_text(json.dumps({"node": {"data_dir": str(node.data_dir)}, "cluster": {"group_count": 2}}))
+    subprocess.run([sys.executable, "-m", "wheelsched", "restore", bucket.as_uri(), "-c", settings], check=True, capture_output=True)
+    try:
+        node.start()
+        yield node
+    finally:
+        node.kill()
+
+
 def test_a_deleted_tenant_leaves_every_file_of_three_nodes_despite_a_kill_and_the_previous_release_opens_them(tmp_path):
     with running(ClusterProcesses(tmp_path, group_count=4)) as cluster:
         url, folders = cluster.nodes["n1"].url, [node.data_dir for node in cluster.nodes.values()]
@@ -205,15 +218,10 @@ def test_a_single_node_keeps_its_log_and_blobs_for_an_unreachable_backup_and_era
         assert node.terminate(60)[0] == 0
         assert neighbours_jobs(node.start()) == expected
         assert node.terminate(60)[0] == 0
-
-        restored = NodeProcess(tmp_path / "restored", settings={"cluster.group_count": 2})
-        settings = tmp_path / "restored.yaml"
-        settings.write_text(json.dumps({"node": {"data_dir": str(restored.data_dir)}, "cluster": {"group_count": 2}}))
-        subprocess.run([sys.executable, "-m", "wheelsched", "restore", bucket.as_uri(), "-c", settings], check=True, capture_output=True)
-        node = restored
-        assert neighbours_jobs(node.start()) == expected
     finally:
         node.kill()
+    with restored_from(bucket, tmp_path) as restored:
+        assert neighbours_jobs(restored.url) == expected
 
 
 def test_discarded_jobs_leave_only_what_the_guide_lists_and_that_goes_within_three_days(tmp_path):
@@ -285,3 +293,26 @@ def test_followers_keep_their_logs_for_an_unreachable_backup_too(tmp_path):
         assert compact(url) == {}
         assert not kinds_in(cluster.folder)
         assert not any("backup_gap" in node.log() for node in cluster.nodes.values())
+
+
+@pytest.mark.soak
+def test_a_backup_in_a_new_location_lacks_what_was_erased(tmp_path):
+    (old := tmp_path / "old").mkdir()
+    (new := tmp_path / "new").mkdir()
+    with running(
+        ClusterProcesses(tmp_path / "nodes", group_count=2, settings={"backups.url": old.as_uri(), "backups.lag_max_s": 10})
+    ) as cluster:
+        url = cluster.nodes["n1"].url
+        add_customer(url)
+        expected = add_neighbour(url)
+        delete_customer(url)
+        wait_until(lambda: compact(url) == {}, timeout_s=120)  # the first base copies may still be using the old files
+        for node in cluster.nodes.values():
+            node.terminate(60)
+            node.settings["backups.url"] = new.as_uri()
+            node.start()
+            cluster.wait_ready()
+        cluster.wait("the backup is current", lambda: (cluster.ask("n1", "/v1/backups/continuous") or {}).get("state") == "current")
+    with restored_from(new, tmp_path) as node:
+        assert neighbours_jobs(node.url) == expected
+        assert files_with(KEPT_MARKER, node.data_dir) and not kinds_in(node.data_dir)
