@@ -23,7 +23,6 @@ from wheelsched.api.handlers import (
     callbacks,
     claims,
     cluster,
-    compaction,
     console,
     create_jobs,
     dead_letters,
@@ -801,13 +800,13 @@ ROUTES: Final = (
                       "the writes that the standby nodes have not received. An unsafe promotion gets 400 and changes nothing. After 503 "
                       "or 504, repeat the request."),
     Route(method="POST", path="/v1/cluster:compact", scope=_ADMIN, level=_CLUSTER,
-          handler=compaction.start, tag="cluster", operation_id="cluster_compact",
+          handler=cluster.compact, tag="cluster", operation_id="cluster_compact",
           summary="Start removing deleted data from every node's disk, one node at a time.", body=Nothing, body_optional=True,
           responses={202: CompactionInfo}, errors=(413, 415), is_long=True,
           description="Jobs keep running. Follow the progress with `GET /v1/cluster/compactions`. The request gets 503 while another "
                       "compaction is running, and on a standby node."),
     Route(method="GET", path="/v1/cluster/compactions", scope=_READ, level=_CLUSTER,
-          handler=compaction.list_compactions, tag="cluster", operation_id="cluster_list_compactions",
+          handler=cluster.list_compactions, tag="cluster", operation_id="cluster_list_compactions",
           summary="List the running and recent compactions, newest first.", responses={200: CompactionList}, is_long=True,
           description="Asks every active node. Each remembers the last ten that it has started, until it restarts."),
     Route(method="POST", path="/v1/cluster/nodes", scope=_ADMIN, level=_CLUSTER,

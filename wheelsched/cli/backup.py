@@ -16,7 +16,7 @@ from wheelsched.cli.continuous_backups import RestoreSource, is_continuous, open
 from wheelsched.cli.earlier import with_release_flag
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.options import CommandContext, Timestamp, json_option, remote_options
-from wheelsched.cli.output import Output, advancer
+from wheelsched.cli.output import Output, advancer, format_size
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import Settings
@@ -314,11 +314,3 @@ def _summary(manifest: BackupManifest) -> dict[str, Any]:
         "bytes": manifest.byte_count,
         "release": manifest.release,
     }
-
-
-def format_size(count: float) -> str:
-    for unit in ("bytes", "KiB", "MiB", "GiB"):
-        if count < 1024:
-            return f"{count:,.0f} {unit}" if unit == "bytes" else f"{count:.1f} {unit}"
-        count /= 1024
-    return f"{count:,.1f} TiB"

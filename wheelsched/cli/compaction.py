@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import click
 
-from wheelsched.cli.backup import format_size
 from wheelsched.cli.errors import FAILURE, OK, CommandFailed
 from wheelsched.cli.options import CommandContext, remote_options
+from wheelsched.cli.output import format_size
 from wheelsched.core.errors import NotFound, WheelschedError
 
 _LIST_PATH: Final = "/v1/cluster/compactions"

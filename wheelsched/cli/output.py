@@ -197,6 +197,14 @@ def table_lines(columns: Sequence[str], rows: Iterable[Sequence[object]], *, wid
         yield _GAP.join(parts).rstrip()
 
 
+def format_size(count: float) -> str:
+    for unit in ("bytes", "KiB", "MiB", "GiB"):
+        if count < 1024:
+            return f"{count:,.0f} {unit}" if unit == "bytes" else f"{count:.1f} {unit}"
+        count /= 1024
+    return f"{count:,.1f} TiB"
+
+
 def short(value: object, length: int = 60) -> str | None:
     """Format user data, such as an error, for a table cell: truncated, and as JSON unless it is a string."""
     if value is None:

@@ -52,12 +52,12 @@ class BlobGarbageMonitor:
     def collecting_all(self, column: Any) -> Iterator[None]:
         """Make the compactions during the block move every live value, so that they leave no old blob file."""
         self._is_forced = True
-        _set_collection(column, is_on=True, age_cutoff=1)
+        _set_collection(column, is_on=True, blob_garbage_collection_age_cutoff="1")
         try:
             yield
         finally:
             self._is_forced = self._is_collecting = False
-            _set_collection(column, is_on=False)
+            _set_collection(column, is_on=False, blob_garbage_collection_age_cutoff=str(_AGE_CUTOFF))
 
     def check(self, column: Any) -> None:
         if self._is_forced:
@@ -70,6 +70,6 @@ class BlobGarbageMonitor:
             _set_collection(column, is_on=is_needed)
 
 
-def _set_collection(column: Any, *, is_on: bool, age_cutoff: float = _AGE_CUTOFF) -> None:
+def _set_collection(column: Any, *, is_on: bool, **others: str) -> None:
     with suppress(Exception):  # the options apply even if the disk is too full to record them
-        column.set_options({"enable_blob_garbage_collection": str(is_on).lower(), "blob_garbage_collection_age_cutoff": str(age_cutoff)})
+        column.set_options({"enable_blob_garbage_collection": str(is_on).lower(), **others})

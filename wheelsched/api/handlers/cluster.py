@@ -1,4 +1,4 @@
-"""Handlers that show the cluster, change its membership and transfer leadership."""
+"""Handlers that show the cluster, change its membership, transfer leadership and compact the nodes."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from wheelsched.core.schemas.cluster import (
     PromotionRequest,
     Transferring,
 )
+from wheelsched.core.schemas.compaction import CompactionList
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
@@ -100,6 +101,14 @@ async def promote(node: Node, request: Request) -> Response:
     outcome = await node.promotion.promote(without=without, hold=model.hold is True, author=request.author)
     groups = [PromotedGroup(group=group_name(group), complete_until=format_instant(ms)) for group, ms in outcome.complete_until_ms.items()]
     return Response(202, encode(PromotionInfo(era=outcome.era, held=node.dispatcher.on_hold, groups=groups)))
+
+
+async def compact(node: Node, request: Request) -> Response:
+    return Response(202, encode(await node.compactions.start(request.author)))
+
+
+async def list_compactions(node: Node, request: Request) -> Response:
+    return ok(CompactionList(compactions=await node.compactions.recent()))
 
 
 def _node(request: Request) -> str:
