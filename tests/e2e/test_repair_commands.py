@@ -144,15 +144,6 @@ def test_a_scripts_copy_replaces_the_whole_payload_and_names_what_it_drops(clien
     assert "".join(line.partition("the copy lacks ")[2] for line in err.splitlines()) == dropped
 
 
-@pytest.mark.parametrize(("typed", "code", "status"), [("\n", 130, "DEAD"), ("y\n", 0, "QUEUED")])
-def test_a_terminal_asks_before_a_copy_drops_a_field(client, run, monkeypatch, typed, code, status):
-    original = client.jobs.create(f"ask-{code}", REFUND)
-    fail_next(client, original.queue)
-    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    assert "[y/N]" in run("jobs copy --discard --payload {}", original.job_id, typed=typed, code=code)[1]
-    assert [job.status for job in client.jobs.list(queue=original.queue)] == [status]
-
-
 def test_a_terminal_does_not_ask_about_a_whole_payload_or_if_a_script_reads_the_output(client, run, monkeypatch):
     original = client.jobs.cancel(client.jobs.create("unasked", REFUND).job_id)
     assert "[y/N]" not in run("jobs copy --payload {}", original.job_id, typed="")[1]

@@ -42,7 +42,7 @@ def copy(session: CommandContext, job_id: str, payload: bytes | None, discard: b
     The copy is due now, and keeps the queue, target, labels, job key, priority, retry policy and timeout.
 
     --payload replaces the whole payload. So save the one that `jobs get --json` shows in a file, correct it there, and keep the original
-    until the copy has succeeded. If the copy would lack any fields, the command names them, and in a terminal it asks first.
+    until the copy has succeeded. If the copy would lack any fields, the command names them.
 
     \b
     Example:
@@ -66,14 +66,15 @@ def copy(session: CommandContext, job_id: str, payload: bytes | None, discard: b
         options["payload_ref"] = original.payload_ref
     elif (payload or stored) != b"null":
         options["payload"] = payload or stored
-    is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
+    # A script may run in a terminal too. It never gets a prompt if it says what to do with a dead original.
+    asks = discard is None and original.status == "DEAD" and sys.stdin.isatty() and sys.stdout.isatty()
     if payload is not None and (dropped := _describe_dropped(call or stored, payload)):
         print_notice(f"warning: --payload replaces the whole payload, so the copy lacks {dropped}")
-        if is_terminal:
+        if asks:
             click.confirm("enqueue it anyway?", abort=True, err=True)
     job = once(session, jobs.create, original.queue, key=key, **options)
     session.output.result(job, f"{job['job_id']} {job['status']} in queue {job['queue']}, as a copy of {job_id}")
-    if discard is None and original.status == "DEAD" and is_terminal:
+    if asks:
         discard = click.confirm("discard the dead original?", err=True)
     if discard:
         jobs.discard(job_id)
