@@ -14,7 +14,10 @@ CORRECTIONS = {
             "test_blobs.py::test_a_store_out_of_reach_refuses_what_needs_it_and_postpones_the_sweep",
             "test_mixed_stories.py::test_in_the_end_every_job_is_in_the_archive_and_every_blob_is_gone",
             "test_object_storage.py::test_no_exception_from_a_store_stops_a_background_task",
-        ]
+        ],
+        "A script that ran `jobs copy --payload` in a terminal waited at a prompt, although it had finished in 0.7.0.": [
+            "test_repair_commands.py::test_a_terminal_asks_before_a_copy_drops_a_field"
+        ],
     },
     "ce998c4c": {
         "A crontab worker gave no warning about a line that would not run because it was paused.": [
