@@ -10,6 +10,7 @@ import re
 import shutil
 import tempfile
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
@@ -18,6 +19,7 @@ from typing import IO, Any, Final, Generic, TypeVar, cast
 from wheelsched.cli.errors import INTERRUPTED, OK, USAGE, CommandFailed, exit_code_of, failure_of
 from wheelsched.cli.node_client import TEMPORARY_ERRORS, BatchItemResult, NodeConnection
 from wheelsched.cli.options import CommandContext
+from wheelsched.cli.output import print_notice
 from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, PayloadTooLarge, WheelschedError
@@ -108,9 +110,11 @@ class BatchSendResult(Generic[P]):
     """The result of sending items in batches.
 
     `refused` has (item, problem) pairs. `stopped` is the error that kept the rest from being sent, which the caller should raise.
+    `existing` counts the jobs that had been created before, by their status.
     """
 
     done: int = 0
+    existing: Counter[str] = field(default_factory=Counter)
     refused: list[tuple[P, Mapping[str, Any]]] = field(default_factory=list)
     stopped: CommandFailed | None = None
 
@@ -125,25 +129,34 @@ def send(
     done: str,
     resume_hint: str,
     on_done: Callable[[P, BatchItemResult], None] = lambda _place, _result: None,
+    on_refused: Callable[[P, Mapping[str, Any]], None] | None = None,
+    is_done: Callable[[P, BatchItemResult], bool] = lambda _place, _result: True,
+    total: int | None = None,
 ) -> BatchSendResult[P]:
     """Send JSON items in batches to the endpoint `path`, which must be safe to retry. Return how many succeeded and which were rejected.
 
     `member` is the request field that lists the items.
     `items` are (label, JSON) pairs. The label, such as a line number, identifies the item in the result.
-    `doing` is the text of the progress bar, and `on_done` is called for each item that succeeds.
+    `doing` is the text of the progress bar, and `total` its length. `on_done` is called for each item that is done.
+    `on_refused`, if given, gets each rejected item, and the result then does not list them.
+    `is_done` says whether an accepted item had an effect. If not, it counts as `existing`.
     If sending stops midway, the error message uses `done` to describe the finished items, and `resume_hint` to say how to continue.
     """
     sent: BatchSendResult[P] = BatchSendResult()
     with session.output.progress() as bar:
-        task = bar.add_task(doing, total=None) if bar else None
+        task = bar.add_task(doing, total=total) if bar else None
         try:
             for batch in _batches(items):
                 for place, result in _settled(session.remote, path, member, batch):
-                    if result.status < 300:
+                    if result.status >= 300 and on_refused is not None:
+                        on_refused(place, result.problem)
+                    elif result.status >= 300:
+                        sent.refused.append((place, result.problem))
+                    elif is_done(place, result):
                         sent.done += 1
                         on_done(place, result)
                     else:
-                        sent.refused.append((place, result.problem))
+                        sent.existing[result.job.get("status", "")] += 1
                     if bar is not None and task is not None:
                         bar.advance(task)
         except (CommandFailed, WheelschedError, KeyboardInterrupt) as error:
@@ -264,11 +277,25 @@ def report_lines(session: CommandContext, sent: BatchSendResult[int], done: str,
     """
     if session.output.as_json:
         refused = [{"line": line, "problem": problem} for line, problem in sent.refused]
-        session.output.document({done.rpartition(" ")[2]: sent.done, "refused": refused, **more})
-    session.output.say(f"{sent.done} {done}, {len(sent.refused)} rejected")
+        existing = {"existing": dict(sent.existing)} if sent.existing else {}
+        session.output.document({done.rpartition(" ")[2]: sent.done, **existing, "refused": refused, **more})
+    session.output.say(f"{sent.done} {done}, {len(sent.refused)} rejected{describe_existing(sent.existing)}")
     for line, problem in sent.refused[:_REFUSED_SHOWN]:
         session.output.say(f"  line {line}: {problem.get('detail')}")
     if len(sent.refused) > _REFUSED_SHOWN:
         session.output.say(f"  and {len(sent.refused) - _REFUSED_SHOWN} more; use --json to see all")
+    warn_of_failed(sent.existing, "`wheelsched jobs copy` enqueues them again")
     if sent.stopped is not None:
         raise sent.stopped
+
+
+def describe_existing(existing: Counter[str]) -> str:
+    """Return a text such as ", 3 already existed (2 CANCELLED, 1 QUEUED)", or an empty string if no job did."""
+    statuses = ", ".join(f"{jobs} {status}" for status, jobs in existing.most_common())
+    return f", {existing.total()} already existed ({statuses})" if existing else ""
+
+
+def warn_of_failed(existing: Counter[str], remedy: str) -> None:
+    """Warn if a command has found jobs under its idempotency keys that will never do their work."""
+    if failed := sum(existing[status] for status in ("CANCELLED", "CANCEL_REQUESTED", "DEAD", "SKIPPED")):
+        print_notice(f"warning: {failed} of the existing jobs will not run; {remedy}")

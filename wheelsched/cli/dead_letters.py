@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import uuid
 from collections import Counter
-from collections.abc import Callable
 from typing import Any, Final
 
 import click
@@ -15,7 +14,6 @@ from wheelsched.cli.errors import NOT_FOUND, OK, CommandFailed, exit_code_of
 from wheelsched.cli.jobs import COLUMNS, job_cells
 from wheelsched.cli.options import DURATION, KEY, CommandContext, remote_options, require_confirmation
 from wheelsched.client.insight import BulkResult
-from wheelsched.client.sync import BlockingDeadLetters
 from wheelsched.core import exact_json
 from wheelsched.core.error_line import whole_error_text
 from wheelsched.core.errors import Forbidden, NotFound, OutcomeUnknown, Unavailable
@@ -106,7 +104,7 @@ def redrive(session: CommandContext, queue: str, job_ids: tuple[str, ...], every
       wheelsched dead-letters redrive mail job_01j9x2m4r8t6v0c3e5g7k9n1p4
       wheelsched dead-letters redrive mail --all --spread 10m
     """
-    return _change(session, _patient(session).redrive, queue, "redriven", job_ids, everything, choice)
+    return _change(session, "redrive", queue, "redriven", job_ids, everything, choice)
 
 
 @dead_letters.command()
@@ -126,7 +124,7 @@ def discard(session: CommandContext, queue: str, job_ids: tuple[str, ...], every
         most = f"at most {choice['limit']:,} of " if choice["limit"] else ""
         what = f"{most}{_show_matches(session, queue, choice['error_contains'])} among {what}"
     require_confirmation(yes or not everything, f"permanently delete {what}")
-    return _change(session, _patient(session).discard, queue, "discarded", job_ids, everything, choice)
+    return _change(session, "discard", queue, "discarded", job_ids, everything, choice)
 
 
 def _show_matches(session: CommandContext, queue: str, text: str | None) -> str:
@@ -150,20 +148,10 @@ def _show_matches(session: CommandContext, queue: str, text: str | None) -> str:
     return job_count(BulkResult(matched=counts.total()))
 
 
-def _patient(session: CommandContext) -> BlockingDeadLetters:
-    return session.remote.with_timeout(timeout_s=_CHANGE_S).client.dead_letters
-
-
 def _change(
-    session: CommandContext,
-    change: Callable[..., int],
-    queue: str,
-    done: str,
-    job_ids: tuple[str, ...],
-    everything: bool,
-    choice: dict[str, Any],
+    session: CommandContext, verb: str, queue: str, done: str, job_ids: tuple[str, ...], everything: bool, choice: dict[str, Any]
 ) -> int:
-    """Redrive or discard dead letters by calling the SDK method `change`, print how many were changed, and return the exit code.
+    """Redrive or discard dead letters by calling the SDK method `verb`, print how many were changed, and return the exit code.
 
     The request has an idempotency key, so a retry, automatic or manual, continues where the request stopped.
     `done` is the word for the result in the output, `everything` is `--all`, and `choice` has `--error-contains`, `--limit` and `--key`.
@@ -172,14 +160,21 @@ def _change(
         raise click.UsageError("give job ids or --all, not both")
     if not job_ids and not everything:
         raise click.UsageError("give job ids, or --all (optionally with --error-contains and --limit)")
-    key = choice.pop("key") or uuid.uuid4().hex
+    given_key = choice.pop("key")
+    key = given_key or uuid.uuid4().hex
+    remote = session.remote.with_timeout(timeout_s=_CHANGE_S)
+    change = getattr(remote.client.dead_letters, verb)
     named = list(dict.fromkeys(job_ids))
     try:
         count = session.remote.call_sdk(change, queue, "all" if everything else named, idempotency_key=key, **choice)
     except (Unavailable, OutcomeUnknown) as error:
         message = f"{error.detail}\nsome jobs may already be {done}; repeat the command with --key {key} to continue"
         raise CommandFailed(message, exit_code=exit_code_of(error), code=error.code) from error
-    session.output.result({done: count})
     others = len(named) - count
-    session.output.say(f"{count} {done}" + (f"; {others} of the given jobs are not dead letters of {queue}" if others > 0 else ""))
+    if given_key and remote.was_replayed:
+        remark = f"an earlier request with this key had {done} {count}; use another key to {verb} jobs now"
+        session.output.result({done: 0, "earlier": count}, f"0 {done}; {remark}")
+    else:
+        remark = f"; {others} of the given jobs are not dead letters of {queue}" if others > 0 else ""
+        session.output.result({done: count}, f"{count} {done}{remark}")
     return NOT_FOUND if others > 0 else OK

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import uuid
+from collections.abc import Iterator
 from functools import partial
 from typing import IO, Any, Final, get_args
 
@@ -16,6 +17,7 @@ from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
 from wheelsched.cli.job_rows import arguments_of, error_of
+from wheelsched.cli.node_client import BatchItemResult
 from wheelsched.cli.options import DURATION, KEY, TIME, CommandContext, given_options, remote_options, work_options
 from wheelsched.cli.output import print_notice, short, short_error
 from wheelsched.cli.short_ids import full_id, in_any_tenant
@@ -120,12 +122,26 @@ def _conflict_words(job: dict[str, Any]) -> str:
 def _create_many(session: CommandContext, source: IO[bytes], key: str | None, parent: str | None) -> int:
     run = key or uuid.uuid4().hex
     shared = {} if parent is None else {"parent": parent}
-    # The key ensures that neither a retry nor a repeated command creates a job twice.
-    items = (
-        (line, _with_defaults(text, job, {"idempotency_key": f"{run}-{line}", **shared})) for line, text, job in lines_of(source, "a queue")
-    )
+    lines = lines_of(source, "a queue")
+    with_new_key: set[int] = set()  # the unanswered lines whose key this command has made up
+
+    def items() -> Iterator[tuple[int, bytes]]:
+        for line, text, job in lines:
+            if key is None and "idempotency_key" not in job:
+                with_new_key.add(line)
+            # The key ensures that neither a retry nor a repeated command creates a job twice.
+            yield line, _with_defaults(text, job, {"idempotency_key": f"{run}-{line}", **shared})
+
+    def is_created(line: int, result: BatchItemResult) -> bool:
+        # Nobody else knows a new key, so its job was created by an earlier try of this command, whose response was lost.
+        is_own = line in with_new_key and "conflict" not in result.job
+        with_new_key.discard(line)
+        return result.status == 201 or is_own
+
     resume_hint = f"repeat the command with --key {run} to continue without creating duplicates"
-    sent = send(session, "/v1/jobs:batch", "jobs", items, doing="creating jobs", done="jobs created", resume_hint=resume_hint)
+    sent = send(
+        session, "/v1/jobs:batch", "jobs", items(), doing="creating jobs", done="jobs created", resume_hint=resume_hint, is_done=is_created
+    )
     report_lines(session, sent, "jobs created", key=run)
     return FAILURE if sent.refused else OK
 

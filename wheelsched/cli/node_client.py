@@ -41,6 +41,7 @@ class _Transport(BlockingTransport):
     """A transport that keeps the body of the last successful response, and fails fast if no node was ever reachable.
 
     `was_reachable` says whether any node has accepted a connection, and `date` is the last response's Date header.
+    `was_replayed` says whether the last response was the stored one of an earlier request with the same idempotency key.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -48,6 +49,7 @@ class _Transport(BlockingTransport):
         self.answer = b""
         self.date = ""
         self.was_reachable = False
+        self.was_replayed = False
         self._refusals = 0
 
     async def exchange(self, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
@@ -70,6 +72,7 @@ class _Transport(BlockingTransport):
             raise
         self.was_reachable = True
         self.date = headers.get("Date") or ""
+        self.was_replayed = headers.get("Idempotent-Replayed") == "true"
         if status < 300:
             self.answer = content
         return status, headers, content
@@ -119,6 +122,10 @@ class NodeConnection:
     @property
     def was_reachable(self) -> bool:
         return self._transport.was_reachable
+
+    @property
+    def was_replayed(self) -> bool:
+        return self._transport.was_replayed
 
     def with_timeout(self, *, timeout_s: float, retries: int | None = None) -> NodeConnection:
         """Return a new connection to the same nodes with a different timeout, for a slow request."""

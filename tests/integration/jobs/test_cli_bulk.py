@@ -205,7 +205,7 @@ def test_a_file_of_jobs_that_breaks_off_tells_the_key_to_go_on_with(call: Call, 
     assert code == 5 and out.startswith("0 jobs created") and "0 jobs created, then: " in err and "--key " in err
     key = err.partition("--key ")[2].split()[0]
     code, out, _ = call(*command, "--key", key, "--json")
-    assert (code, json.loads(out)) == (0, {"created": 501, "refused": [], "key": key})
+    assert (code, json.loads(out)) == (0, {"created": 1, "existing": {"QUEUED": 500}, "refused": [], "key": key})
     assert len(server.jobs) == len(LINES)
 
 

@@ -36,6 +36,7 @@ class ImportOutcome:
     gone: list[str] = field(default_factory=list)
     deleted: list[str] = field(default_factory=list)
     kept: list[str] = field(default_factory=list)
+    unchanged: int = 0  # how many of `applied` already had that definition
     stopped: CommandFailed | None = None
 
     def document(self) -> dict[str, Any]:
@@ -59,6 +60,7 @@ def apply_plan(session: CommandContext, plan: ImportPlan, *, shadow: bool, prune
 
     def on_done(name: str, result: BatchItemResult) -> None:
         outcome.applied.append({"name": name, "version": result.schedule["version"]})
+        outcome.unchanged += name in there and there[name].get("version") == result.schedule["version"]
 
     sent = send(
         session,
@@ -159,6 +161,8 @@ def report_outcome(session: CommandContext, plan: ImportPlan, outcome: ImportOut
         output.say(f"rejected: {name}: {problem.get('detail')}")
     mode = " in shadow mode: they record what would have run, and run nothing" if shadow else ""
     output.say(f"{counted(len(outcome.applied), 'schedule')} stored at {session.remote.url}{mode}")
+    if outcome.unchanged:
+        output.say(f"{outcome.unchanged} of them already had this definition")
     empty = "the source is now empty, so delete them manually if that is intended"
     kept = "kept unchanged, because the entry in the source has a problem"
     if plan.unidentified:

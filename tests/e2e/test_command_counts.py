@@ -1,0 +1,72 @@
+"""A command that reports a count counts only what it did."""
+
+import json
+
+import pytest
+
+from wheelsched.client import Client
+
+
+@pytest.fixture
+def client(node):
+    with Client(node.url) as client:
+        yield client
+
+
+def write_lines(path, items):
+    path.write_text("".join(json.dumps(item) + "\n" for item in items))
+    return path
+
+
+def test_loading_a_file_again_reports_its_cancelled_jobs_instead_of_counting_them_as_created(call, node, client, tmp_path):
+    jobs = [{"queue": "mail", "delay_s": 600, "idempotency_key": f"k{number}", "labels": {"n": str(number % 2)}} for number in range(5)]
+    command = ("jobs", "create", "--url", node.url, "--from", write_lines(tmp_path / "jobs", jobs[:4]))
+    assert call(*command) == (0, "4 jobs created, 0 rejected\n", "")
+    client.jobs.change_many("cancel", labels={"n": "0"})
+    write_lines(tmp_path / "jobs", jobs)
+    code, out, err = call(*command)
+    assert (code, out) == (0, "1 jobs created, 0 rejected, 4 already existed (2 CANCELLED, 2 SCHEDULED)\n")
+    assert "2 of the existing jobs will not run" in err and "jobs copy" in err
+    report = json.loads(call(*command, "--json")[1])
+    assert (report["created"], report["existing"]) == (0, {"CANCELLED": 2, "SCHEDULED": 3})
+
+
+def test_a_job_that_a_job_key_kept_is_not_counted_as_created(call, node, tmp_path):
+    file = write_lines(tmp_path / "jobs", [{"queue": "mail", "delay_s": 600, "job_key": "k", "on_conflict": "keep"}] * 3)
+    assert call("jobs", "create", "--url", node.url, "--from", file)[1] == "1 jobs created, 0 rejected, 2 already existed (2 SCHEDULED)\n"
+
+
+@pytest.mark.parametrize(("verb", "done"), [("redrive", "redriven"), ("discard", "discarded")])
+def test_a_used_key_does_not_report_dead_letters_as_changed_again(call, node, client, verb, done):
+    def add_dead_letter():
+        client.jobs.create("mail")
+        client.complete(client.claim("mail", wait_s=30)[0].lease_token, "fatal_failure", error="failed")
+
+    command = ("dead-letters", verb, "mail", "--all", "--key", "nightly", "--url", node.url, *["--yes"] * (verb == "discard"))
+    add_dead_letter()
+    assert call(*command)[:2] == (0, f"1 {done}\n")
+    add_dead_letter()
+    assert call(*command)[1].startswith(f"0 {done}; an earlier request with this key had {done} 1")
+    assert json.loads(call(*command, "--json")[1]) == {done: 0, "earlier": 1}
+    assert len(client.dead_letters.list("mail")) == 1
+
+
+def test_an_import_says_how_many_schedules_it_left_unchanged(call, node, tmp_path):
+    command = ("import", "crontab", tmp_path / "crontab", "--apply", "--url", node.url)
+    (tmp_path / "crontab").write_text("1 2 * * * one\n")
+    assert "already had" not in call(*command)[1]
+    (tmp_path / "crontab").write_text("1 2 * * * one\n1 2 * * * two\n")
+    assert "1 of them already had this definition" in call(*command)[1]
+
+
+def test_other_counts_leave_out_what_had_been_done_before(call, node, client):
+    def run(*arguments):
+        return json.loads(call(*arguments, "--url", node.url, "--json")[1])
+
+    client.jobs.create_many([{"queue": "mail", "delay_s": 600}] * 2)
+    for command in (("run",), ("cancel",), ("discard", "--finished")):
+        assert [run("jobs", *command, "--queue", "mail", "--yes")["changed"] for _ in range(2)] == [2, 0]
+    client.schedules.create("daily", queue="reports", cron="0 0 * * *")
+    backfill = ("schedules", "backfill", "daily", "--from", "2026-01-01T00:00:00Z", "--to", "2026-01-03T00:00:00Z")
+    assert [run(*backfill)["created"] for _ in range(2)] == [2, 0]
+    assert [run("schedules", "delete", "daily")["deleted"] for _ in range(2)] == [["daily"], []]
