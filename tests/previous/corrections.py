@@ -18,6 +18,9 @@ CORRECTIONS = {
         "A script that ran `jobs copy --payload` in a terminal waited at a prompt, although it had finished in 0.7.0.": [
             "test_repair_commands.py::test_a_terminal_asks_before_a_copy_drops_a_field"
         ],
+        "`jobs create --from` counted jobs that already existed as created.": [
+            "test_cli_bulk.py::test_a_file_of_jobs_that_breaks_off_tells_the_key_to_go_on_with"
+        ],
     },
     "ce998c4c": {
         "A crontab worker gave no warning about a line that would not run because it was paused.": [
