@@ -31,6 +31,11 @@ def test_loading_a_file_again_reports_its_cancelled_jobs_instead_of_counting_the
     assert (report["created"], report["existing"]) == (0, {"CANCELLED": 2, "SCHEDULED": 3})
 
 
+def test_a_payload_that_python_cannot_decode_does_not_hide_the_count(call, node, tmp_path):
+    (file := tmp_path / "jobs").write_text('{"queue": "mail", "payload": [1e400, "\\ud83d"]}')
+    assert call("jobs", "create", "--url", node.url, "--from", file)[:2] == (0, "1 jobs created, 0 rejected\n")
+
+
 def test_a_job_that_a_job_key_kept_is_not_counted_as_created(call, node, tmp_path):
     file = write_lines(tmp_path / "jobs", [{"queue": "mail", "delay_s": 600, "job_key": "k", "on_conflict": "keep"}] * 3)
     assert call("jobs", "create", "--url", node.url, "--from", file)[1] == "1 jobs created, 0 rejected, 2 already existed (2 SCHEDULED)\n"

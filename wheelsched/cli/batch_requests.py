@@ -10,7 +10,7 @@ import re
 import shutil
 import tempfile
 import uuid
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
@@ -27,10 +27,12 @@ from wheelsched.core.json_documents import load_json, load_one_json
 from wheelsched.core.text_files import FILE_BYTES_MAX, MIB, TextFileReadError, encoding_of, normalise, read_text
 
 P = TypeVar("P")  # an item's identifier, such as its line number or name
+R = TypeVar("R")
 
+_REQUESTS_AT_ONCE: Final = 8
 _BATCH_ITEMS: Final = 500
 _BATCH_BYTES: Final = 8 * 1024 * 1024
-_REFUSED_SHOWN: Final = 20
+REFUSED_SHOWN: Final = 20
 _START_BYTES: Final = 65_536
 _COMMENT: Final = re.compile(r"^[ \t]*#.*", re.MULTILINE)
 # Matches input that is not JSON Lines: after any comments, an array, an object that is not closed on its first line, or a lone CR.
@@ -78,7 +80,7 @@ def each(
         try:
             answer = session.remote.call_json(act, name)
         except (CommandFailed, WheelschedError, KeyboardInterrupt) as error:
-            if not isinstance(error, WheelschedError) or isinstance(error, TEMPORARY_ERRORS) or error.status >= 500:
+            if not isinstance(error, WheelschedError) or not is_rejection(error):
                 if done == 0:
                     raise
                 stopped = _stop(error, f"{done} of {len(names)} done", f"remaining: {' '.join(names[done:])}")
@@ -94,6 +96,30 @@ def each(
     if stopped is not None:
         raise stopped
     return code
+
+
+def is_rejection(error: WheelschedError) -> bool:
+    """Return whether an error is final for its own item, and no reason to stop the others."""
+    return not isinstance(error, TEMPORARY_ERRORS) and error.status < 500
+
+
+def concurrently(act: Callable[[P], R], items: Iterable[P]) -> Iterator[R]:
+    """Yield `act(item)` for each item in order, running a few calls at a time in threads.
+
+    `act` may use a connection's `client`, but not its `call_json`, which reads the connection's latest response.
+    """
+    from concurrent.futures import Future, ThreadPoolExecutor
+
+    threads, pending = ThreadPoolExecutor(_REQUESTS_AT_ONCE), deque[Future[R]]()
+    try:
+        for item in items:
+            pending.append(threads.submit(act, item))
+            if len(pending) > 4 * _REQUESTS_AT_ONCE:
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()
+    finally:
+        threads.shutdown(wait=False, cancel_futures=True)
 
 
 def _stop(error: BaseException, done: str, resume_hint: str) -> CommandFailed:
@@ -280,10 +306,10 @@ def report_lines(session: CommandContext, sent: BatchSendResult[int], done: str,
         existing = {"existing": dict(sent.existing)} if sent.existing else {}
         session.output.document({done.rpartition(" ")[2]: sent.done, **existing, "refused": refused, **more})
     session.output.say(f"{sent.done} {done}, {len(sent.refused)} rejected{describe_existing(sent.existing)}")
-    for line, problem in sent.refused[:_REFUSED_SHOWN]:
+    for line, problem in sent.refused[:REFUSED_SHOWN]:
         session.output.say(f"  line {line}: {problem.get('detail')}")
-    if len(sent.refused) > _REFUSED_SHOWN:
-        session.output.say(f"  and {len(sent.refused) - _REFUSED_SHOWN} more; use --json to see all")
+    if len(sent.refused) > REFUSED_SHOWN:
+        session.output.say(f"  and {len(sent.refused) - REFUSED_SHOWN} more; use --json to see all")
     warn_of_failed(sent.existing, "`wheelsched jobs copy` enqueues them again")
     if sent.stopped is not None:
         raise sent.stopped

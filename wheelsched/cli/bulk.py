@@ -17,7 +17,7 @@ from wheelsched.client.insight import BulkResult
 from wheelsched.core.schemas.enums import BulkVerb, StatusName
 
 
-def filter_options(command: Any) -> Any:
+def filter_options(command: Any, *, payload_flag: str = "--payload") -> Any:
     """Add the job filter options. `filter_of` turns their values into the SDK's parameters."""
     statuses = click.Choice(get_args(StatusName), case_sensitive=False)
     for option in (
@@ -30,7 +30,8 @@ def filter_options(command: Any) -> Any:
         click.option("--error-group", metavar="GROUP", help="Only jobs in this group from `dead-letters errors`."),
         click.option("--error", metavar="TEXT", help="Only jobs whose error line contains this text, ignoring case."),
         click.option(
-            "--payload",
+            payload_flag,
+            "payload",
             metavar="TEXT",
             help="Only jobs whose payload has this text as whole words, ignoring case. A bare 42 also matches 42.5 and 10:42:00, "
             """so include the key or the quotes, as in '"customer": 42' or '"ann@example.com"'.""",

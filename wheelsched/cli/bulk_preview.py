@@ -45,10 +45,10 @@ def show_preview(preview: Mapping[str, Any], matched: int) -> None:
     counts = [(f"{each['jobs']:,}", each["task"], each["schedule"]) for each in preview["counts"]]
     if (others := matched - sum(each["jobs"] for each in preview["counts"])) > 0:
         counts.append((f"{others:,}", "(others)", "(others)"))
-    _show_table((">JOBS", "~TASK", "~SCHEDULE"), counts)
+    show_table((">JOBS", "~TASK", "~SCHEDULE"), counts)
     examples = [(job["job_id"], job["status"], arguments_of(job), error_of(job)) for job in preview["jobs"]]
-    _show_table(("FOR EXAMPLE", "STATUS", "~ARGUMENTS", "~LAST ERROR"), examples)
+    show_table(("FOR EXAMPLE", "STATUS", "~ARGUMENTS", "~LAST ERROR"), examples)
 
 
-def _show_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+def show_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     click.echo("\n".join(table_lines(columns, rows, width=shutil.get_terminal_size((240, 0)).columns)) + "\n", err=True)

@@ -1,24 +1,30 @@
-"""`wheelsched jobs copy`: enqueue a finished job again as a new one. The console's `copy.js` follows the same rules."""
+"""`wheelsched jobs copy`: enqueue jobs again as new ones. For a single job, the console's `copy.js` follows the same rules."""
 
 from __future__ import annotations
 
 import sys
 from collections import deque
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
 import click
 
 from wheelsched.cli.batch_requests import once
-from wheelsched.cli.errors import CommandFailed
-from wheelsched.cli.options import JSON, KEY, CommandContext, remote_options
+from wheelsched.cli.blob_transfer import download_payload, upload_again
+from wheelsched.cli.bulk import filter_of, filter_options
+from wheelsched.cli.errors import OK, CommandFailed
+from wheelsched.cli.options import JSON, KEY, TIME, CommandContext, remote_options
 from wheelsched.cli.output import print_notice
 from wheelsched.cli.short_ids import full_id
 from wheelsched.client import Job
 from wheelsched.core import exact_json
 from wheelsched.core.celery_jobs import without_envelope
 from wheelsched.core.envelopes import is_envelope
+from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.instants import parse_instant
+from wheelsched.core.schemas.enums import FINAL
 
 # The fields that mark a job which cannot stand alone, and what to do instead.
 _NOT_COPIED: Final = {
@@ -28,32 +34,107 @@ _NOT_COPIED: Final = {
     "schedule": "a schedule's run; use `schedules run`",
 }
 _DROPPED_SHOWN_MAX: Final = 10
+_BULK_KEY_LENGTH_MAX: Final = 200
 
 
 @click.command()
-@click.argument("job_id")
-@click.option("--payload", type=JSON, metavar="JSON", help="The copy's whole payload. Use @FILE to read a file, or @- for stdin.")
-@click.option("--discard/--no-discard", default=None, help="Whether to delete a DEAD original. It is kept unless you agree at a prompt.")
+@click.argument("job_ids", nargs=-1, metavar="[JOB_ID]...")
+@click.option(
+    "--payload",
+    "new_payload",
+    type=JSON,
+    metavar="JSON",
+    help="With one id, the copy's whole payload. Use @FILE for a file, or @- for stdin.",
+)
+@click.option(
+    "--discard/--no-discard", default=None, help="With one id, whether to delete a DEAD original. It is kept unless you agree at a prompt."
+)
 @click.option("--idempotency-key", "--key", "key", type=KEY, help="Identifies this request, so that repeating it creates no second job.")
+@click.option("--keep-time", is_flag=True, help="Make each copy due when its original is or was, instead of now.")
+@partial(filter_options, payload_flag="--payload-contains")
+@click.option("--finished-from", type=TIME, help="Only jobs that finished or were cancelled at or after this time.")
+@click.option("--finished-to", type=TIME, help="Only jobs that finished or were cancelled before this time.")
+@click.option("--source-url", metavar="URL", help="Read the jobs from this cluster, such as a restore on hold, and create them at --url.")
+@click.option("--source-token-file", metavar="FILE", help="A file with the token for --source-url, which gets no other token.")
+@click.option("--source-ca-file", metavar="FILE", help="Like --ca-file, for --source-url.")
+@click.option("--source-cert-file", metavar="FILE", help="Like --cert-file, for --source-url.")
+@click.option("--dry-run", is_flag=True, help="Show what would be copied, without creating anything.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @remote_options
-def copy(session: CommandContext, job_id: str, payload: bytes | None, discard: bool | None, key: str | None) -> None:
-    """Enqueue a copy of a finished job.
+def copy(
+    session: CommandContext, job_ids: tuple[str, ...], new_payload: bytes | None, discard: bool | None, key: str | None, **options: Any
+) -> int:
+    """Enqueue copies of one job or many.
 
-    The copy is due now, and keeps the queue, target, labels, job key, priority, retry policy and timeout.
-
+    With one id, the copy is due now, and keeps the queue, target, labels, job key, priority, retry policy and timeout.
     --payload replaces the whole payload. So save the one that `jobs get --json` shows in a file, correct it there, and keep the original
     until the copy has succeeded. If the copy would lack any fields, the command names them.
+
+    With several ids, a filter, or any option from --keep-time to --yes, it is a bulk copy, which is safe to repeat. Without --status,
+    a filter selects CANCELLED, DEAD and SKIPPED jobs or, with --source-url, unfinished ones. The command names each job that it cannot
+    reproduce, and then exits with 1.
 
     \b
     Example:
       wheelsched jobs copy job_01j9x2m4r8t6v0c3e5g7k9n1p4 --payload @payload.json --no-discard
+      wheelsched jobs copy --queue mail --status CANCELLED --finished-from 2026-11-05T09:00:00Z --keep-time
+      wheelsched jobs copy --source-url http://127.0.0.1:8090 --source-token-file restore-token --keep-time
     """
+    is_bulk = options["spares_upcoming"] is not None or any(
+        value is not False and value not in (None, (), {}) for value in options.values()
+    )
+    if len(job_ids) == 1 and not is_bulk:
+        _copy_one(session, job_ids[0], new_payload, discard, key)
+        return OK
+    if new_payload is not None or discard:
+        raise click.UsageError("--payload and --discard need one job id and no option of a bulk copy; to search, use --payload-contains")
+    return _copy_many(session, job_ids, key, **options)
+
+
+def _copy_many(
+    session: CommandContext,
+    job_ids: tuple[str, ...],
+    key: str | None,
+    *,
+    keep_time: bool,
+    source_url: str | None,
+    dry_run: bool,
+    yes: bool,
+    **options: Any,
+) -> int:
+    # Imported here, because every other `jobs` command starts faster without SQLite.
+    from wheelsched.cli.job_copy_bulk import BulkCopy, CopySelection
+    from wheelsched.cli.job_copy_rules import DEFAULT_KEY, CopyRules
+
+    access: Any = {name: file for name in ("token_file", "ca_file", "cert_file") if (file := options.pop(f"source_{name}"))}
+    start, end = (None if (at := options.pop(name)) is None else parse_instant(at) for name in ("finished_from", "finished_to"))
+    chosen, has_period = filter_of(**options), (start, end) != (None, None)
+    statuses, has_source = chosen.get("status", ()), source_url is not None
+    if access and not has_source:
+        raise click.UsageError("--source-token-file, --source-ca-file and --source-cert-file need --source-url")
+    if job_ids and chosen.keys() - {"status"}:
+        raise click.UsageError("give either job ids or a filter; only --status, --finished-from and --finished-to can narrow ids")
+    if not (job_ids or chosen.keys() - {"upcoming_runs"} or has_period or has_source):
+        raise click.UsageError("give job ids or a filter, such as --queue or --label")
+    if start is not None and end is not None and start >= end:
+        raise click.UsageError("--finished-from must be before --finished-to")
+    if not has_source and ("job_key" in chosen or not set(statuses) <= set(FINAL)):
+        raise click.UsageError("this filter selects unfinished jobs, which would run twice; they can be copied only with --source-url")
+    if has_source and has_period and not (statuses or job_ids):
+        raise click.UsageError("--source-url selects unfinished jobs; to select by when jobs finished, add --status")
+    if len(key or "") > _BULK_KEY_LENGTH_MAX:
+        raise click.UsageError(f"--key of a bulk copy may have up to {_BULK_KEY_LENGTH_MAX} characters, because each job's id is added")
+    bulk = BulkCopy(session, CopyRules(statuses, keep_time, key or DEFAULT_KEY, has_source), source_url, access)
+    return bulk.run(CopySelection(job_ids, chosen, start, end), dry_run=dry_run, yes=yes)
+
+
+def _copy_one(session: CommandContext, job_id: str, payload: bytes | None, discard: bool | None, key: str | None) -> None:
     job_id, jobs = full_id(session, job_id), session.client.jobs
     shown = session.remote.call_json(jobs.get, job_id, fetch_blob=False)
     _check_original(shown, discard)
     original = jobs.get(job_id, fetch_blob=False)
     options = _options_of(original)
-    stored = session.client.request("GET", f"/v1/jobs/{job_id}/payload") if original.payload_ref else bytes(original.payload_raw)
+    stored = download_payload(session.remote, job_id) if original.payload_ref else bytes(original.payload_raw)
     if (call := without_envelope(stored)) is not None:
         if payload is None and "args" not in exact_json.read(call):
             raise CommandFailed(f"the arguments of {job_id} are not plain JSON; give them with --payload", code="not-copyable")
@@ -72,7 +153,13 @@ def copy(session: CommandContext, job_id: str, payload: bytes | None, discard: b
         print_notice(f"warning: --payload replaces the whole payload, so the copy lacks {dropped}")
         if asks:
             click.confirm("enqueue it anyway?", abort=True, err=True)
-    job = once(session, jobs.create, original.queue, key=key, **options)
+    create = partial(once, session, jobs.create, original.queue, key=key)
+    try:
+        job = create(**options)
+    except InvalidRequest:
+        if "payload_ref" not in options:
+            raise
+        job = create(**options | {"payload_ref": upload_again(session.remote, stored)})  # the original's blob is too old to attach
     session.output.result(job, f"{job['job_id']} {job['status']} in queue {job['queue']}, as a copy of {job_id}")
     if asks:
         discard = click.confirm("discard the dead original?", err=True)

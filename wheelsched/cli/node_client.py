@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from email.utils import mktime_tz, parsedate_tz
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypedDict, TypeVar
 
 import msgspec
 
@@ -44,8 +44,9 @@ class _Transport(BlockingTransport):
     `was_replayed` says whether the last response was the stored one of an earlier request with the same idempotency key.
     """
 
-    def __init__(self, *args: Any, **options: Any) -> None:
+    def __init__(self, *args: Any, is_source: bool, **options: Any) -> None:
         super().__init__(*args, **options)
+        self._is_source = is_source
         self.answer = b""
         self.date = ""
         self.was_reachable = False
@@ -62,8 +63,11 @@ class _Transport(BlockingTransport):
                 raise
             self._refusals = 0  # A later call tries every node again.
             remedy = "start one with `wheelsched dev`, or set --url or WHEELSCHED_URL"
+            ca_option = "--ca-file or WHEELSCHED_CA_FILE"
+            if self._is_source:
+                remedy, ca_option = "check --source-url", "--source-ca-file"
             if "certificate verify failed" in error.detail:
-                remedy = "specify the CA that signed its certificate with --ca-file or WHEELSCHED_CA_FILE"
+                remedy = f"specify the CA that signed its certificate with {ca_option}"
             raise CommandFailed(
                 f"cannot reach a wheelsched node at {address.url} ({error.detail}); {remedy}", exit_code=UNREACHABLE, code="unreachable"
             ) from error
@@ -78,12 +82,24 @@ class _Transport(BlockingTransport):
         return status, headers, content
 
 
+class _JobFacts(TypedDict, total=False):
+    job_id: str
+    status: str
+    conflict: str
+
+
+class _ScheduleFacts(TypedDict, total=False):
+    name: str
+    version: int
+    warnings: list[str]
+
+
 class BatchItemResult(msgspec.Struct):
-    """The result of one item in a batch response."""
+    """The result of one item in a batch response. Payloads are not decoded, because one such as `1e400` would fail the whole batch."""
 
     status: int
-    job: dict[str, Any] = {}
-    schedule: dict[str, Any] = {}
+    job: _JobFacts = {}
+    schedule: _ScheduleFacts = {}
     problem: dict[str, Any] = {}
 
     def value(self) -> BatchItemResult | WheelschedError:
@@ -96,21 +112,31 @@ class NodeConnection:
     """A connection to the node or nodes in `--url`.
 
     Requests raise `WheelschedError` if rejected, and `CommandFailed` if no node is reachable.
+    With `is_source`, it is a second connection, to `--source-url`. It then ignores the environment, whose credentials belong to `--url`.
     """
 
-    def __init__(self, url: str, access: AccessOptions | None = None, *, timeout_s: float = TIMEOUT_S, retries: int | None = None) -> None:
+    def __init__(
+        self,
+        url: str,
+        access: AccessOptions | None = None,
+        *,
+        timeout_s: float = TIMEOUT_S,
+        retries: int | None = None,
+        is_source: bool = False,
+    ) -> None:
         try:
-            self._access = Access(**(access or {}))
+            self._access = Access(**(access or {}), environment={} if is_source else os.environ)
             self._transport = _Transport(
                 split_addresses(url) or [url],
                 timeout_s=timeout_s,
                 retries=RETRIES if retries is None else retries,
                 backoff=BACKOFF,
                 access=self._access,
+                is_source=is_source,
             )
         except ValueError as error:
             raise CommandFailed(str(error), exit_code=USAGE, code="usage") from None
-        self._given = url, access
+        self._given, self._is_source = (url, access), is_source
         self._calls = Calls(self._transport, auto_idempotency=False)
         self.client = Client(transport=self._transport)
 
@@ -129,7 +155,7 @@ class NodeConnection:
 
     def with_timeout(self, *, timeout_s: float, retries: int | None = None) -> NodeConnection:
         """Return a new connection to the same nodes with a different timeout, for a slow request."""
-        return NodeConnection(*self._given, timeout_s=timeout_s, retries=retries)
+        return NodeConnection(*self._given, timeout_s=timeout_s, retries=retries, is_source=self._is_source)
 
     @property
     def names_tenant(self) -> bool:
@@ -151,7 +177,7 @@ class NodeConnection:
 
     def with_tenant(self, tenant: str) -> NodeConnection:
         url, access = self._given
-        return NodeConnection(url, {**(access or AccessOptions()), "tenant": tenant})
+        return NodeConnection(url, {**(access or AccessOptions()), "tenant": tenant}, is_source=self._is_source)
 
     def call_json(self, call: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Call a method of `client` and return the raw JSON of its response, or None if the response has no body."""

@@ -10,15 +10,18 @@ from typing import IO, Any, Final, get_args
 
 import click
 
-from wheelsched.cli.batch_requests import each, lines_of, once, report_lines, send
+from wheelsched.cli.batch_requests import each, once
 from wheelsched.cli.callback_options import UNSETTABLE_TARGET_FIELDS, callback_options, merge_target
 from wheelsched.cli.earlier import GroupWithAliases
-from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
+from wheelsched.cli.errors import OK, USAGE, CommandFailed
 from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
 from wheelsched.cli.options import DURATION, JSON, KEY, TIME, CommandContext, given_options, remote_options, work_options
-from wheelsched.client.schedule_warnings import is_logged, log_warnings
+from wheelsched.cli.output import Output, print_notice
+from wheelsched.cli.schedule_export import print_export
+from wheelsched.cli.schedule_files import put_from_file
+from wheelsched.client.schedule_warnings import is_logged
 from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy
 
@@ -170,9 +173,17 @@ def create(session: CommandContext, name: str, key: str | None, **options: Any) 
 @schedules.command()
 @click.argument("name", required=False)
 @_spec_options
-@click.option("--from", "source", type=click.File("rb"), metavar="FILE", help="Store many schedules from JSON Lines. Use - for stdin.")
+@click.option(
+    "--from",
+    "source",
+    type=click.File("rb"),
+    metavar="FILE",
+    help="Store many schedules from JSON Lines, or from what `schedules list` exported. Use - for stdin.",
+)
+@click.option("--only-missing", is_flag=True, help="With --from, leave existing schedules as they are.")
+@click.option("--dry-run", is_flag=True, help="With --from, show what would be created or replaced, without storing anything.")
 @remote_options
-def put(session: CommandContext, name: str | None, source: IO[bytes] | None, **options: Any) -> int:
+def put(session: CommandContext, name: str | None, source: IO[bytes] | None, only_missing: bool, dry_run: bool, **options: Any) -> int:
     """Create or replace a schedule.
 
     Repeating the same command changes nothing.
@@ -185,28 +196,13 @@ def put(session: CommandContext, name: str | None, source: IO[bytes] | None, **o
     if source is not None:
         if name or given_options(options):
             raise click.UsageError("--from cannot be combined with schedule options; put them in the file")
-        return _put_many(session, source)
+        return put_from_file(session, source, dry_run=dry_run, only_missing=only_missing)
+    if dry_run or only_missing:
+        raise click.UsageError("--dry-run and --only-missing need --from")
     if name is None:
         raise click.UsageError("NAME is missing: wheelsched schedules put NAME")
     _report(session, session.remote.call_json(session.client.schedules.put, name, **_whole(options)))
     return OK
-
-
-def _put_many(session: CommandContext, source: IO[bytes]) -> int:
-    items = ((line, text) for line, text, _ in lines_of(source, "a name and a job_template"))
-    resume_hint = "repeat the command; schedules that were already stored will not change"
-    sent = send(
-        session,
-        "/v1/schedules:batch",
-        "schedules",
-        items,
-        doing="storing schedules",
-        done="schedules stored",
-        resume_hint=resume_hint,
-        on_done=lambda _line, result: log_warnings(result.schedule["name"], result.schedule.get("warnings", ())),
-    )
-    report_lines(session, sent, "schedules stored")
-    return FAILURE if sent.refused else OK
 
 
 @schedules.command("set")
@@ -277,20 +273,29 @@ def _both(found: Mapping[str, Any], index: int) -> str:
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
 @click.option("--all", "everything", is_flag=True, help="Show all, ignoring --limit.")
 @click.option("--recent", type=click.IntRange(0, RECENT_RUNS_MAX), default=0, help="Also show this many recent runs of each schedule.")
+@click.option(
+    "--export", is_flag=True, help="Like --all --json, but include blobs, and fail unless `put --from` can reproduce each schedule."
+)
 @remote_options
-def list_(session: CommandContext, queue: str | None, prefix: str | None, recent: int, limit: int, everything: bool) -> None:
+def list_(session: CommandContext, queue: str | None, prefix: str | None, recent: int, limit: int, everything: bool, export: bool) -> None:
     """List schedules by name.
 
     \b
     Example:
       wheelsched schedules list --queue reports
+      wheelsched schedules list --export > schedules.json
     """
-    most = None if everything else limit
+    most = None if everything or export else limit
     found = list(
         session.remote.listed(session.client.schedules.list, key="schedules", limit=most, queue=queue, prefix=prefix, recent=recent)
     )
+    if export:
+        print_export(CommandContext(session.remote, Output(as_json=True)), found)
+        return
     if session.output.as_json:
         session.output.document({"schedules": found})
+        if len(found) == most:
+            print_notice(f"warning: these are only the first {limit} schedules; use --all or --export for all of them")
         return
     session.output.table(COLUMNS, map(schedule_cells, found))
     if recent:

@@ -1,0 +1,105 @@
+"""Decides which jobs a bulk copy can reproduce, and builds the request for each copy."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw
+
+from wheelsched.core import ids
+from wheelsched.core.celery_jobs import without_envelope
+from wheelsched.core.instants import parse_instant
+from wheelsched.core.json_lone_surrogates import decode_with_halves
+
+DEFAULT_KEY: Final = "copy"
+# A job in one of these statuses has done its work, or may be doing it. It is copied only if `--status` names that status.
+_WORKED: Final = ("SUCCEEDED", "RUNNING", "CANCEL_REQUESTED")
+# The fields that mark a job which a new one cannot replace, and the reason.
+_NOT_REPRODUCIBLE: Final = {
+    "tasks": "a flow; create it again, or rerun it with `jobs clear`",
+    "flow_run": "a flow's task; it runs only with its flow",
+    "children": "a parent, and a copy would have no children",
+    "parent": "a child, and its parent would not wait for a copy",
+    "schedule": "a schedule's run; use `schedules run`",
+    "checkpoint": "partly done, and a copy would repeat the work before its checkpoint",
+}
+_KEPT: Final = ("queue", "timing", "priority", "target", "payload", "retry", "timeout_s", "labels", "job_key")
+_decode_members: Final = msgspec.json.Decoder(dict[str, Raw]).decode
+
+
+class OriginalJob:
+    """A job as `GET /v1/jobs/{id}` returned it. Its fields are decoded only on request, so that a payload keeps every byte."""
+
+    def __init__(self, response: bytes) -> None:
+        self.raw: dict[str, Raw] = decode_with_halves(_decode_members, response)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self.raw
+
+    def __getitem__(self, name: str) -> Any:
+        """Return a field's value, or None if the job lacks it."""
+        return msgspec.json.decode(self.raw[name]) if name in self.raw else None
+
+    @property
+    def due_at(self) -> str:
+        """The `run_at` that makes a copy due when this job is or was. The `fire_at` of a flexible job is a point inside its window."""
+        return str(self["next_attempt_at"] or self["run_at" if self["timing"]["class"] == "flexible" else "fire_at"])
+
+
+@dataclass(frozen=True, slots=True)
+class CopyRules:
+    """The options of a bulk copy that apply to each job. `statuses` are those of `--status`, and `key` starts every idempotency key."""
+
+    statuses: tuple[str, ...]
+    keep_time: bool
+    key: str
+    has_source: bool
+
+    def obstacle(self, job: OriginalJob) -> str | None:
+        """Return why a job must not be copied, in words that follow "it is", or None if it can be."""
+        status = job["status"]
+        if "finished_at" not in job and not self.has_source:
+            return f"still {status}, so it would run twice"
+        if status in _WORKED and status not in self.statuses:
+            return f"{status}; add --status {status} to run it again"
+        if reason := next((reason for field, reason in _NOT_REPRODUCIBLE.items() if field in job), None):
+            return reason
+        if "payload" not in job and "payload_ref" not in job:
+            return "in a private queue; use a token with the operate scope"
+        return None
+
+    def request(self, job: OriginalJob) -> bytes:
+        """Return the batch item that creates a job's copy. It lacks the `payload_ref`, because a blob must be uploaded again."""
+        item: dict[str, object] = {name: job.raw[name] for name in _KEPT if name in job}
+        if self.keep_time:
+            item["run_at"] = job.due_at
+        if "start_deadline_s" in job and "started_at" not in job:  # a job that has started has met its deadline
+            item["start_deadline_s"] = job.raw["start_deadline_s"]
+            if self.keep_time:
+                # Without this, a deadline that has passed would start again.
+                item["requested_at"] = min(job["created_at"], job["fire_at"], key=parse_instant)
+        return msgspec.json.encode(item | {"idempotency_key": _idempotency_key(self.key, job)})
+
+
+def may_be_finished_celery_task(job: OriginalJob) -> bool:
+    """Return whether `celery_obstacle` applies to a job. Every Celery task has a job key."""
+    return job["status"] in ("DEAD", "SUCCEEDED") and "job_key" in job
+
+
+def celery_obstacle(payload: bytes) -> str | None:
+    """Return why a job that has run must not be copied with its envelope, which would report to its chain or chord a second time."""
+    return None if without_envelope(payload) is None else "a Celery task that has run; copy it alone, which gives it a new task id"
+
+
+def copy_id(job: OriginalJob, tenant: str, key: str) -> str:
+    """Return the id that the server gives a job's copy, which follows from its idempotency key."""
+    idempotency_key = _idempotency_key(key, job)
+    if "job_key" not in job:
+        return ids.format_job_id(ids.keyed_job_id(tenant, idempotency_key))
+    return ids.format_job_id(ids.job_id_for_key(ids.key_digest(tenant, job["queue"], job["job_key"]), idempotency_key, b""))
+
+
+def _idempotency_key(key: str, job: OriginalJob) -> str:
+    return f"{key}-{job['job_id']}"
