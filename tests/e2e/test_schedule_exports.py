@@ -104,7 +104,7 @@ def test_a_changed_schedule_is_replaced_unless_only_missing_ones_are_wanted(run,
     (file := tmp_path / "export").write_text(run(node, "get", "report")[0])
     client.schedules.put("report", queue="q", cron="0 1 29 2 *", paused=False)
     assert run(node, "put", "--from", file, "--only-missing")[0] == "0 schedules stored, 0 rejected, 1 left unchanged\n"
-    assert json.loads(run(node, "put", "--from", file, "--json")[0]) == {"stored": 1, "replaced": 1, "refused": []}
+    assert json.loads(run(node, "put", "--from", file, "--json")[0]) == {"stored": 1, "existed": 1, "refused": []}
     assert state_of(client) == before
 
 

@@ -14,7 +14,7 @@ from wheelsched.cli.batch_requests import BatchSendResult, concurrently, describ
 from wheelsched.cli.blob_transfer import download_payload, upload_again
 from wheelsched.cli.bulk_preview import show_table
 from wheelsched.cli.errors import FAILURE, OK, UNREACHABLE, CommandFailed, failure_of
-from wheelsched.cli.job_copy_plan import CopyPlan, PlannedJob, temporary_plan
+from wheelsched.cli.job_copy_plan import CopyPlan, CopyPlanEntry, temporary_plan
 from wheelsched.cli.job_copy_rules import DEFAULT_KEY, CopyRules, OriginalJob, celery_obstacle, copy_id, may_be_finished_celery_task
 from wheelsched.cli.node_client import NodeConnection
 from wheelsched.cli.options import CommandContext, require_confirmation
@@ -97,7 +97,7 @@ class BulkCopy:
 
     # Planning.
 
-    def _read(self, selection: CopySelection) -> Iterator[tuple[PlannedJob, set[str]]]:
+    def _read(self, selection: CopySelection) -> Iterator[tuple[CopyPlanEntry, set[str]]]:
         """Yield the plan for each selected job, and the ids of its copies. Each job is fetched, because a list does not mark flows."""
         with self._session.output.progress() as bar:
             advance = advancer(bar, "reading jobs", len(selection.job_ids) or None)
@@ -120,31 +120,31 @@ class BulkCopy:
             jobs = source.client.jobs.iterate(view="basic", **chosen)
             yield from (job.job_id for job in jobs if selection.includes(job.finished_at))
 
-    def _examine(self, job_id: str, selection: CopySelection) -> tuple[PlannedJob, set[str]] | None:
+    def _examine(self, job_id: str, selection: CopySelection) -> tuple[CopyPlanEntry, set[str]] | None:
         """Return the plan for a job and the ids of its copies, or None if it is not selected."""
         with self._naming_source():
             job = _fetch(self._source, job_id) if parse_job_id(job_id) else None
         if job is None:
-            return PlannedJob(printable(job_id), "refused", "it was not found"), set()
+            return CopyPlanEntry(printable(job_id), "refused", "it was not found"), set()
         is_wanted = not self._rules.statuses or job["status"] in self._rules.statuses
         if not is_wanted or not selection.includes(job["finished_at"] and datetime.fromisoformat(job["finished_at"])):
             return None
         own_copy = copy_id(job, self._tenant, self._rules.key)
         return self._decide(job, own_copy), {own_copy, copy_id(job, self._tenant, DEFAULT_KEY)}
 
-    def _decide(self, job: OriginalJob, own_copy: str) -> PlannedJob:
+    def _decide(self, job: OriginalJob, own_copy: str) -> CopyPlanEntry:
         job_id, status = job["job_id"], job["status"]
         if (copy := _fetch(self._session.remote, own_copy)) is not None:
-            return PlannedJob(job_id, "existing", copy["status"])
+            return CopyPlanEntry(job_id, "existing", copy["status"])
         if self._rules.has_source and (original := _fetch(self._session.remote, job_id)) is not None:
             # The source is an earlier state of the destination. The job is lost only if it was cancelled, or had already finished then.
             has_same_outcome = "finished_at" in job and original["status"] == status
             if original["status"] != "CANCELLED" and not has_same_outcome:
-                return PlannedJob(job_id, "left_out", f"{original['status']} at the destination")
+                return CopyPlanEntry(job_id, "left_out", f"{original['status']} at the destination")
         if reason := self._rules.obstacle(job) or self._celery_obstacle(job):
             remark = f" (schedule {job['schedule']}, due {job.due_at})" if "schedule" in job else ""
-            return PlannedJob(job_id, "refused", f"it is {reason}", remark)
-        return PlannedJob(
+            return CopyPlanEntry(job_id, "refused", f"it is {reason}", remark)
+        return CopyPlanEntry(
             job_id,
             "copy",
             status,

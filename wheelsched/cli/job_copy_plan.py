@@ -16,7 +16,7 @@ from wheelsched.cli.errors import CommandFailed
 Action = Literal["copy", "existing", "left_out", "refused"]
 
 
-class PlannedJob(NamedTuple):
+class CopyPlanEntry(NamedTuple):
     """What to do with one job.
 
     Attributes:
@@ -43,15 +43,15 @@ class CopyPlan:
         self._database = database
         database.executescript(f"""
             PRAGMA journal_mode = OFF;
-            CREATE TABLE jobs ({", ".join(PlannedJob._fields)}, UNIQUE (job_id));
+            CREATE TABLE jobs ({", ".join(CopyPlanEntry._fields)}, UNIQUE (job_id));
             CREATE INDEX start_order ON jobs (action, fire_ms, created_ms);
             CREATE TABLE copy_ids (job_id PRIMARY KEY) WITHOUT ROWID;
             CREATE TABLE failures (job_id, detail);
         """)
 
-    def fill(self, jobs: Iterable[tuple[PlannedJob, Iterable[str]]]) -> None:
+    def fill(self, jobs: Iterable[tuple[CopyPlanEntry, Iterable[str]]]) -> None:
         """Add the selected jobs, each with the ids that its copies have or would have."""
-        insert = f"INSERT OR IGNORE INTO jobs VALUES ({', '.join('?' * len(PlannedJob._fields))})"
+        insert = f"INSERT OR IGNORE INTO jobs VALUES ({', '.join('?' * len(CopyPlanEntry._fields))})"
         for job, copy_ids in jobs:
             self._database.execute(insert, job)
             self._database.executemany("INSERT OR IGNORE INTO copy_ids VALUES (?)", zip(copy_ids))
@@ -74,10 +74,10 @@ class CopyPlan:
         query = f"SELECT {columns} FROM jobs WHERE action = 'copy' GROUP BY 2, 3, 4 ORDER BY 1 DESC LIMIT ?"
         return self._database.execute(query, (limit,)).fetchall()
 
-    def to_copy(self) -> Iterator[PlannedJob]:
+    def to_copy(self) -> Iterator[CopyPlanEntry]:
         """Yield the jobs to copy in the order in which they would have started, which keeps the order of each job key."""
         rows = self._database.execute("SELECT * FROM jobs WHERE action = 'copy' ORDER BY fire_ms, created_ms, rowid")
-        return map(PlannedJob._make, rows)
+        return map(CopyPlanEntry._make, rows)
 
     def note_failure(self, job_id: str, detail: str) -> None:
         self._database.execute("INSERT INTO failures VALUES (?, ?)", (job_id, detail))

@@ -168,7 +168,7 @@ def _store(
         total=total,
     )
     rejections = [*map(_rejection, refused), *(_rejection(entry) | {"problem": problem} for entry, problem in sent.refused)]
-    fields = {"stored": sent.done} | ({"replaced": existed} if existed else {})
+    fields = {"stored": sent.done} | ({"existed": existed} if existed else {})
     code = _report(session, f"{sent.done} schedules stored", fields, rejections, kept)
     if existed and not session.output.as_json:
         print_notice(f"{existed} of the stored schedules already existed.")
