@@ -1,4 +1,4 @@
-import { setTimeout as sleep } from "node:timers/promises";
+import { sleep } from "./real-time.js";
 
 /** The longest `Retry-After` that the SDK waits for. A longer one is left to the caller, in the error's `retryAfterS`. */
 export const RETRY_AFTER_S_MAX = 30;

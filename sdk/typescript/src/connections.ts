@@ -5,6 +5,7 @@ import * as https from "node:https";
 import type { Access, Address } from "./access.js";
 import { UnreachableError } from "./errors.js";
 import { OutcomeUnknownError } from "./generated/errors.js";
+import { clearTimeout, setTimeout } from "./real-time.js";
 
 const IDLE_MS = 15_000;
 const CONNECT_MS = 5_000;

@@ -1,13 +1,13 @@
 /** Sends the creates that a program makes at the same time as one request. Each still succeeds or fails by itself. */
 
 import { AsyncResource } from "node:async_hooks";
-import { setImmediate as nextTurn } from "node:timers/promises";
 import { backoffMs, pause } from "./backoff.js";
 import { WheelschedError } from "./error.js";
 import { InvalidRequestError } from "./generated/errors.js";
 import { BATCH_BYTES_MAX, BATCH_ITEMS_MAX } from "./generated/limits.js";
 import type { Job, JobResults } from "./generated/models.js";
 import type { KeyPlace } from "./key-order.js";
+import { clearTimeout, nextTurn, setImmediate, setTimeout } from "./real-time.js";
 import { Semaphore } from "./semaphore.js";
 import { activeSpan, NO_CALLER } from "./tracing.js";
 import { afterUnknown, bodyOf, isRetryable, type Transport } from "./transport.js";

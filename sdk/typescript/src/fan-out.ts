@@ -5,6 +5,7 @@ import { WheelschedError } from "./error.js";
 import { BatchFailedError } from "./errors.js";
 import { QuotaExceededError } from "./generated/errors.js";
 import type { AnyPayloads, Job, JobOptions, NewJob } from "./job-types.js";
+import { performance } from "./real-time.js";
 
 const CHILDREN_AT_ONCE = 1000;
 // The pause before children that a quota has rejected are sent again. It grows by this much each time, up to five times as long.

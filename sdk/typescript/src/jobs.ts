@@ -15,6 +15,7 @@ import type { AnyPayloads, Job, JobOptions, JobStatus, NewJob } from "./job-type
 import { parse } from "./json.js";
 import { KeyConflicts } from "./key-conflicts.js";
 import { KeyOrder, type KeyPlace } from "./key-order.js";
+import { performance } from "./real-time.js";
 import { storedResult } from "./results.js";
 import { SiblingReads } from "./sibling-reads.js";
 import { atVersion, type CallOptions, checkKey, checkRange, segment, type Transport } from "./transport.js";

@@ -1,8 +1,8 @@
 /** Reads many children of one parent from its listing, so that resuming a fan-out with a codec does not take a request for each. */
 
-import { setImmediate as nextTurn } from "node:timers/promises";
 import { WheelschedError } from "./error.js";
 import type { Job, JobPage } from "./generated/models.js";
+import { nextTurn } from "./real-time.js";
 import { bodyOf, type Transport } from "./transport.js";
 
 const PAGE_SIZE = 1_000;

@@ -16,6 +16,7 @@ import { errorOf, type PartialProblem, UnreachableError } from "./errors.js";
 import { ERROR_BY_CODE, OutcomeUnknownError, QuotaExceededError, UnauthenticatedError, UnavailableError } from "./generated/errors.js";
 import { IDEMPOTENCY_KEY_LENGTH_MAX, RETRY_KEY_PREFIX } from "./generated/limits.js";
 import type { Problem } from "./generated/models.js";
+import { performance } from "./real-time.js";
 import { Semaphore } from "./semaphore.js";
 
 // A batch or a blob may take this many times the timeout of a single request.

@@ -1,12 +1,12 @@
 /** Sends an attempt's own requests: its acknowledgement, its checkpoints, its log and its release. */
 
-import { setTimeout as sleep } from "node:timers/promises";
 import { encode } from "../codec.js";
 import { sealBytes } from "../envelopes.js";
 import { WheelschedError } from "../error.js";
 import { needsNewerFormat } from "../error-facts.js";
 import { InvalidRequestError, StaleLeaseError } from "../generated/errors.js";
 import type { AttemptInfo, HeartbeatResults } from "../generated/models.js";
+import { performance, sleep } from "../real-time.js";
 import { bodyOf, segment, type Transport } from "../transport.js";
 import type { Attempt } from "./attempt.js";
 import { StoppedError } from "./outcomes.js";

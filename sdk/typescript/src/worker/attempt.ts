@@ -1,9 +1,9 @@
 /** Runs a handler for one claimed job, and stops it on request. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import { setTimeout as sleep } from "node:timers/promises";
 import type { ClaimedJobInfo } from "../generated/models.js";
 import { parse, stringify } from "../json.js";
+import { sleep } from "../real-time.js";
 import { AbortWatch } from "./abort-watch.js";
 import type { ActiveJob, Handler } from "./active-job.js";
 import type { Checkpoints } from "./checkpoints.js";

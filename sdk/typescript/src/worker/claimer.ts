@@ -9,6 +9,7 @@ import { WheelschedError } from "../error.js";
 import { requiresTls } from "../error-facts.js";
 import { CLAIM_JOBS_MAX } from "../generated/limits.js";
 import type { Claimed, ClaimedJobInfo } from "../generated/models.js";
+import { clearTimeout, setImmediate, setTimeout } from "../real-time.js";
 import { bodyOf, type Transport } from "../transport.js";
 import { nowMs } from "./heartbeats.js";
 import type { LongPollSender } from "./long-polls.js";

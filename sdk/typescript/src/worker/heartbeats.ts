@@ -7,6 +7,7 @@
 import { WheelschedError } from "../error.js";
 import { BATCH_ITEMS_MAX } from "../generated/limits.js";
 import type { HeartbeatResults } from "../generated/models.js";
+import { clearTimeout, setTimeout } from "../real-time.js";
 import { bodyOf, type ClientOptions, Transport } from "../transport.js";
 
 // The shortest time between heartbeats that carry progress or repeat a failed one.
@@ -33,10 +34,9 @@ interface Lease {
   needsConfirmation?: boolean | undefined;
 }
 
-/** Returns monotonic milliseconds on a clock that all threads share. */
+/** Returns monotonic milliseconds on a clock that all threads share. Test runners fake `hrtime`, but not this. */
 export function nowMs(): number {
-  const [seconds, nanoseconds] = process.hrtime();
-  return seconds * 1000 + nanoseconds / 1e6;
+  return process.uptime() * 1000;
 }
 
 export class Heartbeats {

@@ -1,5 +1,6 @@
 /** Keeps the worker's own interruptions from ending the process, as Node.js does after a rejection that nothing handles. */
 
+import { clearTimeout, setTimeout } from "../real-time.js";
 import { StoppedError } from "./outcomes.js";
 
 // How long a `StoppedError` may take to pass through the `finally` blocks of the functions that awaited it.

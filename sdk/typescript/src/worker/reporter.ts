@@ -9,6 +9,7 @@ import { setMaxListeners } from "node:events";
 import { backoffMs } from "../backoff.js";
 import { WheelschedError } from "../error.js";
 import type { CompletionResult, CompletionResults } from "../generated/models.js";
+import { clearTimeout, performance, setImmediate, setTimeout } from "../real-time.js";
 import { bodyOf, type Transport } from "../transport.js";
 import { type Outcome, reduced } from "./outcomes.js";
 import { isTemporary } from "./retries.js";

@@ -2,6 +2,7 @@
 
 import { pause } from "../backoff.js";
 import { WheelschedError } from "../error.js";
+import { performance } from "../real-time.js";
 
 export const RETRY_INTERVAL_MS = 250;
 // The lease has ended, or the request itself is at fault. A proxy's own 400, 404 or 409 has none of these codes.

@@ -1,3 +1,5 @@
+import { setTimeout } from "../real-time.js";
+
 /** The slots of handlers that wait for room under `max_pending`. Only other jobs can make that room, so they get those slots. */
 
 const LOANS_MAX = 100;
