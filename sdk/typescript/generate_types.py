@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from wheelsched import __version__
 from wheelsched.api import openapi
 from wheelsched.core import limits
 from wheelsched.core.errors import BY_CODE
@@ -48,6 +49,7 @@ def files() -> dict[str, str]:
     """Return the text of each generated file, by name."""
     models = openapi.as_declared()["components"]["schemas"]
     parts = {"models.ts": _models(models), "fields.ts": _fields(models), "errors.ts": _errors(), "limits.ts": _limits()}
+    parts["version.ts"] = iter([f"export const VERSION = {json.dumps(__version__)};"])
     return {name: "\n\n".join([HEADER, *paragraphs]) + "\n" for name, paragraphs in parts.items()}
 
 

@@ -1,5 +1,7 @@
 import { Blobs } from "./blobs.js";
 import { encode } from "./codec.js";
+import { sharedValue } from "./copies.js";
+import { VERSION } from "./generated/version.js";
 import type { AnyPayloads } from "./job-types.js";
 import { Jobs } from "./jobs.js";
 import { Queues } from "./queues.js";
@@ -14,7 +16,7 @@ export interface RequestOptions extends Pick<CallOptions, "query" | "timeoutS" |
   idempotencyKey?: string | undefined;
 }
 
-const transports = new WeakMap<object, Transport>();
+const transports = sharedValue("transports", () => new WeakMap<object, Transport>());
 
 /**
  * A client for a wheelsched node or cluster. Create one and share it. Idle connections do not keep the process alive.
@@ -63,6 +65,6 @@ export class Client<Payloads = AnyPayloads> {
 /** Returns a client's transport, which the worker shares. It is not part of the public API. */
 export function transportOf(client: object): Transport {
   const transport = transports.get(client);
-  if (!transport) throw new TypeError("expected a wheelsched Client");
+  if (!transport) throw new TypeError(`expected a wheelsched Client from the same version of the package, which is ${VERSION}`);
   return transport;
 }

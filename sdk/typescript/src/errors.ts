@@ -1,5 +1,6 @@
 /** The errors that the SDK raises itself, and the conversion of error responses. The server's errors are in `generated/errors.ts`. */
 
+import { shareErrors } from "./copies.js";
 import { WheelschedError } from "./error.js";
 import { ERROR_BY_CODE, UnavailableError } from "./generated/errors.js";
 import type { Job, Problem } from "./generated/models.js";
@@ -65,6 +66,9 @@ export class CodecError extends WheelschedError {
     super(message, { code: "codec-error", status: 400, cause });
   }
 }
+
+shareErrors({ WheelschedError, UnreachableError, JobFailedError, WaitTimeoutError, BatchFailedError, CodecError });
+shareErrors(Object.fromEntries(ERROR_BY_CODE));
 
 /** The fields of a problem document, any of which a proxy's response may lack. */
 export type PartialProblem = Partial<Omit<Problem, "code">> & { code?: string | undefined };

@@ -1,6 +1,7 @@
 /** The parent that `jobs.fanOut` passes to its callback. */
 
 import { pause } from "./backoff.js";
+import { sharedValue } from "./copies.js";
 import { WheelschedError } from "./error.js";
 import { BatchFailedError } from "./errors.js";
 import { QuotaExceededError } from "./generated/errors.js";
@@ -15,7 +16,10 @@ const TRIES_BEFORE_WARNING = 5;
 /** Lends a handler's slot to other jobs while it waits for room. */
 export type SlotLender = (childQueues: readonly string[], waitMs: number) => void;
 /** Each running worker adds a function that recognises the signals of its handlers. */
-export const slotLenderFinders = new Set<(signal: AbortSignal | undefined) => SlotLender | undefined>();
+export const slotLenderFinders = sharedValue(
+  "slotLenderFinders",
+  () => new Set<(signal: AbortSignal | undefined) => SlotLender | undefined>(),
+);
 
 /** How long children may wait for room under a quota. */
 export interface WaitLimit {

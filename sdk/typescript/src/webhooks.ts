@@ -1,6 +1,7 @@
 /** Verifies the signature of an HTTP callback, or signs a request to test a receiver. Signatures follow Standard Webhooks. */
 
 import { createHmac, timingSafeEqual } from "node:crypto";
+import { shareErrors } from "./copies.js";
 import { parse } from "./json.js";
 
 const SECRET = /^whsec_(?=.)((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)$/;
@@ -10,6 +11,8 @@ const TOLERANCE_S = 300;
 export class InvalidSignatureError extends Error {
   override readonly name = "InvalidSignatureError";
 }
+
+shareErrors({ InvalidSignatureError });
 
 /** A verified callback. Only `idempotencyKey` and the body are signed. The other fields are undefined if their header is missing. */
 export interface Callback<Payload = unknown> {

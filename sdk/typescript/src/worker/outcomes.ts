@@ -2,6 +2,7 @@
 
 import { inspect } from "node:util";
 import { encode } from "../codec.js";
+import { shareErrors } from "../copies.js";
 import { type Codec, sealBytes } from "../envelopes.js";
 import { CodecError } from "../errors.js";
 import { BACKOFF_S_MAX, ERROR_BYTES_MAX, PAYLOAD_BYTES_MAX } from "../generated/limits.js";
@@ -11,21 +12,6 @@ import { checkRange } from "../transport.js";
 
 const MESSAGE_LENGTH_MAX = 500;
 const INNER_ERRORS_MAX = 5;
-
-/**
- * Makes `instanceof kind` also recognise the errors of the same class in another copy of this package. A monorepo may have two versions,
- * and a program that mixes `import` and `require` may load one version twice.
- */
-function shareBetweenCopies(kind: { prototype: object }, name: string): void {
-  const mark = Symbol.for(`wheelsched.${name}`);
-  Object.defineProperty(kind.prototype, mark, { value: true });
-  Object.defineProperty(kind, Symbol.hasInstance, {
-    value(this: object, error: unknown): boolean {
-      if (Function.prototype[Symbol.hasInstance].call(this, error)) return true;
-      return this === kind && typeof error === "object" && error !== null && mark in error;
-    },
-  });
-}
 
 /** Throw this in a handler to make the job DEAD without further attempts. */
 export class FatalError extends Error {
@@ -74,7 +60,7 @@ export class StoppedError extends Error {
   }
 }
 
-for (const [name, kind] of Object.entries({ FatalError, RetryError, Snooze, StoppedError })) shareBetweenCopies(kind, name);
+shareErrors({ FatalError, RetryError, Snooze, StoppedError });
 
 /** How an attempt ended. `json` is the item for a batch of completions, encoded at once so that later changes cannot affect it. */
 export interface Outcome {
