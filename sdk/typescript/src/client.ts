@@ -55,10 +55,23 @@ export class Client<Payloads = AnyPayloads> {
     return response.body.length > 0 ? bodyOf<Response>(response) : (undefined as Response);
   }
 
-  /** Waits for the creates that are under way, and closes the connections. The client cannot be used afterwards. */
+  /**
+   * Closes the workers that use this client, waits for them and for the creates that are under way, and closes the connections.
+   * Running handlers can use the client until they end. It cannot be used afterwards.
+   *
+   * In a handler, this waits only for the creates, because the worker is waiting for that handler.
+   */
   async close(): Promise<void> {
+    const isInHandler = [...transportOf(this).workers].some((worker) => worker.isCaller());
+    const closing = this.#closeAfterWorkers();
+    await (isInHandler ? Promise.allSettled(this.#creating) : closing);
+  }
+
+  async #closeAfterWorkers(): Promise<void> {
+    const transport = transportOf(this);
+    while (transport.workers.size > 0) await Promise.all([...transport.workers].map((worker) => worker.close()));
     await Promise.allSettled(this.#creating);
-    transportOf(this).close();
+    transport.close();
   }
 }
 

@@ -80,12 +80,20 @@ export interface ItemResult {
   problem?: Problem;
 }
 
+/** A running worker, which needs its client until it has reported its outcomes. */
+export interface RunningWorker {
+  close(): Promise<void>;
+  /** Returns whether the calling code belongs to one of the worker's running attempts. */
+  isCaller(): boolean;
+}
+
 export class Transport {
   readonly timeoutS: number;
   readonly longTimeoutS: number;
   readonly retries: number;
   readonly backoff: Backoff;
   readonly uploads = new Semaphore(UPLOADS_MAX);
+  readonly workers = new Set<RunningWorker>();
   readonly #codec: Codec | undefined;
   readonly #access: Access;
   readonly #connections: Connections;
