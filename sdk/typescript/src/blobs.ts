@@ -2,20 +2,13 @@
 
 import { warnOfUnsendable } from "./callback-warnings.js";
 import { decode, encode } from "./codec.js";
-import { sealBytes, unsealBytes } from "./envelopes.js";
+import { sealBytes, sendsPayload, unsealBytes, type Work } from "./envelopes.js";
 import { NotFoundError, PayloadTooLargeError } from "./generated/errors.js";
 import { BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT } from "./generated/limits.js";
 import type { BlobInfo } from "./generated/models.js";
 import { stringify } from "./json.js";
 import { segment, type Transport } from "./transport.js";
-
-/** The parts of a request that can hold a payload. */
-interface WithPayloads {
-  payload?: unknown;
-  payloadRef?: string;
-  jobTemplate?: WithPayloads;
-  tasks?: Record<string, WithPayloads>;
-}
+import { warnOnce } from "./warnings.js";
 
 /** Uploads and downloads blobs. Available as `client.blobs`. JSON payloads above 64 KiB become blobs without these methods. */
 export class Blobs {
@@ -40,31 +33,61 @@ export async function download(transport: Transport, payloadRef: string, signal?
   return (await transport.call("GET", `/v1/blobs/${segment(payloadRef)}`, { timeoutS: transport.longTimeoutS, signal })).body;
 }
 
-/** Encodes a job, a schedule or a change to one, after uploading its large payloads as blobs. */
-export async function encodeWithBlobs(transport: Transport, body: object): Promise<string> {
+/**
+ * Encodes a job, a schedule or a change to one, after uploading its large payloads as blobs.
+ *
+ * A callback whose payload becomes a blob gets the content type of JSON, unless the caller has given an idempotency key. Such a request
+ * must stay the same in every version of the SDK, or its repeat would be rejected.
+ */
+export async function encodeWithBlobs(transport: Transport, body: object, idempotencyKey?: string): Promise<string> {
   warnOfUnsendable(body);
   const text = encode(body);
   if (Buffer.byteLength(text) <= PAYLOAD_BYTES_DEFAULT) return text;
-  const copy = decode<WithPayloads>(text);
-  await moveToBlobs(transport, copy);
+  const copy = decode<Work>(text);
+  for (const { target } of (await moveToBlobs(transport, copy)).filter(lacksContentType)) {
+    if (idempotencyKey !== undefined) warnOfOctetStream();
+    else if (target) target.headers = { ...target.headers, "Content-Type": "application/json" };
+  }
   return encode(copy);
 }
 
-async function moveToBlobs(transport: Transport, part: WithPayloads): Promise<void> {
+/** Warns if `payload` has become a blob of `job`, which is a callback whose target the request could not change. */
+export function warnIfUntyped(job: object, payload: unknown): void {
+  const work: Work = job;
+  if (payload !== undefined && work.payloadRef !== undefined && lacksContentType(work)) warnOfOctetStream();
+}
+
+function lacksContentType(work: Work): boolean {
+  return sendsPayload(work) && !Object.keys(work.target?.headers ?? {}).some((name) => name.toLowerCase() === "content-type");
+}
+
+function warnOfOctetStream(): void {
+  warnOnce(
+    "a callback's payload is above 64 KiB, so it will be sent as application/octet-stream; " +
+      'if the receiver expects JSON, give the target the header "Content-Type": "application/json"',
+  );
+}
+
+/** Uploads the large payloads in `part`, and returns the jobs and tasks that now get their payload from one of those blobs. */
+async function moveToBlobs(transport: Transport, part: Work): Promise<Work[]> {
+  const moved: Work[] = [];
+  const tasks = Object.values(part.tasks ?? {});
   const payload = stringify(part.payload ?? null);
   if (Buffer.byteLength(payload) > PAYLOAD_BYTES_DEFAULT && part.payloadRef === undefined) {
     try {
       // By content, so that a create which is repeated with its idempotency key still counts as the same one.
       part.payloadRef = await upload(transport, payload, { byContent: true });
       part.payload = undefined;
+      moved.push(part, ...tasks.filter((task) => task && task.payload === undefined && task.payloadRef === undefined));
     } catch (error) {
       // A cluster without blobs may have a higher payload limit. If not, it will say that the payload is too large.
       if (!(error instanceof NotFoundError)) throw error;
     }
   }
-  for (const inner of [part.jobTemplate, ...Object.values(part.tasks ?? {})]) {
-    if (inner) await moveToBlobs(transport, inner);
+  for (const inner of [part.jobTemplate, ...tasks]) {
+    if (inner) moved.push(...(await moveToBlobs(transport, inner)));
   }
+  return moved;
 }
 
 async function upload(transport: Transport, body: Uint8Array | string, query?: object): Promise<string> {

@@ -1,5 +1,7 @@
 /** Warns of HTTP callbacks that the server accepts but cannot send as they are written. */
 
+import { warnOnce } from "./warnings.js";
+
 interface Work {
   payload?: unknown;
   payloadRef?: unknown;
@@ -7,8 +9,6 @@ interface Work {
   jobTemplate?: Work;
   tasks?: Record<string, Work>;
 }
-
-const emitted = new Set<string>();
 
 /** Emits a process warning if a job, a schedule or a flow's task has such a target. */
 export function warnOfUnsendable(work: Work | undefined): void {
@@ -25,10 +25,4 @@ export function warnOfUnsendable(work: Work | undefined): void {
   if (headers && /^http:/i.test(String(url)) && Object.values(headers).some((value) => typeof value === "object")) {
     warnOnce("a secret header is sent only over https, so every attempt to call this http URL will fail; use an https URL");
   }
-}
-
-/** Emits a message only once in a process, because a program may create millions of such jobs. */
-function warnOnce(message: string): void {
-  if (!emitted.has(message)) process.emitWarning(message, "WheelschedWarning");
-  emitted.add(message);
 }

@@ -19,7 +19,7 @@ export interface Codec {
 export interface Work {
   payload?: unknown;
   payloadRef?: string | undefined;
-  target?: { url?: string; method?: string; body?: string } | undefined;
+  target?: { url?: string; method?: string; body?: string; headers?: object } | undefined;
   tasks?: Record<string, Work> | undefined;
   jobTemplate?: Work;
 }
@@ -110,7 +110,7 @@ export function sealWork<T extends object>(codec: Codec | undefined, given: T): 
   return work as T;
 }
 
-function sendsPayload({ target }: Work): boolean {
+export function sendsPayload({ target }: Work): boolean {
   return target?.url != null && target.body == null && target.method !== "GET" && target.method !== "DELETE";
 }
 

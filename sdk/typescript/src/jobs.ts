@@ -1,7 +1,7 @@
 /** `client.jobs`: create, inspect and change jobs. */
 
 import { pause } from "./backoff.js";
-import { encodeWithBlobs } from "./blobs.js";
+import { encodeWithBlobs, warnIfUntyped } from "./blobs.js";
 import { encode } from "./codec.js";
 import { CreateBatcher } from "./create-batcher.js";
 import { createOnce, sealNewPayload } from "./envelope-repeats.js";
@@ -121,7 +121,7 @@ export class Jobs<Payloads = AnyPayloads> {
     // The response to a batch omits the tasks of a flow, and quotes around a key count in a batch but not in a header.
     const isAlone = fields.tasks !== undefined || idempotencyKey?.startsWith('"');
     const send = async (body: object) => {
-      const json = await encodeWithBlobs(this.#transport, body);
+      const json = await encodeWithBlobs(this.#transport, body, idempotencyKey);
       const turn = place?.waitForTurn();
       if (turn) await turn;
       return unsealResponse(
@@ -273,7 +273,9 @@ export class Jobs<Payloads = AnyPayloads> {
   /** Changes a SCHEDULED job. With `ifVersion`, throws `VersionMismatchError` unless the job still has that version. */
   async update(job: JobRef, changes: api.JobPatch, options: { ifVersion?: number } = {}): Promise<Job> {
     const body = await encodeWithBlobs(this.#transport, await sealNewPayload(this.#transport, pathOf(job), changes));
-    return this.#transport.json("PATCH", pathOf(job), { body, ...atVersion(options.ifVersion) });
+    const updated = await this.#transport.json<Job>("PATCH", pathOf(job), { body, ...atVersion(options.ifVersion) });
+    warnIfUntyped(updated, changes.payload);
+    return updated;
   }
 
   /** Cancels a job. It becomes CANCELLED, or CANCEL_REQUESTED if it is running. */
