@@ -8,6 +8,7 @@ import { Queues } from "./queues.js";
 import { Schedules } from "./schedules.js";
 import { Tasks } from "./tasks.js";
 import { bodyOf, type CallOptions, type ClientOptions, Transport } from "./transport.js";
+import { warnOfUnknownOptions } from "./warnings.js";
 
 export interface RequestOptions extends Pick<CallOptions, "query" | "timeoutS" | "signal"> {
   /** The JSON body, with fields in camel case. */
@@ -15,6 +16,19 @@ export interface RequestOptions extends Pick<CallOptions, "query" | "timeoutS" |
   /** Makes a POST safe to retry. Without it, a POST is retried only if the server accepted nothing. */
   idempotencyKey?: string | undefined;
 }
+
+const OPTIONS = {
+  urls: true,
+  token: true,
+  tokenFile: true,
+  tenant: true,
+  caFile: true,
+  certFile: true,
+  timeoutS: true,
+  retries: true,
+  backoff: true,
+  codec: true,
+} as const;
 
 const transports = sharedValue("transports", () => new WeakMap<object, Transport>());
 
@@ -32,6 +46,8 @@ export class Client<Payloads = AnyPayloads> {
   readonly #creating = new Set<Promise<unknown>>();
 
   constructor(options: ClientOptions = {}) {
+    warnOfUnknownOptions("Client", options, OPTIONS);
+    if (options.backoff) warnOfUnknownOptions("the backoff of Client", options.backoff, { initialS: true, capS: true });
     const transport = new Transport(options);
     transports.set(this, transport);
     this.jobs = new Jobs(transport, this.#creating);

@@ -9,3 +9,14 @@ export function warnOnce(message: string): void {
   emitted.add(message);
   process.emitWarning(message, "WheelschedWarning");
 }
+
+/** Warns of options that `owner` does not have. It names no values, because they may be secrets. */
+export function warnOfUnknownOptions<Options>(owner: string, options: Options, known: Record<keyof Options, true>): void {
+  const expected = `its options are ${Object.keys(known).join(", ")}`;
+  if (typeof options !== "object" || Array.isArray(options) || options instanceof URL) {
+    warnOnce(`${owner} ignores an argument that is not an object of options; ${expected}`);
+    return;
+  }
+  const unknown = Object.entries(options ?? {}).filter(([name, value]) => value !== undefined && !Object.hasOwn(known, name));
+  if (unknown.length > 0) warnOnce(`${owner} ignores ${unknown.map(([name]) => JSON.stringify(name)).join(", ")}; ${expected}`);
+}

@@ -5,6 +5,7 @@ import type { ClaimedJobInfo } from "../generated/models.js";
 import type { AnyPayloads, Job } from "../job-types.js";
 import { type JobFilter, NAME_LABEL } from "../jobs.js";
 import { stringify } from "../json.js";
+import { warnOnce } from "../warnings.js";
 import { Checkpoints } from "./checkpoints.js";
 import { checkLevel, type LogLevel } from "./job-log.js";
 import { StoppedError } from "./outcomes.js";
@@ -138,6 +139,10 @@ export function byName<Payload = AnyPayloads[string]>(
 ): Handler<Payload> {
   // The type above is a method's, so that each handler may narrow the queue's payload type to that of its own jobs.
   const named = new Map(Object.entries(handlers));
+  const isDeliberatelyEmpty = unnamed !== undefined && (handlers.constructor?.name ?? "Object") === "Object";
+  if (!isDeliberatelyEmpty && ![...named.values()].some((handler) => typeof handler === "function")) {
+    warnOnce("byName was given no handlers; it does not see the methods of a class, so write { send: (job) => mailer.send(job) }");
+  }
   return (job, signal) => {
     const handler = job.name === undefined ? unnamed : named.get(job.name);
     if (handler) return handler(job, signal);
