@@ -17,11 +17,20 @@ export function encode(body: object): string {
 export function checkFields(value: unknown, path: string, keysAreData = false): void {
   if (typeof value === "number" && !Number.isFinite(value)) throw new RangeError(`${path} must be a finite number, not ${value}`);
   if (typeof value !== "object" || value === null) return;
-  if (value instanceof Date && Number.isNaN(value.getTime())) throw new RangeError(`${path} is an invalid Date`);
+  const time = timeOf(value);
+  if (time === null) throw new RangeError(`${path} is an invalid Date`);
+  if (time !== undefined) return;
   for (const [key, item] of Object.entries(value)) {
     if (typeof item === "string" || (!keysAreData && VERBATIM_FIELDS.has(key))) continue;
     checkFields(item, path ? `${path}.${key}` : key, !keysAreData && MAP_FIELDS.has(key));
   }
+}
+
+/** Returns the text of a `Date` or of a library's time, such as Luxon's. It is null for an invalid time, and undefined for any other value. */
+export function timeOf(value: unknown): string | null | undefined {
+  const { toJSON } = (value ?? {}) as { toJSON?: unknown };
+  const json: unknown = typeof toJSON === "function" ? toJSON.call(value) : undefined;
+  return typeof json === "string" || json === null ? json : undefined;
 }
 
 export function decode<T>(text: string): T {
@@ -29,7 +38,9 @@ export function decode<T>(text: string): T {
 }
 
 function renamed(value: unknown, rename: (name: string) => string, keysAreData = false): unknown {
-  if (typeof value !== "object" || value === null || value instanceof Date) return value;
+  if (typeof value !== "object" || value === null) return value;
+  const time = timeOf(value);
+  if (time !== undefined) return time;
   if (Array.isArray(value)) return value.map((item) => renamed(item, rename));
   if (keysAreData) return Object.fromEntries(Object.entries(value).map(([key, item]) => [key, renamed(item, rename)]));
   const copy: Record<string, unknown> = {};

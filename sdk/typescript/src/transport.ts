@@ -8,7 +8,7 @@
 import { randomUUID } from "node:crypto";
 import { Access, type AccessOptions, type Address, checkHeaderValue } from "./access.js";
 import { type Backoff, backoffMs, pause, RETRY_AFTER_S_MAX } from "./backoff.js";
-import { checkFields, decode, snakeCase } from "./codec.js";
+import { checkFields, decode, snakeCase, timeOf } from "./codec.js";
 import { Connections, type HttpRequest, type HttpResponse, withoutSearchText } from "./connections.js";
 import { type Codec, checkCodec, unsealResponse } from "./envelopes.js";
 import { WheelschedError } from "./error.js";
@@ -276,7 +276,7 @@ function queryString(query?: object): string {
   if (query === undefined) return "";
   checkFields(query, "");
   const pairs = Object.entries(query).flatMap(([name, values]) =>
-    [values ?? []].flat().map((value) => `${snakeCase(name)}=${encodeURIComponent(value instanceof Date ? value.toISOString() : value)}`),
+    [values ?? []].flat().map((value) => `${snakeCase(name)}=${encodeURIComponent(timeOf(value) ?? value)}`),
   );
   return pairs.length > 0 ? `?${pairs.join("&")}` : "";
 }

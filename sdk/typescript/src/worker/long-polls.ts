@@ -3,6 +3,7 @@
  * leases must be extended all the same.
  */
 
+import { decode } from "../codec.js";
 import { WheelschedError } from "../error.js";
 import { errorOf } from "../errors.js";
 import type { Claimed } from "../generated/models.js";
@@ -11,9 +12,12 @@ import { type HeartbeatSettings, type Heartbeats, nowMs } from "./heartbeats.js"
 
 export type PollCommand = { type: "poll"; body: string; headers: Record<string, string>; timeoutS: number } | { type: "end-poll" };
 
-/** An error loses its class between threads, so `failure` has only its fields. */
+/**
+ * An error loses its class between threads, so `failure` has only its fields. A response is passed as text, because under Jest the objects
+ * in a message would not be instances of the application's `Array` and `Object`.
+ */
 export type PollNews =
-  | { type: "polled"; claimed: Claimed }
+  | { type: "polled"; json: string }
   | { type: "poll-failed"; failure: { status: number; code: string; detail: string; retryAfterS: number | undefined } };
 
 /** The thread's side. It runs one poll at a time, and answers each with exactly one message. */
@@ -40,10 +44,10 @@ export class LongPolls {
     this.#abort = new AbortController();
     try {
       const options = { body, headers, retries: 0, timeoutS, signal: this.#abort.signal };
-      const claimed = bodyOf<Claimed>(await this.#transport.call("POST", "/v1/claims", options));
-      const tokens = claimed.jobs.map((job) => job.leaseToken);
+      const response = await this.#transport.call("POST", "/v1/claims", options);
+      const tokens = bodyOf<Claimed>(response).jobs.map((job) => job.leaseToken);
       if (tokens.length > 0) this.#heartbeats.handle({ type: "add", tokens, expiresAtMs: nowMs() + this.#leaseMs, isUrgent: false });
-      this.#tell({ type: "polled", claimed });
+      this.#tell({ type: "polled", json: response.body.toString() });
     } catch (cause) {
       const error = cause instanceof WheelschedError ? cause : new WheelschedError(String(cause));
       this.#tell({
@@ -57,7 +61,7 @@ export class LongPolls {
 /** The main thread's side. */
 export class LongPollSender {
   readonly #post: (command: PollCommand) => void;
-  #settle: ((news: PollNews | Error) => void) | undefined;
+  #pending: { resolve(news: PollNews): void; reject(error: Error): void } | undefined;
   #crash: Error | undefined;
 
   constructor(post: (command: PollCommand) => void) {
@@ -68,22 +72,21 @@ export class LongPollSender {
   async poll(body: string, headers: Record<string, string>, timeoutS: number, signal: AbortSignal): Promise<Claimed> {
     if (this.#crash) throw this.#crash;
     signal.addEventListener("abort", () => this.#post({ type: "end-poll" }));
-    const news = await new Promise<PollNews | Error>((resolve) => {
-      this.#settle = resolve;
+    const news = await new Promise<PollNews>((resolve, reject) => {
+      this.#pending = { resolve, reject };
       this.#post({ type: "poll", body, headers, timeoutS });
     });
-    if (news instanceof Error) throw news;
-    if (news.type === "polled") return news.claimed;
+    if (news.type === "polled") return decode<Claimed>(news.json);
     const { status, code, detail, retryAfterS } = news.failure;
     throw errorOf(status, { code, detail }, retryAfterS);
   }
 
   onNews(news: PollNews): void {
-    this.#settle?.(news);
+    this.#pending?.resolve(news);
   }
 
   onCrash(error: Error): void {
     this.#crash = error;
-    this.#settle?.(error);
+    this.#pending?.reject(error);
   }
 }

@@ -1,6 +1,6 @@
 /** The errors that a handler can throw, and how its result or error becomes the outcome that is reported to the server. */
 
-import { inspect } from "node:util";
+import { inspect, types } from "node:util";
 import { encode } from "../codec.js";
 import { shareErrors } from "../copies.js";
 import { type Codec, sealBytes } from "../envelopes.js";
@@ -139,7 +139,7 @@ export function reduced({ token, kind }: Outcome, rejection: string): Outcome {
 function describe(error: unknown): { type: string; message: string; traceback: string } {
   const described = { type: "Error", message: "", traceback: "" };
   try {
-    if (error instanceof Error) {
+    if (isError(error)) {
       // A subclass that does not set its name inherits "Error".
       described.type = clean(error.name === "Error" ? error.constructor.name : error.name, 100);
       described.message = clean(messageOf(error), MESSAGE_LENGTH_MAX);
@@ -156,9 +156,14 @@ function describe(error: unknown): { type: string; message: string; traceback: s
   return described;
 }
 
+/** Also recognises the errors of Node's own modules under Jest, where they do not extend the global `Error`. */
+function isError(value: unknown): value is Error {
+  return value instanceof Error || types.isNativeError(value);
+}
+
 /** Returns an error's message. Node.js leaves that empty for a failed connection to a host with several addresses. */
 function messageOf(error: Error): string {
-  const inner = innerErrors(error).map((each) => (each instanceof Error ? each.message : each));
+  const inner = innerErrors(error).map((each) => (isError(each) ? each.message : each));
   return error.message || [codeOf(error), inner.join("; ")].filter(Boolean).join(": ");
 }
 
@@ -168,7 +173,7 @@ function codeOf(error: Error): string {
 
 function innerErrors(error: Error): Array<Error | string> {
   const all = error instanceof AggregateError && Array.isArray(error.errors) ? error.errors : [];
-  return all.filter((each) => each instanceof Error || typeof each === "string").slice(0, INNER_ERRORS_MAX);
+  return all.filter((each) => isError(each) || typeof each === "string").slice(0, INNER_ERRORS_MAX);
 }
 
 /**
@@ -176,12 +181,12 @@ function innerErrors(error: Error): Array<Error | string> {
  * libraries keep credentials in them.
  */
 export function stackOf(error: unknown, depth = 3): string {
-  if (!(error instanceof Error)) return typeof error === "string" ? error : inspect(error);
+  if (!isError(error)) return typeof error === "string" ? error : inspect(error);
   const lines = [`${error.stack ?? error}`];
   if (codeOf(error)) lines.push(`Code: ${codeOf(error)}`);
   if (depth > 0) {
     for (const inner of innerErrors(error)) lines.push(`Contains: ${stackOf(inner, depth - 1)}`);
-    if (error.cause instanceof Error) lines.push(`Caused by: ${stackOf(error.cause, depth - 1)}`);
+    if (isError(error.cause)) lines.push(`Caused by: ${stackOf(error.cause, depth - 1)}`);
   }
   return lines.join("\n");
 }
