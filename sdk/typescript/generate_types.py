@@ -96,6 +96,9 @@ def _fields(models: dict[str, Schema]) -> Iterator[str]:
         raise ValueError(f"the SDK renames fields by name, but {sorted(both)} hold arbitrary JSON in one model and a model in another")
     yield _names("VERBATIM_FIELDS", "Fields that hold arbitrary JSON.", untyped - structured)
     yield _names("MAP_FIELDS", "Fields that hold an object whose keys are data.", maps)
+    requests = [model for model in models.values() if model.get("additionalProperties") is False]
+    renamed = sorted({key for model in requests for key in model["properties"] if "_" in key})
+    yield _comment("The fields of requests that this SDK spells differently from the API.") + _set("RENAMED_FIELDS", renamed)
 
 
 def _choices(schema: Schema) -> list[Schema]:
@@ -103,8 +106,12 @@ def _choices(schema: Schema) -> list[Schema]:
 
 
 def _names(constant: str, meaning: str, keys: Iterable[str]) -> str:
-    names = "".join(f'  "{name}",\n' for name in sorted({spelling for key in keys for spelling in (key, _camel(key))}))
-    return _comment(meaning) + f"export const {constant}: ReadonlySet<string> = new Set([\n{names}]);"
+    return _comment(meaning) + _set(constant, sorted({spelling for key in keys for spelling in (key, _camel(key))}))
+
+
+def _set(constant: str, values: Iterable[str]) -> str:
+    names = "".join(f'  "{name}",\n' for name in values)
+    return f"export const {constant}: ReadonlySet<string> = new Set([\n{names}]);"
 
 
 def _errors() -> Iterator[str]:

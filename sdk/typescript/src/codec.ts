@@ -1,6 +1,6 @@
 /** Converts between the API's JSON, whose fields are in snake case, and objects with fields in camel case. User data is never renamed. */
 
-import { MAP_FIELDS, VERBATIM_FIELDS } from "./generated/fields.js";
+import { MAP_FIELDS, RENAMED_FIELDS, VERBATIM_FIELDS } from "./generated/fields.js";
 import { parse, stringify } from "./json.js";
 
 const NAMES_CACHED_MAX = 1_000;
@@ -35,6 +35,19 @@ export function timeOf(value: unknown): string | null | undefined {
 
 export function decode<T>(text: string): T {
   return renamed(parse(text), camelCase) as T;
+}
+
+/** Rewrites the field names in a message from the server as this SDK spells them. Quoted values and the keys of maps stay as they are. */
+export function withSdkNames(message: string): string {
+  return message
+    .replace(/did you mean \w+(?<!_per)_s\?/, "$& It is in seconds.")
+    .replace(/"(?:[^"\\]|\\.)*"|(?<!\w)'[^']*'|(unknown field )?([\w./:-]+)/g, (whole, unknown = "", path?: string) => {
+      if (path === undefined) return whole;
+      const steps = path.split(".");
+      const isField = (step: string, index: number) =>
+        !MAP_FIELDS.has(steps[index - 1] ?? "") && (unknown || RENAMED_FIELDS.has(step.replace(/:$/, "")));
+      return unknown + steps.map((step, index) => (isField(step, index) ? camelCase(step) : step)).join(".");
+    });
 }
 
 function renamed(value: unknown, rename: (name: string) => string, keysAreData = false): unknown {

@@ -1,5 +1,6 @@
 /** The errors that the SDK raises itself, and the conversion of error responses. The server's errors are in `generated/errors.ts`. */
 
+import { withSdkNames } from "./codec.js";
 import { shareErrors } from "./copies.js";
 import { WheelschedError } from "./error.js";
 import { ERROR_BY_CODE, UnavailableError } from "./generated/errors.js";
@@ -76,5 +77,6 @@ export type PartialProblem = Partial<Omit<Problem, "code">> & { code?: string | 
 /** Returns the error for a response or a batch item with this status and problem document. */
 export function errorOf(status: number, problem: PartialProblem = {}, retryAfterS?: number): WheelschedError {
   const kind = ERROR_BY_CODE.get(problem.code ?? "") ?? WheelschedError;
-  return new kind(problem.detail || problem.title || `the server returned ${status} without a reason`, { ...problem, status, retryAfterS });
+  const message = problem.detail || problem.title || `the server returned ${status} without a reason`;
+  return new kind(status === 400 ? withSdkNames(String(message)) : message, { ...problem, status, retryAfterS });
 }
