@@ -11,10 +11,10 @@ export { BatchFailedError, CodecError, JobFailedError, UnreachableError, WaitTim
 export type { FanOut } from "./fan-out.js";
 export * from "./generated/errors.js";
 export type * as api from "./generated/models.js";
-export type { AnyPayloads, Job, JobOptions, JobStatus, NewJob } from "./job-types.js";
+export type { AnyPayloads, FlowTask, Job, JobOptions, JobStatus, JobTemplate, NewJob } from "./job-types.js";
 export type { FanOutOptions, JobFilter, JobRef, Jobs, LeaseOptions, PageOptions, WaitOptions } from "./jobs.js";
 export type { Queues } from "./queues.js";
-export type { Schedules } from "./schedules.js";
+export type { ScheduleChanges, ScheduleDefinition, Schedules } from "./schedules.js";
 export type { Tasks } from "./tasks.js";
 export type { ClientOptions } from "./transport.js";
 export { type Callback, InvalidSignatureError, type RequestHeaders, signCallback, type VerifyOptions, verifyCallback } from "./webhooks.js";

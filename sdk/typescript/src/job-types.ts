@@ -14,7 +14,22 @@ export interface Job<Payload = unknown, Result = unknown> extends api.Job {
   result?: Result;
 }
 
+export interface FlowTask extends api.FlowTask {
+  /** Selects one of several handlers on the queue. It is stored as the label `task`. */
+  name?: string | undefined;
+}
+
+/** What each run of a schedule is created from. */
+export interface JobTemplate extends api.JobTemplate {
+  /** Selects one of several handlers on the queue. It is stored as the label `task`. */
+  name?: string | undefined;
+  /** Makes each run a flow of these tasks. */
+  tasks?: Record<string, FlowTask> | undefined;
+}
+
 export interface JobOptions extends Omit<api.JobCreate, "queue" | "payload"> {
+  /** Makes the job a flow of these tasks. It cannot be combined with `target`, `retry`, `timeoutS` or `startDeadlineS`. */
+  tasks?: Record<string, FlowTask> | undefined;
   /** Selects one of several handlers on the queue. It is stored as the label `task`. */
   name?: string | undefined;
   /** Makes the job unique: a repeated create with this key returns the first job. */

@@ -11,6 +11,7 @@ import { BatchFailedError, CodecError, JobFailedError, WaitTimeoutError } from "
 import { addAllChildren, createWhenRoom, type FanOut, isOverQuota, slotLenderFinders } from "./fan-out.js";
 import { InvalidRequestError, OutcomeUnknownError, UnavailableError } from "./generated/errors.js";
 import type * as api from "./generated/models.js";
+import { NAME_LABEL, withNameLabels } from "./job-names.js";
 import type { AnyPayloads, Job, JobOptions, JobStatus, NewJob } from "./job-types.js";
 import { parse } from "./json.js";
 import { KeyConflicts } from "./key-conflicts.js";
@@ -20,8 +21,6 @@ import { storedResult } from "./results.js";
 import { SiblingReads } from "./sibling-reads.js";
 import { atVersion, type CallOptions, checkKey, checkRange, segment, type Transport } from "./transport.js";
 
-/** The label that holds a job's name. Python workers route by the same label. */
-export const NAME_LABEL = "task";
 const FINAL_STATUSES: ReadonlySet<JobStatus> = new Set(["SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"]);
 // One long poll for a result. It is shorter than the idle timeout of most proxies.
 const WAIT_STEP_S = 20;
@@ -110,13 +109,13 @@ export class Jobs<Payloads = AnyPayloads> {
     batcher: CreateBatcher,
     queue: string,
     payload: unknown,
-    { name, idempotencyKey, ...fields }: JobOptions,
+    { idempotencyKey, ...options }: JobOptions,
     caller?: object,
     place?: KeyPlace,
   ): Promise<Job> {
     if (typeof queue !== "string") throw new TypeError(`queue must be a string, not ${typeof queue}`);
     if (idempotencyKey !== undefined) checkKey(idempotencyKey);
-    if (name !== undefined) fields.labels = { ...fields.labels, [NAME_LABEL]: name };
+    const fields = withNameLabels(options);
     const { codec } = this.#transport;
     // The response to a batch omits the tasks of a flow, and quotes around a key count in a batch but not in a header.
     const isAlone = fields.tasks !== undefined || idempotencyKey?.startsWith('"');

@@ -5,9 +5,18 @@ import { encode } from "./codec.js";
 import { createOnce, sealNewPayload, sealSchedule } from "./envelope-repeats.js";
 import { sealWork } from "./envelopes.js";
 import type * as api from "./generated/models.js";
-import type { Job } from "./job-types.js";
+import { withNameLabels } from "./job-names.js";
+import type { Job, JobTemplate } from "./job-types.js";
 import type { PageOptions } from "./jobs.js";
 import { atVersion, segment, type Transport } from "./transport.js";
+
+export interface ScheduleDefinition extends api.SchedulePut {
+  jobTemplate: JobTemplate;
+}
+
+export interface ScheduleChanges extends api.SchedulePatch {
+  jobTemplate?: JobTemplate | undefined;
+}
 
 export class Schedules {
   readonly #transport: Transport;
@@ -17,14 +26,14 @@ export class Schedules {
   }
 
   /** Creates or replaces a schedule. An unchanged definition has no effect, so this is safe to call at every start. */
-  async put(name: string, definition: api.SchedulePut, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
-    const body = await encodeWithBlobs(this.#transport, await sealSchedule(this.#transport, pathOf(name), definition));
+  async put(name: string, definition: ScheduleDefinition, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
+    const body = await encodeWithBlobs(this.#transport, await sealSchedule(this.#transport, pathOf(name), withRunName(definition)));
     return this.#transport.json("PUT", pathOf(name), { body, ...atVersion(options.ifVersion) });
   }
 
   /** Replaces only the given fields. `null` resets a field to its default. */
-  async update(name: string, changes: api.SchedulePatch, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
-    const body = await encodeWithBlobs(this.#transport, sealWork(this.#transport.codec, changes));
+  async update(name: string, changes: ScheduleChanges, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
+    const body = await encodeWithBlobs(this.#transport, sealWork(this.#transport.codec, withRunName(changes)));
     return this.#transport.json("PATCH", pathOf(name), { body, ...atVersion(options.ifVersion) });
   }
 
@@ -75,6 +84,10 @@ export class Schedules {
     const timeoutS = this.#transport.longTimeoutS;
     return this.#transport.json("POST", `${pathOf(name)}:backfill`, { body: encode(range), repeat: "if-rejected", timeoutS });
   }
+}
+
+function withRunName(schedule: ScheduleChanges): ScheduleChanges {
+  return schedule?.jobTemplate ? { ...schedule, jobTemplate: withNameLabels(schedule.jobTemplate) } : schedule;
 }
 
 function pathOf(name: string): string {

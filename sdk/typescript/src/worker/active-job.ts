@@ -2,8 +2,9 @@
 
 import { PROGRESS_BYTES_MAX } from "../generated/limits.js";
 import type { ClaimedJobInfo } from "../generated/models.js";
+import { NAME_LABEL } from "../job-names.js";
 import type { AnyPayloads, Job } from "../job-types.js";
-import { type JobFilter, NAME_LABEL } from "../jobs.js";
+import type { JobFilter } from "../jobs.js";
 import { stringify } from "../json.js";
 import { warnOnce } from "../warnings.js";
 import { Checkpoints } from "./checkpoints.js";
