@@ -64,8 +64,8 @@ export class Schedules {
   }
 
   /** Returns the next runs of a definition without storing it. */
-  async preview(definition: api.SchedulePreview): Promise<api.PreviewInfo> {
-    return this.#transport.json("POST", "/v1/schedules:preview", { body: encode(definition) });
+  async preview(definition: api.SchedulePreview & Pick<ScheduleChanges, "jobTemplate">): Promise<api.PreviewInfo> {
+    return this.#transport.json("POST", "/v1/schedules:preview", { body: encode(withRunName(definition)) });
   }
 
   /** Starts a manual run. */

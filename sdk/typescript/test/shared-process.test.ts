@@ -1,0 +1,199 @@
+/** The SDK in a process that it shares with a framework or a test runner. */
+
+import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
+import { type TestContext, test } from "node:test";
+import { runInNewContext } from "node:vm";
+import * as sdk from "wheelsched";
+import { clientOf, fakeNode, problem, until } from "./fake-node.js";
+
+const OPTIONS = { handleSignals: false };
+const TIMEOUT = { timeout: 20_000 }; // This is below the grace period, so a close that waits for its own handler fails.
+
+/** Starts a fake node that has `count` jobs and accepts creates. It records each outcome. */
+async function nodeWithJobs(t: TestContext, count: number) {
+  const job = { queue: "q", labels: {}, timeout_s: 3600, attempt: 1 };
+  const waiting = Array.from({ length: count }, (_, index) => ({ ...job, lease_token: `${index}`, payload: [index] }));
+  const outcomes: Array<{ outcome: string; result?: unknown; error?: { type: string; message: string } }> = [];
+  const { url, requests } = await fakeNode(t, ({ path, body }) => {
+    if (path === "/v1/jobs") return { body: { job_id: "created" } };
+    if (path === "/v1/jobs:batch") return { body: { results: body.jobs.map(() => ({ status: 201, job: { job_id: "created" } })) } };
+    if (!body) return problem(404, "not-found");
+    outcomes.push(...(body.completions ?? []));
+    const results = (body.completions ?? body.heartbeats ?? []).map(() => ({ status: 200 }));
+    if (path !== "/v1/claims") return { body: { results } };
+    return waiting.length === 0 && body.wait_s > 0 ? "hang" : { body: { jobs: waiting.splice(0, body.max), results } };
+  });
+  const client = clientOf(t, url);
+  t.after(() => void client.close()); // A test that fails must not leave its worker running.
+  return { client, outcomes, requests };
+}
+
+function loadAnotherCopy(): typeof sdk {
+  const loaded = { ...require.cache };
+  for (const path of Object.keys(loaded)) delete require.cache[path];
+  const other = require("wheelsched");
+  Object.assign(require.cache, loaded);
+  return other;
+}
+
+const CLOSES: Record<string, (client: sdk.Client, worker: sdk.Worker) => Promise<unknown>> = {
+  "only the client": (client) => client.close(),
+  "the client and then the worker": (client, worker) => client.close().then(() => worker.close()),
+  "the worker and then the client": (client, worker) => worker.close().then(() => client.close()),
+  "both at once": (client, worker) => Promise.all([client.close(), worker.close(), client.close()]),
+};
+for (const [order, close] of Object.entries(CLOSES)) {
+  test(`closing ${order} lets a running job enqueue another and record its outcome`, TIMEOUT, async (t) => {
+    const { client, outcomes } = await nodeWithJobs(t, 1);
+    let [hasStarted, isClosing] = [false, false];
+    const q = async () => {
+      hasStarted = true;
+      await until(() => isClosing);
+      return (await client.jobs.create("next", 1)).jobId;
+    };
+    const worker = new sdk.Worker(client, { q }, { ...OPTIONS, leaseS: 5 });
+    const running = worker.run();
+    await until(() => hasStarted);
+    isClosing = true;
+    await close(client, worker);
+    assert.deepEqual(outcomes, [{ token: "0", outcome: "succeeded", result: "created" }]);
+    await running;
+    await assert.rejects(client.jobs.create("q", 1), /the client is closed/);
+  });
+}
+
+test("handlers that await the client's close still succeed, and the worker ends", TIMEOUT, async (t) => {
+  const { client, outcomes } = await nodeWithJobs(t, 2);
+  const q = async () => {
+    await client.jobs.create("before", 1);
+    await client.close();
+    return (await client.jobs.create("after", 1)).jobId;
+  };
+  const idle = new sdk.Worker(client, { q }, OPTIONS);
+  await Promise.all([new sdk.Worker(client, { q }, OPTIONS).run(), idle.run()]);
+  assert.deepEqual(
+    outcomes.map(({ result }) => result),
+    ["created", "created"],
+  );
+  await client.close();
+  await assert.rejects(client.jobs.create("q", 1), /the client is closed/);
+});
+
+test("a job's asynchronous context reaches neither later jobs nor listeners", TIMEOUT, async (t) => {
+  const { client, outcomes } = await nodeWithJobs(t, 5);
+  const tenant = new AsyncLocalStorage<string>();
+  const q = async () => {
+    const seen = tenant.getStore();
+    tenant.enterWith("acme");
+    return seen;
+  };
+  const inListeners: unknown[] = [];
+  const worker = new sdk.Worker(client, { q }, { ...OPTIONS, concurrency: 1 }).on("completed", () => inListeners.push(tenant.getStore()));
+  void tenant.run("of run", () => worker.run());
+  await until(() => inListeners.length === 5);
+  await worker.close();
+  assert.deepEqual([...outcomes.map(({ result }) => result), ...inListeners], Array(10).fill("of run"));
+});
+
+test("a process that outlives its last worker after a signal is told once", TIMEOUT, async (t) => {
+  const { client } = await nodeWithJobs(t, 1);
+  let finish: ((value?: unknown) => void) | undefined;
+  const busy = new sdk.Worker(client, { q: () => new Promise((resolve) => (finish = resolve)) }).run();
+  await until(() => finish);
+  const idle = new sdk.Worker(client, { q() {} }).run();
+  const logged = t.mock.method(console, "error", () => {});
+  const lines = () => logged.mock.calls.map((call) => String(call.arguments[1])).filter((line) => line.includes("still running"));
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  process.emit("SIGTERM", "SIGTERM");
+  await idle;
+  t.mock.timers.tick(5_000);
+  assert.deepEqual(lines(), []);
+  finish?.();
+  await busy;
+  t.mock.timers.tick(5_000);
+  assert.equal(lines().length, 1);
+  assert.match(lines()[0] ?? "", /^SIGTERM has stopped the worker.*handleSignals: false/);
+
+  const closed = new sdk.Worker(client, { q() {} });
+  await Promise.all([closed.run(), closed.close()]);
+  t.mock.timers.tick(5_000);
+  assert.equal(lines().length, 1);
+});
+
+test("every error class recognises another copy's errors of that class and its subclasses, and no others", () => {
+  const other = loadAnotherCopy();
+  const kinds = (copy: object) => Object.values(copy).filter((value) => value.prototype instanceof Error);
+  const [ours, theirs] = [kinds(sdk), kinds(other)];
+  assert.ok(ours.length > 30);
+  const matches = (from: typeof ours) => from.map((kind) => ours.map((each) => Object.create(kind.prototype) instanceof each));
+  assert.deepEqual(matches(theirs), matches(ours));
+  assert.ok(!(new other.NotFoundError("gone") instanceof sdk.UnavailableError));
+});
+
+test("a worker runs jobs with another copy's client, which closes it", TIMEOUT, async (t) => {
+  const { client, outcomes } = await nodeWithJobs(t, 1);
+  const other = loadAnotherCopy();
+  const q = async () => {
+    await client.close();
+    return client.jobs.get("missing").catch((error) => error instanceof other.NotFoundError);
+  };
+  await new other.Worker(client, { q }, OPTIONS).run();
+  assert.equal(outcomes[0]?.result, true);
+});
+
+test("jobs are created, retried, run and reported while the timers and clocks are fake", TIMEOUT, async (t) => {
+  let tries = 0;
+  const flaky = await fakeNode(t, () => (++tries < 3 ? problem(503, "unavailable") : { body: { job_id: "created" } }));
+  const { client, outcomes } = await nodeWithJobs(t, 3);
+  const never = () => ({ unref() {} });
+  for (const name of ["setTimeout", "setImmediate", "queueMicrotask"] as const) t.mock.method(globalThis, name, never);
+  t.mock.method(process, "hrtime", () => [0, 0]);
+  assert.equal((await clientOf(t, flaky.url).jobs.create("q", 1)).jobId, "created");
+  const worker = new sdk.Worker(client, { q() {} }, { ...OPTIONS, concurrency: 1 });
+  const problems: unknown[] = [];
+  void worker.on("error", (error) => problems.push(error)).run();
+  await until(() => outcomes.length === 3);
+  await worker.close();
+  assert.deepEqual(problems, []);
+});
+
+test("a time from a library or from outside a test's sandbox is sent as text", async (t) => {
+  const { client, requests } = await nodeWithJobs(t, 0);
+  const text = "2030-01-02T03:04:05.000Z";
+  class LibraryTime {
+    readonly internals = { offset: Number.NaN, owner: this };
+    constructor(readonly text: string | null) {}
+    toJSON() {
+      return this.text;
+    }
+  }
+  for (const time of [runInNewContext(`new Date("${text}")`), new LibraryTime(text)]) {
+    await client.jobs.create("q", 1, { runAt: time });
+    assert.equal(requests.at(-1)?.body.run_at, text);
+    await client.jobs.list({ from: time }).catch(() => {});
+    assert.equal(requests.at(-1)?.path, `/v1/jobs?from=${encodeURIComponent(text)}`);
+  }
+  for (const runAt of [runInNewContext("new Date(NaN)"), new LibraryTime(null)]) {
+    await assert.rejects(client.jobs.create("q", 1, { runAt }), /RangeError: runAt is an invalid Date/);
+  }
+});
+
+test("an error from outside a test's sandbox keeps its type and message", TIMEOUT, async (t) => {
+  const { client, outcomes } = await nodeWithJobs(t, 1);
+  const worker = new sdk.Worker(client, { q: () => Promise.reject(runInNewContext('new RangeError("too far")')) }, OPTIONS);
+  await worker.on("failed", () => void worker.close()).run();
+  assert.deepEqual([outcomes[0]?.error?.type, outcomes[0]?.error?.message], ["RangeError", "too far"]);
+});
+
+test("the payload of a long poll is parsed in the handler's own realm", TIMEOUT, async (t) => {
+  const { client, outcomes } = await nodeWithJobs(t, 1);
+  const parse = t.mock.method(JSON, "parse");
+  const q: sdk.Handler = (job) => {
+    void worker.close();
+    return parse.mock.calls.some(({ result }) => result?.jobs?.[0]?.payload === job.payload);
+  };
+  const worker = new sdk.Worker(client, { q }, OPTIONS);
+  await worker.run();
+  assert.equal(outcomes[0]?.result, true);
+});
