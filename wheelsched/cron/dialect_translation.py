@@ -174,7 +174,7 @@ def _layouts(parts: list[str]) -> Iterator[tuple[str, str, list[str], str, str]]
         if "?" in (parts[3], parts[5]):
             yield "Quartz", f"{first} and {year}", _from_sunday_1(parts[1:6]), parts[0], parts[6]
     elif len(parts) == 6:
-        yield "Spring or robfig/cron", first, parts[1:], parts[0], "*"
+        yield "BullMQ, NestJS, node-cron, Spring or robfig/cron", first, parts[1:], parts[0], "*"
         if "?" in (parts[3], parts[5]):
             yield "Quartz", first, _from_sunday_1(parts[1:]), parts[0], "*"
         elif "?" in (parts[2], parts[4]):
