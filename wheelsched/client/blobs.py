@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
@@ -9,9 +10,10 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
+from wheelsched.client.callback_warnings import warn_of_octet_stream
 from wheelsched.client.calls import Calls, decoded
-from wheelsched.client.codec import Codec, unseal_or_keep
-from wheelsched.client.encoding import encode_json, encode_object, path_segment
+from wheelsched.client.codec import Codec, sends_payload, unseal_or_keep
+from wheelsched.client.encoding import decode_json, encode_json, encode_object, path_segment
 from wheelsched.client.types import ClaimedJob, Job
 from wheelsched.core.errors import NotFound, PayloadTooLarge
 from wheelsched.core.limits import BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT
@@ -41,23 +43,56 @@ async def download(calls: Calls, payload_ref: str) -> bytes:
     return (await calls.raw_transport.call("GET", "/v1/blobs/" + path_segment(payload_ref), timeout_s=calls.long_s)).body
 
 
-async def by_reference(calls: Calls, body: bytes) -> bytes:
-    """The JSON of a job, a schedule or a change of one, its large payloads uploaded and named instead."""
+async def by_reference(calls: Calls, body: bytes, *, has_key: bool = False) -> bytes:
+    """Upload the large payloads of a job, a schedule or a change to one, and return its JSON with references in their place.
+
+    A callback whose payload becomes a blob gets the content type of JSON, unless the request `has_key`, an idempotency key of the
+    caller's. Such a request must stay the same in every version of the SDK, or its repeat would be rejected.
+    """
     if len(body) <= PAYLOAD_BYTES_DEFAULT:
         return body
+    return await _move_to_blobs(calls, body, has_key=has_key, inherits_blob=False)
+
+
+async def _move_to_blobs(calls: Calls, body: bytes, *, has_key: bool, inherits_blob: bool) -> bytes:
+    """Do `by_reference` for one part of a request. `inherits_blob` says that this is a task of a flow whose payload has been moved."""
     members = decoded(body, dict[str, Raw])
+    is_moved = inherits_blob and "payload" not in members and "payload_ref" not in members
     if len(members.get("payload", b"")) > PAYLOAD_BYTES_DEFAULT and "payload_ref" not in members:
         # A cluster without blobs may have a higher limit, and else says that it is too large.
         with suppress(NotFound):
             # By content, so that a create that is made once more with its key is still the same one.
             members["payload_ref"] = Raw(encode_json(await upload(calls, bytes(members["payload"]), by_content=True)))
             del members["payload"]
+            is_moved = True
+    if is_moved and _lacks_content_type(target := decode_json(members.get("target", b"null"))):
+        if has_key:
+            warn_of_octet_stream()
+        else:
+            headers = {**(target.get("headers") or {}), "Content-Type": "application/json"}
+            members["target"] = Raw(encode_json({**target, "headers": headers}))
     if "job_template" in members:
-        members["job_template"] = Raw(await by_reference(calls, bytes(members["job_template"])))
+        members["job_template"] = Raw(await by_reference(calls, bytes(members["job_template"]), has_key=has_key))
     if "tasks" in members:
         tasks = decoded(members["tasks"], dict[str, Raw])
-        members["tasks"] = Raw(encode_object({name: Raw(await by_reference(calls, bytes(task))) for name, task in tasks.items()}))
+        for name, task in tasks.items():
+            if len(task) > PAYLOAD_BYTES_DEFAULT or (is_moved and bytes(task).startswith(b"{")):
+                tasks[name] = Raw(await _move_to_blobs(calls, bytes(task), has_key=has_key, inherits_blob=is_moved))
+        members["tasks"] = Raw(encode_object(tasks))
     return encode_object(members)
+
+
+def _lacks_content_type(target: Any) -> bool:
+    """Return whether `target`, which may be invalid, is a callback that would send a blob with the default content type."""
+    if not isinstance(target, Mapping) or not isinstance(headers := target.get("headers") or {}, Mapping):
+        return False
+    return sends_payload({"target": target}) and "content-type" not in map(str.lower, headers)
+
+
+def warn_if_untyped(job: Job, payload: Any) -> None:
+    """Warn if `payload` has become a blob of `job`, which is a callback whose target the request could not change."""
+    if payload is not None and job.payload_ref is not None and _lacks_content_type(job.target):
+        warn_of_octet_stream()
 
 
 def holding(job: J, blob: bytes) -> J:

@@ -127,7 +127,7 @@ def seal_work(codec: Codec, work: Mapping[str, Any]) -> dict[str, Any]:
     Raise ValueError if a callback's receiver would get an envelope.
     """
     sealed, payload = dict(work), encode_json(work.get("payload"))
-    if _sends_payload(work):
+    if sends_payload(work):
         if is_envelope(payload) or _has(work, "payload_ref"):
             raise ValueError(
                 "a callback's receiver cannot read an encoded payload or blob; pass a plain payload, or use a client without a codec"
@@ -146,7 +146,7 @@ def seal_work(codec: Codec, work: Mapping[str, Any]) -> dict[str, Any]:
 def require_own_payloads(tasks: Mapping[str, Mapping[str, Any]]) -> None:
     """Raise ValueError if one of a flow's tasks is a callback that would inherit the flow's encrypted payload."""
     for name, task in tasks.items():
-        if _sends_payload(task) and "payload" not in task and not _has(task, "payload_ref"):
+        if sends_payload(task) and "payload" not in task and not _has(task, "payload_ref"):
             raise ValueError(
                 f"task {name!r} is a callback, whose receiver cannot read the flow's encrypted payload; "
                 "give the task a payload of its own, which is stored as plain text"
@@ -157,7 +157,7 @@ def _has(work: Mapping[str, Any], name: str) -> bool:
     return encode_json(work.get(name)) != b"null"
 
 
-def _sends_payload(work: Mapping[str, Any]) -> bool:
+def sends_payload(work: Mapping[str, Any]) -> bool:
     target = fields_of(work.get("target"))
     return _has(target, "url") and not _has(target, "body") and encode_json(target.get("method")) not in (b'"GET"', b'"DELETE"')
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 import msgspec
 
 from wheelsched import tracing
-from wheelsched.client.blobs import as_sent, by_reference, holding
+from wheelsched.client.blobs import as_sent, by_reference, holding, warn_if_untyped
 from wheelsched.client.bulk_order import in_key_order
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, paging
 from wheelsched.client.codec import seal_request, unseal, unseal_or_keep
@@ -239,7 +239,7 @@ class Jobs:
         if (codec := self._calls.codec) is not None:
             body = seal_request(codec, body)
         if len(whole := body) > PAYLOAD_BYTES_DEFAULT:
-            body = await by_reference(self._calls, body)
+            body = await by_reference(self._calls, body, has_key=new.idempotency_key is not None)
         try:
             if not tracing.is_on():
                 job = await self._send(new, body, is_traced=False)
@@ -286,7 +286,7 @@ class Jobs:
             items = [seal_request(codec, item) for item in items]
         whole = items
         if has_blobs := max(map(len, items), default=0) > PAYLOAD_BYTES_DEFAULT:
-            items = [await by_reference(self._calls, item) for item in items]
+            items = [await by_reference(self._calls, item, has_key=key is not None) for item, key in zip(items, keys, strict=True)]
         tail = b"" if spread_s is None else b',"spread_s":' + encode_json(seconds(spread_s))
         order_keys = [*map(_order_key_of, wanted)] if any(map(_job_key_of, wanted)) else []
         with tracing.creating((job.queue for job in wanted), count=len(wanted)):
@@ -401,7 +401,9 @@ class Jobs:
         sent = await by_reference(
             self._calls, await seal_new_payload(self._calls, _path(job_id), encode_object({**body, **work_of(members)}))
         )
-        return as_sent(await self._calls.ask("PATCH", _path(job_id), Job, body=sent, **at_version(if_version)), changes.get("payload"))
+        job = await self._calls.ask("PATCH", _path(job_id), Job, body=sent, **at_version(if_version))
+        warn_if_untyped(job, changes.get("payload"))
+        return as_sent(job, changes.get("payload"))
 
     async def cancel(self, job_id: str) -> Job:
         """Cancel the job `job_id`. It becomes CANCELLED, or CANCEL_REQUESTED if it is running. Raises `JobFinished` if it has finished."""

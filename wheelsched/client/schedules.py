@@ -9,7 +9,7 @@ from typing import Any, Final, TypedDict, Unpack
 import msgspec
 
 from wheelsched import tracing
-from wheelsched.client.blobs import as_sent, by_reference
+from wheelsched.client.blobs import as_sent, by_reference, warn_if_untyped
 from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import BatchFailed, Calls, at_version, decoded, given, item_error, paging
 from wheelsched.client.codec import seal_request
@@ -276,6 +276,7 @@ class Schedules:
             idempotency_key: Repeating a create with the same key and options returns the original schedule. The default is a random key.
         """
         body = await self._encode(NewSchedule(name, queue, payload, **options))
+        body = await by_reference(self._calls, body, has_key=idempotency_key is not None)
         return await self._store("POST", "/v1/schedules", body=body, **self._calls.once(idempotency_key))
 
     async def put(
@@ -420,6 +421,7 @@ class Schedules:
             except IdempotencyKeyReused as error:
                 job = await original_job(self._calls, self._calls.codec, whole, error, send)
             tracing.created(job.job_id)
+        warn_if_untyped(job, payload.get("payload"))
         return as_sent(job, payload.get("payload"))
 
     async def backfill(self, name: str, from_at: datetime | str, to_at: datetime | str, *, dry_run: bool = False) -> Backfilled:
