@@ -8,6 +8,7 @@ import contextvars
 import queue
 import sys
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
@@ -21,6 +22,14 @@ Call = Callable[[], None]
 
 # Set while a synchronous test waits for its handlers. It hands a call to that test's thread.
 _TO_TEST_THREAD: contextvars.ContextVar[Callable[[Call], object] | None] = contextvars.ContextVar("to_test_thread", default=None)
+
+
+def _new_real_time_loop(monotonic: Callable[[], float] = time.monotonic) -> asyncio.AbstractEventLoop:
+    """Return a loop whose timers fire while a test freezes time. freezegun replaces the clock in every module, but not in a default."""
+    loop = asyncio.new_event_loop()
+    if isinstance(loop, asyncio.BaseEventLoop):  # uvloop reads the system's clock itself
+        loop.time = monotonic  # type: ignore[method-assign]
+    return loop
 
 
 class LoopThread:
@@ -52,7 +61,7 @@ class LoopThread:
         return asyncio.run_coroutine_threadsafe(call, self._started.result())
 
     def _run(self) -> None:
-        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        with asyncio.Runner(loop_factory=_new_real_time_loop) as runner:
             self._started.set_result(runner.get_loop())
             runner.run(self._stopping.wait())
 
