@@ -46,6 +46,7 @@ TYPESCRIPT := sdk/typescript
 NPM := npm --prefix $(TYPESCRIPT) --silent
 # Empty without Node.js 20 or later. The TypeScript SDK is then neither linted nor tested.
 NODE_STAMP := $(shell sh $(TYPESCRIPT)/has-node && echo $(TYPESCRIPT)/node_modules/.installed)
+PEERS_STAMP := $(if $(NODE_STAMP),benchmarks/peers/node_modules/.installed)
 NO_NODE := echo "Node.js 20 or later was not found: skipping the TypeScript SDK"
 VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py)
 FORMAT = $(shell sed -n 's/^NEWEST_FORMAT.*= //p' wheelsched/model/formats.py)
@@ -103,7 +104,7 @@ test: $(VENV)/.extra-test $(NODE_STAMP:.installed=.tested)
 	@echo "== the quick tests"
 	$(PYTHON) -m pytest -q --maxfail=5 --durations=5 -n logical --maxprocesses 8 --dist worksteal -m 'not slow' $(TESTS)
 
-test-slow: $(VENV)/.extra-test $(NODE_STAMP)
+test-slow: $(VENV)/.extra-test $(NODE_STAMP) $(PEERS_STAMP)
 	$(CHECK_SELECTION)
 	@echo "== a node without the compiled parts"
 	$(if $(PURE_SELECTED),WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(PURE_SELECTED))
@@ -118,7 +119,7 @@ test-previous: $(VENV)/.extra-test $(NODE_STAMP)
 
 # Everything that CI omits, in named parts. PARTS=list shows them, and PARTS="plain mutants" runs only those.
 # It skips a part whose last pass still holds, unless FORCE=1 is given. AT_ONCE=1 runs the parts in turn.
-release-check soak: $(if $(filter list,$(PARTS)),,$(VENV)/.extra-test $(NODE_STAMP) newest-venv)
+release-check soak: $(if $(filter list,$(PARTS)),,$(VENV)/.extra-test $(NODE_STAMP) $(PEERS_STAMP) newest-venv)
 	@VENV=$(VENV) NEWEST_VENV=$(NEWEST_VENV) exec $(PYTHON3) .ci/release-check $(if $(filter-out 0,$(FORCE)),--force) \
 	  $(if $(AT_ONCE),--at-once $(AT_ONCE)) $(PARTS)
 
@@ -150,10 +151,10 @@ bench: $(VENV)/.extra-test
 	@$(PYTHON) -m benchmarks.run --size $(or $(SIZE),small) $(if $(ONLY),--only $(ONLY))
 
 # Needs Node.js, redis-server and the PostgreSQL server programs. make peers ARGS="--rounds 1 --jobs 5000"
-peers: $(VENV)/.extra-test $(if $(NODE_STAMP),benchmarks/peers/node_modules/.installed)
+peers: $(VENV)/.extra-test $(PEERS_STAMP)
 	@$(PYTHON) -m benchmarks.scenarios.peers $(ARGS)
 
-# A benchmark has no network, so it cannot install these itself.
+# Benchmarks and tests have no network, so they cannot install these themselves. BullMQ is also the oracle for docs/bullmq.md.
 benchmarks/peers/node_modules/.installed: benchmarks/peers/package-lock.json
 	@echo "installing BullMQ and Graphile Worker"
 	@npm --prefix benchmarks/peers ci --ignore-scripts --loglevel error $(WITHOUT_HOSTS)

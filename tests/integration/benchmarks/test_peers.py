@@ -1,4 +1,4 @@
-"""The comparison with BullMQ and Graphile Worker. CI does not install the peers, so only wheelsched's driver runs here."""
+"""The comparison with BullMQ and Graphile Worker. Only wheelsched's driver runs here."""
 
 import sys
 
