@@ -8,10 +8,12 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+from sqlalchemy import create_engine
 
 from tests.harness.releases import release_tree
 from tests.harness.typescript import install_packed, need_node, run
-from wheelsched.client import Client, callback_warnings
+from wheelsched.client import Client, NewJob, callback_warnings
+from wheelsched.outbox import Outbox, Relay
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
 
@@ -137,6 +139,17 @@ def test_a_large_keyed_callback_is_the_same_request_as_in_0_8_0_and_gets_a_warni
         (job,) = client.jobs.create_many([{"queue": "q", "payload": LARGE, "target": target, "idempotency_key": "old-first"}])
         assert (job.job_id, take_warnings()) == (old_first, 1)
         assert (client.schedules.create("keyed", "q", LARGE, target=target, idempotency_key="schedule").version, take_warnings()) == (1, 1)
+
+
+def test_the_outbox_sends_a_large_callback_as_any_keyed_create_does(url, target, take_warnings, tmp_path):
+    outbox = Outbox(engine := create_engine(f"sqlite:///{tmp_path}/outbox"))
+    outbox.create_table()
+    with engine.begin() as connection:
+        outbox.add(connection, NewJob("q", LARGE, target=target))
+    with Client(url) as client:
+        assert (Relay(outbox, client).flush(), take_warnings()) == (1, 1)
+        assert received_types(client, [job.job_id for job in client.jobs.list(queue="q")]) == [OCTETS]
+    engine.dispose()
 
 
 def test_a_large_payload_for_a_stored_callback_gets_a_warning(url, target, in_node, take_warnings):

@@ -15,7 +15,7 @@ export function showWarnings(schedule: Schedule): Schedule {
     const kind = kindOf(warning);
     if (warning.startsWith(ON_THE_HOUR) || kindsShown.has(kind) || kindsShown.size >= KINDS_MAX) continue;
     kindsShown.add(kind);
-    warnOnce(`schedule ${schedule.name}: ${withSdkNames(warning)} (shown once, although other schedules may have this warning too)`);
+    warnOnce(`schedule ${schedule.name}: ${withSdkNames(warning)} (not repeated for other schedules)`);
   }
   return schedule;
 }

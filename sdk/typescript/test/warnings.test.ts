@@ -76,7 +76,7 @@ test("each kind of schedule warning is shown once, up to 64 kinds", async (t) =>
     warnings = ["most schedules run at minute 0; spread them", `${zone}, because the sign in these names is reversed`];
     await schedules.put("s", { jobTemplate: { queue: "q" } });
   }
-  assert.match(take(), /^schedule s: Etc\/GMT\+5 .*reversed \(shown once.*\)$/);
+  assert.match(take(), /^schedule s: Etc\/GMT\+5 .*reversed \(not repeated.*\)$/);
   warnings = Array.from({ length: 100 }, (_, index) => "a".repeat(index + 1));
   await schedules.get("s");
   assert.equal(take(), "");
