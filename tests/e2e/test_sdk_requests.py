@@ -1,4 +1,4 @@
-"""What the SDKs add to a request or to an error, against a real node: a large callback's content type, names, and the spelling of fields."""
+"""What the SDKs add to requests and errors, against a real node: a large callback's content type, names, and the spelling of fields."""
 
 import json
 import logging
@@ -184,21 +184,22 @@ def test_typescript_names_runs_and_tasks_and_shows_a_schedules_warning(in_node):
     assert warning.startswith("schedule s: minute */90 matches once every hour") and "use everyS for" in warning
 
 
-def test_typescript_errors_spell_fields_in_camel_case_and_leave_values_alone(in_node):
+def test_typescript_spells_only_the_advice_on_unknown_fields_in_camel_case(in_node):
     errors, _ = in_node("""
         const options = [
-          { delay: 5000 }, { retry: { maxAtempts: 1 } }, { retry: { maxAttempts: 0 } }, { removeOnComplete: true }, { priority: "run_at" },
-          { labels: { job_key: 1 } }, { onConflict: "replace_payload" },
+          { delay: 5000 }, { retry: { maxAtempts: 1 } }, { retry: { maxAttempts: 0 } }, { removeOnComplete: true },
+          { tasks: { run_at: { timeout: 1 } } },
         ];
         const calls = options.map((each) => client.jobs.create("q", 1, each));
-        calls.push(client.queues.put("q", { ratePer: 1 }), client.schedules.put("s", { cron: "0 */5 * * * *", jobTemplate: { queue: "q" } }));
+        calls.push(client.queues.put("q", { ratePer: 1 }));
+        calls.push(client.schedules.put("s", { cron: "0 */5 * * * *", jobTemplate: { queue: "q" } }));
         return Promise.all(calls.map((call) => call.catch((error) => [error.message, error.errors[0]?.pointer])));
     """)
-    delay, misspelt, too_low, unknown, value, label, enum, rate, cron = (message for message, _ in errors)
+    delay, misspelt, too_low, unknown, nested, rate, cron = (message for message, _ in errors)
     assert delay == "unknown field delay; did you mean delayS? It is in seconds."
     assert misspelt == "unknown field retry.maxAtempts; did you mean maxAttempts?"
-    assert too_low.startswith("retry.maxAttempts 0 is below 1") and errors[2][1] == "/retry/max_attempts"
+    assert too_low.startswith("retry.max_attempts 0 is below 1") and errors[2][1] == "/retry/max_attempts"
     assert unknown.startswith("unknown field removeOnComplete;")
-    assert '"run_at"' in value and "labels.job_key" in label and "jobKey" in enum
+    assert nested.startswith("unknown field tasks.") and nested.endswith(".timeout; did you mean timeoutS? It is in seconds."), nested
     assert rate.endswith("did you mean ratePerS?")
     assert "from BullMQ, NestJS, node-cron, Spring or robfig/cron, drop the seconds (the first field) and write '*/5 * * * *'" in cron

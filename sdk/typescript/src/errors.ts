@@ -78,5 +78,6 @@ export type PartialProblem = Partial<Omit<Problem, "code">> & { code?: string | 
 export function errorOf(status: number, problem: PartialProblem = {}, retryAfterS?: number): WheelschedError {
   const kind = ERROR_BY_CODE.get(problem.code ?? "") ?? WheelschedError;
   const message = problem.detail || problem.title || `the server returned ${status} without a reason`;
-  return new kind(status === 400 ? withSdkNames(String(message)) : message, { ...problem, status, retryAfterS });
+  // Only the advice on a misspelt field is rewritten, because programs match other messages as they are.
+  return new kind(status === 400 && /^unknown field /.test(message) ? withSdkNames(message) : message, { ...problem, status, retryAfterS });
 }

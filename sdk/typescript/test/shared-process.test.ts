@@ -98,13 +98,13 @@ test("a job's asynchronous context reaches neither later jobs nor listeners", TI
 
 test("a process that outlives its last worker after a signal is told once", TIMEOUT, async (t) => {
   const { client } = await nodeWithJobs(t, 1);
+  t.mock.timers.enable({ apis: ["setTimeout"] });
   let finish: ((value?: unknown) => void) | undefined;
   const busy = new sdk.Worker(client, { q: () => new Promise((resolve) => (finish = resolve)) }).run();
   await until(() => finish);
   const idle = new sdk.Worker(client, { q() {} }).run();
   const logged = t.mock.method(console, "error", () => {});
   const lines = () => logged.mock.calls.map((call) => String(call.arguments[1])).filter((line) => line.includes("still running"));
-  t.mock.timers.enable({ apis: ["setTimeout"] });
   process.emit("SIGTERM", "SIGTERM");
   await idle;
   t.mock.timers.tick(5_000);
