@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
+import { EventEmitter, once } from "node:events";
 import { type TestContext, test } from "node:test";
 import { runInNewContext } from "node:vm";
 import * as sdk from "wheelsched";
@@ -99,9 +100,13 @@ test("a job's asynchronous context reaches neither later jobs nor listeners", TI
 test("a process that outlives its last worker after a signal is told once", TIMEOUT, async (t) => {
   const { client } = await nodeWithJobs(t, 1);
   t.mock.timers.enable({ apis: ["setTimeout"] });
-  let finish: ((value?: unknown) => void) | undefined;
-  const busy = new sdk.Worker(client, { q: () => new Promise((resolve) => (finish = resolve)) }).run();
-  await until(() => finish);
+  const handler = new EventEmitter();
+  const q = () => {
+    handler.emit("started");
+    return once(handler, "finish");
+  };
+  const busy = new sdk.Worker(client, { q }).run();
+  await once(handler, "started");
   const idle = new sdk.Worker(client, { q() {} }).run();
   const logged = t.mock.method(console, "error", () => {});
   const lines = () => logged.mock.calls.map((call) => String(call.arguments[1])).filter((line) => line.includes("still running"));
@@ -109,7 +114,7 @@ test("a process that outlives its last worker after a signal is told once", TIME
   await idle;
   t.mock.timers.tick(5_000);
   assert.deepEqual(lines(), []);
-  finish?.();
+  handler.emit("finish");
   await busy;
   t.mock.timers.tick(5_000);
   assert.equal(lines().length, 1);
