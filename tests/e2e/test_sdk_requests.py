@@ -200,6 +200,6 @@ def test_typescript_spells_only_the_advice_on_unknown_fields_in_camel_case(in_no
     assert misspelt == "unknown field retry.maxAtempts; did you mean maxAttempts?"
     assert too_low.startswith("retry.max_attempts 0 is below 1") and errors[2][1] == "/retry/max_attempts"
     assert unknown.startswith("unknown field removeOnComplete;")
-    assert nested.startswith("unknown field tasks.") and nested.endswith(".timeout; did you mean timeoutS? It is in seconds."), nested
+    assert nested == "task run_at: unknown field timeout; did you mean timeoutS? It is in seconds."
     assert rate.endswith("did you mean ratePerS?")
     assert "from BullMQ, NestJS, node-cron, Spring or robfig/cron, drop the seconds (the first field) and write '*/5 * * * *'" in cron

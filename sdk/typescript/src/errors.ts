@@ -79,5 +79,9 @@ export function errorOf(status: number, problem: PartialProblem = {}, retryAfter
   const kind = ERROR_BY_CODE.get(problem.code ?? "") ?? WheelschedError;
   const message = problem.detail || problem.title || `the server returned ${status} without a reason`;
   // Only the advice on a misspelt field is rewritten, because programs match other messages as they are.
-  return new kind(status === 400 && /^unknown field /.test(message) ? withSdkNames(message) : message, { ...problem, status, retryAfterS });
+  return new kind(status === 400 ? String(message).replace(/\bunknown field .*/, withSdkNames) : message, {
+    ...problem,
+    status,
+    retryAfterS,
+  });
 }
