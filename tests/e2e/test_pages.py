@@ -19,7 +19,7 @@ from wheelsched.client import Client
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
 
-WITH_OWN_TEST = ("crontab", "frameworks", "security", "typescript")
+WITH_OWN_TEST = ("bullmq", "crontab", "frameworks", "security", "typescript")
 PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if page.stem not in WITH_OWN_TEST and any(blocks_of(page))]
 
 # In a process of its own, because Sentry patches many libraries. Its transport prints events instead of sending them.
