@@ -325,6 +325,7 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
         idempotency_key: The same for every attempt of one run. Use it to avoid repeating side effects.
         fencing_token: Increases with every claim of the job.
         redelivered: Whether the job was delivered before, in an attempt that counted or in one that was released.
+        attempt_base: How many attempts preceded the job's last redrive. They do not count towards `max_attempts`.
     """
 
     job_id: str
@@ -354,6 +355,7 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
     parent: str | None = None
     children: Children | None = None
     checkpoint_raw: msgspec.Raw = field(name="checkpoint", default=_NULL)
+    attempt_base: int = 0
 
     @property
     def checkpoint(self) -> Any:

@@ -296,6 +296,7 @@ def claimed_fields(item: ClaimedJob) -> dict[str, Any]:
         **_claim_fields(spec),
         **_origin_fields(state),
         **({"redelivered": True} if state.attempt > 1 else {}),
+        **({"attempt_base": state.attempt_base} if state.attempt_base else {}),
     }
 
 

@@ -195,6 +195,7 @@ class ClaimedJobInfo(ResponseModel, kw_only=True):
     traceparent: str | UnsetType = UNSET
     checkpoint: Json | UnsetType = UNSET
     redelivered: Annotated[bool, Meta(description="True if the job was delivered before, and otherwise absent.")] | UnsetType = UNSET
+    attempt_base: Annotated[int, Meta(description="The attempts before the job's last redrive. It is absent if 0.")] | UnsetType = UNSET
 
 
 class Claimed(ResponseModel, kw_only=True):

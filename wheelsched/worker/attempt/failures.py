@@ -125,11 +125,11 @@ class FailureLog:
 
     def _log_unconfirmed(self, claimed: ClaimedJob, cause: str, error: BaseException | None, *, warns: bool) -> None:
         """Log an attempt that the server ends by itself, so that no response says whether the job is dead."""
-        limit = claimed.max_attempts
+        limit, used = claimed.max_attempts, claimed.attempt - claimed.attempt_base
 
         def write(dead: bool | None) -> None:
-            # Attempt numbers continue after a redrive, which usually follows a full set of attempts.
-            dead = (limit is not None and claimed.attempt % limit == 0) if dead is None else dead
+            # `used` exceeds the limit only if a node before 0.9.0 has left out `attempt_base`. A redrive usually follows a full set.
+            dead = (limit is not None and used % limit == 0) if dead is None else dead
             if dead or warns:
                 _write(claimed, cause, error, dead=dead)
 
@@ -137,7 +137,7 @@ class FailureLog:
             dead = await self._is_dead(claimed)
             self._lookups.pop(lookup)(dead)
 
-        if limit is None or claimed.attempt < limit:
+        if limit is None or used < limit:
             write(False)
         else:
             lookup = asyncio.get_running_loop().create_task(look_up(), name=f"status of {claimed.job_id}")

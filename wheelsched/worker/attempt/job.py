@@ -151,8 +151,13 @@ class Job(Generic[P_co]):
 
     @property
     def max_attempts(self) -> int | None:
-        """How many attempts the job's retry policy allows."""
+        """How many attempts the job's retry policy allows, counted from `attempt_base`."""
         return self._claimed.max_attempts
+
+    @property
+    def attempt_base(self) -> int:
+        """How many attempts preceded the job's last redrive, or 0. The last attempt has the number `attempt_base + max_attempts`."""
+        return self._claimed.attempt_base
 
     @property
     def idempotency_key(self) -> str:

@@ -54,7 +54,7 @@ class RetryRules:
         """Return `end` with the task's backoff and limit of attempts, if the job lacks that policy."""
         if end.outcome != "retryable_failure" or isinstance(end, Postponement) or not self._replaces(claimed):
             return end
-        if claimed.attempt >= attempts_of(self.policy):
+        if claimed.attempt - claimed.attempt_base >= attempts_of(self.policy):
             return replace(end, outcome="fatal_failure", retry_after_s=None)
         if end.retry_after_s is not None:
             return end
