@@ -413,6 +413,8 @@ export interface ClaimedJobInfo {
   checkpoint?: unknown;
   /** True if the job was delivered before, and otherwise absent. */
   redelivered?: boolean;
+  /** The attempts before the job's last redrive. It is absent if 0. */
+  attemptBase?: number;
 }
 
 /** How far to advance the clock. Set either `byS` or `to`. */
