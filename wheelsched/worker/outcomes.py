@@ -148,17 +148,22 @@ def is_failure(completion: Completion) -> bool:
 
 def worker_lost(completion: Completion) -> Completion:
     """Return the outcome of an acknowledged attempt that was cut short. The retry in `completion` would repeat its work."""
-    return _made_fatal(completion, "worker_lost", "The attempt was acknowledged")
+    return _made_fatal(completion, "worker_lost", "The attempt was acknowledged, so")
 
 
 def not_saved(completion: Completion, what: str) -> Completion:
     """Return the outcome of an attempt that has failed after it could not save `what`. The retry in `completion` would repeat its work."""
-    return _made_fatal(completion, "CheckpointNotSaved", f"The work is done but {what} could not be saved")
+    return _made_fatal(completion, "CheckpointNotSaved", f"The work is done but {what} could not be saved, so")
+
+
+def not_run(completion: Completion, step: str) -> Completion:
+    """Return the outcome of an attempt that has failed after `step` returned code instead of running it."""
+    return _made_fatal(completion, "CheckpointNotSaved", f"Step {step!r} did not run, and")
 
 
 def _made_fatal(completion: Completion, kind: str, reason: str) -> Completion:
     cause = (completion.error.get("message") or completion.error.get("type")) if isinstance(completion.error, Mapping) else completion.error
-    message = f"{cause or 'the handler was stopped'}. {reason}, so the job runs again only if it is redriven"
+    message = f"{cause or 'the handler was stopped'}. {reason} the job runs again only if it is redriven"
     return Completion(completion.token, "fatal_failure", error={"type": kind, "message": message})
 
 

@@ -101,7 +101,9 @@ def choose_outcome(job: Job[Any], ending: Ending, timeout_s: float | None) -> Co
     if signs.is_acknowledged and stop is not StopReason.SHUTDOWN and _was_cut_short(job, ending):
         return outcomes.worker_lost(end)
     if steps := [step for step in tuple(signs.unsaved) if step is not None]:
-        return outcomes.not_saved(end, f"the result of step {min(steps)[:100]!r}")
+        if done := [step for step in steps if step not in signs.not_run]:
+            return outcomes.not_saved(end, f"the result of step {min(done)[:100]!r}")
+        return outcomes.not_run(end, min(steps)[:100])
     if stop is StopReason.SHUTDOWN:
         return GiveBack.RELEASE  # The server makes an acknowledged attempt's job DEAD instead.
     if signs.is_acknowledged and None in signs.unsaved and outcomes.is_failure(end):

@@ -35,7 +35,7 @@ from wheelsched.worker.host.waits import PROGRAMS
 from wheelsched.worker.outcomes import Stopped
 from wheelsched.worker.payloads.checkpoint_codec import CheckpointCodec, encoded_part
 from wheelsched.worker.payloads.producer import Call, Producer
-from wheelsched.worker.payloads.results import Child, as_child, encode_step_result, step_result, upstream_result
+from wheelsched.worker.payloads.results import Child, as_child, encode_step_result, has_not_run, step_result, upstream_result
 from wheelsched.worker.payloads.schema import Schema
 
 if TYPE_CHECKING:
@@ -467,7 +467,7 @@ class Job(Generic[P_co]):
         """Call a step's function, even if only its save has failed before. The handler may now be asking for a smaller result."""
         if not callable(function):
             raise TypeError(f"step {name[:100]!r} needs a function, not {type(function).__name__}; {_USE_LAMBDA}")
-        if name in self._signs.unsaved:
+        if name in self._signs.unsaved and name not in self._signs.not_run:
             hazards.warn_of_repeat(self, name)
         return function()
 
@@ -478,7 +478,7 @@ class Job(Generic[P_co]):
             raise Stopped
         step.is_saving = True
         hazards.check_return(self, step.name)
-        with self._signs.saving(step.name):
+        with self._signs.saving(step.name, has_run=not has_not_run(returned)):
             yield encode_step_result(step.name, returned, schema)
 
     def _own_checkpoints(self) -> Checkpoints:

@@ -85,6 +85,8 @@ class Signs:
     # What the handler has passed to `Job.own`.
     owned: list[Any] | None = None
     on_unsaved: Callable[[frozenset[str | None]], object] | None = None
+    # Those of the `unsaved` steps whose code has never run.
+    not_run: frozenset[str | None] = frozenset()
 
     def __init__(
         self, deadline_ms: int | None = None, on_progress: Callable[[bytes], None] | None = None, link: Link | None = None
@@ -100,13 +102,17 @@ class Signs:
         self.phase = phase
 
     @contextmanager
-    def saving(self, step: str | None) -> Iterator[None]:
+    def saving(self, step: str | None, *, has_run: bool = True) -> Iterator[None]:
         """Note whether the block, which saves a step or with None the whole state, fails. An interruption does not stop the save."""
         try:
             yield
         except (Stopped, SoftTimeout):
             raise
         except Exception:
+            if has_run:
+                self.not_run -= {step}
+            elif step not in self.unsaved:
+                self.not_run |= {step}
             self._note_saved(step, is_saved=False)
             raise
         if step in self.unsaved:

@@ -255,7 +255,7 @@ class _Process:
         elif isinstance(message, RunHook):
             await self._loop.sock_sendall(self._socket, await asyncio.to_thread(self._run_hook, message))
         elif isinstance(message, Unsaved):
-            signs.unsaved = set(message.steps)
+            signs.unsaved, signs.not_run = set(message.steps), message.not_run
         elif isinstance(message, Logged) and signs.link is not None:
             signs.link.log(job, message.level, message.message)
         elif isinstance(message, WaitingForRoom) and signs.link is not None and signs.link.lend_slot is not None:

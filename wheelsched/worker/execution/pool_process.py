@@ -87,9 +87,10 @@ class Logged:
 
 @dataclass(frozen=True, slots=True)
 class Unsaved:
-    """The job's `Signs.unsaved`. The worker needs it to prevent a retry if this process is killed."""
+    """The job's `Signs.unsaved` and `Signs.not_run`. The worker needs them to prevent a retry if this process is killed."""
 
     steps: frozenset[str | None]
+    not_run: frozenset[str | None] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,7 +237,7 @@ class _WorkerLink:
 
     def send_unsaved(self, job: Job, steps: frozenset[str | None]) -> None:
         if os.getpid() == self._pid:
-            self._submit(job, Unsaved(steps)).exception()
+            self._submit(job, Unsaved(steps, job._signs.not_run)).exception()
 
     def run_hook(self, position: int, new: NewJob) -> NewJob | str:
         if (job := self._connection._running) is None or os.getpid() != self._pid:

@@ -47,6 +47,13 @@ def as_child(job: Job, schema: Schema | None) -> Job:
     return job if schema is None else Child(**asdict(job), _schema=schema)
 
 
+def has_not_run(result: Any) -> bool:
+    """Return whether a step's result shows that its function was only set up to run, as calling an `async def` or a generator does."""
+    if inspect.isgenerator(result):  # A generator expression may come at the end of real work.
+        return result.gi_code.co_name != "<genexpr>" and inspect.getgeneratorstate(result) == inspect.GEN_CREATED
+    return inspect.iscoroutine(result) or inspect.isasyncgen(result)
+
+
 def encode_step_result(name: str, result: Any, schema: Schema) -> bytes:
     """Return a step's result as JSON. Warn if that masks a secret, or if a typed result changes in another way.
 
@@ -54,6 +61,8 @@ def encode_step_result(name: str, result: Any, schema: Schema) -> bytes:
     """
     if inspect.iscoroutine(result):
         raise TypeError(f"step {name[:100]!r} returned a coroutine, which has not run; await it, or use await job.step in an async handler")
+    if has_not_run(result):
+        raise TypeError(f"step {name[:100]!r} returned a generator, which has not run; return instead of yielding")
     raw = encode_result(to_plain(result) if isinstance(result, bytes | bytearray) and schema.kind is not Any else result)
     if (secret := find_masked_secret(result, raw)) is not None:
         log.warning("step_secret_not_saved", step=name[:100], secret_type=secret)
