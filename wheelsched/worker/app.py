@@ -248,7 +248,8 @@ class App(LoadableApp):
         """
 
         def register(function: Callable[A, R], local_names: Mapping[str, Any] | None = None) -> Function[A, R]:
-            handler, rest = handler_for(function), dict(options)
+            # A second name for a function shares its handler, which a pool process finds under the first.
+            handler, rest = function.task.handler if isinstance(function, Function) else handler_for(function), dict(options)
             own: dict[str, Any] = {key: rest.pop(key) for key in options.keys() & _FUNCTION_OPTIONS}
             processes = own.pop("processes", None)
             registration = Registration(queue, self._with_defaults(rest), name=name or default_name(function), **own)
