@@ -53,9 +53,21 @@ def ending_of(job: Job[Any], future: asyncio.Future[Any]) -> Ending:
         error = future.exception()
     except asyncio.CancelledError as cancelled:
         error = cancelled  # its traceback shows where the coroutine was waiting
+    else:
+        if error is not None:
+            _take_traceback(future)
     if error is not None:
         return ending_with(job, error)
     return result if type(result := future.result()) is Ending else Ending(outcomes.succeeded(job._claimed.lease_token, result))
+
+
+def _take_traceback(future: asyncio.Future[Any]) -> None:
+    """Make a failed future forget its copy of the traceback, whose frames may refer to the future. Raising its exception does that."""
+    try:
+        future.result()
+    except BaseException as error:
+        assert error.__traceback__ is not None
+        BaseException.with_traceback(error, error.__traceback__.tb_next)
 
 
 def ending_with(job: Job[Any], error: BaseException) -> Ending:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import traceback
+import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from typing import Any, Final
 
 from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
 from wheelsched.core.errors import NotFound, WheelschedError
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.worker.outcomes import GiveBack, Retry, Snooze, Stopped, deciding_error, describe, lost_result_reason
 
 log = logging.getLogger("wheelsched.worker")
@@ -24,6 +26,8 @@ _TRACEBACK_LENGTH_MAX: Final = 65_536
 _FAILED: Final = ("retryable_failure", "fatal_failure")
 _LEASE_LOST: Final = "its lease expired"
 _NOT_RECORDED: Final = "its lease or its timeout ended before its outcome was recorded"
+# A log handler may keep a record and format it later, so the record's exception needs its tracebacks for as long as the record lives.
+_HELD_FOR_RECORD: Final[weakref.WeakKeyDictionary[logging.LogRecord, _HeldError]] = weakref.WeakKeyDictionary()
 
 
 class ProcessTraceback(Exception):
@@ -60,11 +64,27 @@ def _is_deliberate(error: BaseException | None) -> bool:
     return error is not None and isinstance(deciding_error(error), Retry | Snooze)
 
 
+class _HeldError:
+    """Holds a handler's exception while it may still be logged, and then drops its tracebacks.
+
+    They refer to the handler's variables, and often form a cycle with them. The garbage collector would free that only much later, because
+    it counts objects and not bytes.
+    """
+
+    def __init__(self, error: BaseException | None) -> None:
+        # The traceback is noted now, because another attempt that has raised the same exception may drop it first.
+        self.exc_info = None if error is None else (type(error), error, error.__traceback__)
+
+    def __del__(self) -> None:
+        if self.exc_info is not None:
+            without_frames(self.exc_info[1])
+
+
 @dataclass(slots=True)
 class _Failure:
     claimed: ClaimedJob
     completion: Completion
-    error: BaseException | None
+    error: _HeldError
     timer: asyncio.TimerHandle | None = None  # set until the failure has been logged
 
 
@@ -78,22 +98,24 @@ class FailureLog:
 
     def on_ended(self, claimed: ClaimedJob, error: BaseException | None, end: Completion | GiveBack | None) -> None:
         """Take note of a handler that has ended. `error` is its exception, and `end` is what the worker tells the server."""
+        held = _HeldError(error)
         if isinstance(end, Completion) and end.outcome in _FAILED:
-            self._unreported[claimed.lease_token] = failure = _Failure(claimed, end, error)
+            self._unreported[claimed.lease_token] = failure = _Failure(claimed, end, held)
             if not _is_deliberate(error):
                 failure.timer = asyncio.get_running_loop().call_later(STATUS_WAIT_S, _log_without_status, failure)
         elif error is not None and not _is_deliberate(error) and not _is_stop(error, end):
             # The job was cancelled or its lease was lost, so no failure is reported. The exception is still worth knowing.
-            _write(claimed, _cause_of(describe(error)), error, dead=False)
+            _write(claimed, _cause_of(describe(error)), held, dead=False)
 
     def on_lost(self, claimed: ClaimedJob, error: BaseException | None, timeout: object, *, is_cancelled: bool) -> None:
         """Take note of a handler that has ended without its lease. `timeout` is the error if the server has timed the attempt out."""
         is_own = error is not None and not _is_deliberate(error) and not _is_stop(error, None)
         cause = _cause_of(describe(error) if error is not None and is_own else timeout or _LEASE_LOST)
+        held = _HeldError(error)
         if not is_cancelled:
-            self._log_unconfirmed(claimed, cause, error, warns=is_own or timeout is not None)
+            self._log_unconfirmed(claimed, cause, held, warns=is_own or timeout is not None)
         elif is_own:
-            _write(claimed, cause, error, dead=False)
+            _write(claimed, cause, held, dead=False)
 
     def on_reported(self, claimed: ClaimedJob, completion: Completion, answer: object) -> None:
         """Log the attempt if it failed, now that the server has responded or the worker has given up on a response."""
@@ -123,7 +145,7 @@ class FailureLog:
             lookup.cancel()
             write(None)
 
-    def _log_unconfirmed(self, claimed: ClaimedJob, cause: str, error: BaseException | None, *, warns: bool) -> None:
+    def _log_unconfirmed(self, claimed: ClaimedJob, cause: str, error: _HeldError | None, *, warns: bool) -> None:
         """Log an attempt that the server ends by itself, so that no response says whether the job is dead."""
         limit, used = claimed.max_attempts, claimed.attempt - claimed.attempt_base
 
@@ -176,16 +198,16 @@ def _cause_of(error: object) -> str:
     return str(error)[:_CAUSE_LENGTH_MAX].encode(errors="backslashreplace").decode()
 
 
-def _write(claimed: ClaimedJob, cause: str, error: BaseException | None, *, dead: bool) -> None:
+def _write(claimed: ClaimedJob, cause: str, error: _HeldError | None, *, dead: bool) -> None:
+    if not log.isEnabledFor(level := logging.ERROR if dead else logging.WARNING):
+        return
+    message = "job %s in queue %s is dead after attempt %d: %s" if dead else "job %s in queue %s failed on attempt %d: %s"
+    facts = {"job_id": claimed.job_id, "queue": claimed.queue, "attempt": claimed.attempt}
     # An application's filter or handler that raises must not end the worker.
     with suppress(Exception):
-        log.log(
-            logging.ERROR if dead else logging.WARNING,
-            "job %s in queue %s is dead after attempt %d: %s" if dead else "job %s in queue %s failed on attempt %d: %s",
-            claimed.job_id,
-            claimed.queue,
-            claimed.attempt,
-            cause,
-            exc_info=None if error is None else (type(error), error, error.__traceback__),
-            extra={"job_id": claimed.job_id, "queue": claimed.queue, "attempt": claimed.attempt},
-        )
+        path, line, function, _ = log.findCaller()
+        exc_info = None if error is None else error.exc_info
+        record = log.makeRecord(log.name, level, path, line, message, (*facts.values(), cause), exc_info, function, facts)
+        if error is not None:
+            _HELD_FOR_RECORD[record] = error
+        log.handle(record)

@@ -125,8 +125,8 @@ class Scope:
 
     def _cancel_steps(self, steps: list[RunningStep]) -> None:
         for step in steps:
-            if step.task is not None and not step.task.cancelling() and not step.is_saving:
-                self._cancel(step.task)
+            if (task := step.task) is not None and not task.cancelling() and not step.is_saving:
+                self._cancel(task)
 
     def stop(self) -> None:
         """Cancel the tasks and the executor calls that have not begun, and terminate the programs. Threads cannot be stopped."""
@@ -179,6 +179,7 @@ class Scope:
         frames = sys._current_frames()
         thread_ids = [thread.ident for thread in self._live_threads()[:_STACKS_MAX]]
         stacks = [traceback.extract_stack(frames[ident], _FRAMES_MAX) for ident in thread_ids if ident in frames]
+        frames.clear()  # One of them is this function's own, and that cycle would keep every thread's variables.
         stacks += [_stack_of(task) for task in self._live_tasks()[:_STACKS_MAX] if isinstance(task, asyncio.Task)]
         return "\n".join("Still running (most recent call last):\n" + "".join(stack.format()) for stack in stacks)
 

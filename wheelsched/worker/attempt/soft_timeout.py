@@ -58,6 +58,7 @@ async def in_coroutine(coroutine: Coroutine[Any, Any, Any], signs: Signs) -> Any
         raise SoftTimeout(*error.args).with_traceback(error.__traceback__) from None
     finally:
         timer.cancel()
+        del expire  # It refers to itself, and that cycle would keep the task and its exception.
 
 
 @types.coroutine

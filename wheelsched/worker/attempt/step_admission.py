@@ -47,6 +47,7 @@ def running_step(job: object, signs: Signs, name: str) -> Iterator[RunningStep]:
         raise
     finally:
         steps.running.remove(step)
+        step.task = None  # If the task fails, its traceback refers to this step.
         ENCLOSING.set(tuple(enclosing))
 
 

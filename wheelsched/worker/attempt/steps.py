@@ -32,7 +32,7 @@ def cancel_between_steps(task: asyncio.Task[Any]) -> None:
 class RunningStep:
     """A step, from just before its function is called until its result is saved or it has failed."""
 
-    task: asyncio.Task[Any] | None = None  # None for a blocking step
+    task: asyncio.Task[Any] | None = None  # None for a blocking step, and once the step has ended
     is_saving = False
     is_waiting = False  # It has not started, because of the soft timeout or a shutdown.
     is_late = False  # It was called after the soft timeout had passed.
@@ -91,12 +91,16 @@ class RunningStep:
         self._timer = self._timer or self.task.get_loop().call_later(self._steps.patience_s(), self.give_up)
         return True
 
+    def can_continue(self) -> bool:
+        """Return False if the step's event loop has stopped. Any thread may call this."""
+        return (task := self.task) is None or task.get_loop().is_running()
+
     def give_up(self) -> None:
         """Stop waiting for the step, and cancel it if possible, unless only its save is left. Any thread may call this."""
         if not self.is_saving and not self.is_given_up:
             self.is_given_up = True
-            if self.task is not None:
-                self.task.get_loop().call_soon_threadsafe(self._cancel_now)
+            if (task := self.task) is not None:
+                task.get_loop().call_soon_threadsafe(self._cancel_now)
 
     def _cancel_now(self) -> None:
         if self.task is not None and self in self._steps.running:
@@ -164,7 +168,7 @@ class Steps:
 
     def live(self) -> list[RunningStep]:
         """Return the running steps, except those that were given up or whose event loop has stopped."""
-        return [step for step in self.running[:] if not step.is_given_up and (step.task is None or step.task.get_loop().is_running())]
+        return [step for step in self.running[:] if not step.is_given_up and step.can_continue()]
 
     def progressing(self) -> set[RunningStep]:
         """Return the steps that could still finish while the waiting ones are held back."""

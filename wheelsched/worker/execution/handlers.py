@@ -9,9 +9,11 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import partial
 from types import CoroutineType
 from typing import Any, Protocol
 
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.worker.attempt import soft_timeout
 from wheelsched.worker.attempt.hooks import Hooks, resolve
 from wheelsched.worker.attempt.job import Job
@@ -86,7 +88,7 @@ class Threads:
         if not self._idle.acquire(blocking=False):
             threading.Thread(target=self._work, name=f"wheelsched handler {self._count + 1}", daemon=True).start()
             self._count += 1
-        self._calls.put(lambda: self._call(future, context, handler, job, scope))
+        self._calls.put(partial(self._call, future, context, handler, job, scope))
         return Running(asyncio.wrap_future(future), scope.interrupt, scope)
 
     def close(self) -> None:
@@ -114,4 +116,6 @@ class Threads:
         if error is None:
             future.set_result(result)
         else:
-            future.set_exception(error)
+            # The attempt of an abandoned handler has ended, so nobody will log this error.
+            future.set_exception(without_frames(error) if scope.is_closed else error)
+        del error, future  # The error's traceback refers to this frame, so either would form a cycle with the handler's variables.

@@ -28,6 +28,7 @@ from wheelsched.client.access import AccessOptions
 from wheelsched.core.job_logs import fitted
 from wheelsched.core.masking import MaskedBytes
 from wheelsched.core.platforms import use_utf8_output
+from wheelsched.core.tracebacks import without_frames
 from wheelsched.worker.attempt import hazards, log_capture, logs, soft_timeout
 from wheelsched.worker.attempt.current import dedicated_to_jobs
 from wheelsched.worker.attempt.ending import Ending, ending_with
@@ -287,12 +288,8 @@ def main(connected: socket.socket) -> None:
         connection.finish(Finished())
         link = _WorkerLink(connection, keeps_logs=setup.job_logs != "never", lease_s=setup.lease_s)
         while (call := connection.receive()) is not None:
-            job = call.job
-            job._signs.link = link
-            job._signs.on_progress = lambda value, job=job: connection.send_progress(job, value)
-            job._signs.on_unsaved = partial(link.send_unsaved, job)
-            ending = contextvars.copy_context().run(_run, call, hooks)
-            skipped = frozenset(job._signs.steps.skipped if job._signs.steps else ())
+            ending, skipped = _run_linked(call, hooks, connection, link)
+            del call  # The job's payload and state must not count towards the memory of an idle process.
             connection.finish(Finished(ending, memory_mb=system.memory_mb(), skipped_steps=skipped))
         hooks.stop_blocking(_event_loop)
     # Python waits for child processes before it exits.
@@ -321,6 +318,17 @@ def _start(setup: Setup, run_in_worker: Callable[[int, NewJob], NewJob | str]) -
     return hooks
 
 
+def _run_linked(call: Call, hooks: Hooks, connection: _Connection, link: _WorkerLink) -> tuple[Ending, frozenset[str]]:
+    """Run an attempt with its link to the worker. Return its ending, and the steps that were skipped."""
+    signs = call.job._signs
+    signs.link = link
+    signs.on_progress = partial(connection.send_progress, call.job)
+    signs.on_unsaved = partial(link.send_unsaved, call.job)
+    ending = contextvars.copy_context().run(_run, call, hooks)
+    signs.on_progress, signs.on_unsaved = lambda _: None, None  # Each forms a cycle with the job.
+    return ending, frozenset(signs.steps.skipped if signs.steps else ())
+
+
 def _run(call: Call, hooks: Hooks) -> Ending:
     job = call.job
     if call.exports_traces and not tracing.is_exporting():
@@ -335,7 +343,9 @@ def _run(call: Call, hooks: Hooks) -> Ending:
             hazards.check_success(job, job._signs.steps)
             return Ending(succeeded(job.lease_token, result))
     except BaseException as error:
-        return replace(ending_with(job, raised := contain(error)), error=PortableError(raised))
+        ending = replace(ending_with(job, raised := contain(error)), error=PortableError(raised))
+        without_frames(raised)  # They may form a cycle with the handler's variables.
+        return ending
     finally:
         job._signs.enter(Phase.WINDING_UP)
         if job._signs.owned or job._signs.steps:
@@ -345,7 +355,7 @@ def _run(call: Call, hooks: Hooks) -> Ending:
 @cache
 def _event_loop() -> asyncio.AbstractEventLoop:
     """Return this process's loop for async hooks. It has its own thread, so a handler is still free to call `asyncio.run`."""
-    loop = asyncio.new_event_loop()
+    loop = contextvars.Context().run(asyncio.new_event_loop)  # It would keep the context of the job that first needs it.
     threading.Thread(target=loop.run_forever, name="wheelsched event loop", daemon=True).start()
     return loop
 
