@@ -10,11 +10,12 @@ from types import TracebackType
 from typing import Any, Final, Protocol, Self, Unpack
 
 from wheelsched.client import quotas
-from wheelsched.client.calls import BatchFailed, Calls
+from wheelsched.client.calls import BatchFailed
 from wheelsched.client.durations import seconds
+from wheelsched.client.fan_out_repeats import JobReader, job_with_same_work
 from wheelsched.client.job_options import JobOptions, NewJob, job_from_fields
 from wheelsched.client.types import Job
-from wheelsched.core.errors import JobFinished, QuotaExceeded, WheelschedError
+from wheelsched.core.errors import IdempotencyKeyReused, JobFinished, QuotaExceeded, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX, CLOSE_WITHIN_S_DEFAULT
 from wheelsched.core.placed_keys import new_keys
 
@@ -24,10 +25,8 @@ log = logging.getLogger("wheelsched.client")
 _ROOM_PAUSE_S: Final = 0.5
 
 
-class _Jobs(Protocol):
+class _Jobs(JobReader, Protocol):
     """The part of `client.jobs` that a fan-out uses."""
-
-    _calls: Calls
 
     async def create(self, queue: str, payload: Any = None, **options: Unpack[JobOptions]) -> Job: ...
     async def create_many(self, jobs: Iterable[NewJob], *, return_errors: bool = False) -> Sequence[Job | WheelschedError]: ...
@@ -148,12 +147,24 @@ class FanOut:
         return child if isinstance(child, NewJob) else job_from_fields(child)
 
     async def _create(self, new: NewJob) -> Job:
-        job: Job = await self._send(lambda jobs: jobs.create(**{name: getattr(new, name) for name in new.__struct_fields__}))
+        try:
+            job: Job = await self._send(lambda jobs: jobs.create(**{name: getattr(new, name) for name in new.__struct_fields__}))
+        except IdempotencyKeyReused as error:
+            if (original := await self._original_of(new, error)) is None:
+                raise
+            return original
         return job
 
     async def _create_many(self, batch: Sequence[NewJob]) -> Sequence[Job | WheelschedError]:
-        results: Sequence[Job | WheelschedError] = await self._send(lambda jobs: jobs.create_many(batch, return_errors=True))
+        results: list[Job | WheelschedError] = list(await self._send(lambda jobs: jobs.create_many(batch, return_errors=True)))
+        for index, (new, result) in enumerate(zip(batch, results, strict=True)):
+            if isinstance(result, IdempotencyKeyReused):
+                results[index] = await self._original_of(new, result) or result
         return results
+
+    async def _original_of(self, new: NewJob, error: IdempotencyKeyReused) -> Job | None:
+        original: Job | None = await self._send(lambda jobs: job_with_same_work(jobs, new, error))
+        return original
 
 
 def _key_of(child: NewJob, automatic: str) -> str:

@@ -149,6 +149,11 @@ class NewJob(_TimedWork, frozen=True):
         """The codec that has already encoded the job's payloads, if a task has made it."""
         return None
 
+    @property
+    def _is_from_task(self) -> bool:
+        """True if a task has made the job, and added the options in its decorator."""
+        return False
+
     def _options(self) -> dict[str, Any]:
         members = {"queue": self.queue}
         if self.run_at is not None or self.delay_s is not None:

@@ -372,6 +372,11 @@ class UndecodedJob(ClaimedJob, frozen=True, kw_only=True, gc=False):
     """A claimed job whose payload or checkpoint the client could not decode, so that no handler may run for it."""
 
 
+def is_payload_absent(record: Job | Schedule) -> bool:
+    """Return whether a response has left out the payload, because it is private or in a blob. A payload of null is not absent."""
+    return record.payload_raw is _NULL
+
+
 def may_hold_envelopes(jobs: Iterable[ClaimedJob]) -> bool:
     """Return whether any job has a checkpoint, or a list as its payload. Searching a claim's text would cost a worker 5% more work."""
     for job in jobs:  # noqa: SIM110

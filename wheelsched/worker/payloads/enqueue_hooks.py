@@ -28,6 +28,10 @@ class PreparedJob(NewJob, frozen=True, dict=True):
     def _codec(self) -> Codec | None:
         return None if self.task is None else self.task._producer.codec
 
+    @property
+    def _is_from_task(self) -> bool:
+        return True
+
     def replace(self, **changes: Any) -> NewJob:
         return prepared(super().replace(**changes), self.task)
 

@@ -14,6 +14,7 @@ import structlog
 from wheelsched.client import AsyncClient, Client, Codec, Job, NewJob
 from wheelsched.client.access import AccessOptions
 from wheelsched.client.blocking_transport import finished
+from wheelsched.client.fan_out_repeats import job_with_same_work
 from wheelsched.core.errors import IdempotencyKeyReused
 from wheelsched.worker.payloads.enqueue_hooks import EnqueueHook
 
@@ -33,6 +34,8 @@ class PayloadReader(Protocol):
     async def original_of(self, client: AsyncClient, new: NewJob, error: IdempotencyKeyReused) -> Job | None: ...
 
     def payload_blocking(self, job: Job, raw: bytes) -> bytes: ...
+
+    def replaces_payloads(self) -> bool: ...
 
 
 class Producer:
@@ -75,7 +78,9 @@ class Producer:
             return original
 
     async def original_of(self, client: AsyncClient, new: NewJob, error: IdempotencyKeyReused) -> Job | None:
-        """Return the job that `new` repeats, if it was rejected only because the hooks have encoded its payload differently."""
+        """Return the job that `new` repeats, if they differ only in how the hooks have encoded them, or in a fan-out's options."""
+        if (job := await job_with_same_work(client.jobs, new, error)) is not None:
+            return job
         return None if self.reader is None else await self.reader.original_of(client, new, error)
 
     def turn_to(self, base_urls: Sequence[str], access: AccessOptions) -> None:

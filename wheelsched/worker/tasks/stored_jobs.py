@@ -87,6 +87,10 @@ class StoredJobs:
         ]
         return job if payload_or_bytes(stored) == payload_or_bytes(wanted) else None
 
+    def replaces_payloads(self) -> bool:
+        """Return whether a hook may give a handler another payload than the stored one."""
+        return bool(self._hooks.decoding().around)
+
     def payload_blocking(self, job: Job, raw: bytes) -> bytes:
         """Return what a handler would see if `job` had the payload `raw`, or `raw` itself if the hooks cannot decode it."""
         if not self._hooks.decoding().around:
