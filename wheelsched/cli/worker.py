@@ -14,6 +14,7 @@ from wheelsched.cli.options import F, ParamType, json_option
 from wheelsched.cli.output import Output
 from wheelsched.worker.command import run_worker
 from wheelsched.worker.options import OPTIONS, Option, UsageError, WorkerOptions
+from wheelsched.worker.tasks.schedules import Synced
 
 
 class _Parsed(ParamType[Any]):
@@ -44,6 +45,11 @@ def worker_options(command: F, options: Sequence[Option] = OPTIONS) -> F:
     return command
 
 
+def _fields_of(synced: Synced) -> dict[str, Any]:
+    """Return a deploy step's result. The fields for problems are present only if there are any."""
+    return {name: value for name, value in asdict(synced).items() if value or name not in ("unowned", "broken")}
+
+
 @click.command()
 @click.argument("application", metavar="MODULE:APP")
 @worker_options
@@ -66,6 +72,6 @@ def worker(output: Output, application: str, **options: Any) -> int:
     except UsageError as error:
         raise CommandFailed(str(error), exit_code=USAGE, code="usage") from error
     if output.as_json:
-        done = {"queues": list(summary.queues)} if summary.schedules is None else {"schedules": asdict(summary.schedules)}
+        done = {"queues": list(summary.queues)} if summary.schedules is None else {"schedules": _fields_of(summary.schedules)}
         output.document({"application": application, **done})
     return OK

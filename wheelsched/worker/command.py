@@ -32,7 +32,7 @@ from wheelsched.worker.monitor import Watchdog, serving
 from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.tasks.queue_settings import sync_settings
-from wheelsched.worker.tasks.schedules import SchedulePolicy, Synced, sync_schedules
+from wheelsched.worker.tasks.schedules import SchedulePolicy, Synced, sync_schedules, unowned_remedy
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +126,10 @@ async def _sync(app: App, settings: WorkerSettings, options: WorkerOptions, say:
         if name in synced.deleted:
             say(f"deleted the schedule {name}, which is no longer in the code")
         else:
-            say(f"the schedule {name} is no longer in the code; --schedules prune deletes it")
+            remedy = unowned_remedy(name) if name in synced.unowned else "--schedules prune deletes it"
+            say(f"the schedule {name} is no longer in the code; {remedy}")
+    for broken in synced.broken:
+        say(broken.describe())
     return synced
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final, NoReturn
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -13,13 +13,10 @@ from wheelsched.client.encoding import decode
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.retry_rules import attempts_of
 from wheelsched.worker.tasks.arguments import FunctionTypes
+from wheelsched.worker.tasks.stray_jobs import NAME_SHOWN_MAX, UnknownTask, warn_of_stray_call
 from wheelsched.worker.tasks.task import DJANGO_LABEL, NAME_LABEL, Kind, Task
 
-_NAME_SHOWN_MAX: Final = 128
-
-
-class UnknownTask(LookupError):
-    """No handler has the name in a job's label. The job is retried, because a newer version of the app may have one."""
+__all__ = ["Router", "UnknownTask", "check_vacant", "joined", "members_of", "name_in_payload"]
 
 
 class _Named(msgspec.Struct):
@@ -55,32 +52,36 @@ class Router(Task[Any]):
     def _members(self) -> tuple[Task[Any], ...]:
         return tuple(self._tasks.values())
 
-    def _for_job(self, claimed: ClaimedJob) -> Task[Any]:
+    def _for_job(self, claimed: ClaimedJob, on_stray_call: Callable[[str, str], None] = warn_of_stray_call) -> Task[Any]:
         name = None if DJANGO_LABEL in claimed.labels else claimed.labels.get(NAME_LABEL)
-        if name is None and (named := self._named_in_payload(claimed)) is not None:
-            return named
+        if name is None:
+            if (named := self._named_in_payload(claimed)) is not None:
+                return named
+            if self._has_functions and (unnamed := self._tasks.get(None)) is not None:
+                unnamed._report_stray_call(claimed, on_stray_call)
         return self._tasks.get(name, self)
 
     def _named_in_payload(self, claimed: ClaimedJob) -> Task[Any] | None:
         if None in self._tasks and not self._has_functions:
             return None
-        if (name := _name_in_payload(claimed)) is None or (task := self._tasks.get(name)) is None:
+        if (name := name_in_payload(claimed)) is None or (task := self._tasks.get(name)) is None:
             return None
         return task if None not in self._tasks or isinstance(task._types, FunctionTypes) else None
 
     async def _reject(self, job: Job) -> NoReturn:
         if (name := job.labels.get(NAME_LABEL)) is not None:
             wanted = f"named {name!r}"
-        elif (name := _name_in_payload(job._claimed)) is None or name in self._tasks:  # A hook may have decoded the payload since.
+        elif (name := name_in_payload(job._claimed)) is None or name in self._tasks:  # A hook may have decoded the payload since.
             wanted = f"for a job without the label {NAME_LABEL!r}"
         elif self._producer.codec is None and not self._producer.on_enqueue:
-            wanted = f"named {name[:_NAME_SHOWN_MAX]!r}, which is the 'task' in the job's payload"
+            wanted = f"named {name[:NAME_SHOWN_MAX]!r}, which is the 'task' in the job's payload"
         else:  # The payload may be encrypted, whereas errors are stored as plain text.
             wanted = "with the name that is the 'task' in the job's payload"
         raise UnknownTask(f"queue {self.queue!r} has no handler {wanted}; it has {', '.join(sorted(filter(None, self._tasks)))}")
 
 
-def _name_in_payload(claimed: ClaimedJob) -> str | None:
+def name_in_payload(claimed: ClaimedJob) -> str | None:
+    """Return the `task` in a job's payload, if it has one."""
     with suppress(msgspec.DecodeError, ValueError, RecursionError):
         return decode(bytes(claimed.payload_raw), _Named).task
     return None

@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from random import Random
 from typing import Any, Final
 
@@ -27,16 +27,18 @@ from wheelsched.core.envelopes import MARK
 from wheelsched.core.errors import Forbidden, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.limits import LABELS_MAX
 from wheelsched.worker.tasks.router import members_of
+from wheelsched.worker.tasks.schedule_check import BrokenSchedules, ScheduleCheck
+from wheelsched.worker.tasks.stray_jobs import DEFINITION_LABEL as DEFINITION_LABEL
+from wheelsched.worker.tasks.stray_jobs import is_schedule_of_named_handler
 from wheelsched.worker.tasks.task import Task
 
 log = structlog.get_logger("wheelsched.worker")
 
 APP_LABEL: Final = "wheelsched.app"
-DEFINITION_LABEL: Final = "wheelsched.definition"
 # Longer than a rolling deployment usually takes, so that the old version's workers are gone before they would restore anything.
 CHECK_INTERVAL_S: Final = 300.0
 _PAGE_SIZE: Final = 500
-# A starting worker looks no further for orphans, because a tenant may have millions of schedules. The deploy step reads them all.
+# A starting worker looks no further, because a tenant may have millions of schedules. The deploy step reads them all.
 _PAGES_AT_START_MAX: Final = 4
 _READS_AT_ONCE: Final = 20
 _DEFINITION_FIELDS: Final = ("queue", "payload_raw", "tasks_raw", *(name for name in ScheduleOptions.__annotations__ if name != "tasks"))
@@ -60,20 +62,40 @@ class SchedulePolicy:
 
 @dataclass(frozen=True, slots=True)
 class Synced:
-    """The names of the schedules that the code declares, of those that it no longer declares, and of those that were deleted for that."""
+    """What a deploy step has found and done.
+
+    Attributes:
+        stored: The names of the schedules that the code declares.
+        orphaned: The names of those that it no longer declares.
+        deleted: The orphans that were deleted.
+        unowned: The orphans that are never pruned, because they may belong to another application.
+        broken: The other schedules whose function is gone or does not accept their arguments.
+    """
 
     stored: tuple[str, ...]
     orphaned: tuple[str, ...]
     deleted: tuple[str, ...]
+    unowned: tuple[str, ...] = ()
+    broken: tuple[BrokenSchedules, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class _Review:
+    """`is_owned_by_orphan` has the names of the orphans, each with whether the app may delete it."""
+
+    is_owned_by_orphan: Mapping[str, bool]
+    broken: tuple[BrokenSchedules, ...]
+    is_complete: bool
 
 
 async def keep_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy: SchedulePolicy) -> None:
-    """Store the tasks' schedules, warn about orphans, and restore what another version replaces. The caller cancels this at shutdown.
+    """Store the tasks' schedules, warn about stored ones, and restore what another version replaces. The caller cancels this at shutdown.
 
     Raises the server's error if it rejects a schedule permanently at the start. That is a mistake in the program, and the worker should
     exit rather than wait for runs that never come.
     """
-    tasks = members_of(tasks)
+    served = list(tasks)
+    tasks = members_of(served)
     for task in tasks:
         if (schedule := task.schedule) and schedule.max_concurrency is not None and schedule.cron is None and schedule.every_s is None:
             remedy = (
@@ -85,8 +107,7 @@ async def keep_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy
     declared = _declared(tasks, policy.app_name)
     await _store_patiently(client, declared)
     try:
-        for orphan in await _orphans(client, tasks, policy, pages_max=_PAGES_AT_START_MAX):
-            log.warning("schedule_orphaned", schedule=orphan, remedy="delete it, or run the worker command with --schedules prune")
+        _log_review(await _review(client, served, policy, pages_max=_PAGES_AT_START_MAX))
     except WheelschedError as error:  # a worker's token often lacks the scope `read`
         log.debug("schedules_not_checked", error=str(error), code=error.code)
     replaced: dict[str, int] = {}
@@ -99,23 +120,30 @@ async def keep_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy
 
 
 async def sync_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy: SchedulePolicy, *, prune: bool) -> Synced:
-    """Store the tasks' schedules once, as a deploy step, which also undoes manual changes.
+    """Store the tasks' schedules once, as a deploy step, which also undoes manual changes. Then check all the stored schedules.
 
     With `prune`, delete the schedules that the app owns but no longer declares.
     """
-    tasks = members_of(tasks)
-    declared = _declared(tasks, policy.app_name)
+    served = list(tasks)
+    declared = _declared(members_of(served), policy.app_name)
     for schedule, error in await _store(client, declared):
         error.add_note(f"schedule {schedule.name}")
         raise error
-    orphans = await _orphans(client, tasks, policy, pages_max=None)
-    if prune:
-        for name in orphans:
-            try:
-                await client.schedules.delete(name)
-            except NotFound:
-                continue
-    return Synced(tuple(schedule.name for schedule in declared), orphans, orphans if prune else ())
+    review = await _review(client, served, policy, pages_max=None)
+    orphans = review.is_owned_by_orphan
+    deleted = tuple(name for name, is_owned in orphans.items() if is_owned and prune)
+    for name in deleted:
+        try:
+            await client.schedules.delete(name)
+        except NotFound:
+            continue
+    unowned = tuple(name for name, is_owned in orphans.items() if not is_owned)
+    return Synced(tuple(schedule.name for schedule in declared), tuple(orphans), deleted, unowned, review.broken)
+
+
+def unowned_remedy(name: str) -> str:
+    """Return the advice about an orphan that is never pruned."""
+    return f"unless it belongs to another application, run: wheelsched schedules delete {name}"
 
 
 async def restore(client: AsyncClient, declared: Sequence[NewSchedule], replaced: Mapping[str, int]) -> dict[str, int]:
@@ -230,22 +258,42 @@ async def _store_patiently(client: AsyncClient, schedules: Sequence[NewSchedule]
         await asyncio.sleep(_BACKOFF.wait_s(failures, rng))
 
 
-async def _orphans(client: AsyncClient, tasks: Sequence[Task[Any]], policy: SchedulePolicy, *, pages_max: int | None) -> tuple[str, ...]:
-    """Return the names of the stored schedules that came from this app's code and are no longer in it."""
-    wanted = {task.schedule.name for task in tasks if task.schedule is not None}
-    queues = {task.queue for task in tasks}
+async def _review(client: AsyncClient, served: Sequence[Task[Any]], policy: SchedulePolicy, *, pages_max: int | None) -> _Review:
+    """Read the stored schedules. Find those that came from code and are no longer in it, and any others that the code could not run."""
+    wanted = {task.schedule.name for task in members_of(served) if task.schedule is not None}
+    by_queue = {task.queue: task for task in served}
+    check = ScheduleCheck(by_queue, policy.other_queues)
 
-    def is_orphan(stored: Schedule) -> bool:
-        if stored.name in wanted or stored.queue in policy.other_queues or DEFINITION_LABEL not in stored.labels:
-            return False
+    def is_owned(stored: Schedule) -> bool:
         owner = stored.labels.get(APP_LABEL)
-        return stored.name in queues if owner is None else owner == policy.app_name
+        return stored.name in by_queue if owner is None else owner == policy.app_name
 
-    orphans: list[str] = []
+    def is_of_served_queue(stored: Schedule) -> bool:
+        """Return whether its name is one that an app gives. The schedules of a crontab have a definition too."""
+        is_named = is_schedule_of_named_handler(stored.name, stored.queue, stored.labels)
+        return stored.queue in by_queue and (is_named or stored.name == stored.queue)
+
+    orphans: dict[str, bool] = {}
     cursor, pages = None, 0
     while True:
         page = await client.schedules.list(limit=_PAGE_SIZE, cursor=cursor)
-        orphans += (stored.name for stored in page.items if is_orphan(stored))
+        for stored in page.items:
+            is_undeclared = DEFINITION_LABEL in stored.labels and stored.name not in wanted and stored.queue not in policy.other_queues
+            if is_undeclared and (is_owned(stored) or is_of_served_queue(stored)):
+                orphans[stored.name] = is_owned(stored)
+            else:
+                check.add(stored)
         cursor, pages = page.next_cursor, pages + 1
         if cursor is None or pages == pages_max:
-            return tuple(orphans)
+            return _Review(orphans, check.results(), is_complete=cursor is None)
+
+
+def _log_review(review: _Review) -> None:
+    for name, is_owned in review.is_owned_by_orphan.items():
+        remedy = "delete it, or run the worker command with --schedules prune" if is_owned else unowned_remedy(name)
+        log.warning("schedule_orphaned", schedule=name, remedy=remedy)
+    for broken in review.broken:
+        log.warning("schedules_broken", **asdict(broken))
+    if not review.is_complete:
+        remedy = "to check them all, run the worker command with --schedules sync"
+        log.info("schedules_partly_checked", checked_max=_PAGES_AT_START_MAX * _PAGE_SIZE, remedy=remedy)

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, Final, Generic, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Unpack, overload
 
 from msgspec.structs import replace
 
@@ -27,6 +27,15 @@ from wheelsched.worker.payloads.enqueue_hooks import NAME_LABEL, PreparedJob, ap
 from wheelsched.worker.payloads.producer import Call, Producer
 from wheelsched.worker.payloads.results import result_of
 from wheelsched.worker.tasks.signature import HandlerTypes
+from wheelsched.worker.tasks.stray_jobs import (
+    DJANGO_LABEL,
+    CallDispatcher,
+    UnknownTask,
+    called_function,
+    is_schedule_of_named_handler,
+    title_of,
+    warn_of_stray_call,
+)
 from wheelsched.worker.tasks.task_fan_out import TaskFanOut
 from wheelsched.worker.tasks.task_options import check_names
 
@@ -44,10 +53,8 @@ else:  # Before Python 3.13, a type variable cannot have a default at run time.
 R = TypeVar("R")
 T = TypeVar("T")
 
-__all__ = ["NAME_LABEL", "Kind", "Producer", "Task", "kind_of", "title_of"]
+__all__ = ["DJANGO_LABEL", "NAME_LABEL", "Kind", "Producer", "Task", "kind_of", "title_of"]
 
-# Marks the jobs of Django's Tasks API. They share one handler without a name, although each has a `task` label.
-DJANGO_LABEL: Final = "django.task"
 _NO_PAYLOAD: Final[Any] = None
 # The timeout that the server gives to a job that was created without one.
 SERVER_TIMEOUT_S: Final = 3600
@@ -174,6 +181,8 @@ class Task(Generic[R, P]):
             except ArgumentsMismatch as error:
                 raise ArgumentsMismatch(self._mismatch(error)) from None
             except ValueError as error:
+                if self.name is None and NAME_LABEL in job.labels and called_function(job._claimed) is not None:
+                    raise ArgumentsMismatch(self._mismatch(error)) from None  # Another version of the app may have that function.
                 raise Fatal({"type": "InvalidPayload", "message": self._mismatch(error)}) from None
 
     def __repr__(self) -> str:
@@ -192,9 +201,21 @@ class Task(Generic[R, P]):
         """Return the tasks that handle this queue's jobs. Only a `Router` has several."""
         return (self,)
 
-    def _for_job(self, claimed: ClaimedJob) -> Task[Any]:
-        """Return the task that handles this job of the queue."""
+    def _for_job(self, claimed: ClaimedJob, on_stray_call: Callable[[str, str], None] = warn_of_stray_call) -> Task[Any]:
+        """Return the task that handles this job of the queue. If that is not among the `_members`, it only raises `UnknownTask`.
+
+        `on_stray_call` gets the queue and the function's name if the job calls a function, but goes to the handler without a name.
+        """
+        if NAME_LABEL not in claimed.labels or self.name is not None:
+            return self
+        if is_schedule_of_named_handler(claimed.schedule, claimed.queue, claimed.labels):
+            return Task(self.queue, _reject_named_run, Kind.COROUTINE, producer=self._producer)
+        self._report_stray_call(claimed, on_stray_call)
         return self
+
+    def _report_stray_call(self, claimed: ClaimedJob, on_stray_call: Callable[[str, str], None]) -> None:
+        if not isinstance(self.handler, CallDispatcher) and (name := called_function(claimed)) is not None:
+            on_stray_call(claimed.queue, name)
 
     def new(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> NewJob:
         """Return an unsent `NewJob` for this task with the given `payload`, for `client.jobs.create_many`, a schedule or an outbox.
@@ -365,9 +386,8 @@ class Task(Generic[R, P]):
         return wait
 
 
-def title_of(queue: str, name: str | None) -> str:
-    """Return how messages and schedules refer to a task."""
-    return queue if name is None else f"{queue}.{name}"
+async def _reject_named_run(job: Job) -> NoReturn:
+    raise UnknownTask(f"queue {job.queue!r} has no handler named {job.labels[NAME_LABEL]!r}; it has only one without a name")
 
 
 def _discard(result: Any) -> Any:
