@@ -16,7 +16,7 @@ from wheelsched.client import AsyncClient, BlockingFanOut, ClaimedJob, FanOut, J
 from wheelsched.client.blocking_transport import finished
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import wrong_argument
-from wheelsched.client.job_options import work_of
+from wheelsched.client.job_options import warn_if_job, work_of
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
 from wheelsched.worker.attempt.job import Job
@@ -26,6 +26,7 @@ from wheelsched.worker.payloads.checkpoint_codec import check_callback_steps
 from wheelsched.worker.payloads.enqueue_hooks import NAME_LABEL, PreparedJob, apply_hooks, prepared
 from wheelsched.worker.payloads.producer import Call, Producer
 from wheelsched.worker.payloads.results import result_of
+from wheelsched.worker.tasks.arguments import FunctionTypes
 from wheelsched.worker.tasks.signature import HandlerTypes
 from wheelsched.worker.tasks.stray_jobs import (
     DJANGO_LABEL,
@@ -181,9 +182,13 @@ class Task(Generic[R, P]):
             except ArgumentsMismatch as error:
                 raise ArgumentsMismatch(self._mismatch(error)) from None
             except ValueError as error:
-                if self.name is None and NAME_LABEL in job.labels and called_function(job._claimed) is not None:
-                    raise ArgumentsMismatch(self._mismatch(error)) from None  # Another version of the app may have that function.
+                if self._may_suit_another_version(job._claimed):
+                    raise ArgumentsMismatch(self._mismatch(error)) from None
                 raise Fatal({"type": "InvalidPayload", "message": self._mismatch(error)}) from None
+
+    def _may_suit_another_version(self, claimed: ClaimedJob) -> bool:
+        """Return whether a job is labelled for the other kind of handler: a call for an `@app.task`, or anything else for a function."""
+        return NAME_LABEL in claimed.labels and (isinstance(self._types, FunctionTypes) or called_function(claimed) is not None)
 
     def __repr__(self) -> str:
         return f"<Task {self._title}: {self.handler!r}>"
@@ -230,6 +235,10 @@ class Task(Generic[R, P]):
         # A flow has no attempts. Each of its steps gets the retry policy and timeout of the task that handles it.
         not_inherited = ("retry", "timeout_s") if options.get("tasks") else ()
         merged = {name: value for name, value in self.options.items() if name not in not_inherited} | self._as_overrides(options)
+        # The client would no longer see a job once a type, a hook or the codec has converted it.
+        warn_if_job(payload)
+        for step in steps.values() if isinstance(steps := merged.get("tasks"), dict) else ():
+            warn_if_job(step.get("payload") if isinstance(step, Mapping) else None)
         is_elsewhere = payload is None and (merged.get("payload_ref") or merged.get("tasks"))
         if (schema := self._types.payload) is not None and not is_elsewhere:
             try:
