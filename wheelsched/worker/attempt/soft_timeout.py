@@ -7,7 +7,7 @@ import signal
 import threading
 import time
 import types
-from collections.abc import Coroutine, Generator, Iterator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -42,15 +42,16 @@ async def in_coroutine(coroutine: Coroutine[Any, Any, Any], signs: Signs) -> Any
     expired: list[bool] = []
     timer: asyncio.TimerHandle
 
-    def expire() -> None:
+    # It gets itself as an argument. In its closure, that cycle would keep the task and its exception.
+    def expire(again: Callable[..., None]) -> None:
         nonlocal timer
         if _waits_for_steps(signs):
-            timer = asyncio.get_running_loop().call_later(_LOOK_AGAIN_S, expire)
+            timer = asyncio.get_running_loop().call_later(_LOOK_AGAIN_S, again, again)
         elif not signs.is_stopping() and signs.take_soft_timeout():
             expired.append(task.cancel())
 
     signs.is_interruptible = True
-    timer = asyncio.get_running_loop().call_later(_left_s(signs), expire)
+    timer = asyncio.get_running_loop().call_later(_left_s(signs), expire, expire)
     try:
         return await _replacing_cancellation(coroutine, task, expired)
     except _SoftCancellation as error:
@@ -58,7 +59,6 @@ async def in_coroutine(coroutine: Coroutine[Any, Any, Any], signs: Signs) -> Any
         raise SoftTimeout(*error.args).with_traceback(error.__traceback__) from None
     finally:
         timer.cancel()
-        del expire  # It refers to itself, and that cycle would keep the task and its exception.
 
 
 @types.coroutine
