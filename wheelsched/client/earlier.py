@@ -15,8 +15,8 @@ from msgspec import UNSET
 
 from wheelsched.client.blocking_methods import Blocking, blocking, blocking_iterator
 from wheelsched.client.calls import BatchFailed, Calls, at_version, decoded, given, item_error, paging
-from wheelsched.client.encoding import decode_json, encode_json, encode_object, format_instant, path_segment
-from wheelsched.client.job_options import NewJob, RetryPolicy
+from wheelsched.client.encoding import decode_json, encode_object, format_instant, path_segment
+from wheelsched.client.job_options import NewJob, RetryPolicy, encode_payload
 from wheelsched.client.jobs import Jobs, Listed
 from wheelsched.client.queues import DeadLetters, Queues
 from wheelsched.client.schedule_warnings import log_warnings
@@ -269,7 +269,7 @@ def _encode(spec: Mapping[str, Any]) -> bytes:
     members = {name: format_instant(value) if name in _INSTANTS and isinstance(value, datetime) else value for name, value in spec.items()}
     template = members.get("job_template")
     if isinstance(template, Mapping) and "payload" in template:
-        members["job_template"] = msgspec.Raw(encode_object({**template, "payload": msgspec.Raw(encode_json(template["payload"]))}))
+        members["job_template"] = msgspec.Raw(encode_object({**template, "payload": encode_payload(template["payload"])}))
     return encode_object(members)
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from datetime import datetime
+from functools import lru_cache
 from operator import attrgetter
 from typing import Any, Final, TypedDict
 
@@ -15,6 +17,8 @@ from wheelsched.client.codec import Codec
 from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, wrong_argument
 from wheelsched.core.schemas.enums import OnConflictName, PriorityName
+
+log = logging.getLogger("wheelsched.client")
 
 
 class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
@@ -217,7 +221,29 @@ def time_of(run_at: datetime | str | None, delay_s: Seconds | None) -> dict[str,
 
 
 def payload_of(payload: Any) -> dict[str, Any]:
-    return {} if payload is None else {"payload": msgspec.Raw(encode_json(payload))}
+    return {} if payload is None else {"payload": encode_payload(payload)}
+
+
+def encode_payload(payload: Any) -> msgspec.Raw:
+    """Return the JSON of a payload that a caller has given for a job, a flow's task or a schedule."""
+    warn_if_job(payload)
+    return msgspec.Raw(encode_json(payload))
+
+
+def warn_if_job(payload: Any) -> None:
+    """Warn if a payload is itself a job. That is usually a mistake, but a program may mean to pass a job on."""
+    if isinstance(payload, NewJob):
+        _warn_of_job_as_payload(str(payload.queue))
+
+
+@lru_cache(maxsize=1_000)  # Warn once for each queue.
+def _warn_of_job_as_payload(queue: str) -> None:
+    log.warning(
+        "a payload is itself a job for the queue %r, so it is stored as data and will not run as a call; pass the result of new(...) "
+        "in place of the queue, as in schedules.put(name, call, cron=...) or jobs.create_many([call]), or pass payload=call.payload "
+        "to change only the arguments",
+        queue,
+    )
 
 
 def work_of(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -242,5 +268,5 @@ def _task(task: Mapping[str, Any]) -> msgspec.Raw:
     if not hasattr(task, "keys"):
         raise TypeError(f"a flow's task must be a mapping, not {type(task).__name__}; pass {{}}, or function.new(...).body() for a call")
     # A payload of None is one: left out, the task would have the flow's.
-    payload = {"payload": msgspec.Raw(encode_json(task["payload"]))} if "payload" in task else {}
+    payload = {"payload": encode_payload(task["payload"])} if "payload" in task else {}
     return msgspec.Raw(encode_object(work_of(task) | payload))

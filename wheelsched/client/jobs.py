@@ -31,6 +31,7 @@ from wheelsched.client.job_options import (
     RetryPolicy,
     Work,
     WorkOptions,
+    encode_payload,
     job_from_fields,
     payload_of,
     time_of,
@@ -397,7 +398,7 @@ class Jobs:
         members: dict[str, Any] = {name: _DEFAULTS.get(name) if value is None else value for name, value in changes.items()}
         body = time_of(members.pop("run_at", None), members.pop("delay_s", None))
         if "payload" in members:
-            body["payload"] = msgspec.Raw(encode_json(members.pop("payload")))
+            body["payload"] = encode_payload(members.pop("payload"))
         sent = await by_reference(
             self._calls, await seal_new_payload(self._calls, _path(job_id), encode_object({**body, **work_of(members)}))
         )

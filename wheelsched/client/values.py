@@ -57,7 +57,13 @@ def json_default(value: Any) -> Any:
     if isinstance(value, bytes | bytearray | memoryview | msgspec.Raw | set | frozenset):
         # Only a typed field can turn base64 or a list back into these, so elsewhere they are more likely a mistake.
         raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable; convert it to a string or a list")
-    return to_plain(value)
+    try:
+        return to_plain(value)
+    except TypeError as error:
+        if hasattr(type(value), "enqueue") and hasattr(type(value), "module_path"):
+            remedy = "call its enqueue(...), or to schedule it, register it with @app.function instead and pass function.new(...)"
+            raise TypeError(f"a task of Django's Tasks API is not JSON serializable, and has no new(...); {remedy}") from error
+        raise
 
 
 def _encode_custom(value: Any) -> Any:
