@@ -16,7 +16,18 @@ from wheelsched.client.codec import seal_request
 from wheelsched.client.codec_repeats import keep_unchanged_payloads, original_job, seal_new_payload
 from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment, wrong_argument
-from wheelsched.client.job_options import WORK, JobOptions, NewJob, Work, WorkOptions, is_function, payload_of, time_of, work_of
+from wheelsched.client.job_options import (
+    WORK,
+    JobOptions,
+    NewJob,
+    Work,
+    WorkOptions,
+    encode_payload,
+    is_function,
+    payload_of,
+    time_of,
+    work_of,
+)
 from wheelsched.client.schedule_warnings import log_warnings
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Backfilled, Job, Page, Preview, Runs, Schedule
@@ -220,7 +231,7 @@ class _Current(msgspec.Struct):
                     policy.pop("for_s", None)
                 fresh["retry"] = _raw({**policy, **fresh["retry"]})
             if "payload" in named:
-                fresh["payload"] = msgspec.Raw(encode_json(named["payload"]))
+                fresh["payload"] = encode_payload(named["payload"])
             body["job_template"] = _raw({**kept, **fresh})
             described = {name: value for name, value in kept.items() if name in ("payload", "payload_ref") and bytes(value) != b"null"}
             target = {"target": decoded(bytes(kept["target"]), dict[str, Any])} if "target" in kept else {}
@@ -406,7 +417,7 @@ class Schedules:
             idempotency_key: Repeating the request with the same key returns the original run.
             data_interval: The start and end of the period that the run should process.
         """
-        body = time_of(run_at, delay_s) | {name: msgspec.Raw(encode_json(value)) for name, value in payload.items()}
+        body = time_of(run_at, delay_s) | {name: encode_payload(value) for name, value in payload.items()}
         if data_interval is not None:
             body["data_interval"] = {"from": format_instant(data_interval[0]), "to": format_instant(data_interval[1])}
         whole = await seal_new_payload(self._calls, _path(name), encode_object(body))
