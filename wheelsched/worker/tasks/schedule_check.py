@@ -108,11 +108,12 @@ class ScheduleCheck:
 
 
 def _payload_problem(task: Task[Any], job: ClaimedJob) -> tuple[str | None, Problem, str] | None:
+    handler: object = task.handler
     # Any other exception may only mean that a validator needs what a hook or the handler's thread provides.
     with suppress(Exception):
-        if isinstance(task.handler, CallDispatcher):
+        if isinstance(handler, CallDispatcher):
             try:
-                task.handler.check_call(job.queue, job.payload)
+                handler.check_call(job.queue, job.payload)
             except (ImportError, TypeError) as error:
                 return name_in_payload(job), "missing" if isinstance(error, ImportError) else "arguments", str(error)
         elif (schema := task._types.payload) is not None:
