@@ -193,6 +193,8 @@ RUNS = [
     Run("stream highest --new --rates 20 --steps 2 --tenants 10 --seconds 1", measured("lateness p99 at 20 a second"), soak=True),
     Run("stream saturated --retention-s 12 --callers 2 --tenants 10 --groups 2", measured("saturated rate", "jobs purged"), soak=True),
     Run("recovery --freeze-s 1 --flood-s 2 --watch-s 3 --cpu-share 1 --rate 10", measured("capacity", "flood"), soak=True),
+    Run("schedule_check --schedules 100", measured("time of the deploy step") | {"lines too many or too few": 0}, soak=True),
+    Run("worker_memory --failures 2 --mib 1", measured("thread: memory at the start", "process: memory at the start"), soak=True),
     # This run has `--check`, because its limits describe how a worker must behave, and hold on a busy machine too.
     Run("worker_faults --jobs 2000 --abandon-s 1 --check", measured("jobs that had to fail") | {"jobs with the wrong outcome": 0}),
     Run(
