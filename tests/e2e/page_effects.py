@@ -205,6 +205,12 @@ def check_outbox(reader, client):
     assert results_in(client, "shipping", labels={"task": "store.ship"}) == ["shipped order 7"]
 
 
+@effect_of("changing-functions")
+def check_changing_functions(reader, client):
+    assert "the schedule invoice-17 cannot run 'shop.invoice' on the queue invoices: the application has no such handler" in reader.shown
+    assert result_of(client, client.schedules.run("invoice-17")) == "billed 17"
+
+
 @effect_of("running-workers")
 def check_running_workers(reader, client):
     assert client.schedules.get("invoices.billing.send_invoices").cron == "0 6 1 * *"
