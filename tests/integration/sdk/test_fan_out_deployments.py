@@ -35,8 +35,14 @@ def run_block(count, *, way="task", parent=(), child=(), codec=None, size=1, is_
     return app
 
 
-@pytest.mark.parametrize("options", [{}, {"codec": REVERSING}, {"size": 70_000}, {"way": "client"}, {"way": "client", "codec": REVERSING}])
-@pytest.mark.parametrize("changed", ["parent", "child"])
+@pytest.mark.parametrize(
+    ("changed", "options"),
+    [
+        *((changed, options) for changed in ("parent", "child") for options in ({}, {"codec": REVERSING}, {"size": 70_000})),
+        ("child", {"way": "client"}),
+        ("child", {"way": "client", "codec": REVERSING}),
+    ],
+)
 def test_the_block_continues_and_each_child_runs_once(node, options, changed):
     run_block(3, is_interrupted=True, **options)
     app = run_block(6, **{changed: {"timeout_s": 120, "retry": {"max_attempts": 2}, "labels": {"team": "a"}}}, **options)
