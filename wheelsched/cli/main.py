@@ -20,42 +20,55 @@ from wheelsched.cli.errors import FAILURE, reject_on_windows, run_and_report
 from wheelsched.cli.output import Output
 from wheelsched.core.platforms import use_utf8_output
 
-# name -> (module, attribute, one line of help)
-COMMANDS: Final = {
-    "dev": ("serve", "dev", "Run a single node for development."),
-    "serve": ("serve", "serve", "Run a node from a configuration file."),
-    "demo": ("demo.command", "demo", "Run jobs, kill the node midway, and check that none is lost."),
-    "top": ("top", "top", "Show queues and their problems, live."),
-    "check": ("check.command", "check", "Report failures and problems, also by mail or chat."),
-    "jobs": ("jobs", "jobs", "Create, inspect and change jobs."),
-    "blobs": ("blobs", "blobs", "Upload and download large payloads."),
-    "schedules": ("schedules", "schedules", "Manage recurring jobs."),
-    "forecast": ("forecast", "forecast", "Show the upcoming minutes with the most jobs due."),
-    "queues": ("queues", "queues", "Inspect, configure, pause and resume queues."),
-    "tasks": ("tasks", "tasks", "Show each task's successes, failures and durations."),
-    "workers": ("workers", "workers", "List the workers that were seen recently."),
-    "dead-letters": ("dead_letters", "dead_letters", "List, retry and discard jobs that failed permanently."),
-    "targets": ("callbacks", "targets", "Inspect and reset callback circuit breakers."),
-    "signing-secrets": ("callbacks", "signing_secrets", "Manage the secrets that sign callbacks."),
-    "events": ("events", "events", "Show or follow job events."),
-    "sinks": ("events", "sinks", "Manage webhooks that receive job events."),
-    "tenants": ("tenants", "tenants", "Manage tenants and their limits."),
-    "tokens": ("tokens", "tokens", "Manage API tokens."),
-    "audit": ("audit", "audit", "Show the audit log."),
-    "cluster": ("cluster", "cluster", "Inspect a cluster, and add or remove nodes."),
-    "backup": ("backup", "backup", "Back up a running node or cluster."),
-    "backups": ("continuous_backups", "backups", "Inspect continuous backups."),
-    "verify": ("backup", "verify", "Verify a backup, offline."),
-    "restore": ("backup", "restore", "Restore a backup into a new cluster."),
-    "import": ("importing.commands", "imports", "Import schedules from another scheduler."),
-    "worker": ("worker", "worker", "Run an application's handlers."),
-    "exec": ("programs.commands", "exec_program", "Run a program for each job in a queue."),
-    "crontab": ("programs.commands", "crontab", "Run a crontab on any number of machines."),
-    "config": ("config", "config", "Check a configuration file, or list all settings."),
-    "doctor": ("doctor", "doctor", "Check that this machine is ready to run a node."),
-    "completion": ("completion", "completion", "Print the completion script for bash, zsh or fish."),
-    "version": ("version", "version", "Print the version."),
+# heading -> name -> (module, attribute, one line of help)
+_GROUPS: Final = {
+    "Run": {
+        "dev": ("serve", "dev", "Run a single node for development."),
+        "serve": ("serve", "serve", "Run a node from a configuration file."),
+        "worker": ("worker", "worker", "Run an application's handlers."),
+        "exec": ("programs.commands", "exec_program", "Run a program for each job in a queue."),
+        "crontab": ("programs.commands", "crontab", "Run a crontab on any number of machines."),
+        "demo": ("demo.command", "demo", "Run jobs, kill the node midway, and check that none is lost."),
+    },
+    "Jobs": {
+        "jobs": ("jobs", "jobs", "Create, inspect and change jobs."),
+        "schedules": ("schedules", "schedules", "Manage recurring jobs."),
+        "queues": ("queues", "queues", "Inspect, configure, pause and resume queues."),
+        "dead-letters": ("dead_letters", "dead_letters", "List, retry and discard jobs that failed permanently."),
+        "blobs": ("blobs", "blobs", "Upload and download large payloads."),
+        "targets": ("callbacks", "targets", "Inspect and reset callback circuit breakers."),
+        "import": ("importing.commands", "imports", "Import schedules from another scheduler."),
+    },
+    "Monitor": {
+        "top": ("top", "top", "Show queues and their problems, live."),
+        "check": ("check.command", "check", "Report failures and problems, also by mail or chat."),
+        "workers": ("workers", "workers", "List the workers that were seen recently."),
+        "tasks": ("tasks", "tasks", "Show each task's successes, failures and durations."),
+        "forecast": ("forecast", "forecast", "Show the upcoming minutes with the most jobs due."),
+        "events": ("events", "events", "Show or follow job events."),
+        "sinks": ("events", "sinks", "Manage webhooks that receive job events."),
+    },
+    "Access": {
+        "tenants": ("tenants", "tenants", "Manage tenants and their limits."),
+        "tokens": ("tokens", "tokens", "Manage API tokens."),
+        "signing-secrets": ("callbacks", "signing_secrets", "Manage the secrets that sign callbacks."),
+        "audit": ("audit", "audit", "Show the audit log."),
+    },
+    "Cluster and backups": {
+        "cluster": ("cluster", "cluster", "Inspect a cluster, and add or remove nodes."),
+        "backup": ("backup", "backup", "Back up a running node or cluster."),
+        "backups": ("continuous_backups", "backups", "Inspect continuous backups."),
+        "verify": ("backup", "verify", "Verify a backup, offline."),
+        "restore": ("backup", "restore", "Restore a backup into a new cluster."),
+    },
+    "Set up": {
+        "config": ("config", "config", "Check a configuration file, or list all settings."),
+        "doctor": ("doctor", "doctor", "Check that this machine is ready to run a node."),
+        "completion": ("completion", "completion", "Print the completion script for bash, zsh or fish."),
+        "version": ("version", "version", "Print the version."),
+    },
 }
+COMMANDS: Final = {name: command for commands in _GROUPS.values() for name, command in commands.items()}
 _POSIX_COMMANDS: Final = ("serve", "restore", "exec", "crontab")
 
 
@@ -87,7 +100,13 @@ class _LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, _, text) in COMMANDS.items()])
+            width = max(map(len, COMMANDS))  # All groups share one column.
+            for number, (heading, commands) in enumerate(_GROUPS.items()):
+                if number:
+                    formatter.write_paragraph()
+                formatter.write_heading(heading)
+                with formatter.indentation():
+                    formatter.write_dl([(name.ljust(width), text) for name, (_, _, text) in commands.items()])
 
 
 @click.group(

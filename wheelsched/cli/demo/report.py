@@ -15,7 +15,7 @@ from rich.panel import Panel
 from rich.text import Text
 
 from wheelsched.cli import flows
-from wheelsched.cli.demo.workload import FAILING_CALLBACK, KIND_BY_NAME, RECEIVER_FAILURES, DemoJobKind
+from wheelsched.cli.demo.workload import FAILING_CALLBACK, KIND_BY_NAME, RECEIVER_FAILURES, DemoJobKind, label_of
 from wheelsched.cli.output import table_lines
 from wheelsched.cli.queues import seconds
 
@@ -228,8 +228,11 @@ def print_report(account: DemoResults, screen: Console) -> None:
 
 def _table(account: DemoResults) -> Group:
     rows: list[tuple[object, ...]] = []
-    groups = [(name, jobs) for name, jobs in account.by_kind.items() if name != FAILING_CALLBACK.name]
-    groups += [("all of the above", account.expected_on_time), (f"{FAILING_CALLBACK.name} *", account.by_kind[FAILING_CALLBACK.name])]
+    groups = [(label_of(name), jobs) for name, jobs in account.by_kind.items() if name != FAILING_CALLBACK.name]
+    groups += [
+        ("all of the above", account.expected_on_time),
+        (f"{label_of(FAILING_CALLBACK.name)} *", account.by_kind[FAILING_CALLBACK.name]),
+    ]
     for name, jobs in groups:
         late = account.lateness(jobs, during_outage=False)
         rows.append(
@@ -246,7 +249,7 @@ def _table(account: DemoResults) -> Group:
                 seconds(late[-1] if late else None),
             )
         )
-    columns = ("KIND", ">CREATED", ">SUCCEEDED", ">DEAD", ">ATTEMPTS", ">LOST", ">RUN TWICE", ">LATE P50", ">LATE P99", ">LATE MAX")
+    columns = ("KIND", ">CREATED", ">SUCCEEDED", ">DEAD", ">ATTEMPTS", ">LOST", ">REPEATS", ">LATE P50", ">LATE P99", ">LATE MAX")
     return Group(
         Text("Every job accounted for", style="italic"),
         Text.from_ansi("\n".join(table_lines(columns, rows)), no_wrap=True),
@@ -365,17 +368,17 @@ def _verdict(account: DemoResults) -> Text:
         f"{account.replayed} create requests were repeated with their idempotency key: {account.replay_mistakes} made a second job\n"
     )
     if account.good:
-        text.append(f"{len(account.finished)} jobs, 0 lost, 0 run twice without cause", style="bold green")
+        text.append(f"{len(account.finished)} jobs, 0 lost, 0 unexpected repeats", style="bold green")
     else:
         text.append(
-            f"{account.lost} lost, {account.run_twice} run twice without cause, {account.replay_mistakes} created twice, "
-            f"{account.unknown_jobs} unexpected",
+            f"{account.lost} lost, {account.run_twice} unexpected repeats, {account.replay_mistakes} created twice, "
+            f"{account.unknown_jobs} never requested",
             style="bold red",
         )
         for one in [one for one in account.finished if one.lost or one.run_twice][:10]:
             status = "unknown to the node" if one.job is None else one.job["status"]
             outcomes = ", ".join(attempt["outcome"] for attempt in one.attempts) or "none"
-            text.append(f"\n  {one.job_id} ({one.kind.name}): {status}; attempts: {outcomes}; runs: {len(one.runs)}")
+            text.append(f"\n  {one.job_id} ({label_of(one.kind.name)}): {status}; attempts: {outcomes}; runs: {len(one.runs)}")
     return text
 
 
@@ -415,11 +418,11 @@ def draw_lateness(account: DemoResults, path: Path) -> bool:
         points = [(at(one.fire_at_s), max(late * 1_000, 0.1)) for one in jobs if (late := one.lateness_s) is not None]
         if points:
             due_s, late_ms = zip(*points, strict=True)
-            axes.scatter(due_s, late_ms, s=14, color=colour, alpha=0.8, label=f"{name} ({len(jobs)})")
+            axes.scatter(due_s, late_ms, s=14, color=colour, alpha=0.8, label=f"{label_of(name)} ({len(jobs)})")
     axes.set_yscale("log")
     axes.set_xlabel("fire_at, seconds since the start")
     axes.set_ylabel("lateness, ms (log)")
-    axes.set_title(f"wheelsched demo: {len(account.finished)} jobs, {account.lost} lost, {account.run_twice} run twice without cause")
+    axes.set_title(f"wheelsched demo: {len(account.finished)} jobs, {account.lost} lost, {account.run_twice} unexpected repeats")
     axes.grid(True, which="major", alpha=0.3)
     axes.legend(loc="upper right", fontsize=8)
     figure.tight_layout()

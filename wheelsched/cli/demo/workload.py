@@ -64,6 +64,21 @@ KINDS: Final = (
 STEADY: Final = DemoJobKind("through the kill", 60, 0, 0, {})
 FLOW_TASK: Final = DemoJobKind("tasks of a flow", 4, 0, 0, {}, run_s=1.0)
 
+# A kind's name is a key of the JSON report, so it cannot change. These are printed instead.
+_LABELS: Final = {
+    "at once": "due immediately",
+    "called by URL": "HTTP callback",
+    "receiver is down": "callback to a failing receiver",
+    "at work at the kill": "running when the node was killed",
+    "fails for ever": "always fails",
+    "through the kill": "enqueued during the outage",
+}
+
+
+def label_of(kind_name: str) -> str:
+    return _LABELS.get(kind_name, kind_name)
+
+
 KIND_BY_NAME: Final = {kind.name: kind for kind in (*KINDS, STEADY, FLOW_TASK)}
 
 
