@@ -1,11 +1,12 @@
 """`make docs`: the site in build/html and the manual page in build/man. A warning, such as a link that leads nowhere, fails it.
 
-The pages are copied in the layout of the repository, so that the same relative links work in both. The README is the front page, and its
-table of pages is the navigation. The lists of endpoints, commands, settings and metrics exist only in the site.
+The pages are copied in the layout of the repository, so that the same relative links work in both. The README is the front page, and the
+lists in docs/README.md are the navigation. The lists of endpoints, commands, settings and metrics exist only in the site.
 """
 
 from __future__ import annotations
 
+import posixpath
 import re
 import shutil
 import sys
@@ -38,9 +39,11 @@ SETTINGS = {
 }
 
 
-def navigation(readme: str, generated: list[str]) -> str:
-    rows = re.findall(r"^\| (\w[^|]*) \| (\[.*) \|$", readme.partition("\n## Documentation\n")[2], re.MULTILINE)
-    groups = {caption: [f"{title} <{page}>" for title, page in re.findall(r"\[(.*?)\]\((.*?)\.md\)", links)] for caption, links in rows}
+def navigation(index: str, generated: list[str]) -> str:
+    groups = {"The manual": ["Index <docs/README>"]}
+    for section in index.split("\n## ")[1:]:
+        links = re.findall(r"^- \[(.*?)\]\((.*?)\.md\)", section, re.MULTILINE)
+        groups[section.partition("\n")[0]] = [f"{title} <{posixpath.normpath(f'docs/{page}')}>" for title, page in links]
     groups["Reference"] += generated
     return "".join(toctree(pages, f":caption: {caption}") for caption, pages in groups.items())
 
@@ -58,7 +61,7 @@ def gather() -> None:
     generated = {f"docs/reference/{name}": text for name, text in draw_reference.pages().items()}
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     added = {
-        "index": readme + navigation(readme, list(generated)),
+        "index": readme + navigation((ROOT / "docs/README.md").read_text(encoding="utf-8"), list(generated)),
         "docs/architecture": toctree(["contributing/decisions/*"], ":glob:"),
         "docs/reference/metrics": draw_metrics.drawn(),
     }

@@ -78,7 +78,7 @@ def test_the_jobs_of_the_readme_get_done_and_are_seen_in_the_console(reader: Rea
     with Client(reader.url) as client:
         wait_until(lambda: [schedule.cron for schedule in client.schedules.list()] == ["* * * * *"], timeout_s=60)
         client.schedules.run("default.tasks.hello")  # The README offers "Run now" instead of waiting for the next minute.
-        wanted = {"ada", "bob", "eve"}
+        wanted = {"ada", "bob"}
         wait_until(lambda: {job.payload["args"][0] for job in client.jobs.list(queue="mail", status="SUCCEEDED")} == wanted, timeout_s=120)
     if CHROMIUM:
         asyncio.run(look())

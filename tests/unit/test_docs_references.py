@@ -128,11 +128,12 @@ def test_source_files_and_folders_named_in_pages_exist(page: Path) -> None:
     assert not [name for name in named if not (ROOT / name).exists() and not (package / name).exists()]
 
 
-def test_the_readme_lists_every_page() -> None:
-    """Its table is the navigation of the site. It omits a page that only keeps a released path working."""
-    table = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Documentation\n")[2]
-    pages = [page.relative_to(ROOT) for pattern in ("docs/*.md", "docs/*/*.md") for page in ROOT.glob(pattern)]
-    assert [str(page) for page in pages if f"({page})" not in table] == ["docs/importing.md", "docs/reference/node.md"]
+def test_the_index_has_a_line_for_every_page() -> None:
+    """Its lists are the navigation of the site. It omits a page that only keeps a released path working."""
+    index = (ROOT / "docs/README.md").read_text(encoding="utf-8")
+    listed = {"README.md", *re.findall(r"^- \[.*?\]\((.*?)\): \S", index, re.MULTILINE)}
+    pages = {page.relative_to(ROOT / "docs").as_posix() for pattern in ("docs/*.md", "docs/*/*.md") for page in ROOT.glob(pattern)}
+    assert pages - listed == {"importing.md", "reference/node.md"}
 
 
 @pytest.mark.slow
