@@ -211,12 +211,6 @@ def check_changing_functions(reader, client):
     assert result_of(client, client.schedules.run("invoice-17")) == "billed 17"
 
 
-@effect_of("running-workers")
-def check_running_workers(reader, client):
-    assert client.schedules.get("invoices.billing.send_invoices").cron == "0 6 1 * *"
-    result_of(client, client.schedules.run("invoices.billing.send_invoices"))
-
-
 @effect_of("apscheduler-rq")
 def check_apscheduler_guide(reader, client):
     with reader.names["worker_thread"]():

@@ -172,7 +172,7 @@ def test_the_guides_example_gets_its_callback_and_rejects_invalid_signatures(
 ) -> None:
     (port,) = free_ports(1)
     source = tmp_path / {"go": "main.go", "java": "Shop.java"}[build.language]
-    (example,) = [block.text for block in BLOCKS if block.language == build.language]
+    (example,) = [path.read_text() for path in (ROOT / "docs/examples/callbacks").glob(f"*.{build.language}")]
     source.write_text(example.replace("9000", str(port)).replace('"hooks"', f'"hooks-{port}"'))
     command = [*QUICK_JVM, "java", source]
     if build.language == "go":

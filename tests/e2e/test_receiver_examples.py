@@ -107,7 +107,7 @@ def test_the_go_and_java_receivers_blame_the_right_side_and_accept_a_large_body(
     if not shutil.which({"go": "go", "java": "javac"}[language]):
         pytest.skip(f"needs the compiler for {language}; see .ci/install-tools")
     (port,) = free_ports(1)
-    (example,) = [block.text for block in all_blocks_of(ROOT / "docs/other-languages.md") if block.language == language]
+    example = (ROOT / "docs/examples/callbacks" / source).read_text()
     (tmp_path / source).write_text(example.replace("9000", str(port)))
     run(*build, source, cwd=tmp_path)
     large_body = json.dumps("x" * 2_000_000)
