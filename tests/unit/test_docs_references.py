@@ -23,7 +23,7 @@ LOOK_UPS = {
     "timeout": "workers",
     "circuit breaker": "callbacks",
     "DST": "schedules",
-    "transaction": "frameworks",
+    "transaction": "outbox",
     "result": "jobs",
     "rate limit": "queues",
     "dead letter": "retries",
