@@ -21,7 +21,7 @@ from wheelsched.cli.options import DURATION, JSON, KEY, TIME, CommandContext, gi
 from wheelsched.cli.output import Output, print_notice
 from wheelsched.cli.schedule_export import print_export
 from wheelsched.cli.schedule_files import put_from_file
-from wheelsched.client.schedule_warnings import is_logged
+from wheelsched.client.schedule_warnings import suppressing_warnings
 from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy
 
@@ -167,7 +167,7 @@ def create(session: CommandContext, name: str, key: str | None, **options: Any) 
       wheelsched schedules create report --cron "0 9 * * MON-FRI" --zone Europe/Berlin --queue reports
       wheelsched schedules create poll --every 15m --queue feeds --overlap forbid
     """
-    _report(session, once(session, session.client.schedules.create, name, key=key, **_whole(options)))
+    _report(session, lambda: once(session, session.client.schedules.create, name, key=key, **_whole(options)))
 
 
 @schedules.command()
@@ -201,7 +201,7 @@ def put(session: CommandContext, name: str | None, source: IO[bytes] | None, onl
         raise click.UsageError("--dry-run and --only-missing need --from")
     if name is None:
         raise click.UsageError("NAME is missing: wheelsched schedules put NAME")
-    _report(session, session.remote.call_json(session.client.schedules.put, name, **_whole(options)))
+    _report(session, lambda: session.remote.call_json(session.client.schedules.put, name, **_whole(options)))
     return OK
 
 
@@ -237,15 +237,20 @@ def set_(session: CommandContext, name: str, unset: tuple[str, ...], if_version:
         changes["target"] = merge_target(current["job_template"].get("target", {}), changes.get("target", {}), of_target)
     if not changes:
         raise click.UsageError('nothing to change; give at least one option, such as --cron "30 9 * * *"')
-    _report(session, session.remote.call_json(session.client.schedules.set, name, if_version=if_version, **changes))
+    _report(session, lambda: session.remote.call_json(session.client.schedules.set, name, if_version=if_version, **changes))
 
 
-def _report(session: CommandContext, schedule: dict[str, Any]) -> None:
-    """Print a schedule that was just stored, with its next run. The client has logged most of its warnings, which go to stderr."""
+def _report(session: CommandContext, store: Callable[[], dict[str, Any]]) -> None:
+    """Call `store`, and print the schedule that it returns, with its next run and its warnings.
+
+    Scripts read the warnings as `note:` lines on stdout. With `--json`, the client logs them to stderr instead.
+    """
     output = session.output
     if output.as_json:
-        output.document(schedule)
+        output.document(store())
         return
+    with suppressing_warnings():
+        schedule = store()
     zone = f" {schedule['time_zone']}" if schedule.get("time_zone") else ""
     paused = ", paused" if schedule.get("paused") else ", in shadow mode" if schedule.get("shadow") else ""
     timing = schedule["words"].lower() if schedule.get("every_s") and schedule.get("words") else when(schedule)
@@ -253,8 +258,7 @@ def _report(session: CommandContext, schedule: dict[str, Any]) -> None:
     if schedule.get("next_runs"):
         output.say(f"  next {_both(schedule, 0)}")
     for warning in schedule.get("warnings") or ():
-        if not is_logged(warning):
-            output.say(f"  note: {warning}")
+        output.say(f"  note: {warning}")
 
 
 def _both(found: Mapping[str, Any], index: int) -> str:

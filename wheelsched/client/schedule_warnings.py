@@ -19,10 +19,7 @@ _MINUTE_0_ADVICE: Final = "most schedules run at minute 0"
 
 _logged_kinds: dict[str, object] = {}
 _reword: Final[ContextVar[Callable[[str], str]]] = ContextVar("reword_schedule_warning", default=str)
-
-
-def is_logged(warning: str) -> bool:
-    return not warning.startswith(_MINUTE_0_ADVICE)
+_is_suppressed: Final = ContextVar("suppress_schedule_warnings", default=False)
 
 
 def kind_of(warning: str) -> str:
@@ -35,7 +32,11 @@ def kind_of(warning: str) -> str:
 
 def log_warnings(name: str, warnings: Iterable[str]) -> None:
     """Log each warning of the schedule `name` whose kind is new, because a program may store millions of similar schedules."""
-    for warning in filter(is_logged, warnings):
+    if _is_suppressed.get():
+        return
+    for warning in warnings:
+        if warning.startswith(_MINUTE_0_ADVICE):
+            continue
         claim = object()
         # `setdefault` is atomic, so only one thread gets its own claim back.
         if len(_logged_kinds) < KINDS_MAX and _logged_kinds.setdefault(kind_of(warning), claim) is claim:
@@ -50,3 +51,13 @@ def rewording_warnings(reword: Callable[[str], str]) -> Iterator[None]:
         yield
     finally:
         _reword.reset(token)
+
+
+@contextmanager
+def suppressing_warnings() -> Iterator[None]:
+    """Log no warnings in this block, for a caller that shows them itself."""
+    token = _is_suppressed.set(True)
+    try:
+        yield
+    finally:
+        _is_suppressed.reset(token)

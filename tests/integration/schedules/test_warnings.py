@@ -221,12 +221,8 @@ async def command(node, folder, *arguments):
 
 @pytest.mark.parametrize(
     "arguments",
-    [
-        ["schedules", "put", "s", "--queue", "q", "--cron", STEP],
-        ["schedules", "put", "--from", "many.jsonl"],
-        ["worker", "periodic:app", "--schedules", "sync"],
-    ],
-    ids=["put", "put --from", "sync"],
+    [["schedules", "put", "--from", "many.jsonl"], ["worker", "periodic:app", "--schedules", "sync"]],
+    ids=["put --from", "sync"],
 )
 async def test_a_command_prints_a_kind_once_on_stderr(tmp_path, arguments):
     (tmp_path / "many.jsonl").write_text("".join(json.dumps(spec(name=f"s{number}")) + "\n" for number in range(3)))
@@ -238,9 +234,32 @@ async def test_a_command_prints_a_kind_once_on_stderr(tmp_path, arguments):
     assert (out.count(STEP_TEXT), err.count(STEP_TEXT), err.count("minute 0")) == (0, 1, 0)
 
 
-async def test_json_output_is_only_the_response(tmp_path):
+@pytest.mark.parametrize("verb", ["create", "put", "set"])
+async def test_a_command_prints_every_warning_as_a_note_on_stdout_only(tmp_path, verb):
     async with served() as (node, client):
-        out, err = await command(node, tmp_path, "schedules", "create", "s", "--queue", "q", "--cron", STEP, "--json")
+        if verb == "set":
+            await client.schedules.put("s", "q")
+        out, err = await command(node, tmp_path, "schedules", verb, "s", "--queue", "q", "--cron", "*/90 */30 1 * MON")
+        warnings = (await client.schedules.get("s")).warnings
+    assert len(warnings) == 4  # minute 0, two steps, which are of one kind, and the day fields
+    assert out.splitlines()[2:] == [f"  note: {warning}" for warning in warnings]
+    assert [warning for warning in warnings if warning in err] == []
+
+
+async def test_a_printed_note_does_not_stop_a_later_warning_from_being_logged(logged):
+    async with served() as (node, client):
+        await run(node, "put", "printed", "--queue", "q", "--cron", STEP)
+        await client.schedules.put("logged", "q", cron=STEP)
+    (message,) = logged()
+    assert message.startswith("schedule logged")
+
+
+@pytest.mark.parametrize("verb", ["create", "put", "set"])
+async def test_json_output_is_only_the_response(tmp_path, verb):
+    async with served() as (node, client):
+        if verb == "set":
+            await client.schedules.put("s", "q")
+        out, err = await command(node, tmp_path, "schedules", verb, "s", "--queue", "q", "--cron", STEP, "--json")
         assert json.loads(out) == await client.get_schedule("s")
     assert err.count(STEP_TEXT) == 1
 
