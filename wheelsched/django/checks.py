@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from datetime import UTC, datetime
+from typing import Any, Final
 
 from django.apps import apps
 from django.conf import settings
@@ -11,9 +12,13 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
+from wheelsched.client import NewJob
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.schemas.base import check_name
 from wheelsched.django.conf import get_outbox_databases
+from wheelsched.outbox.rows import build_row
+
+_KEYS: Final = ("BACKEND", "QUEUES", "OPTIONS")
 
 
 def check_backends(**_: Any) -> list[Any]:
@@ -46,9 +51,26 @@ def _find_problems(backend: Any) -> Iterator[tuple[str, str]]:
             yield "W002", f"{name}: {error.detail}"
     if (problem := find_shared_queue(backend)) is not None:
         yield "W003", problem
+    if (problem := find_missing_outbox(backend)) is not None:
+        yield "W004", problem
+    params = settings.TASKS[backend.alias]
+    if params["BACKEND"].startswith("wheelsched."):  # A subclass may have keys of its own.
+        for key in params:
+            if key not in _KEYS:
+                yield "W005", f"{name} ignores the key {key!r}; it takes {', '.join(_KEYS)}, and options such as outbox belong in OPTIONS"
+    try:
+        job = NewJob("default", retry=backend.options.get("retry"), timeout_s=backend.options.get("timeout_s"))
+        build_row(job, datetime.now(UTC))  # applies the node's rules without a node
+    except (TypeError, ValueError) as error:
+        yield "W006", f"{name} has invalid OPTIONS: {error}"
+
+
+def find_missing_outbox(backend: Any) -> str | None:
+    """Return what is wrong if `backend` has the option `outbox`, but no worker could relay its tasks."""
     if backend.options.get("outbox") and not (apps.is_installed("wheelsched.django") and get_outbox_databases()):
         remedy = "list wheelsched.django in INSTALLED_APPS, and a database in WHEELSCHED['OUTBOX_DATABASES']"
-        yield "W004", f"{name} has the option outbox, but the project has no outbox; {remedy}"
+        return f"TASKS[{backend.alias!r}] has the option outbox, but the project has no outbox; {remedy}"
+    return None
 
 
 def find_shared_queue(backend: Any) -> str | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from datetime import timedelta
 from typing import Any, Final, TypeVar
 
 from django.apps import apps
@@ -53,6 +54,12 @@ def _insert(alias: str, rows: Sequence[NewRow]) -> None:
 def get_outbox(alias: str) -> Outbox:
     """Return the outbox in the database `alias`."""
     return Outbox(_DjangoStorage(alias))
+
+
+def count_waiting(alias: str, *, longer_than_s: float) -> int:
+    """Return how many rows in the database `alias` have waited that long for a relay. Rejected rows do not count."""
+    before = timezone.now() - timedelta(seconds=longer_than_s)
+    return int(_model().objects.using(alias).filter(error=None, created_at__lt=before).count())
 
 
 def _model() -> Any:

@@ -1,5 +1,6 @@
 """Tests of the Tasks API's backend for Django's own runner. `test_django_backend.py` runs them in the example, with two databases."""
 
+import io
 import pickle
 import uuid
 from contextlib import contextmanager
@@ -11,11 +12,13 @@ from unittest.mock import patch
 from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
 from django.db import transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 from django.utils import timezone
 from shop.tasks import task
 
+from wheelsched.client import RetryPolicy
 from wheelsched.core.errors import RunAtTooFar
 from wheelsched.django import Backend, app, task_outbox
 from wheelsched.django.backend import register_handlers
@@ -219,6 +222,30 @@ class Results(WithNode, TestCase):
         self.assertEqual(sorted(end.result for end in self.node.work_off(changed)), [1, 1, 2, 2])
 
 
+class Mistakes(WithNode, TestCase):
+    def test_the_command_reports_rows_that_no_worker_has_relayed(self):
+        def run():
+            call_command("wheelsched", "outbox", stdout=(out := io.StringIO()), stderr=(err := io.StringIO()))
+            return out.getvalue(), err.getvalue()
+
+        for number in range(4):
+            echo.enqueue(number)
+        self.assertEqual(run(), (listing := "default: no rejected rows\norders: no rejected rows\n", ""))
+        old = list(OutboxRow.objects.values_list("id", flat=True))[:3]
+        OutboxRow.objects.filter(id__in=old).update(created_at=timezone.now() - timedelta(hours=1))
+        self.assertEqual(run()[0], listing)
+        OutboxRow.objects.filter(id=old[0]).update(error="rejected")
+        self.assertRegex(run()[1], r"^default: rows that have waited for more than 60 s: 2; .*--no-outbox.*\n$")
+        self.assertEqual((Relay(get_outbox("default"), get_client()).flush(), run()[1]), (3, ""))
+
+    def test_the_option_names_the_missing_application(self):
+        result = echo.enqueue(1)
+        with self.modify_settings(INSTALLED_APPS={"remove": "wheelsched.django"}):
+            self.assertRaisesRegex(ImproperlyConfigured, "INSTALLED_APPS", echo.enqueue, 2)
+            self.assertRaisesRegex(ImproperlyConfigured, "INSTALLED_APPS", echo.get_result, result.id)
+        self.assertEqual(self.run_tasks(), [1])
+
+
 class EachApi(WithNode, TestCase):
     @contextmanager
     def assert_raises_all(self, *classes):
@@ -288,6 +315,27 @@ class Checks(SimpleTestCase):
         with with_outboxes():
             (warning,) = self.warnings_of(default=OURS | {"OPTIONS": {"outbox": True}})
         self.assertIn("W004", warning)
+
+    def test_a_key_that_the_backend_ignores_is_reported(self):
+        for key, value in (("outbox", True), ("OPTION", {"outbox": True}), ("ENQUEUE_ON_COMMIT", True)):
+            (warning,) = self.warnings_of(default=OURS | {key: value})
+            self.assertRegex(warning, f"W005.*ignores the key '{key}'.*OPTIONS")
+
+    def test_an_option_that_would_fail_every_enqueue_is_reported(self):
+        for options, problem in (
+            ({"retry": {"max_atempts": 3}}, "did you mean max_attempts"),
+            ({"retry": {"max_attempts": 0}}, "max_attempts"),
+            ({"retry": 3}, "retry"),
+            ({"timeout_s": "5"}, "timeout_s"),
+            ({"timeout_s": -1}, "timeout_s"),
+        ):
+            (warning,) = self.warnings_of(default=OURS | {"OPTIONS": options})
+            self.assertRegex(warning, f"W006.*{problem}")
+
+    def test_valid_options_pass(self):
+        for retry in ({"max_attempts": 3, "initial_backoff_s": timedelta(seconds=1)}, RetryPolicy(max_attempts=3), None):
+            options = {"retry": retry, "timeout_s": timedelta(minutes=1), "processes": True, "outbox": True}
+            self.assertEqual(self.warnings_of(default=OURS | {"QUEUES": ["default"], "OPTIONS": options}), [])
 
     def test_the_backend_reports_for_itself_if_our_application_is_not_installed(self):
         with override_settings(TASKS={"default": OURS, "mail": OURS}), patch("django.apps.apps.is_installed", return_value=False):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -12,10 +12,13 @@ from django.core.management.base import BaseCommand, CommandError
 
 from wheelsched.core.errors import WheelschedError
 from wheelsched.django.conf import get_outbox_databases
-from wheelsched.django.outbox import get_outbox
+from wheelsched.django.outbox import count_waiting, get_outbox
 from wheelsched.django.worker import APP_NAME, OUTBOXES_NAME
 from wheelsched.worker.command import run_worker
 from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
+
+# A running relay takes a row within a second, and the row of a relay that has died within its lease.
+_OVERDUE_S: Final = 60
 
 
 class Command(BaseCommand):
@@ -32,7 +35,9 @@ class Command(BaseCommand):
         add_arguments(worker)
         worker.add_argument("--noreload", action="store_false", dest="reload", default=None, help="Do not reload, even if DEBUG is on.")
         worker.add_argument("--no-outbox", action="store_true", help="Leave the outbox to other workers.")
-        outbox = commands.add_parser("outbox", help="List the first 100 rejected rows of the outbox.")
+        outbox = commands.add_parser(
+            "outbox", help="List the first 100 rejected rows of the outbox, and warn of rows that are not relayed."
+        )
         outbox.add_argument("--retry", action="store_true", help="Let the relay try all rejected rows again.")
         for command in (worker, outbox):
             # Django has applied these before the command runs. Its own parser accepts them only before the subcommand.
@@ -72,6 +77,9 @@ class Command(BaseCommand):
                 self._say(f"{alias}: row {row.id}: {row.error!r}")
             if not rows:
                 self._say(f"{alias}: no rejected rows")
+            if count := count_waiting(alias, longer_than_s=_OVERDUE_S):
+                remedy = "run a worker without --no-outbox, or look for outbox_relay_failed in its log"
+                self.stderr.write(f"{alias}: rows that have waited for more than {_OVERDUE_S} s: {count}; {remedy}")
 
     def _say(self, text: str) -> None:
         self.stdout.write(text)
