@@ -16,6 +16,7 @@ from apscheduler.triggers.cron import CronTrigger
 
 from tests.harness.pages import ROOT, blocks_of
 from wheelsched.client import Client
+from wheelsched.core.errors import InvalidRequest
 from wheelsched.testing import open_test_node
 from wheelsched.worker import App, current_job
 
@@ -116,6 +117,46 @@ async def test_the_times_differ_at_a_dst_change_as_the_guide_says(row, stored_at
         assert max(Counter(at.astimezone(ZoneInfo(zone)).replace(tzinfo=None) for at in theirs).values()) == 2
 
 
+def statement_for(theirs):
+    """Return the first call that the table "Manage schedules" gives for APScheduler's call `theirs`."""
+    (rows,) = tables_under(GUIDE, "Manage schedules")
+    (cell,) = (ours for their_cell, ours, _ in rows if theirs in code_in(their_cell))
+    return code_in(cell)[0]
+
+
+@pytest.mark.parametrize("hours", [0, 5, 15], ids=["now", "within the interval", "beyond the interval"])
+async def test_moving_the_next_run_of_an_interval_gives_the_same_times_as_in_apscheduler(hours):
+    now = datetime(2027, 1, 4, 10, 7, tzinfo=UTC)
+    later, start = now + timedelta(hours=hours), now - timedelta(hours=2)
+    job = BackgroundScheduler(timezone=UTC).add_job(int, "interval", hours=6, start_date=start).modify(next_run_time=later)
+    expected = [job.next_run_time]
+    while len(expected) < 6:
+        expected.append(job.trigger.get_next_fire_time(expected[-1], expected[-1]))
+    async with node_at(now) as node:
+        names = {"client": node.client, "name": "s", "later": later}
+        stored = await node.client.schedules.put("s", "q", every_s=6 * 3600, anchor_at=start)
+        if later == now:
+            run = await eval(statement_for("modify_job(name, next_run_time=now)"), names)
+            assert (run.fire_at, (await node.client.schedules.get("s")).next_runs) == (expected.pop(0), stored.next_runs)
+        moved = await eval(statement_for("modify_job(name, next_run_time=later)"), names)
+    assert list(moved.next_runs) == expected[:5]
+
+
+async def test_the_guides_notes_on_zones_pauses_and_manual_schedules_are_right():
+    async with node_at("2027-01-04T10:07:00Z") as node:
+        schedules = node.client.schedules
+        with pytest.raises(InvalidRequest, match="time_zone and every_s"):
+            await schedules.put("s", "q", every_s=60, time_zone="Asia/Tokyo")
+        await schedules.put("s", "q", cron="5 9 * * *", time_zone="Asia/Tokyo")
+        await schedules.set("s", every_s=60)
+        assert (await schedules.set("s", cron="5 9 * * *")).time_zone == "UTC"
+        await schedules.pause("s")
+        await schedules.run("s")
+        assert [(await schedules.put("s", "q", every_s=60, **more)).paused for more in ({}, {"paused": False})] == [True, False]
+        assert (await schedules.put("s", "q")).next_runs == ()
+        assert (await schedules.run("s")).status == "QUEUED"
+
+
 async def runs_after_an_outage(options, *, of_node=False):
     """Return the scheduled times of the runs that start when a five-minute schedule resumes at 13:02, after three hours."""
     app = App()
@@ -185,6 +226,14 @@ def test_a_worker_inside_an_application_finishes_its_job_after_a_signal(node, tm
         done = run_embedded_worker(node, tmp_path, recipe, MAIN[recipe])
         assert done.returncode == status, done.stderr
         assert (client.jobs.get(job.job_id).result, len(client.jobs.attempts(job.job_id))) == ("finished", 1)
+
+
+def test_the_guides_line_keeps_a_workers_events_off_stdout(node, tmp_path):
+    (line,) = re.findall(r"`(structlog\.configure[^`]+)`", GUIDE.read_text(encoding="utf-8"))
+    with Client() as client:
+        job = client.jobs.create("bot", {"task": "bot.interrupt", "args": [int(signal.SIGTERM)]})
+        done = run_embedded_worker(node, tmp_path, "worker_thread", f"import logging, structlog\n{line}\nmain()")
+        assert (done.stdout, client.jobs.get(job.job_id).result) == ("", "finished")
 
 
 @pytest.mark.parametrize("recipe", LEAVE_AT_ONCE)
