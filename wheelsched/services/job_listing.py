@@ -194,7 +194,9 @@ class JobScanner:
 
     def _row_search(self, wanted: JobFilter) -> PayloadSearch | None:
         """Return the search by which rows may be skipped. Skipping moves a page's cursor, so it must not depend on hidden content."""
-        if not wanted.payload or (wanted.hides_private and self._privacy.has_private_queue(wanted.tenant)):
+        if not wanted.payload or wanted.token_queues is not None:
+            return None
+        if wanted.hides_private and self._privacy.has_private_queue(wanted.tenant):
             return None
         return payload_search(wanted.payload)
 

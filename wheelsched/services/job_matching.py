@@ -12,7 +12,7 @@ from wheelsched.model.schedules import ScheduleRunCause, ScheduleRunPhase
 from wheelsched.model.states import FINAL, Status
 from wheelsched.services.error_summary import error_summary, retry_summary
 from wheelsched.services.payload_search import payload_search
-from wheelsched.services.privacy import ContentPrivacy
+from wheelsched.services.privacy import ContentPrivacy, has_task_outside
 from wheelsched.services.result_types import JobFilter, JobRecord
 
 
@@ -41,6 +41,8 @@ def has_wanted_text(wanted: JobFilter, record: JobRecord, privacy: ContentPrivac
     """Return whether a job has the filter's `payload` and `error` texts, in content that the caller may see."""
     state = record.state
     if wanted.hides_private and privacy.is_private(state.tenant, state.queue, record.spec):
+        return False
+    if has_task_outside(wanted.token_queues, record.spec):
         return False
     if wanted.error and wanted.error.casefold() not in _error_line(record).casefold():
         return False

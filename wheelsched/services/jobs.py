@@ -48,7 +48,7 @@ from wheelsched.services.error_summary import error_group, error_pattern
 from wheelsched.services.failure_causes import FailureCause
 from wheelsched.services.job_listing import NO_MATCH, JobScanner, SortKeyRange
 from wheelsched.services.job_matching import has_wanted_origin, has_wanted_text, is_upcoming_run
-from wheelsched.services.privacy import ContentPrivacy
+from wheelsched.services.privacy import ContentPrivacy, has_task_outside
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
@@ -412,6 +412,8 @@ class JobService:
     def _is_in_group(self, wanted: JobFilter, record: JobRecord) -> bool:
         """Return whether a job is in the filter's group of dead letters, whose id may also come from an earlier release."""
         state, group_id = record.state, wanted.error_group
+        if has_task_outside(wanted.token_queues, record.spec):
+            return self.cause_of(record, is_hidden=True).is_in(group_id)
         if self.privacy.is_private(state.tenant, state.queue, record.spec):
             if self.cause_of(record, is_hidden=True).is_in(group_id):
                 return True

@@ -1,4 +1,7 @@
-"""Decides whether a job's content is private, and so hidden from tokens without the `operate` scope. Responses and searches share this."""
+"""Decides whether a job's content is hidden from a token. Responses and searches share this.
+
+A private queue's content is hidden from tokens without the `operate` scope. A flow's is also hidden from tokens that lack a task's queue.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,15 @@ from collections.abc import Callable
 
 from wheelsched.model.flows import decode_graph
 from wheelsched.model.rows import JobSpec, JobState
+from wheelsched.model.tenants import covers
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
+
+
+def has_task_outside(token_queues: tuple[str, ...] | None, spec: JobSpec) -> bool:
+    """Return whether a job is a flow with a task in a queue that a token with these queues may not access."""
+    if token_queues is None or not spec.graph:
+        return False
+    return not all(covers(token_queues, task.queue) for task in decode_graph(spec.graph).tasks)
 
 
 class ContentPrivacy:

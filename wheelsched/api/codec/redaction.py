@@ -1,5 +1,7 @@
 """Hides the content of private queues (payloads, callback requests, and all that workers report) from callers without `operate`.
 
+A flow's content is hidden in the same way from a token that lacks the queue of one of its tasks, whatever its scopes.
+
 A worker still gets the payload of a job that it claims, and the response to a create still echoes what was sent.
 """
 
@@ -21,6 +23,7 @@ from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
 from wheelsched.services.error_summary import error_summary, retry_summary
 from wheelsched.services.events.cloudevents import FeedEvent
+from wheelsched.services.privacy import has_task_outside
 from wheelsched.services.result_types import JobRecord, ScheduleRecord
 
 _OPERATE = int(Scope.OPERATE)
@@ -34,8 +37,10 @@ def sees_all(request: Request) -> bool:
 def hides(node: Node, request: Request, queue: str, spec: JobSpec | None = None) -> bool:
     """Return whether a job's content must be hidden, because its `queue` is private and the caller lacks the `operate` scope.
 
-    For a flow, pass its `spec`, so that its tasks' queues are checked too.
+    For a flow, pass its `spec`, so that its tasks' queues are checked too. It is then also hidden if the token lacks one of them.
     """
+    if spec is not None and has_task_outside(request.caller.queues, spec):
+        return True
     return not sees_all(request) and node.queues.is_private(request.tenant, queue, spec)
 
 
@@ -100,6 +105,10 @@ def _preview(payload: bytes) -> str:
 
 
 def schedule(node: Node, request: Request, record: ScheduleRecord) -> Schedule:
-    """Render a schedule. If its jobs' content is private and hidden from the caller, omit the template's payload and callback body too."""
+    """Render a schedule. If its jobs' content is hidden from the caller, omit the template's payload and callback body too.
+
+    A task in a queue that the token lacks shows only its place in the flow.
+    """
     definition = record.definition
-    return responses.schedule(record, has_content=not hides(node, request, definition.queue, decode_spec(definition.spec)))
+    is_hidden = hides(node, request, definition.queue, decode_spec(definition.spec))
+    return responses.schedule(record, has_content=not is_hidden, token_queues=request.caller.queues)

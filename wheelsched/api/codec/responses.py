@@ -48,6 +48,7 @@ from wheelsched.model.schedules import (
     SkipRow,
 )
 from wheelsched.model.states import Outcome, Status
+from wheelsched.model.tenants import covers
 from wheelsched.scheduler.ready.queue_stats import Quantiles
 from wheelsched.services.queue_problems import trouble_of
 from wheelsched.services.result_types import JobRecord, Preview, QueueView, ScheduleRecord, ScheduleRunOutcome
@@ -332,15 +333,18 @@ def lateness(quantiles: Quantiles | None) -> LatenessInfo:
 # --- schedules ------------------------------------------------------------------------------------------------------------------
 
 
-def schedule(record: ScheduleRecord, *, has_content: bool = True) -> schedule_schemas.Schedule:
-    """Render a schedule. If `has_content` is False, omit the payload of its template, and hide the private parts of its callback."""
+def schedule(record: ScheduleRecord, *, has_content: bool = True, token_queues: tuple[str, ...] | None = None) -> schedule_schemas.Schedule:
+    """Render a schedule. If `has_content` is False, omit the payload of its template, and hide the private parts of its callback.
+
+    A flow's tasks outside `token_queues` have only their queue and dependencies.
+    """
     definition, course = record.definition, record.course
     deadline_ms = definition.starting_deadline_ms
     rendered = schedule_schemas.Schedule(
         schedule_id=format_schedule_id(definition.schedule_id),
         name=definition.name,
         words=record.words,
-        job_template=_template(definition, has_content),
+        job_template=_template(definition, has_content, token_queues),
         jitter_s=to_seconds(definition.jitter_ms),
         missed_runs=schedule_schemas.MissedRunsInfo(
             policy=cast(MissedPolicy, MissedRunPolicy(definition.missed).name.lower()),
@@ -369,17 +373,20 @@ def schedule(record: ScheduleRecord, *, has_content: bool = True) -> schedule_sc
     return rendered
 
 
-def _template(definition: Definition, has_content: bool) -> schedule_schemas.JobTemplateInfo:
+def _template(definition: Definition, has_content: bool, token_queues: tuple[str, ...] | None) -> schedule_schemas.JobTemplateInfo:
     spec = decode_spec(definition.spec)
     content = _content(spec, definition.payload) if has_content else {}
-    options = _flow_option_fields(spec, has_content) if spec.graph else _option_fields(spec, has_content)
+    options = _flow_option_fields(spec, has_content, token_queues) if spec.graph else _option_fields(spec, has_content)
     return schedule_schemas.JobTemplateInfo(queue=definition.queue, priority=PRIORITY_NAMES[definition.priority], **content, **options)
 
 
-def _flow_option_fields(spec: JobSpec, has_content: bool) -> dict[str, Any]:
+def _flow_option_fields(spec: JobSpec, has_content: bool, token_queues: tuple[str, ...] | None) -> dict[str, Any]:
     graph = decode_graph(spec.graph)
     rendered = {}
     for task in graph.tasks:
+        if not covers(token_queues, task.queue):
+            rendered[task.name] = _in_graph(graph, task)
+            continue
         own = decode_spec(task.spec)
         fields = rendered[task.name] = _in_graph(graph, task) | _option_fields(own, has_content)
         if has_content and (task.payload or own.payload_ref):

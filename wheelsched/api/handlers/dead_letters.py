@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import cursors
+from wheelsched.api.codec import cursors, redaction
 from wheelsched.api.codec.idempotency import fingerprint, header_key
 from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.codec.selection import bulk_order
@@ -168,7 +168,8 @@ async def _selected_ids(node: Node, request: Request, queue: str, model: DeadSel
         fitting = [
             record
             for record in found.jobs
-            if record.state.finished_at_ms <= until_ms and (not text or text in whole_error_text(record.error))
+            if record.state.finished_at_ms <= until_ms
+            and (not text or (not redaction.hides(node, request, queue, record.spec) and text in whole_error_text(record.error)))
         ]
         selected = [record.state.job_id for record in fitting[:left]]
         left -= len(selected)

@@ -33,6 +33,7 @@ from wheelsched.services.diagnostics.job_search import JobSearchQuery
 from wheelsched.services.diagnostics.overview import TenantOverview
 from wheelsched.services.diagnostics.tasks import TaskActivity
 from wheelsched.services.error_summary import error_group
+from wheelsched.services.privacy import has_task_outside
 from wheelsched.services.queue_problems import DetectedProblem, age_s
 from wheelsched.services.result_types import JobRecord, MinuteForecast
 
@@ -84,8 +85,10 @@ async def result(node: Node, request: Request) -> Response:
 
 
 async def _readable_record(node: Node, request: Request) -> JobRecord:
-    """Return the job named in the path. Raise `Forbidden` if its queue is private and the caller may not see its content."""
+    """Return the job named in the path. Raise `Forbidden` if the caller may not see its content."""
     record = await jobs.record_of(node, request, jobs.job_id_of(request))
+    if has_task_outside(request.caller.queues, record.spec):
+        raise Forbidden(f"{request.name} has a task in a queue that the token cannot access; use a token for all of the flow's queues")
     if redaction.hides(node, request, record.state.queue, record.spec):
         raise Forbidden(f"{request.name} is in a private queue; use a token with the operate scope to read its payload or result")
     return record
@@ -115,19 +118,23 @@ async def waiting(node: Node, request: Request) -> Response:
 
 async def dead_letter_groups(node: Node, request: Request) -> Response:
     queue, sees_all = name_in(request, "queue"), redaction.sees_all(request)
-    by_cause = node.upgrade.format >= SEARCH_FORMAT
+    by_cause, token_queues = node.upgrade.format >= SEARCH_FORMAT, request.caller.queues
 
     async def make() -> bytes:
-        groups, is_exact = await node.dead_letters.read(request.tenant, queue, by_cause=by_cause, hides_private=not sees_all)
+        groups, is_exact = await node.dead_letters.read(
+            request.tenant, queue, by_cause=by_cause, hides_private=not sees_all, token_queues=token_queues
+        )
         rendered = [_group(group, sees_all, by_cause) async for group in paced(groups, request.tenant)]
         return encode(diagnostics.DeadLetterSummary(groups=rendered, jobs=sum(group.jobs for group in groups), is_exact=is_exact))
 
-    return await redaction.cached(node, request, ("dead letters", queue, sees_all), _DEAD_LETTERS_TTL_S, make)
+    return await redaction.cached(node, request, ("dead letters", queue, sees_all, token_queues), _DEAD_LETTERS_TTL_S, make)
 
 
 def _group(group: DeadLetterErrorGroup, sees_all: bool, by_cause: bool) -> diagnostics.DeadLetterGroup:
     return diagnostics.DeadLetterGroup(
-        error_group=group.cause.group_id if by_cause else error_group(group.queue, group.task, group.pattern or ""),
+        error_group=group.cause.group_id
+        if by_cause or group.pattern is None
+        else error_group(group.queue, group.task, group.pattern or ""),
         queue=group.queue,
         task=group.task or None,
         source=group.source + group.path or UNSET,

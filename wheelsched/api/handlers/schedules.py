@@ -94,6 +94,8 @@ async def create(node: Node, request: Request) -> Response:
         record, is_new = await put(definition)
     except IdempotencyKeyReused:
         record, is_new = await put(replace(definition, fingerprint=format_0_fingerprint(request.body)))
+    if not request.may_name(record.definition.queue):  # the schedule that this key created has been moved since
+        raise NameTaken(f"schedule {model.name} exists in a queue that the token cannot access; choose another name")
     location = b"Location: /v1/schedules/%b\r\n" % record.definition.name.encode()
     if is_new:
         return _schedule_response(node, request, 201, record, location)

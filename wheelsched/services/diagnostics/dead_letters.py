@@ -19,6 +19,7 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.failure_causes import FailureCause
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
+from wheelsched.services.privacy import has_task_outside
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_types import JobFilter
 
@@ -73,7 +74,9 @@ class DeadLetterGrouper:
         leaders.serve(DEAD_GROUPS, partial(self._groups_here, by_cause=False))
         leaders.serve(DEAD_CAUSES, partial(self._groups_here, by_cause=True))
 
-    async def read(self, tenant: str, queue: str, *, by_cause: bool, hides_private: bool) -> tuple[list[DeadLetterErrorGroup], bool]:
+    async def read(
+        self, tenant: str, queue: str, *, by_cause: bool, hides_private: bool, token_queues: tuple[str, ...] | None = None
+    ) -> tuple[list[DeadLetterErrorGroup], bool]:
         """Group a tenant's dead jobs by queue, task and error. Return (the groups, largest first; whether they cover all dead jobs).
 
         Only the `JOBS_MAX` jobs with the latest `fire_at` are examined. An empty `queue` means all queues. A flow is left out if its
@@ -81,7 +84,7 @@ class DeadLetterGrouper:
 
         `by_cause` needs format 7. Without it, jobs are grouped as in earlier releases, so that all leaders agree.
         """
-        wanted = JobFilter(tenant, queue, frozenset({Status.DEAD}), hides_private=hides_private)
+        wanted = JobFilter(tenant, queue, frozenset({Status.DEAD}), hides_private=hides_private, token_queues=token_queues)
         span = SortKeyRange.of(wanted)
         is_all = sum(await self._leaders.ask_all(DEAD_COUNT, lambda _: (wanted,))) <= JOBS_MAX
         if not is_all:
@@ -109,8 +112,10 @@ class DeadLetterGrouper:
             if record is not None and not (record.spec.graph and self._jobs.has_dead_step(record, wanted.queue)):
                 state, at_ms = record.state, record.state.finished_at_ms
                 is_private = self._queues.is_private(state.tenant, state.queue, record.spec)
-                if by_cause:
-                    _, task, source, path, pattern = self._jobs.cause_of(record, is_hidden=is_private and wanted.hides_private)
+                is_outside = has_task_outside(wanted.token_queues, record.spec)
+                if by_cause or is_outside:
+                    is_hidden = is_outside or (is_private and wanted.hides_private)
+                    _, task, source, path, pattern = self._jobs.cause_of(record, is_hidden=is_hidden)
                 else:
                     (task, pattern), source, path = self._jobs.grouping_of(record), "", ""
                 _add(found, DeadLetterErrorGroup(state.queue, pattern, is_private, 1, at_ms, at_ms, state.job_id, task, source, path))

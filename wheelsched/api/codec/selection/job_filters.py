@@ -92,6 +92,7 @@ def _shared_conditions(node: Node, request: Request, model: BulkFilter, prefix: 
         error=_search_text(node, model.error, prefix, "error"),
         upcoming_runs=model.upcoming_runs is not False,
         hides_private=not redaction.sees_all(request),
+        token_queues=request.caller.queues,
     )
 
 
