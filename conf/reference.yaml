@@ -183,3 +183,5 @@ auth:
   mode: none
   # File of tokens with full access, one per line. Required if mode is token.
   admin_token_file: ""
+  # Stop a token that is restricted to queues from causing or ending work in others, through a flow, a schedule or a lease. (true or false)
+  strict_queues: false

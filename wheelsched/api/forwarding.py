@@ -8,7 +8,8 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.api import rolling_upgrade
+from wheelsched.api import rolling_upgrade, token_queue_scope
+from wheelsched.api.codec import strict_queues
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.retry_safety import one_try
 from wheelsched.api.context.shared_state import SharedHttpHandlerState
@@ -75,9 +76,18 @@ class RequestForwarder:
         """Run the route's handler here or at its group's leader. Errors from either are raised as `WheelschedError`."""
         if route.is_gated:
             rolling_upgrade.require_formats(self._node, route, request)
+        if request.caller.queues is not None:
+            return self._dispatch_restricted(route, request)
         if route.group is not None:
             return self._at_leader(route.group(self._node, request), route, request)
-        return route.handler(self._node, request) if request.caller.queues is None else self._run_handler(route, request)
+        return route.handler(self._node, request)
+
+    async def _dispatch_restricted(self, route: Route, request: Request) -> Response:
+        if route.method != "GET" and strict_queues.applies(self._node, request):
+            await token_queue_scope.check_strictly(self._node, request, route.check_queue_scope, route.handler)
+        if route.group is not None:
+            return await self._at_leader(route.group(self._node, request), route, request)
+        return await self._run_handler(route, request)
 
     async def _at_leader(self, group: int, route: Route, request: Request) -> Response:
         node = self._node

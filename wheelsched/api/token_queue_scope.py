@@ -1,15 +1,27 @@
 """Checks that confine a queue-restricted token to its queues. Each route names one in `Route.check_queue_scope`.
 
 A request that names a forbidden queue gets 403. A job or schedule that turns out to be in such a queue gets 404.
+`codec/strict_queues.py` has the further checks of the setting `auth.strict_queues`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from wheelsched.api.codec import strict_queues
 from wheelsched.api.context.request import Request
-from wheelsched.api.handlers import jobs, schedules
+from wheelsched.api.handlers import attempts, jobs, schedules
 from wheelsched.core.errors import Forbidden, NotFound
 from wheelsched.core.ids import format_job_id
 from wheelsched.node import Node
+from wheelsched.services.linked_jobs import JobChange
+
+# Any other change to a job is checked like a cancellation, which reaches furthest.
+_JOB_CHANGES: Final[dict[object, JobChange]] = {
+    **dict.fromkeys((jobs.patch, jobs.run, jobs.close), JobChange.EDIT),
+    **dict.fromkeys((jobs.redrive, jobs.clear, jobs.discard), JobChange.RERUN),
+}
 
 
 async def check_queue_in_path(node: Node, request: Request) -> None:
@@ -63,5 +75,23 @@ async def no_queue(node: Node, request: Request) -> None:
 async def by_lease(node: Node, request: Request) -> None:
     """Skip the queue check, for a route that acts on a running attempt, such as a heartbeat.
 
-    Such a request carries a lease token, which is enough to grant access to its job. The lease is verified when the request is handled.
+    Such a request carries a lease token, which is enough to grant access to its job unless `auth.strict_queues` is on. The lease is
+    verified when the request is handled.
     """
+
+
+async def check_strictly(node: Node, request: Request, check: Callable[[Node, Request], Awaitable[None]] | None, handler: object) -> None:
+    """Apply `auth.strict_queues` to a request that changes the job, schedule or attempt in its path.
+
+    The route's usual `check` tells which of these the path names. A handler that takes several of them checks each itself.
+    """
+    if check in (check_job, check_job_at_leader):
+        job_id = jobs.job_id_of(request)
+        if forbidden := await strict_queues.job_errors(node, request, [job_id], _JOB_CHANGES.get(handler, JobChange.CANCEL)):
+            raise forbidden[job_id]
+    elif check is check_schedule:
+        await strict_queues.check_schedule(request, schedules.name_of(request))
+    elif check is by_lease and request.name:
+        errors = await strict_queues.lease_errors(node, request, {0: attempts.parse_token(request.name)})
+        if errors:
+            raise errors[0]

@@ -340,6 +340,10 @@ class AuthSettings(_Section, frozen=True):
         "none"
     )
     admin_token_file: Annotated[str, _doc("File of tokens with full access, one per line. Required if mode is token.")] = ""
+    strict_queues: Annotated[
+        bool,
+        _doc("Stop a token that is restricted to queues from causing or ending work in others, through a flow, a schedule or a lease."),
+    ] = False
 
 
 class Settings(_Section, frozen=True):

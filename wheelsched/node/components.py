@@ -63,6 +63,7 @@ from wheelsched.services.fan_out import ChildLister
 from wheelsched.services.forecast import ForecastService
 from wheelsched.services.jobs import JobService
 from wheelsched.services.lease_access import LeaseAccess
+from wheelsched.services.linked_jobs import LinkedJobs
 from wheelsched.services.queue_deletion import QueueDeleter
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_waiter import ResultWaiter
@@ -188,6 +189,7 @@ class NodeComponents:
         self.queue_deleter = QueueDeleter(store, queues, jobs, leaders)
         self.children = ChildLister(store, replicas, jobs, leaders)
         self.lease_access = LeaseAccess(replicas, jobs, leaders)
+        self.linked_jobs = LinkedJobs(store, jobs, leaders)
         self.results = ResultWaiter(jobs, leaders)
         self.workers = WorkerRegistry(dispatcher.leases, leaders, clock)
         self.task_lister = TaskLister(dispatcher.tasks, leaders, clock)

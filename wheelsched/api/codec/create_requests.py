@@ -13,7 +13,7 @@ from typing import Any, Final
 from msgspec import UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api.codec import backdating, blob_ref_checks, credential_detection, fan_out, fast_path, job_keys
+from wheelsched.api.codec import backdating, blob_ref_checks, credential_detection, fan_out, fast_path, job_keys, strict_queues
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding
 from wheelsched.api.codec.idempotency import checked_key, digest, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.codec.job_keys import create_in_order
@@ -70,7 +70,7 @@ async def parse_job(node: Node, request: Request) -> ValidatedJobCreate:
     model = strict_json.decode(JobCreate, body)
     draft = _from_model(node, request, model, body, key, spread_ms=0, order=order)
     await blob_ref_checks.check(node, request.tenant, draft.spec.row)
-    if request.caller.queues is not None and (errors := await fan_out.parent_errors(node, request, [draft])):
+    if request.caller.queues is not None and (errors := await _queue_errors(node, request, [draft])):
         raise errors[0]
     if item is not None and item[1]:
         _cache_spec(item[1], draft.spec)
@@ -170,9 +170,15 @@ async def _decode_batch(node: Node, request: Request) -> list[ValidatedJobCreate
             await asyncio.sleep(0)
     await _check_blobs(node, request, drafts, range(len(drafts)))
     if request.caller.queues is not None:
-        for index, error in (await fan_out.parent_errors(node, request, drafts)).items():
+        for index, error in (await _queue_errors(node, request, drafts)).items():
             drafts[index] = error
     return drafts
+
+
+async def _queue_errors(node: Node, request: Request, drafts: list[ValidatedJobCreate | WheelschedError]) -> dict[int, WheelschedError]:
+    """Return an error, by index, for each create that would join or replace a job which a restricted token may not change."""
+    creates = {index: draft.command for index, draft in enumerate(drafts) if isinstance(draft, ValidatedJobCreate)}
+    return {**await strict_queues.replacement_errors(node, request, creates), **await fan_out.parent_errors(node, request, drafts)}
 
 
 async def _check_blobs(node: Node, request: Request, items: list[ValidatedJobCreate | WheelschedError], indexes: Iterable[int]) -> None:

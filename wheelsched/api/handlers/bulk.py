@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import cursors, job_keys, redaction
+from wheelsched.api.codec import cursors, job_keys, redaction, strict_queues
 from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.codec.selection import bulk_order, job_filters
 from wheelsched.api.context.request import Request, Response, ok
@@ -35,6 +35,7 @@ from wheelsched.node import Node
 from wheelsched.runtime.pacer import paced_writes
 from wheelsched.services.bulk_preview import NAMES_SHOWN, SelectionSummary
 from wheelsched.services.bulk_selection import KeyPlaces, Mark
+from wheelsched.services.linked_jobs import JobChange
 from wheelsched.services.result_types import JobFilter
 from wheelsched.services.tenants.auth import check_scope
 
@@ -120,6 +121,10 @@ async def _run_action(
     if model.preview is True and model.dry_run is not True:
         raise invalid("/preview", "preview applies only to a dry run; add dry_run, or remove preview to change the jobs")
     job_ids, result = await (_select_by_ids if model.filter is UNSET else _select_by_filter)(node, request, action, model)
+    change = {_CANCEL: JobChange.CANCEL, _RUN: JobChange.EDIT}.get(action, JobChange.RERUN)
+    if job_ids and (forbidden := await strict_queues.job_errors(node, request, job_ids, change)):
+        job_ids = [job_id for job_id in job_ids if job_id not in forbidden]
+        result.refused[Forbidden.code] = len(forbidden)
     if job_ids and model.dry_run is not True:
         if is_audited:
             await node.audit.note(request.author, request.tenant, f"{len(job_ids)} jobs")

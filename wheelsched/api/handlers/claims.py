@@ -28,12 +28,12 @@ RENDERER: Final = ClaimRenderer(lambda jobs: fast_path.claimed_json(jobs) if job
 
 async def claim_queue(node: Node, request: Request) -> Response:
     check_name(request.name, "", "queue")
-    model, ends, logs = await attempts.read_ends(node, request.body, ClaimRequest)
+    model, ends, logs = await attempts.read_allowed_ends(node, request, request.body, ClaimRequest)
     return await _claim(node, request, (request.name,), model, ends, logs)
 
 
 async def claim_queues(node: Node, request: Request) -> Response:
-    model, ends, logs = await attempts.read_ends(node, request.body, ClaimMany)
+    model, ends, logs = await attempts.read_allowed_ends(node, request, request.body, ClaimMany)
     for index, queue in enumerate(model.queues):
         check_name(queue, f"/queues/{index}", "queue")
         request.check_queue(queue)

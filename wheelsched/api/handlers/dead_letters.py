@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import cursors, redaction
+from wheelsched.api.codec import cursors, redaction, strict_queues
 from wheelsched.api.codec.idempotency import fingerprint, header_key
 from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.codec.selection import bulk_order
@@ -34,6 +34,7 @@ from wheelsched.model.commands import DiscardJob, PutIdempotentBulkResponse, Red
 from wheelsched.model.states import Status
 from wheelsched.node import Node
 from wheelsched.runtime.pacer import paced_writes
+from wheelsched.services.linked_jobs import JobChange
 from wheelsched.services.result_types import JobFilter
 
 _DEAD: Final = frozenset({Status.DEAD})
@@ -156,7 +157,8 @@ async def _selected_ids(node: Node, request: Request, queue: str, model: DeadSel
     """Yield the ids of the selected dead letters in slices. With `all`, include only jobs that died by `until_ms`."""
     if not isinstance(model.job_ids, UnsetType):
         # The state machine checks that each job is dead and belongs to this queue.
-        yield list(dict.fromkeys(job_id for name in model.job_ids if (job_id := ids.parse_job_id(name)) is not None))
+        named = list(dict.fromkeys(job_id for name in model.job_ids if (job_id := ids.parse_job_id(name)) is not None))
+        yield await _allowed(node, request, named)
         return
     left = given(model.limit, 2**62)
     text = given(model.error_contains, "")
@@ -171,10 +173,16 @@ async def _selected_ids(node: Node, request: Request, queue: str, model: DeadSel
             if record.state.finished_at_ms <= until_ms
             and (not text or (not redaction.hides(node, request, queue, record.spec) and text in whole_error_text(record.error)))
         ]
-        selected = [record.state.job_id for record in fitting[:left]]
+        selected = (await _allowed(node, request, [record.state.job_id for record in fitting]))[:left]
         left -= len(selected)
         if selected:
             yield selected
         if found.cursor is None:
             return
         position = found.cursor
+
+
+async def _allowed(node: Node, request: Request, job_ids: list[bytes]) -> list[bytes]:
+    """Leave out the dead letters that `auth.strict_queues` forbids the caller to change."""
+    forbidden = await strict_queues.job_errors(node, request, job_ids, JobChange.RERUN)
+    return [job_id for job_id in job_ids if job_id not in forbidden]
