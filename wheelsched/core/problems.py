@@ -62,7 +62,7 @@ _ROWS: Final = (
         "docs/on-call.md#2-find-the-jobs",
     ),
     ProblemKind(
-        "at-quota", TENANT, AT_ONCE, ALL_NODES,
+        "at-quota", TENANT | CHECK, AT_ONCE, ALL_NODES,
         "A tenant has reached `max_pending` or `max_stored_bytes`, or a quota has rejected its jobs in the last minute.",
         "docs/security.md#quotas-and-rate-limits", severity="error",
     ),
@@ -90,6 +90,11 @@ _ROWS: Final = (
         "not-checked", CHECK, AT_ONCE, ALL_NODES,
         "The check's token was rejected, a named queue does not exist, or the period has too many jobs to read.",
         "docs/notifications.md#what-it-reports",
+    ),
+    ProblemKind(
+        "token-expires", CHECK, AT_ONCE, LEADERS,
+        "With `--overdue`, the check's own token expires within a week.",
+        "docs/security.md#rotate-or-revoke-a-token",
     ),
     ProblemKind(
         "cluster-warning", CHECK, AT_ONCE, ALL_NODES,
