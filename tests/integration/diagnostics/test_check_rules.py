@@ -107,7 +107,7 @@ async def test_the_option_costs_no_request_for_an_empty_queue(site, monkeypatch)
     await site.run()
     without, paths = paths, []
     await site.run("--overdue", "1h")
-    assert sorted(paths) == sorted([*without, "/v1/sinks"])
+    assert sorted(paths) == sorted([*without, "/v1/sinks", "/v1/tenants/default"])
 
 
 async def test_a_group_is_reported_at_once_at_ten_times_its_last_count(site):

@@ -8,11 +8,13 @@ import msgspec
 
 # The codes of the check's own problems.
 UNAVAILABLE: Final = "unavailable"
+AT_QUOTA: Final = "at-quota"
 CALLBACK_FAILING: Final = "callback-failing"
 NOT_CHECKED: Final = "not-checked"
 OVERDUE: Final = "overdue"
 RETRYING: Final = "retrying"
 SINK_BEHIND: Final = "sink-behind"
+TOKEN_EXPIRES: Final = "token-expires"
 
 FailureKind = Literal["dead", "skipped", "overlap"]
 

@@ -12,11 +12,13 @@ from urllib.parse import urlsplit
 
 from wheelsched.cli.check.failures import FailureScan
 from wheelsched.cli.check.findings import (
+    AT_QUOTA,
     CALLBACK_FAILING,
     NOT_CHECKED,
     OVERDUE,
     RETRYING,
     SINK_BEHIND,
+    TOKEN_EXPIRES,
     UNAVAILABLE,
     CheckFindings,
     EventLoss,
@@ -29,6 +31,7 @@ from wheelsched.cli.check.tenant_api import Document, TenantApi
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.node_client import NodeConnection
 from wheelsched.core.errors import NotFound, OutcomeUnknown, Unauthenticated, Unavailable, WheelschedError
+from wheelsched.core.full_quota import describe_full_quota
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.problem_kind import CheckReports
 from wheelsched.core.problems import problem_kind
@@ -38,6 +41,7 @@ _POLL_S: Final = 3.0
 # One problem can follow another, as in a rolling restart. A check waits for at most this many periods of `--confirm`.
 _CONFIRM_PERIODS_MAX: Final = 3
 _OVERVIEW_PROBLEMS_MAX: Final = 50
+_TOKEN_WARNING_MS: Final = 7 * 86_400_000
 _REJECTED_TOKEN: Final = "the token was rejected, or none was given; pass a valid one with --token-file or WHEELSCHED_TOKEN_FILE"
 _OUTAGE_ERRORS: Final = (CommandFailed, Unavailable, OutcomeUnknown)
 
@@ -92,8 +96,13 @@ class _ClusterReader:
             caller = self._read_caller(cluster)
             is_restricted = caller["queues"] is not None
             tenants = [self._remote.tenant or caller["tenant"] or "default"]
+            if selection.overdue_ms:
+                self._note_token_expiry(caller)
             if not is_restricted:
                 self._read_overview(tenants[0])
+                if selection.overdue_ms and not selection.all_tenants and AT_QUOTA not in selection.ignored:
+                    with self._noting_rejection(tenants[0]):
+                        self._read_quota(TenantApi(self._remote, tenants[0]))
             if caller["auth"] == "none" or (caller["tenant"] is None and not is_restricted):
                 with self._noting_rejection():
                     self._read_warnings(cluster.get("/v1/cluster"))
@@ -137,6 +146,24 @@ class _ClusterReader:
         if not isinstance(caller, dict) or "auth" not in caller:
             raise CommandFailed(f"{self._remote.url} is not a wheelsched node; check --url")
         return caller
+
+    def _note_token_expiry(self, caller: Document) -> None:
+        if (expires_at := caller["expires_at"]) and parse_instant(expires_at) - self.found.now_ms <= _TOKEN_WARNING_MS:
+            detail = f"the check's token {caller['name']} expires at {expires_at[:19]}Z; replace it with `wheelsched tokens rotate`"
+            self._note(ProblemKey("check", TOKEN_EXPIRES), detail)
+
+    def _read_quota(self, api: TenantApi) -> None:
+        """Note whether the tenant's quota is full. Only the overview of all tenants has that problem."""
+        source, tenant = f"quota of {api.tenant}", api.get(f"/v1/tenants/{api.tenant}")
+        usage, settings = tenant["usage"], tenant["settings"]
+        if detail := describe_full_quota(
+            pending=usage["pending"],
+            max_pending=settings["max_pending"] or 0,
+            stored_bytes=usage.get("stored_bytes", 0),
+            max_stored_bytes=settings.get("max_stored_bytes") or 0,
+        ):
+            self._note(ProblemKey(source, AT_QUOTA, api.tenant), detail)
+        self.found.sources.add(source)
 
     def _read_overview(self, own_tenant: str) -> None:
         selection = self._selection

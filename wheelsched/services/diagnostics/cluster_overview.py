@@ -16,6 +16,7 @@ import msgspec
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import WheelschedError
+from wheelsched.core.full_quota import describe_full_quota
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.model.tenants import SYSTEM, TenantRow
 from wheelsched.runtime.pacer import paced, paced_sorted
@@ -166,10 +167,11 @@ def _tenant_problems(row: TenantRow, report: TenantReport) -> Iterator[tuple[Tro
     A quota of 0 suspends a tenant on purpose, so it is a problem only while it rejects jobs.
     """
     _, pending, stored_bytes = report.usage
-    if 0 < row.max_pending <= pending:
-        yield "at-quota", pending, f"{pending:,} of at most {row.max_pending:,} unfinished jobs (max_pending); new jobs are rejected"
-    elif 0 < row.max_stored_bytes <= stored_bytes:
-        yield "at-quota", pending, f"{stored_bytes:,} of at most {row.max_stored_bytes:,} bytes (max_stored_bytes); new jobs are rejected"
+    full = describe_full_quota(
+        pending=pending, max_pending=row.max_pending, stored_bytes=stored_bytes, max_stored_bytes=row.max_stored_bytes
+    )
+    if full:
+        yield "at-quota", pending, full
     elif report.rejected_by:
         yield "at-quota", pending, f"{report.rejected_by} has rejected new jobs in the last minute"
     if report.failing_hosts:
