@@ -5,6 +5,9 @@ A better default or a new name is no reason for an entry. A Python test is writt
 
 CORRECTIONS = {
     "f177655f": {
+        "With --overdue, a tenant's check did not read its quota, so it passed while new jobs were rejected.": [
+            "test_check_rules.py::test_the_option_costs_no_request_for_an_empty_queue"
+        ],
         "The daily sweep deleted a shared store's unreferenced blobs at once, even on a node that had lost its data.": [
             "test_blobs.py::test_a_blob_is_kept_until_the_last_job_that_names_it_is_purged",
             "test_blobs.py::test_each_job_of_a_batch_without_keys_keeps_its_blob",
