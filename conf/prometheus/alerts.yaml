@@ -94,11 +94,16 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues?tenant={{ $labels.tenant }}'
           runbook_url: docs/runbooks.md#wheelschedtenantlate
 
+      # One burst stays in the five-minute window for longer than `for`. So jobs must also be starting late now, or have done so before it.
       - alert: WheelschedCriticalLate
         expr: |
           sum(rate(wheelsched_priority_late_starts_total{priority="critical"}[5m]))
             / sum(rate(wheelsched_priority_first_starts_total{priority="critical"}[5m])) > 0.01
           and sum(increase(wheelsched_priority_late_starts_total{priority="critical"}[5m])) > 10
+          and (
+            sum(increase(wheelsched_priority_late_starts_total{priority="critical"}[1m])) > 0
+            or sum(increase(wheelsched_priority_late_starts_total{priority="critical"}[5m] offset 5m)) > 0
+          )
         for: 5m
         labels: {severity: page}
         annotations:

@@ -170,6 +170,31 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedCriticalLate"}', value: 1}]}
 
+  - name: nothing, when critical jobs are late for only a minute
+    interval: 15s
+    input_series:
+      - {series: 'wheelsched_priority_first_starts_total{priority="critical"}', values: '0+25x160'}
+      - {series: 'wheelsched_priority_late_starts_total{priority="critical"}', values: '0x60 25+25x3 100x95'}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertname="WheelschedCriticalLate", alertstate="firing"}[1h])', eval_time: 40m, exp_samples: []}
+
+  - name: WheelschedCriticalLate, five minutes after critical jobs began to be late
+    interval: 15s
+    input_series:
+      - {series: 'wheelsched_priority_first_starts_total{priority="critical"}', values: '0+25x160'}
+      - {series: 'wheelsched_priority_late_starts_total{priority="critical"}', values: '0x60 25+25x99'}
+    promql_expr_test:
+      - {expr: &critical 'count(ALERTS{alertname="WheelschedCriticalLate", alertstate="firing"})', eval_time: 20m, exp_samples: []}
+      - {expr: *critical, eval_time: 21m, exp_samples: [{labels: '{}', value: 1}]}
+
+  - name: WheelschedCriticalLate, for late critical jobs every three minutes
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_priority_first_starts_total{priority="critical"}', values: &batches '0x10 20x2 40x2 60x2 80x2 100x2 120x2'}
+      - {series: 'wheelsched_priority_late_starts_total{priority="critical"}', values: *batches}
+    promql_expr_test:
+      - {expr: *critical, eval_time: 25m, exp_samples: [{labels: '{}', value: 1}]}
+
   - name: WheelschedDispatchLate
     interval: 1m
     input_series:
