@@ -34,7 +34,7 @@ def test_a_long_crontab_command_survives_a_rollout(pods):
 def test_customised_pods_run_under_another_user_id(pods):
     values = yaml.safe_load(*guide("Customise the pods"))
     # OpenShift would assign such ids. The image has no user with this one, and its group is root.
-    values["allPods"]["podSpec"]["securityContext"] |= {"runAsUser": 43210, "fsGroup": 43210}
+    values["allPods"]["podSpec"]["securityContext"] = {"runAsUser": 43210, "fsGroup": 43210}
     values["workers"]["mailer"] |= {"app": "tasks:app", "replicas": 0}
     pods.kubectl("create priorityclass important --value 1000")
     pods.kubectl("create serviceaccount mailer")

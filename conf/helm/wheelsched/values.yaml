@@ -53,6 +53,8 @@ env: []
 volumes: []
 volumeMounts: []
 
+# Leave runAsUser, runAsGroup and fsGroup out of every pod, for a platform that assigns them, such as OpenShift.
+omitUserIds: false
 # Any other fields of the nodes' pod spec and container, such as priorityClassName or envFrom. They are merged into the chart's own, and
 # null removes a field; see docs/kubernetes.md. upgradeCheck, check and each worker have the same two maps.
 podSpec: {}

@@ -54,9 +54,11 @@ enableServiceLinks: false
 terminationGracePeriodSeconds: {{ .terminationGraceSeconds }}
 securityContext:
   runAsNonRoot: true
+  {{- if not .Values.omitUserIds }}
   runAsUser: 10001
   runAsGroup: 10001
   fsGroup: 10001
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- with .Values.image.pullSecrets }}

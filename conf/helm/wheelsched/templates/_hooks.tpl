@@ -11,6 +11,22 @@ serviceAccountName: {{ toJson . }}
 {{- end }}
 {{- end }}
 
+{{- /*
+Applies the values of upgradeCheck to a hook's pod. It runs the nodes' image, so it has their pull secrets unless it names its own.
+The arguments are the root context and the spec as YAML.
+*/}}
+{{- define "wheelsched.customizedHook" -}}
+{{- $root := first . }}
+{{- $own := $root.Values.upgradeCheck | default dict | deepCopy }}
+{{- $podSpec := $own.podSpec | default dict }}
+{{- with ($root.Values.podSpec).imagePullSecrets }}
+{{- if and (kindIs "map" $podSpec) (not (hasKey $podSpec "imagePullSecrets")) }}
+{{- $_ := set $own "podSpec" (set $podSpec "imagePullSecrets" .) }}
+{{- end }}
+{{- end }}
+{{- include "wheelsched.customized" (list $root $own (last .)) }}
+{{- end }}
+
 {{- define "wheelsched.hookResources" -}}
 {{- $resources := dict "requests" (dict "cpu" "100m" "memory" "128Mi") "limits" (dict "memory" "256Mi") }}
 {{- /* A namespace's quota may require a CPU limit. The request must not exceed that. */}}

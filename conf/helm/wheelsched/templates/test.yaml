@@ -36,5 +36,5 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   {{- toYaml $metadata | nindent 2 }}
 spec:
-  {{- include "wheelsched.customized" (list . .Values.upgradeCheck (include "wheelsched.testPod" .)) | nindent 2 }}
+  {{- include "wheelsched.customizedHook" (list . (include "wheelsched.testPod" .)) | nindent 2 }}
 {{- end }}

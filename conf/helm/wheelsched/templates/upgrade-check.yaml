@@ -142,5 +142,5 @@ spec:
   template:
     metadata: {{- include "wheelsched.hookMetadata" (list . "upgrade-check") | nindent 6 }}
     spec:
-      {{- include "wheelsched.customized" (list . .Values.upgradeCheck (include "wheelsched.upgradeCheckPod" .)) | nindent 6 }}
+      {{- include "wheelsched.customizedHook" (list . (include "wheelsched.upgradeCheckPod" .)) | nindent 6 }}
 {{- end }}
