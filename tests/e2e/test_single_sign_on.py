@@ -9,6 +9,7 @@ import secrets
 import shutil
 import socket
 import subprocess
+import uuid
 from contextlib import AsyncExitStack, contextmanager, suppress
 
 import pytest
@@ -73,8 +74,11 @@ async def site(tmp_path):
         node = await stack.enter_async_context(open_test_node(serve=True, settings=settings))
         admin = await stack.enter_async_context(AsyncClient(node.url.replace("http:", "https:"), token=ADMIN, ca_file=authority.ca_file))
         issuer = await stack.enter_async_context(test_utils.TestServer(provider.app))
-        operators = await admin.tokens.create("sso-operators", scopes=["read", "operate", "produce"])
-        viewers = await admin.tokens.create("sso-viewers", scopes=["read"])
+        tokens = {}
+        for tenant in ("acme", "bolt"):
+            await admin.tenants.put(tenant)
+            for role, scopes in (("operators", ["read", "operate", "produce"]), ("viewers", ["read"])):
+                tokens[f"{tenant}_{role}_token".upper()] = (await admin.tokens.create(f"sso-{role}", scopes=scopes, tenant=tenant)).token
         addresses = {"127.0.0.1:4180": f"127.0.0.1:{auth_port}", "jobs.example.org": f"127.0.0.1:{port}"}
         (tmp_path / "cfg").write_text(configured("oauth2-proxy.cfg", addresses | {"https://login.example.org": str(issuer.make_url(""))}))
         own = {
@@ -82,8 +86,7 @@ async def site(tmp_path):
             "/etc/wheelsched/ca.pem": authority.ca_file,
             "listen 443": f"listen 127.0.0.1:{port}",
             "/etc/wheelsched/proxy.pem": str(authority.issue("proxy", "IP:127.0.0.1").both_file),
-            "OPERATORS_TOKEN": operators.token,
-            "VIEWERS_TOKEN": viewers.token,
+            **tokens,
         }
         environment = {"OAUTH2_PROXY_CLIENT_SECRET": "unchecked", "OAUTH2_PROXY_COOKIE_SECRET": secrets.token_hex(16)}
         auth = stack.enter_context(running([OAUTH2_PROXY, "--config", tmp_path / "cfg"], env=environment))
@@ -94,7 +97,7 @@ async def site(tmp_path):
 
 async def test_people_get_the_rights_of_their_group_and_the_audit_log_names_them(site):
     url, provider, admin = site
-    await admin.jobs.create("mail")
+    await admin.request("POST", "/v1/jobs", {"queue": "mail"}, headers={"Wheelsched-Tenant": "acme"})
     async with open_browser() as browser, open_page(browser, ignore_https_errors=True) as page:
         user = User(page)
 
@@ -105,13 +108,13 @@ async def test_people_get_the_rights_of_their_group_and_the_audit_log_names_them
             return await page.goto(f"{url}/ui/")
 
         assert (await page.request.get(f"{url}/v1/jobs", headers={"Wheelsched-User": "ada@example.org"})).status == 401
-        assert (await sign_on("eve@elsewhere.example", "jobs-operators")).status == 403
+        assert (await sign_on("eve@elsewhere.example", "acme-operators")).status == 403
 
-        await sign_on("bob@example.org", "ex-jobs-operators")
+        await sign_on("bob@example.org", "ex-acme-operators", "acme")
         await user.sees("bob@example.org via sso-viewers")
-        assert await page.evaluate(PAUSE, {"X-Auth-Request-Groups": "jobs-operators"}) == 403
+        assert await page.evaluate(PAUSE, {"X-Auth-Request-Groups": "acme-operators"}) == 403
 
-        await sign_on("ada@example.org", "staff", "jobs-operators")
+        await sign_on("ada@example.org", "acme", "acme-operators")
         await user.follow("Queues")
         await user.press("Pause mail")
         await user.press("Pause queue")
@@ -119,7 +122,7 @@ async def test_people_get_the_rights_of_their_group_and_the_audit_log_names_them
         assert await page.evaluate(PAUSE, {"Wheelsched-User": "bob@example.org", "Authorization": f"Bearer {ADMIN}"}) == 200
         entries = (await admin.audit.list()).items
         assert [entry.actor.name for entry in entries if "pause" in entry.action] == ["ada@example.org via sso-operators"] * 2
-        await user.press("ada@example.org via sso-operators · default")
+        await user.press("ada@example.org via sso-operators · acme")
         await user.sees("Scopes")
         await expect(page.get_by_role("button", name="Log out")).to_have_count(0)
         await user.press("Close")
@@ -127,3 +130,29 @@ async def test_people_get_the_rights_of_their_group_and_the_audit_log_names_them
         await page.context.clear_cookies()
         await ask_now(page)
         await user.sees("Reload the page to sign on again.")
+
+
+async def test_each_team_sees_only_its_tenant_and_others_see_nothing(site):
+    url, provider, admin = site
+    for tenant in ("acme", "bolt", "default"):
+        await admin.request("POST", "/v1/jobs", {"queue": f"of-{tenant}"}, headers={"Wheelsched-Tenant": tenant})
+    many = [str(uuid.uuid4()) for _ in range(199)]
+    async with open_browser() as browser, open_page(browser, ignore_https_errors=True) as page:
+
+        async def sign_on(*groups):
+            provider.person = {"email": "ada@example.org", "groups": groups}
+            await page.goto("about:blank")
+            await page.context.clear_cookies()
+            return (await page.goto(f"{url}/ui/")).status
+
+        for own, other, groups in (("acme", "bolt", []), ("bolt", "acme", []), ("acme", "bolt", many), ("bolt", "acme", many)):
+            assert await sign_on(*groups, own) == 200
+            await User(page).sees(f"ada@example.org via sso-viewers · {own}")
+            jobs = (await (await page.request.get(f"{url}/v1/jobs")).json())["jobs"]
+            assert [job["queue"] for job in jobs] == [f"of-{own}"]
+            assert (await page.request.get(f"{url}/v1/jobs", headers={"Wheelsched-Tenant": other})).status == 403
+
+        for groups in ([], ["staff", "acme-alumni"], [*many, "staff"]):
+            assert await sign_on(*groups) == 403
+            for headers in ({}, {"X-Auth-Request-Groups": "acme"}, {"Authorization": f"Bearer {ADMIN}"}):
+                assert (await page.request.get(f"{url}/v1/jobs", headers=headers)).status == 403
