@@ -11,6 +11,7 @@ http:
 auth:
   mode: token
   admin_token_file: admin-token
+  strict_queues: true
 store:
   block_cache_mib: 512
   write_buffer_mib: 256

@@ -14,5 +14,6 @@ http:
 auth:
   mode: token
   admin_token_file: admin-token
+  strict_queues: true
 logging:
   format: json

@@ -96,6 +96,7 @@ def test_the_page_on_security_shows_no_token(reader: Reader) -> None:
     assert '"to": "ada"' in reader.shown and "deleted tenant acme" in reader.shown
     with Client(reader.url, token=Path("admin-token").read_text().strip()) as client:
         scopes = {token.name: set(token.scopes) for token in client.tokens.list()}
+    assert re.search(r"grace +tokens_create +.*tok_\w+", reader.shown), "the audit log names the tokens that a person has created"
     assert scopes["sso-viewers"] == {"read"} and scopes["ada"] == scopes["sso-operators"] == {"read", "operate", "produce"}
     for name in ("admin-token", "shop-token"):
         token = Path(name).read_text().strip()
