@@ -1,6 +1,7 @@
 """Runs the manual's installation, upgrade and restore as written, on machines that are private namespaces; see `stand_ins/`."""
 
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -31,8 +32,11 @@ def installed(home, machine_count, tree):
         pytest.skip("running the units as their users needs root")
     for name in ("backups", "clone"):
         (home / name).mkdir()
-    for target in (tree / "wheelsched", ROOT / "conf", ROOT / "requirements.lock"):
+    for target in (tree / "wheelsched", ROOT / "requirements.lock"):
         (home / "clone" / target.name).symlink_to(target)
+    shutil.copytree(ROOT / "conf", home / "clone/conf")
+    for name in ("production.yaml", "three-machines.yaml"):  # An earlier release rejects the settings that were added since.
+        shutil.copy(tree / "conf" / name, home / "clone/conf")
     needed = sorted({home, ROOT, tree / "wheelsched", Path(sys.prefix), Path(sys.base_prefix)})
     script = (Path(__file__).with_name("stand_ins") / "machine.sh", home / "backups", sys.executable, *needed, "--")
     wrapper = ("unshare", "--mount", "--pid", "--kill-child", "--mount-proc", "bash", *map(str, script))
