@@ -174,7 +174,7 @@ tests:
     interval: 15s
     input_series:
       - {series: 'wheelsched_priority_first_starts_total{priority="critical"}', values: '0+25x160'}
-      - {series: 'wheelsched_priority_late_starts_total{priority="critical"}', values: '0x60 25+25x3 100x95'}
+      - {series: 'wheelsched_priority_late_starts_total{priority="critical"}', values: '0x59 25+25x3 100x96'}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertname="WheelschedCriticalLate", alertstate="firing"}[1h])', eval_time: 40m, exp_samples: []}
 
