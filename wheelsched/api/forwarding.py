@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.api import rolling_upgrade, token_queue_scope
-from wheelsched.api.codec import strict_queues
+from wheelsched.api.context import strict_queues
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.retry_safety import one_try
 from wheelsched.api.context.shared_state import SharedHttpHandlerState

@@ -1,7 +1,7 @@
 """Checks that confine a queue-restricted token to its queues. Each route names one in `Route.check_queue_scope`.
 
 A request that names a forbidden queue gets 403. A job or schedule that turns out to be in such a queue gets 404.
-`codec/strict_queues.py` has the further checks of the setting `auth.strict_queues`.
+`context/strict_queues.py` has the further checks of the setting `auth.strict_queues`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from wheelsched.api.codec import strict_queues
+from wheelsched.api.context import strict_queues
 from wheelsched.api.context.request import Request
 from wheelsched.api.handlers import attempts, jobs, schedules
 from wheelsched.core.errors import Forbidden, NotFound

@@ -13,7 +13,7 @@ from typing import Any, Final
 from msgspec import UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api.codec import backdating, blob_ref_checks, credential_detection, fan_out, fast_path, job_keys, strict_queues
+from wheelsched.api.codec import backdating, blob_ref_checks, credential_detection, fan_out, fast_path, job_keys
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding
 from wheelsched.api.codec.idempotency import checked_key, digest, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.codec.job_keys import create_in_order
@@ -27,6 +27,7 @@ from wheelsched.api.codec.job_spec import (
     parsed_spec,
     time_of,
 )
+from wheelsched.api.context import strict_queues
 from wheelsched.api.context.request import Request
 from wheelsched.cluster.routing.list_order import order_key
 from wheelsched.core import ids, limits

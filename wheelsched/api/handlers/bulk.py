@@ -11,9 +11,10 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import cursors, job_keys, redaction, strict_queues
+from wheelsched.api.codec import cursors, job_keys, redaction
 from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.codec.selection import bulk_order, job_filters
+from wheelsched.api.context import strict_queues
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.cluster.routing.list_order import ListProposer, order_key
 from wheelsched.core import ids

@@ -10,10 +10,11 @@ import msgspec
 from msgspec import UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import cursors, redaction, strict_queues
+from wheelsched.api.codec import cursors, redaction
 from wheelsched.api.codec.idempotency import fingerprint, header_key
 from wheelsched.api.codec.job_keys import redrive_in_order
 from wheelsched.api.codec.selection import bulk_order
+from wheelsched.api.context import strict_queues
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.retry_safety import after_change
 from wheelsched.api.handlers.jobs import page_of
