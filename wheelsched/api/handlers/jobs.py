@@ -152,6 +152,8 @@ def _search_progress(wanted: JobFilter, cursor: bytes | None, by_activity: bool)
         detail += " Blobs and encoded payloads were not searched."
     if wanted.hides_private:
         detail += " Private queues are searched only with the operate scope."
+    if wanted.token_queues is not None:
+        detail += " A flow is searched only if the token can access the queues of all its tasks."
     return job_schemas.SearchProgress(reached=reached, detail=detail)
 
 

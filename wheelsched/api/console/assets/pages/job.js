@@ -230,8 +230,10 @@ function Checkpoint({ of }) {
 function Payload({ job }) {
   if (job.target?.body != null) return html`<${Card} title="Request body"><${Value} of=${job.target.body} /><//>`;
   if (job.payload != null || job.payload_ref) return html`<${Bytes} title="Payload" job=${job} part="payload" blob=${job.payload_ref} />`;
-  const why =
-    "payload" in job ? "None." : "The queue is private: payloads, results and errors are visible only to tokens with the operate scope.";
+  const hidden = job.tasks
+    ? "This flow's payload and error are hidden, because one of its queues is private, or your token cannot access it."
+    : "The queue is private: payloads, results and errors are visible only to tokens with the operate scope.";
+  const why = "payload" in job ? "None." : hidden;
   return html`<${Card} title="Payload"><p class="muted">${why}</p><//>`;
 }
 
