@@ -13,6 +13,9 @@ from wheelsched.cron import ZoneData
 
 _PACKAGE: Final = Path(str(files("tzdata"))) / "zoneinfo"
 _ZONES: Final = ("Europe/Berlin", "Europe/Paris", "Asia/Tokyo", "UTC")
+_OLD_RELEASE: Final = Path(__file__).with_name("tzdata-2026a")
+# From November 2026 to January 2027, later releases put Casablanca's local times an hour later, and Vancouver's an hour earlier.
+CHANGED_ZONES: Final = ("Africa/Casablanca", "America/Vancouver")
 
 
 def zone_data(folder: Path, version: str, **replaced: str) -> Path:
@@ -28,6 +31,16 @@ def zone_data(folder: Path, version: str, **replaced: str) -> Path:
         (folder / name).parent.mkdir(exist_ok=True)
         shutil.copy(_PACKAGE / replaced.get(name.split("/")[-1], name), folder / name)
     (folder / "tzdata.zi").write_text(index)
+    return folder
+
+
+def real_release(folder: Path, *, is_old: bool) -> Path:
+    """Write `CHANGED_ZONES` and UTC as tzdata 2026.1 or the installed release has them, and return the folder."""
+    for name in (*CHANGED_ZONES, "UTC"):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy((_OLD_RELEASE if is_old and name != "UTC" else _PACKAGE) / name, folder / name)
+    version = "2026a" if is_old else ZoneData.of_package().version
+    (folder / "tzdata.zi").write_text(f"# version {version}\n" + "".join(f"Z {name}\n" for name in (*CHANGED_ZONES, "UTC")))
     return folder
 
 

@@ -312,7 +312,7 @@ class JobService:
         if found is None or found[1].next_at_ms == -1:
             return None
         definition, course = found
-        return SuccessorOccurrence(definition.version, course.next_at_ms, timetable.next_run(definition, course.next_at_ms))
+        return SuccessorOccurrence(definition.version, course.next_at_ms, timetable.successor(definition, course))
 
     # Listing across all groups.
 

@@ -195,11 +195,13 @@ class ScheduleService:
         definition = replace(definition, schedule_id=existing.schedule_id)
         after_ms = now_ms
         if same_timing(existing, definition):
+            decided_ms = self._timetable.decided_until_ms(existing, course)
             after_ms = self._timetable.last_started(definition, now_ms + 1)
             if course.next_at_ms != -1:
-                after_ms = min(after_ms, course.next_at_ms - 1)  # the pending occurrence may be due but not started yet
+                # The pending occurrence may be due but not started yet.
+                after_ms = min(after_ms, self._timetable.pending_ms(existing, course) - 1)
             # Never recreate an occurrence that was already run or cancelled ahead of its time.
-            after_ms = max(after_ms, course.decided_ms)
+            after_ms = max(after_ms, decided_ms)
         first = self._timetable.next_run(definition, after_ms, besides=(course.next_job, stored.next_job))
         return self._with_interval_start(definition, first)
 
@@ -210,14 +212,15 @@ class ScheduleService:
         """Return (first, last, count) of the occurrences missed during a pause, or None if the schedule is not paused or missed none."""
         if not existing.paused:
             return None
+        decided_ms = self._timetable.decided_until_ms(existing, course)
         if same_timing(existing, wanted):
             # Use the new jitter and window: an occurrence whose start is still ahead under them is not missed, and runs next.
             existing = replace(wanted, schedule_id=existing.schedule_id)
         over_ms = self._timetable.last_started(existing, self._clock.wall_ms() + 1)
-        if over_ms <= course.decided_ms:
+        if over_ms <= decided_ms:
             return None
         timing = self._timetable.timing(existing)
-        return timing.next_after(course.decided_ms), over_ms, timing.count(course.decided_ms + 1, over_ms + 1)
+        return timing.next_after(decided_ms), over_ms, timing.count(decided_ms + 1, over_ms + 1)
 
     async def read(self, tenant: str, name: str) -> ScheduleRecord | None:
         await self._replicas.read_barrier(self._group(tenant, name))
@@ -266,7 +269,7 @@ class ScheduleService:
         Computing the runs from the current time could give a different first run: an upcoming occurrence may have been removed, or the
         recorded one may be due right now. Only the warnings are taken from `preview`.
         """
-        rest = self._preview(definition, after_ms=course.next_at_ms, count=limits.NEXT_RUNS - 1)
+        rest = self._preview(definition, after_ms=self._timetable.pending_until_ms(definition, course), count=limits.NEXT_RUNS - 1)
         zone = self._timetable.zone(definition)
         local = () if zone is None else (zone.local_text(course.next_at_ms), *rest.local)
         return Preview((course.next_at_ms, *rest.next_runs), local, preview.warnings)

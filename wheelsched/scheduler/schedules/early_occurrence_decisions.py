@@ -110,7 +110,7 @@ class EarlyOccurrenceJobCreator:
             if may_decide_ahead(definition, state):
                 # If the successor cannot be computed, `OccurrenceLoop` reports that and retries it when the occurrence is due.
                 with suppress(Exception):
-                    following = self._timetable.next_run(definition, course.next_at_ms, check=False)
+                    following = self._timetable.successor(definition, course, check=False)
                     commands.append(
                         CreateOccurrenceJobEarly(definition.tenant, definition.name, definition.version, course.next_at_ms, following)
                     )

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from wheelsched.core.errors import InvalidSchedule, Unavailable
 from wheelsched.core.ids import group_of, occurrence_id
 from wheelsched.cron import CronExpression, ScheduleTiming, TimeZoneOffsets, ZoneData, parse, warnings
@@ -23,6 +25,7 @@ from wheelsched.model.schedules import (
     ScheduleRunPhase,
     SkipReason,
 )
+from wheelsched.scheduler.schedules.zone_shifts import nearest_occurrence_ms, shifted_pending_ms
 from wheelsched.store import Store
 
 # The size of the cache of parsed schedules. Each takes a few hundred bytes, and saves about 20 us of parsing.
@@ -46,7 +49,8 @@ _Key = tuple[str, str, str, int, int, int, int, tuple[int, ...]]
 class OccurrenceCalculator:
     """Computes when schedules run, and decides whether each due occurrence runs or is skipped.
 
-    It uses one version of the time-zone data at a time.
+    It uses one version of the time-zone data at a time. A schedule's stored times may come from another, so continue from them only
+    through `pending_ms`, `pending_until_ms` and `decided_until_ms`.
     """
 
     def __init__(self, store: Store, zones: ZoneData, *, group_count: int) -> None:
@@ -148,6 +152,39 @@ class OccurrenceCalculator:
             after_ms = at_ms
         return NextOccurrence(-1, "", version, digest)
 
+    def successor(self, definition: Definition, course: Course, *, check: bool = True) -> NextOccurrence:
+        """Return the occurrence that follows a schedule's pending one. `check` is as for `next_run`."""
+        return self.next_run(definition, self.pending_until_ms(definition, course), check=check)
+
+    def pending_ms(self, definition: Definition, course: Course) -> int:
+        """Return the time of a schedule's pending occurrence under this node's time-zone data. The schedule must have one."""
+        if not self._has_other_rules(definition, course):
+            return course.next_at_ms
+        return shifted_pending_ms(self.timing(definition), course.decided_ms, course.next_at_ms)
+
+    def pending_until_ms(self, definition: Definition, course: Course) -> int:
+        """Return the later of the pending occurrence's stored time and its time under this node's data. Its job stands for both."""
+        return max(course.next_at_ms, self.pending_ms(definition, course))
+
+    def decided_until_ms(self, definition: Definition, course: Course) -> int:
+        """Return the time up to which a schedule's occurrences are decided, including any that this node's data puts later."""
+        if not definition.cron:
+            return course.decided_ms
+        if course.next_at_ms != -1:
+            return max(course.decided_ms, self.timing(definition).last_before(self.pending_ms(definition, course)))
+        if course.decided_ms > definition.updated_at_ms:
+            last_ms = course.decided_ms  # only an occurrence can have advanced it beyond the last change
+        elif course.covered_ms != -1 and course.zone_version != self._zones.version and self._has_other_rules(definition, course):
+            last_ms = course.covered_ms
+        else:
+            return course.decided_ms
+        return max(course.decided_ms, nearest_occurrence_ms(self.timing(replace(definition, skip_days=())), last_ms))
+
+    def _has_other_rules(self, definition: Definition, course: Course) -> bool:
+        """Return whether this node's rules for a schedule's zone differ from those that its stored times were computed with."""
+        zone = self.zone(definition)
+        return zone is not None and zone.digest != course.zone_digest
+
     def has_job(self, definition: Definition, at_ms: int, besides: Collection[bytes] = ()) -> bool:
         """Return whether the occurrence at `at_ms` already has a job, other than one whose id is in `besides`."""
         job_id = occurrence_id(definition.schedule_id, at_ms)
@@ -208,9 +245,10 @@ class OccurrenceCalculator:
         """
         at_ms = course.next_at_ms
         if course.next_fire_at_ms > began_ms - LATE_ALLOWED_MS:
-            following = self.next_run(definition, at_ms, check=check)
+            until_ms = self.pending_until_ms(definition, course)
+            following = self.next_run(definition, until_ms, check=check)
             return ProcessOccurrence(
-                definition.tenant, definition.name, definition.version, at_ms, following, [(at_ms, "")], decided_ms=at_ms
+                definition.tenant, definition.name, definition.version, at_ms, following, [(at_ms, "")], decided_ms=until_ms
             )
         return _MissedRunPlanner(self, definition, course, now_ms, began_ms).command(check=check)
 
@@ -241,6 +279,7 @@ class _MissedRunPlanner:
         self._timing = timetable.timing(definition)
         self._definition = definition
         self._at_ms, self._fire_at_ms = course.next_at_ms, course.next_fire_at_ms
+        self._until_ms = timetable.pending_until_ms(definition, course)  # the other missed occurrences come after this
         self._now_ms = now_ms
         self._began_ms = began_ms
         self._reason = 0  # why the pending occurrence is skipped; 0 if it runs
@@ -248,9 +287,11 @@ class _MissedRunPlanner:
 
     def command(self, *, check: bool) -> ProcessOccurrence:
         definition, timetable = self._definition, self._timetable
-        # The pending occurrence counts as missed even if newer time-zone data would move it.
-        last_ms = max(timetable.last_started(definition, self._began_ms - LATE_ALLOWED_MS + 1), self._at_ms)
-        following = timetable.next_run(definition, last_ms, check=check)
+        last_ms = timetable.last_started(definition, self._began_ms - LATE_ALLOWED_MS + 1)
+        decided_ms = max(last_ms, self._until_ms)
+        if last_ms <= self._until_ms:
+            last_ms = self._at_ms  # the pending occurrence counts as missed at its stored time, even if other time-zone data would move it
+        following = timetable.next_run(definition, decided_ms, check=check)
         first_ms = self._at_ms
         if definition.starting_deadline_ms >= 0:
             in_time_ms = min(self._last_too_late(), last_ms) + 1
@@ -266,9 +307,9 @@ class _MissedRunPlanner:
                 runs = [last_ms]
             self._leave(first_ms, last_ms if is_latest else last_ms + 1, SkipReason.SUPERSEDED)
         elif first_ms <= last_ms:
-            runs = self._timing.last_few(last_ms + 1, CATCH_UP_MAX, first_ms)
-            if first_ms == self._at_ms and first_ms not in runs and len(runs) < CATCH_UP_MAX:
-                runs.insert(0, first_ms)  # it fell due, although newer time-zone data no longer has this instant
+            runs = self._timing.last_few(last_ms + 1, CATCH_UP_MAX, max(first_ms, self._until_ms + 1))
+            if first_ms == self._at_ms and len(runs) < CATCH_UP_MAX:
+                runs.insert(0, first_ms)
             self._leave(first_ms, runs[0], SkipReason.CATCH_UP_CAP)
         return ProcessOccurrence(
             definition.tenant,
@@ -280,7 +321,7 @@ class _MissedRunPlanner:
             True,
             self._reason,
             self._left_out,
-            last_ms,
+            decided_ms,
         )
 
     def _last_too_late(self) -> int:
@@ -299,8 +340,7 @@ class _MissedRunPlanner:
             return
         if from_ms == self._at_ms:
             self._reason = int(reason)
-            from_ms += 1
-        count = self._timing.count(from_ms, to_ms)
-        if count:
+        from_ms = max(from_ms, self._until_ms + 1)
+        if from_ms < to_ms and (count := self._timing.count(from_ms, to_ms)):
             first_ms = self._timing.next_after(from_ms - 1)
             self._left_out.append((first_ms, self._timing.last_before(to_ms), count, int(reason)))
