@@ -129,7 +129,7 @@ async def _count_occurrences(
             definition = decode_definition(definition_row)
             timing, offset_ms = timetable.timing(definition), definition.offset_ms
             queue = definition.queue if tenant else f"{definition.tenant}/{definition.queue}"
-            spread = _spread(timing, max(course.next_at_ms + 1, from_ms - offset_ms), to_ms - offset_ms)
+            spread = _spread(timing, max(timetable.pending_until_ms(definition, course) + 1, from_ms - offset_ms), to_ms - offset_ms)
             async for at_ms, count in paced(spread, definition.tenant):
                 if count:
                     counts[_minute(at_ms + offset_ms)][queue] += count
