@@ -106,7 +106,8 @@ class Heartbeats:
                 self._book.add(token, lease_ms=self._lease_ms, expires_at_ms=expires_at_ms, now_ms=now_ms)
             if claim_age_ms > self._interval_ms:
                 self._beat_at_ms = now_ms
-            if min(self._beat_at_ms, expires_at_ms) < self._wakes_at_ms:
+            is_oversleeping = self._wakes_at_ms < now_ms  # The thread's wait does not count a suspension.
+            if is_oversleeping or min(self._beat_at_ms, expires_at_ms) < self._wakes_at_ms:
                 self._wake.notify()
 
     def remove(self, token: str) -> None:
