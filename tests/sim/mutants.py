@@ -50,6 +50,7 @@ from wheelsched.model.rows import TIMER_BYTES, JobState, decode_state, encode_ro
 from wheelsched.model.schedules import Course, Definition
 from wheelsched.model.states import LEASED
 from wheelsched.raft import Configuration, Entry, PreVoteRequest, Raft
+from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.firing.timer_loader import TimerLoader
 from wheelsched.scheduler.ready.queues import QueueState
@@ -306,6 +307,14 @@ async def follows_for_all_groups(self: TimeZoneUpdateService) -> TimeZoneReloadR
     return TimeZoneReloadResult(self.version, (), 0)
 
 
+def trusts_stored_times(self: OccurrenceCalculator, definition: Definition, course: Course) -> bool:
+    return False
+
+
+def expires_by_wall_time(self: ExpiryClock, *, is_disk_low: bool = False) -> int:
+    return self._clock.wall_ms()
+
+
 def _raft(name: str) -> tuple[Patch, ...]:
     return (next(mutant for mutant in raft_mutants.MUTANTS if mutant.name == name).patch,)
 
@@ -368,6 +377,12 @@ BUGS: Final = (
     Bug("lost entries told one by one", ((raft_member_module, "_has_lost", loses_by_its_place),), (("plan lost_entries", 5),)),
     Bug("spilled and forgotten", ((QueueState, "requeue", lets_back_unnoted),), (("schedules", 100),)),
     Bug("new zone data for groups of others", ((TimeZoneUpdateService, "_follow", follows_for_all_groups),), (("simulate zones", 20),)),
+    Bug(
+        "stored times read with other zone data",
+        ((OccurrenceCalculator, "_has_other_rules", trusts_stored_times),),
+        (("plan other_zones", 5),),
+    ),
+    Bug("deletion follows a wrong clock", ((ExpiryClock, "now_ms", expires_by_wall_time),), (("plan undone_steps", 5),)),
     Bug("end of a stale attempt accepted", ((attempts_module, "_leased", takes_any_token),), (("simulate", 20),)),
     Bug("fencing counter not saved", ((attempts_module, "_claim_one", forgets_issued_token), _BY_HANDLERS), (("cluster_sim", 5),)),
 )

@@ -10,6 +10,9 @@ each plan goes there at once, with everything about it drawn from the seed, and 
     drain           a node shuts down and waits for a slow client: its jobs go to workers at other nodes
     lost_entries    a leader that is cut off goes on writing: its callers are told as soon as that is lost for certain
     lost_answers    clients change jobs of their own, and answers get lost between the nodes
+    undone_steps    most or all clocks are wrong for some seconds, and are then corrected: nothing is deleted (`never_lost`)
+    other_zones     nodes with different time zone data take turns to lead: each day of a daily schedule has one run or one record
+                    (`one_run_per_local_time`)
 """
 
 from __future__ import annotations
@@ -18,7 +21,9 @@ import argparse
 import asyncio
 import random
 import sys
+from collections import Counter
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
@@ -44,7 +49,7 @@ from tests.sim.simulate import (
     run_simulation,
     schedule_body,
 )
-from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.core.errors import NotFound, OutcomeUnknown, Unavailable
 from wheelsched.model import keys
 from wheelsched.model.rows import ClaimedJob, decode_state, due_at_ms, encode_spec, status_of
 from wheelsched.model.schedules import MissedRunPolicy, Overlap
@@ -56,6 +61,8 @@ from wheelsched.raft import Configuration, make_configuration
 SOON_MS: Final = 400
 # What a turn of a node's loop takes at most: so that reading rows takes some.
 TURN_US: Final = 400
+HOUR_MS: Final = 3_600_000
+DAY_MS: Final = 24 * HOUR_MS
 
 Result = TypeVar("Result")
 
@@ -124,6 +131,19 @@ class Plan(Simulation):
         for claimed in jobs:
             self._on_claimed(claimed, sent_us, worker)
         return jobs
+
+    async def set_clocks(self, by_ms: int, nodes: list[VirtualNode], *, at_boot: bool) -> None:
+        """Set these machines' clocks to `by_ms` after the true time, and wait until their nodes believe them."""
+        if at_boot:
+            for node in self.cluster.up():
+                await node.crash(1.0)
+        for node in nodes:
+            node.machine_clock.stepped_ms = by_ms
+        self.note(f"the clocks of {[node.node_id for node in nodes]} are set to {by_ms}, at_boot={at_boot}")
+        await self.restart()
+        await self.sleep(100)
+        await self._until("clocks_are_believed", self._doubt, PROGRESS_MS)
+        await self.led()
 
     async def work_off(self, *queues: str) -> None:
         """Once all is healed."""
@@ -319,6 +339,76 @@ class LostAnswers(Plan):
         self._spawn([self._worker(number) for number in range(WORKERS)])
 
 
+class UndoneSteps(Plan):
+    async def play(self) -> None:
+        await self.led()
+        await self._create([self._new_create(delay_ms=0) for _ in range(12)], 5)
+        while self._unfinished():
+            for claimed in await self.take(QUEUES, 0, lease_ms=3_000):
+                await self._end(claimed, self.rng, self.rng.choice((Outcome.SUCCEEDED, Outcome.FATAL_FAILURE)))
+        for by_ms in self.rng.sample((DAY_MS, 365 * DAY_MS, -HOUR_MS), 3):
+            wrong = self.rng.sample(list(self.nodes.values()), self.rng.choice((2, 3)))
+            await self.set_clocks(by_ms, wrong, at_boot=self.rng.random() < 0.5)
+            await self.sleep(self.rng.randint(6_000, 12_000))  # longer than the interval between purges
+            await self.set_clocks(0, wrong, at_boot=self.rng.random() < 0.5)
+            kept = {job_id for group in range(self.profile.group_count) for job_id in self._states(group)}
+            gone = [job.name for job_id, job in self.jobs.items() if job.acked and job_id not in kept]
+            ensure(not gone, "never_lost", jobs=gone, after_step_ms=by_ms)
+        self._spawn([self.work_off(*QUEUES)])
+
+
+class OtherZones(Plan):
+    """Every version of the data puts noon in Berlin on the same UTC date, between 06:15 and 11:00."""
+
+    async def play(self) -> None:
+        for missed in MissedRunPolicy:
+            name = missed.name.lower()
+            self.schedules[name], self.caps[name] = self.cluster.true_ms(), -1
+            await self._put_daily(name)
+        nodes, by_ms = list(self.nodes.values()), 0
+        for _ in range(10):
+            self.rng.choice(nodes).zones.upgrade()
+            by_ms += self.rng.choice((3, 3, 5, 20, 45)) * HOUR_MS
+            await self.set_clocks(by_ms, nodes, at_boot=True)
+            for _ in range(3):
+                await self.rng.choice((self.transfer, self._edit, self._cancel_pending, self.led))()
+                await self.sleep(self.rng.randint(0, 600))
+            self.look()
+        await self.led()
+        for name in self.schedules:
+            await self._check_days(name)
+        self._spawn([self.work_off(SCHEDULED_QUEUE) for _ in range(3)])
+
+    async def _put_daily(self, name: str) -> None:
+        body = schedule_body(1_000, 0, missed=MissedRunPolicy[name.upper()], overlap=Overlap.ALLOW)
+        del body["every_s"], body["anchor_at"]
+        body |= {"cron": "0 12 * * *", "time_zone": "Europe/Berlin", "jitter_s": self.rng.randint(1, 30)}
+        await self._until_done(lambda face: call(face, "PUT", f"/v1/schedules/{name}", body))
+
+    async def _edit(self) -> None:
+        await self._put_daily(self.rng.choice(list(self.schedules)))
+
+    async def _cancel_pending(self) -> None:
+        name = self.rng.choice(list(self.schedules))
+
+        async def cancel(face: Node) -> None:
+            (job,) = (await call(face, "GET", f"/v1/jobs?schedule={name}&status=SCHEDULED"))["jobs"]
+            with suppress(NotFound):  # new data has just moved it
+                await call(face, "POST", f"/v1/jobs/{job['job_id']}:cancel")
+
+        await self._until_done(cancel)
+
+    async def _check_days(self, name: str) -> None:
+        page = await self.leader(self._schedule_group(name)).call(lambda face: face.schedules.runs(TENANT, name, cursor=None, limit=500))
+        assert page is not None
+        days = Counter(job.state.run.scheduled_for_ms // DAY_MS for job in page.jobs if job.state.run is not None)
+        for skip in page.skipped:
+            days.update(range(skip.from_ms // DAY_MS, skip.to_ms // DAY_MS + 1))
+        counts = [days[day] for day in range(self.schedules[name] // DAY_MS, max(days) + 1)]
+        ensure(set(counts) == {1}, "one_run_per_local_time", schedule=name, per_day=counts)
+        self.counts["days"] += len(counts)
+
+
 PLANS: Final[dict[str, type[Plan]]] = {
     "new_leader": NewLeader,
     "two_quorums": TwoQuorums,
@@ -326,6 +416,8 @@ PLANS: Final[dict[str, type[Plan]]] = {
     "drain": Drain,
     "lost_entries": LostEntries,
     "lost_answers": LostAnswers,
+    "undone_steps": UndoneSteps,
+    "other_zones": OtherZones,
 }
 
 

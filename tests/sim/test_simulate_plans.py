@@ -59,6 +59,8 @@ FOUND_AT_ONCE = [
     ("draining node offers nothing", "plan drain"),
     ("lost entries told one by one", "plan lost_entries"),
     ("new zone data for groups of others", "simulate zones"),
+    ("stored times read with other zone data", "plan other_zones"),
+    ("deletion follows a wrong clock", "plan undone_steps"),
 ]
 # Seeds that are tried first. Where one shows its bug no more the test only takes longer; `python -m tests.sim.mutants` names the next.
 SHOWN_BY = {"cap before all leases are read": 13, "missed occurrence over a backfilled one": 10, "pause loses what waits for its start": 5}
