@@ -194,7 +194,7 @@ def _too_many(words: list[str]) -> str:
         remedy = f"write '{' '.join(words[:5])}' and put" if count == 5 else "put"
         return f"{quoted(' '.join(words[count:]))} looks like a command, not a field; {remedy} the command in the payload"
     if readings := extended_readings(words):
-        return f"the expression has {'six' if len(words) == 6 else 'seven'} fields; {'; '.join(map(str, readings))}"
+        return f"this has {'six' if len(words) == 6 else 'seven'} fields; {'; '.join(map(str, readings))}"
     return f"the expression has {len(words)} fields; expected five: minute hour day-of-month month day-of-week"
 
 
