@@ -11,7 +11,7 @@ from wheelsched.core.problems import PROBLEMS
 
 DAY_MS = 86_400_000
 CODES = [*(code for code, kind in PROBLEMS.items() if ProblemList.WARNINGS in kind.lists), "of-a-later-release"]
-WARNINGS = [ProblemKey("risks", code, subject="n1") for code in CODES if code not in ("node-down", "no-leader")]
+WARNINGS = [ProblemKey("risks", code, subject="n1") for code in CODES if code not in ("node-down", "no-leader", "data-ahead")]
 IN_MEMORY = [ProblemKey("acme/", "undecodable"), ProblemKey("targets of acme", "callback-failing"), ProblemKey("overview", "at-quota")]
 
 
