@@ -6,6 +6,7 @@ from codegen.regions import GeneratedFiles, markdown_file, markdown_table
 from wheelsched.core import limits
 from wheelsched.core.settings import Settings
 from wheelsched.model import audit, blobs
+from wheelsched.services.linked_jobs import CHILDREN_CHECKED_MAX
 from wheelsched.services.queues import QUEUES_OF_TENANT_MAX
 
 _DAY_S = 86_400
@@ -41,6 +42,10 @@ def files() -> GeneratedFiles:
         ],
         ["A flow's tasks", f"{limits.FLOW_TASKS_MAX}, and {_size(limits.FLOW_BYTES_MAX)} in total"],
         ["A parent's children", f"{limits.CHILDREN_MAX:,}"],
+        [
+            "The children that a restricted token can cancel in one request, with [`auth.strict_queues`](../api.md#tokens-restricted-to-queues)",
+            f"{CHILDREN_CHECKED_MAX:,} on each node",
+        ],
         ["A tenant's queues", f"{QUEUES_OF_TENANT_MAX:,}"],
         ["A tenant's tokens", f"{limits.TOKENS_MAX:,}"],
         ["A tenant's sinks", f"{limits.SINKS_MAX:,}"],
