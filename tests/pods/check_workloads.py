@@ -9,15 +9,15 @@ from pathlib import Path
 import yaml
 
 from tests.harness.releases import RELEASES, ROOT, release_tree
-from tests.pods.installation import CHART, IMAGE, REPOSITORY, guide, wait_until
+from tests.pods.installation import CHART, IMAGE, REPOSITORY, guide, wait_until, with_test_image
 from tests.pods.ledger import under_load
 
 
 def test_a_long_crontab_command_survives_a_rollout(pods):
     pods.install(replicas=1)
     (pods.folder / "shop.cron").write_text("* * * * * touch /tmp/started; until [ -e /tmp/finish ]; do sleep 1; done; sleep 45\n")
-    script, deployment = guide("Run a crontab")
-    pods.sh(script)
+    pods.sh(*guide("Run a crontab"))
+    deployment = with_test_image((ROOT / "conf/crontab/deployment.yaml").read_text())
     pods.kubectl("apply -f -", given=deployment)
     pods.kubectl("rollout status deployment shop-cron")
     names = pods.kubectl("get pods -l app=shop-cron -o name").split()

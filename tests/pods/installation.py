@@ -36,7 +36,11 @@ def wait_until(condition, timeout_s=400):
 def guide(heading):
     """Return the code blocks under a heading of the guide, with the test's image in place of the application's."""
     section = re.split(r"\n##+ ", (ROOT / "docs/kubernetes.md").read_text().split(f"# {heading}\n")[1])[0]
-    return re.findall(r"```\w+\n(.*?)```", section.replace("registry.example.org/shop:1.4", IMAGE), re.S)
+    return re.findall(r"```\w+\n(.*?)```", with_test_image(section), re.S)
+
+
+def with_test_image(text):
+    return text.replace("registry.example.org/shop:1.4", IMAGE)
 
 
 def on_machine(script):

@@ -1,0 +1,30 @@
+# Runs a crontab on two pods. docs/kubernetes.md creates its ConfigMap and Secret, under "Run a crontab".
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: shop-cron}
+spec:
+  replicas: 2
+  selector:
+    matchLabels: {app: shop-cron}
+  template:
+    metadata:
+      labels: {app: shop-cron}
+    spec:
+      terminationGracePeriodSeconds: 43260 # a command's default time limit of twelve hours, and a minute
+      shareProcessNamespace: true # reaps the processes that commands leave behind
+      enableServiceLinks: false
+      securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
+      containers:
+        - name: crontab
+          image: registry.example.org/shop:1.4
+          command: [wheelsched, crontab, shop, /etc/shop/shop.cron, --overlap, forbid]
+          env:
+            - {name: WHEELSCHED_URL, value: "http://wheelsched:8080,http://wheelsched-nodes:8080"}
+            - {name: WHEELSCHED_TOKEN_FILE, value: /etc/shop/token}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          volumeMounts:
+            - {name: files, mountPath: /etc/shop}
+      volumes:
+        - name: files
+          projected:
+            sources: [{configMap: {name: shop-cron}}, {secret: {name: shop-cron}}]
