@@ -35,4 +35,4 @@ def test_the_guide_runs_the_same_jobs_as_bullmq(node, tmp_path, monkeypatch):
         for name, value in {"PAGE": PAGE, "PEERS": PEERS, "REDIS_PORT": urlsplit(url).port, "TZ": "Asia/Kolkata"}.items():
             monkeypatch.setenv(name, str(value))
         report = run("node", "--test-reporter=tap", "bullmq_oracle.mjs", cwd=project, timeout_s=500)
-    assert "\n# pass 23\n# fail 0\n" in report, report
+    assert "\n# pass 29\n# fail 0\n" in report, report

@@ -100,8 +100,7 @@ class Ours extends TestQueue {
     client.jobs.create(this.name, data, options).catch((error) => {
       if (!(error instanceof IdempotencyKeyReusedError)) throw error;
     });
-  // With a period of a second, the first scheduled run can come before the manual one.
-  schedule = (id, times) => putScheduler(this.name, id, times).catch((error) => assert.equal(error.status, 409));
+  schedule = (id, times) => putScheduler(this.name, id, times);
   unschedule = (id) => client.schedules.delete(`${this.name}.${id}`);
   nextRunMs = async (id) => Date.parse((await client.schedules.get(`${this.name}.${id}`)).nextRuns[0]);
   jobs = async (status) => (await client.jobs.list({ queue: this.name, status, limit: 100 })).jobs;
@@ -327,6 +326,72 @@ describe("the guide", { concurrency: 8 }, () => {
   }
 
   for (const [behaviour] of rowsOf("Schedulers")) compare(behaviour, ...caseOf(SCHEDULERS, behaviour));
+
+  test("putScheduler accepts a scheduled run that comes before its manual one", async (t) => {
+    const queue = new Ours();
+    const run = client.schedules.run.bind(client.schedules);
+    t.mock.method(client.schedules, "run", async (name, options) => {
+      if (name === `${queue.name}.tick`) await until(async () => (await queue.jobs("QUEUED")).length > 0);
+      return run(name, options);
+    });
+    await queue.schedule("tick", { everyS: 1 });
+    await queue.unschedule("tick");
+    assert.equal((await queue.jobs("QUEUED")).length, 1);
+  });
+
+  /** Returns the code in the page that matches `pattern`, with `time` a minute in the past. */
+  const withPastTime = (pattern, wrap) => evaluate(wrap(pattern.exec(page)[1]), { time: Date.now() - 60_000, Snooze });
+
+  compare("a job for a time in the past runs at once", ["late"], async (queue) => {
+    await queue.add("late", withPastTime(queue.isOurs ? /write `(runAt: .*?)`/ : /For `(delay: .*?)`/, (code) => `{ ${code} }`));
+    queue.work();
+    await until(() => queue.runs.length > 0);
+    return queue.drain();
+  });
+
+  compare("a job that delays itself to a time in the past runs again", [["late", "late"], 0], async (queue) => {
+    await queue.add("late", oneAttempt(queue));
+    queue.work(async (job, token) => {
+      if (queue.runs.length > 1) return;
+      if (queue.isOurs) throw withPastTime(/`DelayedError` \| `throw (.*?)`/, String);
+      await job.moveToDelayed(Date.now() - 60_000, token);
+      throw new bullmq.DelayedError();
+    });
+    await until(async () => queue.runs.length > 1 || (await queue.failedCount()) > 0);
+    return [await queue.drain(), await queue.failedCount()];
+  });
+
+  compare("remove refuses a running job, and cancel aborts it", true, async (queue) => {
+    const job = await queue.add("long", oneAttempt(queue));
+    const outcome = new Promise((resolve) => {
+      if (!queue.isOurs) return queue.work(() => job.remove().then(() => resolve(false), () => resolve(true)));
+      const cancelItself = () => async (_job, signal) => {
+        await Promise.all([once(signal, "abort"), client.jobs.cancel(job)]);
+        resolve(signal.reason.reason === "cancelled");
+        signal.throwIfAborted();
+      };
+      queue.work(undefined, { leaseS: 15 }, cancelItself);
+    });
+    return outcome;
+  });
+
+  compare("ordered keys restore the order of a list of jobs", [1, 2, 3, 4, 5, 6], async (queue) => {
+    if (queue.isOurs) await client.queues.set(queue.name, evaluate(`{ ${/`(orderedKeys: .*?)`/.exec(page)[1]} }`));
+    for (const data of [1, 2, 3, 4, 5, 6]) await queue.add(data, queue.isOurs ? { jobKey: "all" } : {});
+    queue.work(undefined, queue.isOurs ? { concurrency: 3 } : {});
+    return queue.drain();
+  });
+
+  test("a timeout runs a job with one attempt again, and a late result is discarded", { timeout: 180_000 }, async () => {
+    const queue = new Ours();
+    const job = await queue.add("slow", { retry: { maxAttempts: 2, initialBackoffS: 0.1 }, timeoutS: 3 });
+    const ignoreSignal = async ({ attempt }) => {
+      if (attempt === 1) await until(() => queue.runs.length > 1);
+      return attempt;
+    };
+    queue.work(ignoreSignal, { concurrency: 2 });
+    assert.equal((await client.jobs.wait(job)).result, 2);
+  });
 
   test("the rewritten day fields match the same days as in BullMQ", async () => {
     const [, theirs, ours] = /as in `([^`]+)`, a day must match both.*?write\s+`([^`]+)`/s.exec(page);
