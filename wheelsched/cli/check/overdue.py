@@ -67,7 +67,8 @@ class OverdueSearch:
                     return self._describe(f"{job['job_id']} has", self._now_ms - since_ms, wait)
         for job, wait_ms in islice(self._overdue_replacements(), _LOOKUPS_MAX):
             with suppress(NotFound):
-                if (wait := self._api.get(f"/v1/jobs/{job['job_id']}/waiting"))["status"] == "QUEUED":
+                wait = self._api.get(f"/v1/jobs/{job['job_id']}/waiting")
+                if wait["status"] in ("QUEUED", "SCHEDULED", "CANCELLED"):  # It may have been replaced again since it was listed.
                     return self._describe(f"{job['job_id']} and the jobs that it replaced have", wait_ms, wait)
         return ""
 
@@ -101,17 +102,23 @@ class OverdueSearch:
     def _describe(self, subject: str, wait_ms: int, wait: Document) -> str:
         counts = f"{count_jobs(self._queue, 'QUEUED'):,} queued, {self._queue['running']:,} running"
         causes = ", ".join(dict.fromkeys(reason["code"] for reason in wait["reasons"]))
-        return f"{subject} waited for {format_age(wait_ms)} ({causes}); {counts}"
+        return f"{subject} waited for {format_age(wait_ms)}{causes and f' ({causes})'}; {counts}"
 
     def _overdue_replacements(self) -> Iterator[tuple[Document, int]]:
-        """Yield the queued jobs that are overdue together with the jobs that they replaced, each with that whole wait."""
+        """Yield the waiting jobs that are overdue together with the jobs that they replaced, each with that whole wait."""
         if not count_jobs(self._queue, "CANCELLED"):
             return
-        pages = self._pages(("QUEUED",), self._now_ms + _DATE_ERROR_MS)
-        if queued := [job for jobs in pages for job in jobs if work_of(job) and not self._is_dated_ahead(job)]:
-            replaced = ReplacedJobs(job for jobs in self._pages(("CANCELLED",), self._now_ms, order="desc") for job in jobs)
-            waits = ((job, replaced.total_wait_ms(job, self._now_ms)) for job in queued)
+        pages = self._pages(("QUEUED", "SCHEDULED"), self._now_ms + max(self._patience_ms, _DATE_ERROR_MS))
+        if waiting := [job for jobs in pages for job in jobs if self._may_have_replaced(job)]:
+            # A job that was replaced during its delay can have a due time that is still to come.
+            due_by_ms = max(self._now_ms, *(parse_instant(job["fire_at"]) for job in waiting))
+            replaced = ReplacedJobs(job for jobs in self._pages(("CANCELLED",), due_by_ms, order="desc") for job in jobs)
+            waits = ((job, replaced.total_wait_ms(job, self._now_ms, self._patience_ms)) for job in waiting)
             yield from ((job, wait_ms) for job, wait_ms in waits if wait_ms >= self._patience_ms)
+
+    def _may_have_replaced(self, job: Document) -> bool:
+        is_future_run = job["status"] == "SCHEDULED" and "schedule" in job  # A run replaces another only when it fires.
+        return work_of(job) is not None and not is_future_run and not self._is_dated_ahead(job)
 
     def _oldest(self, *statuses: str) -> Iterator[Document]:
         for jobs in self._pages(statuses, self._before_ms):

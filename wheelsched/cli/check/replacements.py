@@ -29,23 +29,30 @@ def work_of(job: Document) -> tuple[str, str] | None:
 
 
 class ReplacedJobs:
-    """A queue's cancelled jobs, among which are the predecessors of its queued ones."""
+    """A queue's cancelled jobs, among which are the predecessors of its waiting ones."""
 
     def __init__(self, cancelled: Iterable[Document]) -> None:
         self._by_work = defaultdict[tuple[str, str] | None, list[Document]](list)
         for job in sorted(filter(work_of, cancelled), key=_arrival_ms, reverse=True):
             self._by_work[work_of(job)].append(job)
 
-    def total_wait_ms(self, job: Document, now_ms: int) -> int:
-        """Return how long a queued job and the jobs that it stands for have been due, or 0 if it has replaced none."""
+    def total_wait_ms(self, job: Document, now_ms: int, delay_max_ms: int) -> int:
+        """Return how long a job and the jobs that it stands for have been due, or 0 if it has replaced none.
+
+        Debounced work is not due for a while after each request, and keeps its wait meanwhile. But if it will not have been due for
+        `delay_max_ms`, it has been postponed, and the result is 0 until it is due again.
+        """
         counted_from_ms = min(_due_ms(job), now_ms)  # A job that inherited its due time already covers its predecessor's wait.
-        wait_ms, successor = now_ms - counted_from_ms, job
+        wait_ms, successor, last_due_ms = now_ms - counted_from_ms, job, 0
         for earlier in self._by_work.get(work_of(job), ()):
             if _has_replaced(successor, earlier):
                 successor, until_ms = earlier, min(parse_instant(earlier["finished_at"]), counted_from_ms)
                 counted_from_ms = min(_due_ms(earlier), until_ms)
                 wait_ms += until_ms - counted_from_ms
-        return 0 if successor is job else wait_ms
+                if counted_from_ms < until_ms:
+                    last_due_ms = max(last_due_ms, until_ms)
+        is_postponed = job["status"] == "SCHEDULED" and _due_ms(job) - last_due_ms >= delay_max_ms
+        return 0 if successor is job or is_postponed else wait_ms
 
 
 def _arrival_ms(job: Document) -> int:
