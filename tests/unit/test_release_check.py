@@ -280,3 +280,20 @@ def test_each_real_part_has_its_own_name_a_valid_command_and_inputs_that_exist(m
     subprocess.run(["bash", "-n"], input="\n".join(f"{part.command}\n{part.prepare}" for part in PARTS), text=True, check=True)
     inputs = {name for part in PARTS for name in part.inputs if not name.startswith(":!")}
     assert [name for name in inputs if not git("ls-files", "--", name)] == []
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice", "next_arguments", "remaining"),
+    [(["a", "b"], "run the same command again", ["a", "b"], "b"), (["--force"], "force only those parts", ["--force", "b", "c"], "b c")],
+    ids=["named", "forced"],
+)
+def test_the_advice_after_an_interruption_runs_exactly_the_remaining_parts(checkout, arguments, advice, next_arguments, remaining):
+    checkout.declare(a={}, b={"command": f"echo waiting >>build/events; {WAIT}"}, c={})
+    checkout.run("c")
+    process = checkout.start("--at-once", "1", *arguments)
+    checkout.wait_for("waiting")
+    process.send_signal(signal.SIGINT)
+    checkout.finish(process, 130)
+    assert f"these parts remain: {remaining}\n==== to continue, {advice}" in checkout.output
+    checkout.write("build/go", "")
+    assert checkout.run(*next_arguments) == remaining.split()
