@@ -23,7 +23,8 @@ from wheelsched import __version__
 ROOT = Path(__file__).resolve().parents[1]
 BUILD = ROOT / "build"
 SOURCE = BUILD / "pages"
-REDIRECTS = ("docs/importing.md", "docs/reference/node.md")  # These only keep a released path working, so the navigation omits them.
+# These only keep a released path working, so the navigation omits them.
+REDIRECTS = ("docs/importing.md", "docs/reference/node.md", "docs/running-workers.md")
 SETTINGS = {
     "project": "wheelsched",
     "version": __version__,

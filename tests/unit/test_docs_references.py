@@ -133,7 +133,7 @@ def test_the_index_has_a_line_for_every_page() -> None:
     index = (ROOT / "docs/README.md").read_text(encoding="utf-8")
     listed = {"README.md", *re.findall(r"^- \[.*?\]\((.*?)\): \S", index, re.MULTILINE)}
     pages = {page.relative_to(ROOT / "docs").as_posix() for pattern in ("docs/*.md", "docs/*/*.md") for page in ROOT.glob(pattern)}
-    assert pages - listed == {"importing.md", "reference/node.md"}
+    assert pages - listed == {"importing.md", "reference/node.md", "running-workers.md"}
 
 
 @pytest.mark.slow
