@@ -159,7 +159,7 @@ def test_each_job_that_cannot_be_reproduced_is_named_and_the_others_are_copied(c
 def test_a_job_that_has_succeeded_is_copied_only_on_request_and_its_copy_is_not_copied_again(client, copy):
     client.jobs.create("mail", job_key="k")
     finish(client, "mail", "succeeded")
-    assert copy("--queue", "mail", "--yes", "--json")["copied"] == 0
+    assert "no CANCELLED, DEAD or SKIPPED job" in copy("--queue", "mail", "--yes", code=3)
     arguments = ("--queue", "mail", "--status", "SUCCEEDED", "--yes", "--json")
     assert copy(*arguments)["copied"] == 1
     finish(client, "mail", "succeeded")
@@ -233,6 +233,9 @@ def test_a_wrong_url_token_or_filter_is_an_error_before_anything_is_created(clie
         ((*there.as_source, "--token-file", tmp_path / "mailer"), 1, "other"),
         ((*there.as_source, "--tenant", "misspelt"), 3, "misspelt"),
         ((*there.as_source, "--queue", ""), 2, "queue"),
+        ((*there.as_source, "--queue", "mial"), 3, "at the source matches the filter"),
+        (("--queue", "mial", "--status", "CANCELLED", "--dry-run"), 3, "no CANCELLED job of tenant"),
+        (("--finished-from", "2026-01-01T00:00Z"), 3, "matches the filter"),
         ((*there.as_source, "--job-key", "k"), 2, "job_key needs queue"),
         ((*there.as_source, "--finished-from", "2026-01-01T00:00Z"), 2, "add --status"),
         ((), 2, "give job ids or a filter"),
@@ -243,6 +246,10 @@ def test_a_wrong_url_token_or_filter_is_an_error_before_anything_is_created(clie
     ):
         assert message in copy(*arguments, "--yes", code=code), arguments
     assert len(client.jobs.list()) == 0
+
+
+def test_copying_a_whole_tenant_that_has_no_jobs_is_not_an_error(source, sites, copy):
+    assert "0 jobs copied, 0 not copied" in copy(*sites[1].as_source, "--yes")
 
 
 @pytest.mark.parametrize("has_own_token", [False, True])

@@ -13,7 +13,7 @@ from typing import Any, Final
 from wheelsched.cli.batch_requests import BatchSendResult, concurrently, describe_existing, is_rejection, send, warn_of_failed
 from wheelsched.cli.blob_transfer import download_payload, upload_again
 from wheelsched.cli.bulk_preview import show_table
-from wheelsched.cli.errors import FAILURE, OK, UNREACHABLE, CommandFailed, failure_of
+from wheelsched.cli.errors import FAILURE, NOT_FOUND, OK, UNREACHABLE, CommandFailed, failure_of
 from wheelsched.cli.job_copy_plan import CopyPlan, CopyPlanEntry, temporary_plan
 from wheelsched.cli.job_copy_rules import DEFAULT_KEY, CopyRules, OriginalJob, celery_obstacle, copy_id, may_be_finished_celery_task
 from wheelsched.cli.node_client import NodeConnection
@@ -41,6 +41,10 @@ class CopySelection:
     chosen: dict[str, Any]
     finished_from_ms: int | None
     finished_to_ms: int | None
+
+    @property
+    def is_whole_tenant(self) -> bool:
+        return not (self.job_ids or self.chosen.keys() - {"upcoming_runs"}) and self.includes(None)
 
     def includes(self, finished_at: datetime | None) -> bool:
         if finished_at is None:
@@ -75,6 +79,8 @@ class BulkCopy:
     def run(self, selection: CopySelection, *, dry_run: bool, yes: bool) -> int:
         with temporary_plan() as plan:
             plan.fill(self._read(selection))
+            if plan.is_empty() and not selection.is_whole_tenant:
+                raise self._no_match_error(selection)
             count = plan.counts("copy").total()
             self._show_preview(plan, count)
             self._check_queues(plan)
@@ -97,6 +103,19 @@ class BulkCopy:
 
     # Planning.
 
+    @property
+    def _statuses(self) -> tuple[str, ...]:
+        """The statuses that a filter selects."""
+        return self._rules.statuses or (_UNFINISHED if self._rules.has_source else _FAILED)
+
+    def _no_match_error(self, selection: CopySelection) -> CommandFailed:
+        *others, last = self._statuses
+        statuses = f"{', '.join(others)} or {last}" if others else last
+        subject = "none of these jobs" if selection.job_ids else f"no {statuses} job of tenant {self._tenant}"
+        place = " at the source" if self._rules.has_source else ""
+        message = f"{subject}{place} matches the filter, so nothing was copied; check its names and times with `wheelsched jobs list`"
+        return CommandFailed(message, exit_code=NOT_FOUND, code="not-found")
+
     def _read(self, selection: CopySelection) -> Iterator[tuple[CopyPlanEntry, set[str]]]:
         """Yield the plan for each selected job, and the ids of its copies. Each job is fetched, because a list does not mark flows."""
         with self._session.output.progress() as bar:
@@ -112,7 +131,7 @@ class BulkCopy:
             if selection.job_ids:
                 yield from (full_id(source, job_id) for job_id in selection.job_ids)
                 return
-            chosen.setdefault("status", _UNFINISHED if self._rules.has_source else _FAILED)
+            chosen["status"] = self._statuses
             if self._rules.has_source:
                 chosen.setdefault("upcoming_runs", False)  # a schedule that is stored again creates its own next run
             if chosen.get("parent"):

@@ -58,6 +58,9 @@ class CopyPlan:
         # A copy that has finished since can match the same filter as its original. Copying both would do the work twice.
         self._database.execute("UPDATE jobs SET action = 'left_out', detail = 'copies of other selected jobs' WHERE job_id IN copy_ids")
 
+    def is_empty(self) -> bool:
+        return self._database.execute("SELECT 1 FROM jobs LIMIT 1").fetchone() is None
+
     def counts(self, action: Action) -> Counter[str]:
         """Count the jobs with this action by their `detail`."""
         return Counter(dict(self._database.execute("SELECT detail, count(*) FROM jobs WHERE action = ? GROUP BY 1", (action,))))
