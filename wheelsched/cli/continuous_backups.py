@@ -228,7 +228,8 @@ class RestoreReport(NamedTuple):
     later: LaterJobs | None
     folder: Path
     earlier: Timeline | None  # the previous timeline of the same cluster name, if the command chose between them
-    may_be_growing: bool
+    successors: Sequence[Timeline]  # the timelines on which the cluster may have continued
+    running_at_ms: int | None  # the old cluster's last upload, if it may still be running
 
     def fields(self) -> dict[str, Any]:
         timeline, later = self.reader.timeline, self.later
@@ -239,7 +240,8 @@ class RestoreReport(NamedTuple):
             "later_jobs": lists,
             "missing_blobs": sorted(self.reader.missing_blobs),
             "began_empty_after": self.earlier.id if self.earlier and self.reader.began_empty else None,
-            "may_be_growing": self.may_be_growing,
+            "may_be_growing": self.running_at_ms is not None,
+            "later_timelines": [successor.id for successor in self.successors],
         }
 
     def lines(self) -> Iterator[str]:
@@ -250,9 +252,9 @@ class RestoreReport(NamedTuple):
         if self.earlier and self.reader.began_empty:
             yield f"WARNING: this timeline began empty, so it has none of the jobs of the earlier timeline {self.earlier.id}"
             yield f"to get those, empty the data directory and restore with --timeline {self.earlier.id}; {self.earlier.describe()}"
-        if self.may_be_growing:
+        if self.running_at_ms is not None:
             yield (
-                f"warning: the old cluster was running at {format_instant(timeline.ends_ms[1])}; unless it has stopped since, it is "
+                f"warning: the old cluster was running at {format_instant(self.running_at_ms)}; unless it has stopped since, it is "
                 "running jobs that this restore does not list, so stop it and restore again"
             )
         if missing := sorted(self.reader.missing_blobs):
@@ -271,6 +273,11 @@ class RestoreReport(NamedTuple):
         if later is not None and later.is_cut_short:
             until = format_instant(later.until_ms)
             yield f"warning: the backup has a gap or a lost file, so jobs that ran or were created after {until} may not be listed"
+        for successor in self.successors:
+            yield (
+                f"warning: the cluster may have continued on timeline {successor.id} until {format_instant(successor.ends_ms[1])}; "
+                "this restore loses the jobs that were created there and repeats those that ran there, and lists neither"
+            )
 
 
 def rebuild(
@@ -294,7 +301,7 @@ def rebuild(
     from wheelsched.services.backup.continuous.empty_start import began_ms, earlier_timeline
     from wheelsched.services.backup.continuous.later_jobs import write_later_jobs
     from wheelsched.services.backup.continuous.rebuild import TimelineReader
-    from wheelsched.services.backup.continuous.timelines import choose_timeline, read_timelines
+    from wheelsched.services.backup.continuous.timelines import choose_timeline, read_later_timelines, read_timelines
     from wheelsched.services.backup.restore_data_dirs import BLOBS_NAME, groups_needed
     from wheelsched.store.data_directory import LATER_JOBS_NAME
 
@@ -317,6 +324,8 @@ def rebuild(
         timeline.require(at_ms)
         if (count := timeline.about.group_count) > targets[0].cluster.group_count:
             raise CommandFailed(f"the backup has {count} groups, which cannot be merged; set cluster.group_count: {count} or more")
+        successors = asyncio.run(read_later_timelines(objects, timeline, timeline.ends_ms[0] if at_ms is None else at_ms))
+        running_at_ms = max((each.ends_ms[1] for each in (timeline, *successors) if each.may_be_growing(read_at_ms)), default=None)
         reader = TimelineReader(objects, timeline, skips_missing_blobs=skip_missing_blobs)
         wants_blobs = timeline.about.has_blobs and not without_blobs
         later = None
@@ -326,7 +335,7 @@ def rebuild(
             later = asyncio.run(write_later_jobs(reader, at_ms, folder / LATER_JOBS_NAME))
         extras = [folder / LATER_JOBS_NAME] if later is not None and later.counts else []
         earlier = earlier_timeline(timelines, timeline.about.cluster, began_ms(timeline.recorded[META_GROUP]) or 0)
-        report = RestoreReport(reader, at_ms, later, data_dir(targets[0]) / LATER_JOBS_NAME, earlier, timeline.may_be_growing(read_at_ms))
+        report = RestoreReport(reader, at_ms, later, data_dir(targets[0]) / LATER_JOBS_NAME, earlier, successors, running_at_ms)
         if count == targets[0].cluster.group_count and not (wants_blobs and asyncio.run(reader.blob_names())):
             return RestoreSource(asyncio.run(reader.rebuild([META_GROUP], at_ms, folder)), extras, replay, report)
         groups = groups_needed(count, targets)

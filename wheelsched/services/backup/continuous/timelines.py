@@ -1,6 +1,7 @@
 """Reads the heads and lists the files of a continuous backup, to find its timelines and the times that each can be restored to.
 
 A timeline is the history of one cluster. A restore or a forced promotion starts a new one, so no cluster writes to another's files.
+So does a clock that goes back.
 """
 
 from __future__ import annotations
@@ -256,6 +257,17 @@ async def _cut_head(objects: ObjectStore, timeline: Timeline, group: int) -> Gro
     return msgspec.structs.replace(head, chains=pieces)
 
 
+async def read_later_timelines(objects: ObjectStore, timeline: Timeline, after_ms: int) -> list[Timeline]:
+    """Return the timelines on which the cluster of `timeline` may have continued, and that reach beyond `after_ms`.
+
+    A backup does not record where a timeline came from, so these are all that have the same cluster name and began later.
+    """
+    began_ms = min((first for first, _ in timeline.recorded_ranges), default=after_ms)
+    others = [await read_heads(objects, other) for other in await timeline_ids(objects) if other != timeline.id]
+    namesakes = (other for other in others if other.recorded_ranges and other.about.cluster == timeline.about.cluster)
+    return [other for other in namesakes if other.recorded_ranges[0][0] > began_ms and other.ends_ms[1] > after_ms]
+
+
 def choose_timeline(timelines: Sequence[Timeline], at_ms: int | None, cluster: str) -> Timeline:
     """Return the timeline to restore to `at_ms`, or to its end, for a cluster of this name. Raise `BackupUnusable` if there is a choice.
 
@@ -273,7 +285,7 @@ def choose_timeline(timelines: Sequence[Timeline], at_ms: int | None, cluster: s
     has_right_name = len(names) == 1 or (bool(chosen.heads) and chosen.about.cluster == cluster)
     if has_right_name and all(at_ms is not None and _is_ruled_out(other, chosen, at_ms) for other in finished if other is not chosen):
         return chosen
-    raise BackupUnusable(f"several clusters have written here, so choose one with --timeline: {described}")
+    raise BackupUnusable(f"several clusters have written here, or a clock went back, so choose one with --timeline: {described}")
 
 
 def _is_ruled_out(other: Timeline, chosen: Timeline, at_ms: int) -> bool:
