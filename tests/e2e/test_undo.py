@@ -63,6 +63,12 @@ class Reader:
         (self._folder / "scratch.yaml").write_text(self._text("data_dir: scratch-data"))
         assert "acme" in self.paste("wheelsched restore")
 
+    def open_backup_too_soon(self):
+        """Ask for a time that the backup has not reached, and return the output."""
+        (self._folder / "scratch.yaml").write_text(self._text("data_dir: scratch-data"))
+        self.facts["BEFORE"] = LATER.isoformat()
+        return self.paste("wheelsched restore")
+
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
@@ -133,6 +139,9 @@ def test_the_guide_brings_back_exactly_the_work_that_three_mistakes_lost(site):
     reader.paste("current.json &&")
     assert "0 jobs copied, 1 not copied, 41 already existed" in reader.paste("--finished-from", exit_code=1)
     assert waiting_work(acme) == work
+
+    # An empty node would not be on hold, and would take the cluster's blobs for unused ones.
+    assert "does not cover" in reader.open_backup_too_soon() and not os.path.exists("scratch.log")
 
     acme.schedules.delete("report")
     reader.find_mistake("schedules_delete")
