@@ -18,7 +18,7 @@ from wheelsched.core.tokens import new_token
 pytestmark = [pytest.mark.linux, pytest.mark.timeout(1_500)]
 
 DAY_S = 86_400
-EXPORT, RECREATE, PAUSE_OLD, COPY = (block.text for block in all_blocks_of(ROOT / "docs/clocks.md"))
+EXPORT, RECREATE, COPY_SKIPPED, PAUSE_OLD, COPY = (block.text for block in all_blocks_of(ROOT / "docs/clocks.md"))
 
 
 class Site:
@@ -119,6 +119,22 @@ def test_schedules_resume_with_their_definitions_and_pauses_after_an_interrupted
     assert shell(site.variables, RECREATE).wait() == 0
     assert site.schedules() == before
     assert_that_schedules_run(site, count)
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.soak)])
+def test_jobs_that_the_wrong_clock_skipped_come_back_at_their_times(tmp_path, stack, shell, size):
+    site = Site(tmp_path / "site", size, stack)
+    site.acme.jobs.create("mail", "missed its deadline earlier", start_deadline_s=1)
+    wait_until(lambda: site.acme.jobs.list(status="SKIPPED"), timeout_s=120)
+    job = site.acme.jobs.create("mail", "reminder", delay_s=7_200, start_deadline_s=600)
+    site.set_clocks(DAY_S)
+    wait_until(lambda: site.acme.jobs.get(job.job_id).status == "SKIPPED", timeout_s=120)
+    site.set_clocks(0)
+
+    assert shell(site.variables, COPY_SKIPPED, COPY_SKIPPED).wait() == 0
+    copies = [each for each in site.acme.jobs.iterate(queue="mail") if each.status != "SKIPPED"]
+    assert [(copy.status, copy.fire_at, copy.payload) for copy in copies] == [("SCHEDULED", job.fire_at, "reminder")]
+    assert len(site.acme.jobs.list(status="SKIPPED")) == 2
 
 
 @pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.soak)])
