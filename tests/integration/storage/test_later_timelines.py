@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from tests.harness.node import START_MS, open_test_node
-from tests.support.backups import upload_without_threads, wait_for
+from tests.support.backups import upload_without_threads, wait_current, wait_for
 from wheelsched.cli import continuous_backups
 from wheelsched.core.instants import format_instant
 from wheelsched.services.backup.continuous import service
@@ -24,6 +24,7 @@ async def run_cluster(backup, name, first_s, last_s):
     async with open_test_node(settings=settings, start_ms=START_MS + first_s * 1_000) as node:
         await wait_for(node, lambda reports: all(report.base_ms for report in reports))
         await node.advance(s=last_s - first_s)
+        await wait_current(node)
         shutil.copytree(live, backup, dirs_exist_ok=True)
         return node.node.continuous_backups.timeline
 
