@@ -125,6 +125,15 @@ def test_copies_have_every_option_and_byte_and_are_made_once(client, source, sit
     assert described(client, "SCHEDULED") == wanted
 
 
+def test_a_filter_leaves_out_the_jobs_that_a_debounce_has_replaced(client, copy):
+    jobs = [client.jobs.create("mail", number, run_at=LATER, job_key="k", on_conflict="replace") for number in range(3)]
+    client.jobs.change_many("cancel", queue="mail")
+    result = copy("--queue", "mail", "--keep-time", "--yes", "--json")
+    assert (result["copied"], result["left_out"]) == (1, {"replaced by newer jobs": 2})
+    assert [client.jobs.get(job.job_id).payload for job in client.jobs.iterate(status="SCHEDULED")] == [2]
+    assert copy(jobs[0].job_id, "--keep-time", "--json")["copied"] == 1
+
+
 def test_each_job_that_cannot_be_reproduced_is_named_and_the_others_are_copied(client, copy):
     def cancelled(**options):
         return client.jobs.cancel(client.jobs.create("mail", delay_s=600, **options).job_id).job_id

@@ -149,13 +149,16 @@ class BulkCopy:
         if not is_wanted or not selection.includes(job["finished_at"] and datetime.fromisoformat(job["finished_at"])):
             return None
         own_copy = copy_id(job, self._tenant, self._rules.key)
-        return self._decide(job, own_copy), {own_copy, copy_id(job, self._tenant, DEFAULT_KEY)}
+        return self._decide(job, own_copy, is_named=bool(selection.job_ids)), {own_copy, copy_id(job, self._tenant, DEFAULT_KEY)}
 
-    def _decide(self, job: OriginalJob, own_copy: str) -> CopyPlanEntry:
+    def _decide(self, job: OriginalJob, own_copy: str, *, is_named: bool) -> CopyPlanEntry:
         job_id, status = job["job_id"], job["status"]
         if (copy := _fetch(self._session.remote, own_copy)) is not None:
             return CopyPlanEntry(job_id, "existing", copy["status"])
-        if self._rules.has_source and (original := _fetch(self._session.remote, job_id)) is not None:
+        original = _fetch(self._session.remote, job_id) if self._rules.has_source else None
+        if not is_named and (original or job).was_replaced:  # Its copy would run after the newer job, with an older payload.
+            return CopyPlanEntry(job_id, "left_out", "replaced by newer jobs")
+        if original is not None:
             # The source is an earlier state of the destination. The job is lost only if it was cancelled, or had already finished then.
             has_same_outcome = "finished_at" in job and original["status"] == status
             if original["status"] != "CANCELLED" and not has_same_outcome:

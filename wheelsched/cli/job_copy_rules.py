@@ -43,6 +43,12 @@ class OriginalJob:
         return msgspec.json.decode(self.raw[name]) if name in self.raw else None
 
     @property
+    def was_replaced(self) -> bool:
+        """Whether the job was cancelled in favour of a newer one with its job key."""
+        error = self["last_error"]
+        return self["status"] == "CANCELLED" and isinstance(error, dict) and error.get("type") == "replaced"
+
+    @property
     def due_at(self) -> str:
         """The `run_at` that makes a copy due when this job is or was. The `fire_at` of a flexible job is a point inside its window."""
         return str(self["next_attempt_at"] or self["run_at" if self["timing"]["class"] == "flexible" else "fire_at"])
