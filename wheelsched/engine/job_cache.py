@@ -5,7 +5,7 @@ The cache never affects a result: replicas may cache different jobs, and any job
 The invariant `cache_agrees` says that a cached job equals what the store holds. `Transaction` maintains it by updating the cached state on
 each state write and by evicting a job whose job row is written. `CompiledRules` in `native/rows.pyx` does likewise. Code that replaces rows
 in any other way, such as installing a snapshot, must clear the cache. A leader also adds jobs between entries:
-`scheduler/firing/timer_loader.py` ahead of their due time, and `scheduler/claims/reserved_job_rows.py` for a claim.
+`scheduler/firing/timer_loader.py` ahead of their due time or their claim, and `scheduler/claims/reserved_job_rows.py` for a claim.
 """
 
 from __future__ import annotations
@@ -71,6 +71,10 @@ class JobCache:
         for state, (_, row) in zip(states, rows, strict=True):
             if state is not None:
                 self.add(decode_state(state), row)
+
+    def can_hold_ahead(self, count: int, row_bytes: int) -> bool:
+        """Return whether one ready queue may cache `count` jobs of this size before their claims. Several may be doing so at once."""
+        return count * (OVERHEAD_BYTES + row_bytes) <= BYTES_MAX // self._processes // 4
 
     def drop(self, job_id: bytes) -> None:
         cached = self.by_id.pop(job_id, None)

@@ -19,6 +19,7 @@ from wheelsched.model.rows import (
     TIMER,
     JobState,
     decode_header,
+    decode_index,
     decode_spec,
     decode_state,
     due_at_ms,
@@ -31,6 +32,7 @@ from wheelsched.model.rows import (
 from wheelsched.model.states import LEASED, Status, TimingLane
 from wheelsched.runtime.pacer import pace
 from wheelsched.runtime.wakeup import InterruptibleSleep
+from wheelsched.scheduler.firing.merged_index import read_merged
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.ready.queues import QueueState
 from wheelsched.scheduler.running.leases import Lease, LeaseTracker
@@ -54,6 +56,12 @@ Range = tuple[bytes, bytes]  # the unread keys of a group and lane: start <= key
 Mark = tuple[int, int]  # (fire_at ms, serial): where the spilled part of a ready queue begins
 _JobFilter = Callable[[QueueState, JobState], bool]
 _StopCondition = Callable[[JobState], bool]
+_QUEUED = Status.QUEUED
+
+
+def _mark_after(sort_key: bytes) -> Mark:
+    at_ms, serial, _ = keys.parse_place(sort_key)
+    return at_ms, serial + 1
 
 
 class TimerLoader:
@@ -384,71 +392,72 @@ class TimerLoader:
         skips: _JobFilter | None = None,
         stops_at: _StopCondition | None = None,
     ) -> tuple[bytes, Mark | None]:
-        """Read back from disk the jobs that did not fit in one ready queue, scanning about `rows_max` index rows.
+        """Read back from disk the jobs that did not fit in one ready queue, going through the queue's next `rows_max` index rows.
 
         `mark` is the (fire_at, serial) to start from. Return (the jobs' packed records, the position to continue from). That position is
-        None once all the ready queue's jobs have been read. `skips` replaces the constructor's `parks`. A group's scan ends early,
-        before a job for which `stops_at` is true.
+        None once all the ready queue's jobs have been read. `skips` replaces the constructor's `parks`. The refill ends early, before a
+        job for which `stops_at` is true.
         """
         skips = skips or self._parks
-        found: list[tuple[Mark, int]] = []
-        complete_below: Mark | None = None
-        of_group_max = rows_max // max(len(self._led), 1) + min(rows_max // 32 + 1, 8)
-        parts = {group: self._refill_group(group, queue, lane, ready_index, mark, of_group_max, skips, stops_at) for group in self._led}
-        stride = rows_max // max(sum(reached is not None and not records for records, reached in parts.values()), 1) or 1
-        for group, part in parts.items():
-            records, reached = part
-            if reached is not None and not records and (queue.settings.limits_keys or queue.settings.fair_keys):
-                # Probably the backlog of one large key, all of it in this group: pass over it in longer strides.
-                # Such groups share one budget, because in a fair queue every group can look like this.
-                records, reached = self._refill_group(group, queue, lane, ready_index, reached, stride, skips, stops_at)
-            found += records
-            if reached is not None:
-                complete_below = reached if complete_below is None else min(complete_below, reached)
-        if complete_below is not None:
-            # Records beyond the lowest mark that any group reached must wait for the next refill, because that group may have earlier jobs
-            # that are still unread.
-            found = [item for item in found if item[0] < complete_below]
-        flags = timer_flags(queue.number, ready_index % CALLBACK_INDEX_BASE, KIND_JOB, ready_index >= CALLBACK_INDEX_BASE)
-        return b"".join(TIMER.pack(at_ms, low, version, flags) for (at_ms, low), version in sorted(found)), complete_below
+        ranges = [(group, *self._due_range(group, queue.index_prefix(group), mark)) for group in self._led]
+        entries = read_merged(self._store, ranges, rows_max)
+        reached = _mark_after(entries[-1][0]) if len(entries) == rows_max else None
+        priority, is_callback = ready_index % CALLBACK_INDEX_BASE, ready_index >= CALLBACK_INDEX_BASE
+        # The index rows tell which jobs have another lane or priority, so those jobs' states are left to their own refills.
+        wanted_rows = {row for row in {row for _, _, row in entries} if decode_index(row)[:2] == (lane, priority)}
+        found: list[tuple[int, JobState]] = []
+        for group, state in self._read_queued([(group, sort_key) for sort_key, group, row in entries if row in wanted_rows]):
+            if state.callback != is_callback:
+                continue
+            if stops_at is not None and stops_at(state):
+                reached = (state.fire_at_ms, state.serial)
+                break
+            if state.run is None or not skips(queue, state):
+                found.append((group, state))
+        if not queue.settings.fair_keys:  # a fair queue takes its jobs in another order
+            self._cache_for_claims(found, len(queue.ready_queue(lane, ready_index)))
+        flags = timer_flags(queue.number, priority, KIND_JOB, is_callback)
+        return b"".join([TIMER.pack(state.fire_at_ms, state.serial, state.version, flags) for _, state in found]), reached
 
-    def _refill_group(
-        self,
-        group: int,
-        queue: QueueState,
-        lane: int,
-        ready_index: int,
-        mark: Mark,
-        rows_max: int,
-        skips: _JobFilter,
-        stops_at: _StopCondition | None,
-    ) -> tuple[list[tuple[Mark, int]], Mark | None]:
-        states, reached = self.scan_queued(group, keys.INDEX, queue.index_prefix(group), mark, rows_max)
-        records: list[tuple[Mark, int]] = []
-        for state in states:
-            if state.lane == lane and ready_index_of(state) == ready_index:
-                if stops_at is not None and stops_at(state):
-                    return records, (state.fire_at_ms, state.serial)
-                if state.run is None or not skips(queue, state):
-                    records.append(((state.fire_at_ms, state.serial), state.version))
-        return records, reached
+    def _cache_for_claims(self, jobs: Sequence[tuple[int, JobState]], ready_count: int) -> None:
+        """Cache the (group, state) pairs that a refill has just read, so that their claims need not read the states again.
+
+        `ready_count` jobs will be claimed before them. If the cache could not hold that many jobs of this size, they are left out,
+        because they would be evicted before their turn.
+        """
+        cache = self._job_cache
+        jobs = [job for job in jobs if job[1].job_id not in cache.by_id]
+        row_bytes = sum([state.stored_bytes for _, state in jobs])
+        if not jobs or row_bytes > SLICE_BYTES or not cache.can_hold_ahead(ready_count + len(jobs), row_bytes // len(jobs)):
+            return
+        by_key = {job_key_of(group, state): state for group, state in jobs}
+        rows = dict(self._store.find(keys.JOBS, sorted(by_key)))
+        for key, state in by_key.items():
+            cache.add(state, rows[key])
+        cache.trim()
+
+    def _due_range(self, group: int, prefix: bytes, mark: Mark) -> Range:
+        """Return the keys of a queue's or a job key's index from `mark` up to the group's watermark."""
+        start = prefix + mark[0].to_bytes(8, "big") + mark[1].to_bytes(8, "big")
+        return start, prefix + keys.time_prefix(self._watermark_ms(group) + 1)
 
     def scan_queued(self, group: int, family: str, prefix: bytes, mark: Mark, rows_max: int) -> tuple[list[JobState], Mark | None]:
         """Read up to `rows_max` entries of a queue's or a job key's index. Return their QUEUED jobs, and where to continue or None."""
-        start = prefix + mark[0].to_bytes(8, "big") + mark[1].to_bytes(8, "big")
-        rows = self._store.scan(family, start, prefix + keys.time_prefix(self._watermark_ms(group) + 1), rows_max)
+        rows = self._store.scan(family, *self._due_range(group, prefix, mark), rows_max)
         sort_keys = [key[-keys.PLACE_BYTES :] for key, _ in rows]
-        states = self.queued_of(group, sort_keys)
-        if len(rows) < rows_max:
-            return states, None
-        at_ms, serial, _ = keys.parse_place(sort_keys[-1])
-        return states, (at_ms, serial + 1)
+        return self.queued_of(group, sort_keys), _mark_after(sort_keys[-1]) if len(rows) == rows_max else None
 
     def queued_of(self, group: int, sort_keys: Sequence[bytes]) -> list[JobState]:
         """Read the jobs with these sort keys, and return those that may be claimed."""
-        rows = self._store.multiget(keys.STATE, [keys.state_key(group, keys.parse_place(sort_key)[2]) for sort_key in sort_keys])
-        watermark, states = self._watermark_ms(group), map(decode_state, filter(None, rows))
-        return [state for state in states if status_of(state, watermark) == Status.QUEUED and not self._will_set_timer(group, state)]
+        return [state for _, state in self._read_queued([(group, sort_key) for sort_key in sort_keys])]
+
+    def _read_queued(self, jobs: Sequence[tuple[int, bytes]]) -> list[tuple[int, JobState]]:
+        """Read the jobs with these (group, sort key) pairs, and return the (group, state) of those that may be claimed, in that order."""
+        rows = self._store.multiget(keys.STATE, [keys.state_key(group, sort_key[-16:]) for group, sort_key in jobs])  # ends with the id
+        watermarks = {group: self._watermark_ms(group) for group in {group for group, _ in jobs}}
+        states = [(group, decode_state(row)) for (group, _), row in zip(jobs, rows, strict=True) if row is not None]
+        queued = [job for job in states if status_of(job[1], watermarks[job[0]]) is _QUEUED]
+        return [job for job in queued if not self._will_set_timer(*job)] if self._ahead else queued
 
     def _will_set_timer(self, group: int, state: JobState) -> bool:
         """Return whether a scan has yet to make a job's timer. It uses the job row alone, so the job must not be claimed before that."""

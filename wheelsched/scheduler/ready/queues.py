@@ -25,6 +25,8 @@ from wheelsched.scheduler.structures import PriorityRoundRobin, ReadyQueue, with
 PRIORITY_COUNT = 3
 CELL_COUNT = 30  # statuses x priorities, as in QueueCounts
 _RESUMED_MAX = 1_000
+# A spilled ready queue is refilled only up to about this many jobs, so that the job cache can keep what was read until they are claimed.
+REFILL_UP_TO_JOBS = 16_384
 
 AnyReadyQueue = ReadyQueue | FairReadyQueue
 FairQueueFactory = Callable[["QueueState", int, int, int], FairReadyQueue]  # takes the queue, lane, ready index and bound
@@ -499,13 +501,15 @@ class QueueState:
     def spilled(self) -> Iterator[tuple[int, int, AnyReadyQueue]]:
         """Yield (lane, ready index, ready queue) for each ready queue that should be refilled from disk now.
 
-        Those are the ready queues that have overflowed, leaving jobs on disk, and are now at most half full.
+        Those are the ready queues that have overflowed, leaving jobs on disk, and are now at most half full. Unless the queue has
+        `fair_keys`, they must also be down to `REFILL_UP_TO_JOBS`.
         """
+        half = self._ready_max // 2
         for lane, ready_index, queue in self.ready_queues():
-            if (
-                queue.spilled_from is not None
-                and len(queue.unsorted if isinstance(queue, FairReadyQueue) else queue) <= self._ready_max // 2
-            ):
+            if queue.spilled_from is None:
+                continue
+            is_low = len(queue.unsorted) <= half if isinstance(queue, FairReadyQueue) else len(queue) <= min(half, REFILL_UP_TO_JOBS)
+            if is_low:
                 yield lane, ready_index, queue
 
     def note_refill(self, lane: int, ready_index: int, mark: tuple[int, int] | None, records: bytes) -> None:

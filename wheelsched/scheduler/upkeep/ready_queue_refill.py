@@ -15,7 +15,7 @@ from wheelsched.scheduler.firing.timer_loader import Mark, TimerLoader
 from wheelsched.scheduler.parking.job_key_concurrency import JobKeyBacklogParker
 from wheelsched.scheduler.ready.fair_keys import FairReadyQueue
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
-from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.scheduler.ready.queues import REFILL_UP_TO_JOBS, QueueState
 from wheelsched.scheduler.running.lease_deadline_stash import LeaseDeadlineStash
 from wheelsched.scheduler.running.leases import Lease
 from wheelsched.scheduler.upkeep.fair_key_reader import FairKeyReader
@@ -83,7 +83,7 @@ class ReadyQueueRefiller:
             for lane, ready_index, _ in list(queue.spilled()):
                 self._refill_slice(queue, lane, ready_index)
                 busy = True
-                can_wait = ready_index >= CALLBACK_INDEX_BASE or len(queue.ready_queue(lane, ready_index)) > 2 * REFILL_ROWS
+                can_wait = ready_index >= CALLBACK_INDEX_BASE or len(queue.ready_queue(lane, ready_index)) > REFILL_UP_TO_JOBS // 2
                 await (pace() if can_wait else asyncio.sleep(0))
         return busy
 
