@@ -337,11 +337,10 @@ class Dispatcher:
     async def load(self) -> None:
         """Load the most urgent jobs of this node's groups from disk, then start accepting claims.
 
-        This loads the precise jobs that are already due, and the timers of all upcoming jobs. Flexible jobs that are already due are left
-        to `run`, as are the groups that this node comes to lead later.
+        This loads the earliest of the precise jobs that are already due, and of the upcoming jobs' timers. The rest of a large backlog is
+        left to `run`, as are flexible jobs that are already due, and the groups that this node comes to lead later.
         """
-        await self.loader.rebuild_lane(TimingLane.PRECISE)
-        await self.loader.load_ahead()
+        await self.loader.load_earliest()
         if not self.on_hold:
             self.claims.open(self.queues)
 

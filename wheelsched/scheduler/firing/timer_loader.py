@@ -51,12 +51,21 @@ TIMERS_MAX = 8_000_000
 RECHECK_MS = 1_000
 # Most slices are empty, but even those take about 0.1 ms to seek through the files of a large backlog.
 SLICES_PER_YIELD = 4
+# Before it serves, a starting node reads at most this many full slices of due jobs, and as many of each lane's timers.
+START_SLICES = 100
 
 Range = tuple[bytes, bytes]  # the unread keys of a group and lane: start <= key < end
 Mark = tuple[int, int]  # (fire_at ms, serial): where the spilled part of a ready queue begins
 _JobFilter = Callable[[QueueState, JobState], bool]
 _StopCondition = Callable[[JobState], bool]
 _QUEUED = Status.QUEUED
+
+
+def _earliest_group(ranges: dict[tuple[int, int], Range], lane: int) -> int | None:
+    """Return the group whose unread rows of a lane begin at the earliest time, or None if no group has any."""
+    # A job row's key has the group and the lane in its first three bytes, and then the time.
+    starts = [(start[3:], group) for (of_lane, group), (start, _) in ranges.items() if of_lane == lane]
+    return min(starts)[1] if starts else None
 
 
 def _mark_after(sort_key: bytes) -> Mark:
@@ -123,6 +132,7 @@ class TimerLoader:
         self._has_new_group = False  # tells `run` to move a new group's marks before reading further
         self._slice_count = 0
         self._last_slice: dict[tuple[int, int], int] = {}  # by (lane, group): `_slice_count` when `run` last read from it
+        self._is_turn_of_earliest = False
         self.wakeup = InterruptibleSleep(clock)
 
     def start(self, group: int) -> None:
@@ -181,6 +191,26 @@ class TimerLoader:
             if marks[group] <= watermark_ms:
                 self._move_mark(group, lane, watermark_ms + 1)
                 self.wakeup.wake()
+
+    async def load_earliest(self) -> None:
+        """Load the precise jobs that are due, and then the timers of both lanes, earliest first and up to `START_SLICES` of each.
+
+        `run` loads the rest, so the time that this takes does not depend on the size of a backlog.
+        """
+        async with self._lock:
+            await self._read_earliest(self._behind, TimingLane.PRECISE, self._rebuild_slice)
+            for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
+                for group in self._led:
+                    self._move_mark(group, lane, self._clock.wall_ms() + self._reach_ms())
+                await self._read_earliest(self._ahead, lane, self._load_slice)
+
+    async def _read_earliest(self, ranges: dict[tuple[int, int], Range], lane: int, read_slice: Callable[[int, int], None]) -> None:
+        slices_left = START_SLICES
+        while slices_left and (group := _earliest_group(ranges, lane)) is not None:
+            read_slice(group, lane)
+            if (lane, group) in ranges:
+                slices_left -= 1
+                await asyncio.sleep(0)
 
     # Loading ahead: rows above the watermark.
 
@@ -304,16 +334,24 @@ class TimerLoader:
 
         Precise jobs come first. Groups take turns, so that one group's backlog does not hold up another's jobs and timers. The turns carry
         over changes of leadership, so a node that keeps losing and regaining its groups does not always start with the same group.
+
+        While there is a backlog, every other batch comes from the group with the earliest unread job instead. Otherwise, if the oldest
+        jobs lie in a few groups, workers could claim them faster than they are loaded, and would go on to newer ones.
         """
         if not self.is_reading:
             return False
         lane, group = key = min((*self._behind, *self._ahead), key=lambda each: (each[0], self._last_slice.get(each, 0)))
         self._slice_count += 1
-        self._last_slice[key] = self._slice_count
+        if self._is_turn_of_earliest and (earliest := _earliest_group(self._ahead | self._behind, lane)) is not None:
+            lane, group = key = lane, earliest
+        else:
+            self._last_slice[key] = self._slice_count
         if key in self._behind:
             self._rebuild_slice(group, lane)
         self._load_slice(group, lane)
-        return key in self._behind or key in self._ahead
+        has_more = key in self._behind or key in self._ahead
+        self._is_turn_of_earliest = has_more and not self._is_turn_of_earliest
+        return has_more
 
     # Rebuilding after a start or a clock step: rows at or below the watermark.
 
@@ -431,9 +469,8 @@ class TimerLoader:
         if not jobs or row_bytes > SLICE_BYTES or not cache.can_hold_ahead(ready_count + len(jobs), row_bytes // len(jobs)):
             return
         by_key = {job_key_of(group, state): state for group, state in jobs}
-        rows = dict(self._store.find(keys.JOBS, sorted(by_key)))
-        for key, state in by_key.items():
-            cache.add(state, rows[key])
+        for key, row in self._store.find(keys.JOBS, sorted(by_key)):
+            cache.add(by_key[key], row)
         cache.trim()
 
     def _due_range(self, group: int, prefix: bytes, mark: Mark) -> Range:
