@@ -4,9 +4,13 @@
 
     ADDRESS enqueue JOBS BATCH CALLERS DUE_S
         Enqueues jobs that are due at DUE_S, or at once if that is 0. Prints `start_s`, `end_s` and how many are `unfinished`.
+    ADDRESS enqueue_unbatched JOBS BATCH CALLERS DUE_S
+        The same, but the client library must not combine concurrent calls into one request. Only wheelsched's would do so.
+    ADDRESS fill JOBS BATCH CALLERS DUE_S
+        The same as `enqueue`, for a backlog that waits for a worker. PostgreSQL then collects the statistics for its query planner.
     ADDRESS work JOBS CONCURRENCY
         Prints "ready", and runs a worker until every job has started and the server has no unfinished job. Prints when each of these
-        two things happened, as `last_start_s` and `end_s`.
+        two things happened, as `last_start_s` and `end_s`, and when the first job started, as `first_start_s`.
     ADDRESS lone JOBS
         Runs a worker, and enqueues jobs with pauses between them. Prints the `median_ms` from calling the client until the handler starts.
 """

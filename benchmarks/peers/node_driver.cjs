@@ -65,7 +65,7 @@ const systems = {
 };
 
 const commands = {
-  async enqueue(jobs, batch, callers, dueS) {
+  async enqueue(jobs, batch, callers, dueS, willWait = dueS > 0) {
     const queue = await systems[system](callers);
     let next = 0;
     const nextPayload = () => ({ number: next++, padding: PADDING });
@@ -78,20 +78,26 @@ const commands = {
     const startS = nowS();
     await Promise.all(Array.from({ length: callers }, call));
     const endS = nowS();
-    if (dueS) await queue.prepareToWait?.();
+    if (willWait) await queue.prepareToWait?.();
     return { start_s: startS, end_s: endS, unfinished: await queue.countUnfinished() };
   },
+
+  enqueue_unbatched: (...numbers) => commands.enqueue(...numbers),
+
+  fill: (...numbers) => commands.enqueue(...numbers, true),
 
   async work(jobs, concurrency) {
     const queue = await systems[system](1);
     const started = new Set();
+    let firstStartS = 0;
     let lastStartS = 0;
     await queue.work(({ number }) => {
+      firstStartS ||= nowS();
       if (started.add(number).size === jobs) lastStartS ||= nowS();
     }, concurrency);
     console.log("ready");
     while (!lastStartS || (await queue.countUnfinished())) await sleep(POLL_MS);
-    return { last_start_s: lastStartS, end_s: nowS() };
+    return { first_start_s: firstStartS, last_start_s: lastStartS, end_s: nowS() };
   },
 
   async lone(jobs) {

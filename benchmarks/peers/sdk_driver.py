@@ -10,6 +10,7 @@ import secrets
 import sys
 import time
 from datetime import UTC, datetime
+from functools import partial
 from statistics import median_high
 from typing import Any, Final
 
@@ -30,7 +31,7 @@ async def count_unfinished(client: AsyncClient) -> int:
     return sum(sum(by_priority.values()) for status, by_priority in depth.items() if status != "SUCCEEDED")
 
 
-async def enqueue(url: str, jobs: int, batch: int, callers: int, due_s: int) -> dict[str, float]:
+async def enqueue(url: str, jobs: int, batch: int, callers: int, due_s: int, *, auto_batch: bool = True) -> dict[str, float]:
     options: dict[str, Any] = {"run_at": datetime.fromtimestamp(due_s, UTC)} if due_s else {}
     firsts = iter(range(0, jobs, batch))
 
@@ -42,18 +43,20 @@ async def enqueue(url: str, jobs: int, batch: int, callers: int, due_s: int) -> 
                 numbers = range(first, min(first + batch, jobs))
                 await client.jobs.create_many([NewJob(QUEUE, {"number": number, "padding": PADDING}, **options) for number in numbers])
 
-    async with AsyncClient(url) as client:
+    async with AsyncClient(url, auto_batch=auto_batch) as client:
         start_s = time.time()
         await asyncio.gather(*(call(client) for _ in range(callers)))
         return {"start_s": start_s, "end_s": time.time(), "unfinished": await count_unfinished(client)}
 
 
 async def work(url: str, jobs: int, concurrency: int) -> dict[str, float]:
-    app, started, last_start_s = App(url, slots=concurrency), set(), 0.0
+    app, started = App(url, slots=concurrency), set()
+    first_start_s = last_start_s = 0.0
 
     @app.task(QUEUE)
     async def noop(job: Job) -> None:
-        nonlocal last_start_s
+        nonlocal first_start_s, last_start_s
+        first_start_s = first_start_s or time.time()
         started.add(job.payload["number"])
         if len(started) == jobs and not last_start_s:
             last_start_s = time.time()
@@ -65,7 +68,7 @@ async def work(url: str, jobs: int, concurrency: int) -> dict[str, float]:
             await asyncio.sleep(POLL_S)
         end_s = time.time()
         app.stop()
-    return {"last_start_s": last_start_s, "end_s": end_s}
+    return {"first_start_s": first_start_s, "last_start_s": last_start_s, "end_s": end_s}
 
 
 async def lone(url: str, jobs: int) -> dict[str, float]:
@@ -91,4 +94,5 @@ if __name__ == "__main__":
         wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING), logger_factory=structlog.PrintLoggerFactory(sys.stderr)
     )
     address, command, *numbers = sys.argv[1:]
-    print(json.dumps(uvloop.run({"enqueue": enqueue, "work": work, "lone": lone}[command](address, *map(int, numbers)))))
+    commands = {"enqueue": enqueue, "enqueue_unbatched": partial(enqueue, auto_batch=False), "fill": enqueue, "work": work, "lone": lone}
+    print(json.dumps(uvloop.run(commands[command](address, *map(int, numbers)))))

@@ -28,8 +28,12 @@ from benchmarks.harness.common import ROOT, BenchmarkFailed, machine_line, print
 from benchmarks.peers import PACKAGES
 from tests.harness.typescript import has_node
 
-# The project's goal for every row, as a multiple of the better peer's rate.
+# The project's goal for a row, as a multiple of the better peer's rate. Two loads have other goals, where 0 means none.
 RATIO_MIN: Final = 1.3
+UNBATCHED, DRAIN = "enqueue with one request each", "drain a backlog"
+OTHER_RATIOS_MIN: Final = {UNBATCHED: 0.0, DRAIN: 0.7}
+# The backlog is this many times `--jobs`, unless its size is given.
+BACKLOG_FACTOR: Final = 30
 SINGLE_CALLERS, BATCH_CALLERS = 32, 4
 DRIVER_S_MAX: Final = 900
 # A worker gets this long to connect and start polling.
@@ -95,9 +99,9 @@ def wait_result(system: System, driver: subprocess.Popen[str]) -> dict[str, floa
     return json.loads(printed)
 
 
-def enqueue(system: System, address: str, jobs: int, batch: int, due_s: int) -> dict[str, float]:
+def enqueue(system: System, address: str, jobs: int, batch: int, due_s: int, command: str = "enqueue") -> dict[str, float]:
     """Run a producer. If the jobs are due later, check that the server holds them all and that none is due yet."""
-    with running_driver(system, address, "enqueue", jobs, batch, SINGLE_CALLERS if batch == 1 else BATCH_CALLERS, due_s) as producer:
+    with running_driver(system, address, command, jobs, batch, SINGLE_CALLERS if batch == 1 else BATCH_CALLERS, due_s) as producer:
         result = wait_result(system, producer)
     if due_s and time.time() > due_s:
         raise BenchmarkFailed(f"the jobs came due before {system.name} had enqueued them all; use an idle machine")
@@ -116,9 +120,9 @@ def running_worker(system: System, address: str, jobs: int) -> Iterator[subproce
         yield worker
 
 
-def measure_enqueue(system: System, address: str, *, jobs: int, batch: int) -> float:
+def measure_enqueue(system: System, address: str, *, jobs: int, batch: int, command: str = "enqueue") -> float:
     """Return the rate at which jobs that are due in two hours are enqueued."""
-    produced = enqueue(system, address, jobs, batch, int(time.time()) + 7_200)
+    produced = enqueue(system, address, jobs, batch, int(time.time()) + 7_200, command)
     return jobs / (produced["end_s"] - produced["start_s"])
 
 
@@ -137,6 +141,19 @@ def measure_burst(system: System, address: str, *, jobs: int) -> float:
         return jobs / (wait_result(system, worker)["last_start_s"] - due_s)
 
 
+def measure_drain(system: System, address: str, *, jobs: int) -> float:
+    """Enqueue due jobs while no worker runs. Return the rate from the first one's start until the server has recorded the last success."""
+    if (unfinished := enqueue(system, address, jobs, 1_000, 0, "fill")["unfinished"]) != jobs:
+        raise BenchmarkFailed(f"{system.name} holds {unfinished} of {jobs} jobs")
+    with running_worker(system, address, jobs) as worker:
+        worked = wait_result(system, worker)
+    return jobs / (worked["end_s"] - worked["first_start_s"])
+
+
+def goal_of(load: str) -> float:
+    return next((ratio for name, ratio in OTHER_RATIOS_MIN.items() if load.startswith(name)), RATIO_MIN)
+
+
 def find_missing() -> Iterator[str]:
     if not has_node():
         yield "Node.js 20 or later, with npm"
@@ -149,7 +166,7 @@ def find_missing() -> Iterator[str]:
 
 
 def report_rates(rates: Mapping[str, Mapping[str, Sequence[float]]], *, check: bool) -> int:
-    """Print the median rates of each load and system. Return 1 if `check` is set and a ratio is below `RATIO_MIN`, or else 0."""
+    """Print the median rates of each load and system. Return 1 if `check` is set and a ratio is below its goal, or else 0."""
     cells, ratios = [], []
     for load, by_system in rates.items():
         ours, *others = (median(by_system[system.name]) for system in SYSTEMS)
@@ -158,8 +175,15 @@ def report_rates(rates: Mapping[str, Mapping[str, Sequence[float]]], *, check: b
     print(machine_line())
     columns = ("jobs per second", *(system.name for system in SYSTEMS), "ratio to the better peer")
     print_table("wheelsched beside its peers", columns, cells, right=range(1, len(columns)))
-    missed = sum(ratio < RATIO_MIN for ratio in ratios)
-    print(f"{missed} of {len(ratios)} ratios are below the goal of {RATIO_MIN}")
+    by_goal: dict[float, list[float]] = defaultdict(list)
+    for load, ratio in zip(rates, ratios, strict=True):
+        if goal := goal_of(load):
+            by_goal[goal].append(ratio)
+    missed = 0
+    for goal, of_goal in by_goal.items():
+        below = sum(ratio < goal for ratio in of_goal)
+        print(f"{below} of {len(of_goal)} ratios are below the goal of {goal}")
+        missed += below
     return 1 if check and missed else 0
 
 
@@ -175,20 +199,27 @@ def main() -> int:
     parser.add_argument("--jobs", type=positive, default=20_000, help="jobs in each load that enqueues batches (20,000)")
     parser.add_argument("--single-jobs", type=positive, default=10_000, help="jobs in each load that enqueues one at a time (10,000)")
     parser.add_argument("--burst-jobs", type=positive, default=10_000, help="jobs that are due at once (10,000)")
-    parser.add_argument("--only", default="", metavar="TEXT", help="run only the loads whose names contain this text")
-    parser.add_argument("--check", action="store_true", help=f"exit with 1 if a rate is below {RATIO_MIN} times the better peer's")
+    parser.add_argument("--backlog-jobs", type=positive, help=f"jobs in the backlog that is drained ({BACKLOG_FACTOR} times --jobs)")
+    parser.add_argument("--only", nargs="+", default=[""], metavar="TEXT", help="run only the loads whose names contain such a text")
+    parser.add_argument("--check", action="store_true", help="exit with 1 if a ratio to the better peer is below its goal")
     given = parser.parse_args()
+    backlog_jobs = given.backlog_jobs or BACKLOG_FACTOR * given.jobs
     loads = {
         f"enqueue one at a time, {SINGLE_CALLERS} concurrent callers": partial(measure_enqueue, jobs=given.single_jobs, batch=1),
+        f"{UNBATCHED}, {SINGLE_CALLERS} concurrent callers": partial(
+            measure_enqueue, jobs=given.single_jobs, batch=1, command="enqueue_unbatched"
+        ),
         "enqueue in batches of 100": partial(measure_enqueue, jobs=given.jobs, batch=100),
         "enqueue in batches of 1,000": partial(measure_enqueue, jobs=given.jobs, batch=1_000),
         "enqueue one at a time, and run": partial(measure_run, jobs=given.single_jobs, batch=1),
         "enqueue in batches of 1,000, and run": partial(measure_run, jobs=given.jobs, batch=1_000),
         f"start {given.burst_jobs:,} jobs that are due at once": partial(measure_burst, jobs=given.burst_jobs),
+        f"{DRAIN} of {backlog_jobs:,} jobs": partial(measure_drain, jobs=backlog_jobs),
     }
-    chosen = {load: measure for load, measure in loads.items() if given.only in load}
-    if not chosen:
-        parser.error(f"no load's name contains {given.only!r}; the loads are: {'; '.join(loads)}")
+    for text in given.only:
+        if not any(text in load for load in loads):
+            parser.error(f"no load's name contains {text!r}; the loads are: {'; '.join(loads)}")
+    chosen = {load: measure for load, measure in loads.items() if any(text in load for text in given.only)}
     if missing := list(find_missing()):
         sys.exit("error: this comparison also needs\n" + "\n".join(f"  - {item}" for item in missing))
     rates: dict[str, dict[str, list[float]]] = {load: defaultdict(list) for load in chosen}

@@ -170,6 +170,17 @@ RUNS = [
         soak=True,
         need=need_peers,
     ),
+    Run(
+        "peers --rounds 1 --single-jobs 100 --backlog-jobs 2000 --only request drain",
+        measured("enqueue with one request each, 32 concurrent callers", "drain a backlog of 2,000 jobs"),
+        soak=True,
+        need=need_peers,
+    ),
+    Run(
+        "drain --jobs 1500 3000 --ready-queue-max 1000",
+        measured("3,000 jobs: start to the first job", "3,000 jobs: CPU per job of the drain", "CPU per job, largest to smallest backlog"),
+        soak=True,
+    ),
     Run("restart --kill --jobs 1000", measured("start to /readyz", "start to the last precise job", "RSS when loaded")),
     Run("restart --mode due --jobs 1000", measured("start to the last precise job") | {"exit code of SIGTERM": 0}, soak=True),
     Run(
