@@ -162,14 +162,29 @@ async def test_a_job_that_is_cancelled_after_its_refill_is_not_claimed(node):
     await check_audit(node)
 
 
-@pytest.mark.parametrize("limit", ["wheelsched.scheduler.firing.timer_loader.SLICE_BYTES", "wheelsched.engine.job_cache.OVERHEAD_BYTES"])
-async def test_a_refill_does_not_cache_jobs_that_are_too_large(node, monkeypatch, limit):
+@pytest.mark.parametrize(
+    ("limit", "value"), [("scheduler.firing.timer_loader.SLICE_BYTES", 100), ("engine.job_cache.OVERHEAD_BYTES", 512 * 1024)]
+)
+async def test_a_refill_does_not_cache_jobs_that_are_too_large(node, monkeypatch, limit, value):
     await fill(node, placed)
-    await node.claim("q", jobs_max=100, lease_s=600)
     cache, queue = node.node.replicas.job_cache, node.node.dispatcher.queues.get("default", "q")
     cache.clear()
+    monkeypatch.setattr(f"wheelsched.{limit}", value)
     ready_count = queue.ready_count
-    with monkeypatch.context() as patch:
-        patch.setattr(limit, 100 if limit.endswith("SLICE_BYTES") else 1024 * 1024)
-        await refill(node)
-    assert queue.ready_count > ready_count and not cache.by_id
+    claimed = await node.claim("q", jobs_max=100, lease_s=600)
+    await refill(node)
+    assert queue.ready_count > ready_count - len(claimed)
+    assert set(cache.by_id) == {job.state.job_id for job in claimed}
+
+
+async def test_a_large_ready_queue_is_refilled_only_shortly_before_its_claims(node, monkeypatch):
+    monkeypatch.setattr("wheelsched.scheduler.ready.queues.REFILL_UP_TO_JOBS", 20)
+    await fill(node, placed)
+    queue = node.node.dispatcher.queues.get("default", "q")
+    for _ in range(queue.ready_count - 21):
+        await node.claim("q", lease_s=600)
+    await refill(node)
+    assert queue.ready_count == 21
+    await node.claim("q", lease_s=600)
+    await refill(node)
+    assert queue.ready_count == 20 + REFILL_ROWS
