@@ -51,7 +51,7 @@ class JobCache:
     processes, each has an equal share of the capacity.
     """
 
-    __slots__ = ("_aged_s", "_processes", "by_id", "by_serial", "free_bytes")
+    __slots__ = ("_aged_s", "_ahead_bytes_max", "_processes", "by_id", "by_serial", "free_bytes")
 
     def __init__(self, processes: int = 1) -> None:
         self._processes = processes
@@ -59,6 +59,7 @@ class JobCache:
         self.by_serial: dict[int, CachedJob] = {}
         self.free_bytes = CAPACITY_BYTES // processes
         self._aged_s = 0
+        self._ahead_bytes_max = self.free_bytes // 3
 
     def add(self, state: JobState, row: bytes) -> None:
         if state.job_id not in self.by_id:
@@ -74,7 +75,7 @@ class JobCache:
 
     def can_hold_ahead(self, count: int, row_bytes: int) -> bool:
         """Return whether one ready queue may cache `count` jobs of this size before their claims. Several may be doing so at once."""
-        return count * (OVERHEAD_BYTES + row_bytes) <= BYTES_MAX // self._processes // 4
+        return count * (OVERHEAD_BYTES + row_bytes) <= self._ahead_bytes_max
 
     def drop(self, job_id: bytes) -> None:
         cached = self.by_id.pop(job_id, None)
