@@ -33,7 +33,10 @@ async def check_queue_parameter(node: Node, request: Request) -> None:
     """Raise `Forbidden` unless `?queue=` names a queue that the token may access."""
     if "queue" not in request.query:
         queues = ", ".join(request.caller.queues or ())
-        raise Forbidden(f"the token is restricted to some queues ({queues}); select one with ?queue=, or with --queue on the command line")
+        remedy = "select one with ?queue=, or with --queue on the command line"
+        if "parent" in request.query:
+            remedy += "; in a handler, pass the children's queue to job.iterate_children or job.iterateChildren"
+        raise Forbidden(f"the token is restricted to some queues ({queues}); {remedy}")
     request.check_queue(request.query["queue"][0])
 
 

@@ -443,7 +443,7 @@ class Jobs:
     async def task_result(self, flow_run: str, task: str) -> Any:
         """Return the result of a flow's task, or None if it has none.
 
-        Raises `NotFound` for an unknown flow or task, and if the task succeeded but its job has since been deleted.
+        Raises `NotFound` for an unknown flow or task, and if the task succeeded but its job has been deleted or the token lacks its queue.
 
         Args:
             flow_run: The id of the flow's job.
@@ -458,7 +458,8 @@ class Jobs:
             return (await self.get(found.job_id, fetch_blob=False)).result
         except NotFound:
             if found.status == "SUCCEEDED":
-                raise NotFound(f"task {task} of {flow_run} succeeded, but its job and result have been deleted") from None
+                causes = f"its job and result have been deleted, or the token cannot access queue {found.queue}"
+                raise NotFound(f"task {task} of {flow_run} succeeded, but {causes}") from None
             return None
 
     async def discard(self, job_id: str, *, finished: bool = False) -> None:

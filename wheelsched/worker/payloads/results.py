@@ -105,7 +105,8 @@ async def upstream_result(client: AsyncClient, flow_run: str, task: str, schema:
         try:
             return result_of(await client.jobs.get(found.job_id, fetch_blob=False, lease_token=lease_token), schema)
         except NotFound:
-            raise ResultUnavailable(f"task {task!r} of the flow {flow_run} succeeded, but its job has been deleted") from None
+            causes = f"its job has been deleted, or the token cannot access queue {found.queue}"
+            raise ResultUnavailable(f"task {task!r} of the flow {flow_run} succeeded, but {causes}") from None
     try:
         return schema.decode(b"null")
     except ValueError:
