@@ -5,6 +5,7 @@ image:
   # No image is published. Build one with `make image` and push it to your own registry.
   repository: registry.example.org/wheelsched
   tag: "" # defaults to the chart's appVersion
+  # The Secrets of a private registry, for every pod, such as [{name: registry}].
   pullSecrets: []
 
 # A Secret that you create, with the keys admin-token and cluster-secret. Defaults to the StatefulSet's name.
