@@ -59,6 +59,15 @@ async def test_an_ignored_task_is_neither_overdue_nor_retrying(site):
     assert await site.news() == ["overdue shop", "retrying shop"]
 
 
+async def test_a_reported_problem_does_not_clear_when_its_code_is_ignored(site):
+    await site.client.queues.pause("shop")
+    await site.enqueue("shop")
+    await site.node.advance(s=HOUR_S)
+    assert await site.news() == ["overdue shop"]
+    assert (await site.news("--ignore", "overdue"), site.code) == ([], 0)
+    assert await site.news() == ["overdue shop"]
+
+
 async def test_a_flow_that_waits_for_its_schedules_limit_is_overdue(site):
     template = {"queue": "flows", "tasks": {"load": {"queue": "shop", "timeout_s": 12 * HOUR_S}}}
     await site.post("/v1/schedules", name="etl", cron="1,2 0 * * *", max_concurrency=1, job_template=template)

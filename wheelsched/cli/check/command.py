@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from wheelsched.cli.check.clearing import hold_unproven
 from wheelsched.cli.check.details import FailureDetailReader
 from wheelsched.cli.check.findings import UNAVAILABLE, CheckFindings
-from wheelsched.cli.check.news import CheckNews, CheckState, record, take_news
+from wheelsched.cli.check.news import CheckNews, CheckState, forget_ignored, record, take_news
 from wheelsched.cli.check.reading import CheckSelection, read_findings
 from wheelsched.cli.check.repairs import apply_repairs
 from wheelsched.cli.check.report import CheckReport
@@ -132,7 +132,7 @@ def _run(
         details = FailureDetailReader(remote, console_url or remote.url, with_logs=not no_logs, is_available=is_available)
         secrets = [remote.token, *(each.url for each in destinations if each.is_valid)]
         names = {each: each.identity(state.salt) for each in destinations}
-        state = record(state, found, [_STDOUT, *names.values()], selection.since_ms)
+        state = record(forget_ignored(state, selection.ignored), found, [_STDOUT, *names.values()], selection.since_ms)
         state, found = hold_unproven(state, found)
         if is_available:
             state = apply_repairs(remote, state, found, selection.ignored)

@@ -76,6 +76,15 @@ def doubtful_problems(state: CheckState, found: CheckFindings) -> set[ProblemKey
     return {key for key in found.problems if problem_kind(key.code).check is CheckReports.IF_IT_LASTS and key not in known}
 
 
+def forget_ignored(state: CheckState, ignored: Collection[str]) -> CheckState:
+    """Return the state without the problems whose codes are now ignored, which would otherwise be reported as cleared."""
+    ledgers = {
+        name: replace(ledger, problems=[(key, at_ms) for key, at_ms in ledger.problems if key.code not in ignored])
+        for name, ledger in state.ledgers.items()
+    }
+    return replace(state, ledgers=ledgers)
+
+
 def record(state: CheckState, found: CheckFindings, destinations: Collection[str], since_ms: int) -> CheckState:
     """Return the state with the findings entered as unsent.
 
