@@ -48,16 +48,16 @@ class JobCache:
     """Write-through cache of running and soon-due jobs, shared by all groups on a node.
 
     Jobs are indexed by id, oldest first, and by serial number, which is how timers refer to them. If a machine runs several node
-    processes, each has an equal share of the capacity.
+    processes, each has an equal share of the capacity. A machine with little memory has only `scale` times the usual capacity.
     """
 
-    __slots__ = ("_aged_s", "_ahead_bytes_max", "_processes", "by_id", "by_serial", "free_bytes")
+    __slots__ = ("_aged_s", "_ahead_bytes_max", "_share", "by_id", "by_serial", "free_bytes")
 
-    def __init__(self, processes: int = 1) -> None:
-        self._processes = processes
+    def __init__(self, processes: int = 1, scale: float = 1.0) -> None:
+        self._share = scale / processes
         self.by_id: dict[bytes, CachedJob] = {}
         self.by_serial: dict[int, CachedJob] = {}
-        self.free_bytes = CAPACITY_BYTES // processes
+        self.free_bytes = int(CAPACITY_BYTES * self._share)
         self._aged_s = 0
         self._ahead_bytes_max = self.free_bytes // 3
 
@@ -95,7 +95,7 @@ class JobCache:
         Code that adds jobs without checking `free_bytes` must call this afterwards. Any job may be evicted, so call it only when nothing
         relies on a job staying cached.
         """
-        while CAPACITY_BYTES // self._processes - self.free_bytes > BYTES_MAX // self._processes:
+        while -self.free_bytes > (BYTES_MAX - CAPACITY_BYTES) * self._share:
             self._drop_oldest()
 
     def _drop_oldest(self) -> None:
@@ -105,7 +105,7 @@ class JobCache:
     def clear(self) -> None:
         self.by_id.clear()
         self.by_serial.clear()
-        self.free_bytes = CAPACITY_BYTES // self._processes
+        self.free_bytes = int(CAPACITY_BYTES * self._share)
 
     def check(self, reader: MultigetReader, group_of: Callable[[bytes], int]) -> None:
         """Verify the `cache_agrees` invariant against the store. This reads every cached job, so it is meant for tests."""
@@ -115,7 +115,7 @@ class JobCache:
             invariant(state is not None and decode_state(state) == cached.state and row == cached.row, "cache_agrees", state=cached.state)
         invariant(self.by_serial == {cached.state.serial: cached for cached in self.by_id.values()}, "cache_agrees", of="serials")
         invariant(
-            self.free_bytes == CAPACITY_BYTES // self._processes - sum(OVERHEAD_BYTES + len(cached.row) for cached in self.by_id.values()),
+            self.free_bytes == int(CAPACITY_BYTES * self._share) - sum(OVERHEAD_BYTES + len(cached.row) for cached in self.by_id.values()),
             "cache_agrees",
             of="bytes",
         )

@@ -58,15 +58,25 @@ class LogEntryApplier:
     `on_effects(group, effects)`: called once for each applied entry that has commands, before its replies.
     `digest_window`: how many entries one checksum covers (see `checksums.py`); 0 turns checksums off.
     `processes`: how many node processes share the machine's memory.
+    `job_cache_scale`: the size of their job caches together, as a fraction of the usual size.
     """
 
-    def __init__(self, store: Store, log: RaftLog, *, on_effects: EffectSink, digest_window: int = 0, processes: int = 1) -> None:
+    def __init__(
+        self,
+        store: Store,
+        log: RaftLog,
+        *,
+        on_effects: EffectSink,
+        digest_window: int = 0,
+        processes: int = 1,
+        job_cache_scale: float = 1.0,
+    ) -> None:
         """Create the applier with an empty job cache."""
         self._digest_window = digest_window
         self._store = store
         self._log = log
         self._on_effects = on_effects
-        self.job_cache = JobCache(processes)
+        self.job_cache = JobCache(processes, job_cache_scale)
 
     def apply(self, item: UnappliedEntry) -> None:
         """Apply an entry. Its rows and the group's applied index reach the store together, before any effect or reply is delivered."""

@@ -153,7 +153,12 @@ class MultiRaft:
         self._replicas = {group: load_replica(store, raft_log, group, node_id, self.settings, rng, first_configuration) for group in groups}
         self._is_alone = all(replica.is_alone() for replica in self._replicas.values())
         self._applier = LogEntryApplier(
-            store, raft_log, on_effects=self._give_effects, digest_window=self.settings.digest_window, processes=self.settings.processes
+            store,
+            raft_log,
+            on_effects=self._give_effects,
+            digest_window=self.settings.digest_window,
+            processes=self.settings.processes,
+            job_cache_scale=self.settings.job_cache_scale,
         )
         self._dirty: dict[Replica, None] = {}  # replicas whose Raft core may have work, as an ordered set
         self._wake = asyncio.Event()

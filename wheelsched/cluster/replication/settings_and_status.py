@@ -26,6 +26,7 @@ class RaftReplicaSettings:
     `leave_ms`: how long a removed replica's data is kept. A replica that is added back in that time continues from its log.
     `digest_window`: the number of entries between checksum comparisons. It must be the same on all nodes.
     `processes`: how many node processes share the machine. The size of the job cache is divided by this number.
+    `job_cache_scale`: the size of the job cache as a fraction of the usual size. It is below 1 on a machine with little memory.
     """
 
     tick_ms: int = 50
@@ -44,6 +45,7 @@ class RaftReplicaSettings:
     leave_ms: int = 60_000
     digest_window: int = DIGEST_WINDOW
     processes: int = 1
+    job_cache_scale: float = 1.0
 
     @property
     def election_ms(self) -> int:
