@@ -149,6 +149,12 @@ _ROWS: Final = (
         warns_after_s=180,  # One slow fsync on an idle node is forgotten sooner.
     ),
     ProblemKind(
+        "memory-high", WARNINGS, AT_ONCE, NAMED_NODES,
+        "A machine's node processes and executors use more than 70% of the [memory that they may use](sizing.md#memory).",
+        "docs/runbooks.md#wheelschedmemoryhigh", alerts=("WheelschedMemoryHigh",),
+        warns_after_s=30,  # The memory of a burst is returned sooner.
+    ),
+    ProblemKind(
         "store-damaged", WARNINGS, AT_ONCE, NAMED_NODES,
         "A node has found a damaged file.",
         "docs/runbooks.md#wheelschedstoredamaged", alerts=("WheelschedStoreDamaged",),
