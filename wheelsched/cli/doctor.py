@@ -25,7 +25,9 @@ from wheelsched.cli.output import Output
 from wheelsched.core import distributions
 from wheelsched.core.platforms import IS_WINDOWS, REUSE_ADDRESS
 from wheelsched.core.settings import Settings
-from wheelsched.runtime.config import data_dir, load_settings
+from wheelsched.runtime.cache_sizes import PROCESS_MIB_MIN, describe_caches, fit_caches, load_fitted_settings, sizes_in_effect
+from wheelsched.runtime.config import data_dir
+from wheelsched.runtime.memory_limit import MIB, MemoryLimit, MemoryLimitReader
 from wheelsched.runtime.system_calls import allow_open_files
 from wheelsched.runtime.tls import NO_AUTHORITY_REMEDY, trusts_any_authority
 
@@ -57,17 +59,20 @@ class Finding:
 def doctor(output: Output, file: Path | None, node_id: str | None) -> int:
     """Check that this machine is ready to run a node.
 
-    The checks cover Python, the compiled modules, disk, limits, clock, data directory and port.
+    The checks cover Python, the compiled modules, disk, limits, clock, data directory, port and memory.
 
     \b
     Example:
       wheelsched doctor
       wheelsched doctor -c conf/cluster.yaml --node n2 --json
     """
-    settings = load_settings(file, overrides={} if node_id is None else {"node.id": node_id})
-    findings = examine(settings)
-    output.result({"findings": [asdict(finding) for finding in findings]})
-    for finding in findings:
+    limit = MemoryLimitReader().read()
+    settings = load_fitted_settings(file, limit.size_bytes, overrides={} if node_id is None else {"node.id": node_id})
+    findings, memory = examine(settings), _check_memory(settings, limit)
+    # In JSON, the memory has its own key, and is among the findings only if it needs attention.
+    listed = findings if memory.verdict == "good" else [*findings, memory]
+    output.result({"findings": [asdict(finding) for finding in listed], "memory": describe_caches(settings, limit)})
+    for finding in (*findings, memory):
         mark = click.style(f"{finding.verdict:<9}", fg=_COLOURS[finding.verdict])
         output.say(f"{finding.check:<16}{finding.found}", mark=mark)
         if finding.advice:
@@ -230,6 +235,25 @@ def _check_files(settings: Settings) -> Finding:
     if allowed < wanted:
         return Finding("file limit", "warning", found, f"http.connections_max needs {wanted:,}: `ulimit -n {wanted}`, or lower it")
     return Finding("file limit", "good", found)
+
+
+def _check_memory(settings: Settings, limit: MemoryLimit) -> Finding:
+    sizes, fitted = sizes_in_effect(settings, limit.size_bytes), fit_caches(settings, limit.size_bytes)
+    limit_mib, processes = limit.size_bytes // MIB, settings.cluster.processes
+    found = f"{limit_mib:,} MiB ({limit.source})" if limit_mib else "limit unknown"
+    if processes > 1:
+        found += f" for {processes} processes"
+    found += (
+        f"; block cache {sizes.block_cache_mib} MiB, write buffers {sizes.write_buffer_mib} MiB, job cache {sizes.job_cache_mib} MiB, "
+        f"log cache {sizes.log_cache_kib:,} KiB per group"
+    )
+    if 0 < limit_mib < PROCESS_MIB_MIN * processes:
+        return Finding("memory", "warning", found, f"allow at least {PROCESS_MIB_MIN} MiB for each node process")
+    # Caches that are larger than the fitted ones leave too little for everything else once they take 40% of the limit.
+    store_mib = sizes.block_cache_mib + sizes.write_buffer_mib
+    if limit_mib and store_mib > max(fitted.block_cache_mib + fitted.write_buffer_mib, 0.4 * limit_mib):
+        return Finding("memory", "warning", found, "allow more memory, or lower or remove store.block_cache_mib and store.write_buffer_mib")
+    return Finding("memory", "good", found)
 
 
 def _check_clock(_settings: Settings) -> Finding:

@@ -38,9 +38,11 @@ from wheelsched.core.settings import ClockKind, LogFormat, LogLevel, Settings, o
 from wheelsched.node.config_reload import ConfigReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
 from wheelsched.runtime.allocator import reuse_large_buffers
-from wheelsched.runtime.config import RawSettingListItem, Value, data_dir, load_settings
+from wheelsched.runtime.cache_sizes import describe_caches, fit_caches, load_fitted_settings
+from wheelsched.runtime.config import RawSettingListItem, Value, data_dir
 from wheelsched.runtime.config_warnings import ineffective_settings
 from wheelsched.runtime.logs import setup_logs
+from wheelsched.runtime.memory_limit import MemoryLimitReader
 from wheelsched.runtime.system_calls import allow_open_files
 from wheelsched.runtime.tls import NO_AUTHORITY_REMEDY, trusts_any_authority
 
@@ -100,7 +102,7 @@ def dev(
     }
     overrides = {name: value for name, value in given.items() if value is not None}
     overrides["cluster.processes"] = 1  # whatever the environment says for `serve`
-    load = partial(load_settings, None, overrides=overrides)
+    load = partial(load_fitted_settings, None, MemoryLimitReader().read().size_bytes, overrides=overrides)
     settings = load()
     if settings.cluster.nodes or settings.http.tls.cert_file or settings.backups.url:
         reject_on_windows("a node with cluster.nodes, http.tls or backups.url")
@@ -131,13 +133,14 @@ def serve(output: Output, file: Path, node_id: str | None, without: tuple[str, .
       wheelsched serve -c conf/cluster.yaml --node n2
     """
     overrides: dict[str, Value] = {} if node_id is None else {"node.id": node_id}
-    load = partial(load_settings, file, overrides=overrides)
+    load = partial(load_fitted_settings, file, MemoryLimitReader().read().size_bytes, overrides=overrides)
     settings = load()
     check_no_data_left_out(settings)
     if settings.cluster.processes == 1:
         return run_node(settings, load, output, without=without)
     setup_logs(level=settings.logging.level, format=settings.logging.format)
     _log_ineffective(settings)
+    _log_cache_sizes(settings)
     return run_loop(lambda: _supervise(settings, load, output, without))
 
 
@@ -178,6 +181,7 @@ def run_node(
     setup_logs(level=settings.logging.level, format=settings.logging.format)
     if settings.cluster.processes == 1:  # otherwise the parent process has done so
         _log_ineffective(settings)
+        _log_cache_sizes(settings)
     if not trusts_any_authority():
         log.warning("no_trusted_authorities", remedy=NO_AUTHORITY_REMEDY)
     tracing.start_export("wheelsched")
@@ -187,6 +191,10 @@ def run_node(
 def _log_ineffective(settings: Settings) -> None:
     for name, message in ineffective_settings(settings):
         log.warning("setting_has_no_effect", setting=name, detail=message)
+
+
+def _log_cache_sizes(machine: Settings) -> None:
+    log.info("caches_sized", **describe_caches(machine, MemoryLimitReader().read()))
 
 
 def run_loop(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
@@ -235,6 +243,7 @@ async def _serve(
     # Import before connecting to peers, because the import blocks the event loop for longer than they should wait.
     from wheelsched.api import ExecutorProcessPool
     from wheelsched.api.connection import UnsupportedAiohttp, check_aiohttp
+    from wheelsched.node.memory_monitor import MemoryMonitor
     from wheelsched.node.sibling_auto_join import add_sibling_processes
 
     try:
@@ -254,6 +263,7 @@ async def _serve(
     # These tasks use the store, so the node must cancel them before it closes the store.
     node.background_tasks["reload"] = partial(reload.run, node, systemd, executors.reload)
     node.background_tasks["sibling processes"] = partial(add_sibling_processes, node)
+    node.background_tasks["memory"] = MemoryMonitor(node).run
     async with asyncio.TaskGroup() as tasks:
         # `run` closes the store however it ends, even if the port turns out to be in use.
         running = tasks.create_task(_run(node), name="node")
@@ -297,8 +307,9 @@ async def _open(settings: Settings, output: Output, without: tuple[str, ...], is
         names = ", ".join(node.id for node in settings.cluster.nodes)
         output.say(f"starting {own.id} of {settings.cluster.name} ({names}); peers reach it at {own.peer}")
         sys.stdout.flush()
+    caches = fit_caches(settings, MemoryLimitReader().read().size_bytes)
     try:
-        return await open_node(settings, without=without, archive_line=archive_line)
+        return await open_node(settings, without=without, archive_line=archive_line, caches=caches)
     except StoreError as error:
         # The directory is in use, belongs to another node or is corrupt. The message names it and gives a remedy.
         raise CommandFailed(str(error)) from error

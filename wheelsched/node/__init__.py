@@ -9,6 +9,7 @@ lifecycle. The other modules:
 - `meta_effects.py` updates the cached tokens and settings at start-up and after a snapshot.
 - `health_checks.py` and `clock_skew_check.py` make an unhealthy node give up its leaderships.
 - `status.py`, `gauges.py`, `canaries.py` and `systemd.py` report the node's health.
+- `memory_monitor.py` compares the node's memory with its limit, and returns what is free.
 - `config_reload.py` handles SIGHUP, `format_upgrade.py` raises the data format, and `virtual_time.py` advances a virtual clock.
 """
 

@@ -6,6 +6,7 @@ import asyncio
 import random
 import secrets
 from collections.abc import Callable, Collection, Coroutine
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -44,6 +45,7 @@ from wheelsched.node.peer_handler import PeerMessageHandler
 from wheelsched.node.risk_monitor import RiskMonitor
 from wheelsched.node.virtual_time import CLOCK_KEY
 from wheelsched.raft import make_configuration
+from wheelsched.runtime.cache_sizes import FULL_SIZES, CacheSizes
 from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, RealClock, VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.services import format0
@@ -61,7 +63,9 @@ SINGLE_NODE_ID: Final = 1
 log = structlog.get_logger()
 
 
-async def open_node(settings: Settings, *, without: Collection[str] = (), archive_line: ArchiveLine | None = None) -> Node:
+async def open_node(
+    settings: Settings, *, without: Collection[str] = (), archive_line: ArchiveLine | None = None, caches: CacheSizes = FULL_SIZES
+) -> Node:
     """Build a node from its settings, replay its log and load the timers of its precise jobs. The result is ready for `run`.
 
     The node is a cluster member if `cluster.nodes` is set, and a single node otherwise.
@@ -69,25 +73,27 @@ async def open_node(settings: Settings, *, without: Collection[str] = (), archiv
     When a cluster starts for the first time, this waits for all its nodes except those named in `without`. By naming a node there, the
     operator asserts that it has never taken part in the cluster.
 
+    `caches` gives the sizes of the job cache and of the logs' caches. Those of the store are in the settings.
+
     Raises:
         StoreError: The data directory is locked, is corrupt or belongs to another node. `BootstrapRefused` is one such error.
         ValueError: A `cluster.tls` file is unusable.
         OSError: The peer address is in use.
     """
     try:
-        return await _open_node(settings, without, archive_line)
+        return await _open_node(settings, without, archive_line, caches)
     except StoreCorrupt as error:
         if not settings.store.rebuild_damaged or not damage.set_aside(_data_dir(settings)):
             raise
         log.warning("node_rebuilds", error=str(error))
-    return await _open_node(settings, without, archive_line)
+    return await _open_node(settings, without, archive_line, caches)
 
 
-async def _open_node(settings: Settings, without: Collection[str], archive_line: ArchiveLine | None) -> Node:
+async def _open_node(settings: Settings, without: Collection[str], archive_line: ArchiveLine | None, caches: CacheSizes) -> Node:
     try:
         if settings.cluster.nodes:
-            return await open_member(settings, without=without, archive_line=archive_line)
-        return await open_alone(settings, archive_line=archive_line)
+            return await open_member(settings, without=without, archive_line=archive_line, caches=caches)
+        return await open_alone(settings, archive_line=archive_line, caches=caches)
     except (msgspec.DecodeError, InvariantBroken) as error:
         raise StoreCorrupt(
             f"the data of {settings.node.id} is damaged and cannot be read: {error}; restore a backup or, in a cluster, replace this node"
@@ -102,6 +108,7 @@ async def open_alone(
     rng: Rng | None = None,
     read_zones: Callable[[], ZoneData] | None = None,
     archive_line: ArchiveLine | None = None,
+    caches: CacheSizes = FULL_SIZES,
 ) -> Node:
     """Open a single node. Tests can pass their own store, clock, random generator and time-zone data."""
     metrics = Metrics(version=__version__)
@@ -129,7 +136,7 @@ async def open_alone(
                 on_commit_ms=lambda ms: metrics.commit_latency.observe(ms / 1000),
                 commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
                 before_entries=lambda inboxes, stamp_ms: node.dispatcher.claim_on_create.before_entries(inboxes, stamp_ms),
-                settings=RaftReplicaSettings(voters_min=1, log_bytes_max=settings.store.log_bytes_max),
+                settings=_replica_settings(settings, caches, voters_min=1, processes=1),
             )
 
         node = Node(
@@ -143,7 +150,9 @@ async def open_alone(
     return node
 
 
-async def open_member(settings: Settings, *, without: Collection[str] = (), archive_line: ArchiveLine | None = None) -> Node:
+async def open_member(
+    settings: Settings, *, without: Collection[str] = (), archive_line: ArchiveLine | None = None, caches: CacheSizes = FULL_SIZES
+) -> Node:
     """Open a cluster member: connect to its peers, bootstrap the cluster if it is new, check the clock, and start the node."""
     clock, rng = JumpGuardedClock(open_real_clock(settings)), random.SystemRandom()
     metrics = Metrics(version=__version__)
@@ -192,7 +201,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         await _unless_ended(running, guard.settle())
         # Every new job and every completion needs random bits. They are not secret, so avoid a system call for each.
         fast_rng = random.Random(rng.getrandbits(256))
-        node = _build_member(settings, store, clock, fast_rng, metrics, identity, transport, running, guard, roster, archive_line)
+        node = _build_member(settings, store, clock, fast_rng, metrics, identity, transport, running, guard, roster, archive_line, caches)
         if settings.cluster.tls.cert_file:
             follow_tls(transport, node.files, settings.cluster.tls)
             node.certificates.ports.append(lambda: transport.tls.certificates if transport.tls else ())
@@ -268,6 +277,7 @@ def _build_member(
     guard: ClockSkewMonitor,
     roster: StandbyRoster,
     archive_line: ArchiveLine | None,
+    caches: CacheSizes,
 ) -> Node:
     groups = _groups(settings)
 
@@ -289,10 +299,8 @@ def _build_member(
             commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
             before_entries=lambda inboxes, stamp_ms: node.dispatcher.claim_on_create.before_entries(inboxes, stamp_ms),
             accepts_vote=guard.accepts_vote,
-            settings=RaftReplicaSettings(
-                voters_min=settings.cluster.replication_factor,
-                log_bytes_max=settings.store.log_bytes_max,
-                processes=settings.cluster.processes,
+            settings=_replica_settings(
+                settings, caches, voters_min=settings.cluster.replication_factor, processes=settings.cluster.processes
             ),
         )
 
@@ -305,6 +313,15 @@ def _build_member(
     node = Node(settings, store, clock, rng, metrics, lambda: read_zone_data(settings), make_replicas, network, archive_line)
     _add_monitoring(node)
     return node
+
+
+def _replica_settings(settings: Settings, caches: CacheSizes, *, voters_min: int, processes: int) -> RaftReplicaSettings:
+    replica_settings = RaftReplicaSettings(voters_min=voters_min, log_bytes_max=settings.store.log_bytes_max, processes=processes)
+    return replace(
+        replica_settings,
+        raft=replace(replica_settings.raft, cache_bytes=caches.log_cache_kib * 1_024),
+        job_cache_scale=caches.job_cache_mib / FULL_SIZES.job_cache_mib,
+    )
 
 
 def _add_monitoring(node: Node) -> None:

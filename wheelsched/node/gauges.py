@@ -52,6 +52,8 @@ class GaugeCollector:
         yield "store_damaged", (), bool(node.checker.damage)
         yield "store_bytes", (), store.disk_bytes
         yield "disk_free_bytes", (), store.disk_free_bytes
+        yield "memory_used_bytes", (), node.memory.used_bytes
+        yield "memory_limit_bytes", (), node.memory.limit_bytes
         yield "executor_restarts_total", (), node.metrics.executor_restarts
         yield "archive_lag_seconds", (), node.archive.lag_s if node.archive else 0
         yield "archive_dropped_total", (), node.archive.dropped_count if node.archive else 0

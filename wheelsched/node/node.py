@@ -36,6 +36,7 @@ from wheelsched.node.health_checks import hand_over_leaderships, release_workers
 from wheelsched.node.last_resort import LastResort
 from wheelsched.node.local_compaction import LocalCompactor
 from wheelsched.node.vitals import VitalsSampler
+from wheelsched.runtime.memory_use import MemoryUse
 from wheelsched.runtime.pacer import pacing
 from wheelsched.scheduler.firing.due_row_reader import DueRowReader
 from wheelsched.services.diagnostics.overview import HELD
@@ -84,6 +85,7 @@ class Node(NodeComponents):
         self.promotion: ForcedPromotionCoordinator | None = None  # set by `join`
         self.certificates = CertificateWatch(self.settings.executor.secrets_dir)
         self.risks: tuple[Risk, ...] = ()  # kept up to date by `RiskMonitor`
+        self.memory = MemoryUse()  # kept up to date by `MemoryMonitor`
         self.started_at_s = time.time()
         self.background_tasks["disk"] = partial(watch_disk, self, self.stop)
         self.background_tasks |= {"damage check": self.checker.run, "rebuild": self.checker.delete_damaged_database}

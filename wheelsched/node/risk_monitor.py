@@ -9,9 +9,11 @@ from typing import Final
 from wheelsched.cluster.membership.member_table import group_name
 from wheelsched.cluster.membership.node_health import FSYNC_MS_MIN
 from wheelsched.cluster.membership.rpcs import Risk
+from wheelsched.core.node_process_layout import split_process_name
 from wheelsched.core.problems import problem_kind
 from wheelsched.node.canaries import CanaryRunner
 from wheelsched.node.node import Node
+from wheelsched.runtime.memory_limit import MIB
 from wheelsched.services.diagnostics.data_time import DATA_AHEAD
 from wheelsched.services.diagnostics.overview import DISPATCH_LATE_MS
 
@@ -47,6 +49,12 @@ class RiskMonitor:
             yield Risk("dispatch-late", f"{name} is firing timers {lag_ms / 1_000:,.1f} s late", name)
         if (fsync_ms := node.vitals.recent_fsync_ms()) >= FSYNC_MS_MIN:
             yield Risk("disk-slow", f"the fsyncs of {name} take {fsync_ms:,} ms, and every write waits for one", name)
+        # A machine's processes share the limit, so only the first reports it.
+        if node.memory.is_high and (node.settings.cluster.processes == 1 or split_process_name(name)[1] == 1):
+            amount = f"{node.memory.used_bytes // MIB:,} of its {node.memory.limit_bytes // MIB:,} MiB"
+            yield Risk(
+                "memory-high", f"{name} uses {amount} of memory, and is killed if it runs out; give it more, or stop the producers", name
+            )
         if stalled := ", ".join(map(group_name, self._canaries.stalled_groups())):
             yield Risk("group-stalled", f"{name} leads groups whose canary jobs do not finish: {stalled}", name)
         if node.archive is not None and node.archive.lag_s > ARCHIVE_BEHIND_S:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import ssl
+import sys
 from typing import Any, Final
 
 _BUFFER_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -17,6 +19,16 @@ def reuse_large_buffers() -> None:
     `mallopt`, this leaves the operator's `MALLOC_*` variables in force, and is harmless with other allocators.
     """
     bytes(_BUFFER_BYTES_MAX)  # allocates such a block, and frees it at once
+
+
+def release_free_memory() -> None:
+    """Make glibc return the free pages inside its heaps to the kernel. With another C library, do nothing.
+
+    By itself, glibc returns only the end of a heap, so a node would keep the size of its largest burst. This releases the GIL, but locks
+    each heap in turn, and a thread that allocates from that heap waits meanwhile.
+    """
+    if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(ctypes.c_size_t(0))
 
 
 class RecordSizedSslObject(ssl.SSLObject):

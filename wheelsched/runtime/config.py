@@ -27,18 +27,23 @@ Check = Callable[[Settings], Iterator[tuple[str, str]]]  # yields (key, message)
 
 
 def load_settings(
-    path: Path | None = None, *, environment: Mapping[str, str] | None = None, overrides: Mapping[str, Value] | None = None
+    path: Path | None = None,
+    *,
+    environment: Mapping[str, str] | None = None,
+    overrides: Mapping[str, Value] | None = None,
+    defaults: Callable[[Settings], Mapping[str, Value]] | None = None,
 ) -> Settings:
     """Load and validate the settings. Raise `SettingsError` with all the errors found.
 
     `path` is a YAML file, or None to start from the defaults.
     `environment` overrides the file, and defaults to `os.environ`.
     `overrides` has values from the command line, by dotted name, and overrides both.
+    `defaults` derives values from the other settings, by dotted name. Each is used only if none of those sources has that setting.
     """
     given = _MergedSettingSources(path, os.environ if environment is None else environment, overrides or {})
     settings = given.settings()
     given.raise_if_any(given.faults + given.contradictions(settings))
-    return settings
+    return settings if defaults is None else given.settings(defaults=defaults(settings))
 
 
 def check_settings(path: Path, *, environment: Mapping[str, str] | None = None, more: Check | None = None) -> Settings:
@@ -76,9 +81,9 @@ class _MergedSettingSources:
                 if isinstance(value, tuple):
                     self._origins |= {f"{name}[{number}]": row.where for number, row in enumerate(value)}
 
-    def settings(self, node_id: str = "") -> Settings:
+    def settings(self, node_id: str = "", *, defaults: Mapping[str, Value] | None = None) -> Settings:
         """Build the settings. A non-empty `node_id` replaces the configured `node.id`."""
-        values = self._values | ({"node.id": node_id} if node_id else {})
+        values = dict(defaults or {}) | self._values | ({"node.id": node_id} if node_id else {})
         return _with_own_address(_build(values), values)
 
     @property

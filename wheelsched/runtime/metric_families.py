@@ -119,6 +119,8 @@ SECTIONS: Final = {
         MetricFamily("gauge", "store_damaged", "1 if the background check has found damage in this node's stored data."),
         MetricFamily("gauge", "store_bytes", "Size of the data on disk."),
         MetricFamily("gauge", "disk_free_bytes", "Free space on the disk that holds the data directory."),
+        MetricFamily("gauge", "memory_used_bytes", "Memory of this machine's node processes and executors, without the page cache."),
+        MetricFamily("gauge", "memory_limit_bytes", "Memory that they may use: the cgroup's limit, or else the machine's; 0 if unknown."),
         MetricFamily("gauge", "backup_success_timestamp_seconds", "When any node last finished a backup; absent before the first."),
         MetricFamily("gauge", "certificate_end_timestamp_seconds", "Earliest expiry of this node's TLS certificates; 0 if it has none."),
         MetricFamily(
