@@ -225,6 +225,16 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddiskslow
 
+      # A node is killed at its limit, and a backlog can get there within minutes.
+      - alert: WheelschedMemoryHigh
+        expr: wheelsched_memory_used_bytes / (wheelsched_memory_limit_bytes > 0) > 0.7
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          runbook_url: docs/runbooks.md#wheelschedmemoryhigh
+
       # A node may lead again between its relapses, so this looks at the share of the time.
       - alert: WheelschedNodeDegraded
         expr: avg_over_time(wheelsched_node_degraded[10m]) > 0.25

@@ -45,6 +45,10 @@ tests:
       - {series: 'wheelsched_fsync_seconds_bucket{le="+Inf"}', values: '0+1000x70'}
       - {series: 'wheelsched_clock_offset_seconds{peer="n2"}', values: '0.15x70'}
       - {series: wheelsched_data_ahead_seconds, values: '0x70'}
+      - {series: 'wheelsched_memory_used_bytes{instance="n1"}', values: '690x69 900'}
+      - {series: 'wheelsched_memory_limit_bytes{instance="n1"}', values: '1000x70'}
+      - {series: 'wheelsched_memory_used_bytes{instance="n2"}', values: '900x70'}
+      - {series: 'wheelsched_memory_limit_bytes{instance="n2"}', values: '0x70'}
       - {series: wheelsched_node_degraded, values: '0x64 1 0x4'}
       - {series: 'wheelsched_replica_lag_entries', values: '90000x70'}
       - {series: 'wheelsched_audit_repairs_total', values: '1x70'}
@@ -298,6 +302,15 @@ tests:
       - {series: 'wheelsched_fsync_seconds_bucket{le="+Inf"}', values: '0+1000x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDiskSlow"}', value: 1}]}
+
+  - name: WheelschedMemoryHigh
+    interval: 1m
+    input_series:
+      - *scraped
+      - {series: wheelsched_memory_used_bytes, values: '600x66 710x3'}
+      - {series: wheelsched_memory_limit_bytes, values: '1000x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedMemoryHigh"}', value: 1}]}
 
   - name: WheelschedNodeDegraded
     interval: 1m
