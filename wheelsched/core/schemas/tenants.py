@@ -155,7 +155,8 @@ class TenantPut(RequestModel, kw_only=True):
     max_stored_bytes: Annotated[int, setting(
         "How many bytes the tenant's jobs may occupy, including finished ones, before creates are rejected.",
         title="Stored bytes", ge=0, le=limits.SETTING_MAX,
-        details="Definitions, payloads, results and errors count, and so do the blobs of a cluster without `blobs.url`. "
+        details="Definitions, payloads, results and final errors count, and so do the blobs of a cluster without `blobs.url`. "
+        "The errors of attempts that were retried do not. "
         "The count is at most 1 s old. New schedules, and a "
         "`PATCH` that enlarges a payload, are also rejected.",
     )] | UnsetType | None = UNSET
