@@ -44,7 +44,8 @@ class MemoryMonitor:
     async def run(self) -> None:
         while True:
             was_high = self._node.memory.is_high
-            self._node.memory, self._own_bytes = use, _ = await asyncio.to_thread(self._measure)
+            use, self._own_bytes = await asyncio.to_thread(self._measure)
+            self._node.memory = use
             if use.is_high and not was_high:
                 # A node can be killed before this has lasted long enough to be a warning, and then only its log shows why.
                 log.warning("memory_high", used_mib=use.used_bytes // MIB, limit_mib=use.limit_bytes // MIB)
