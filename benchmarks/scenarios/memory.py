@@ -115,13 +115,14 @@ def compare_limits(turn_count: int, turn_jobs: int, turn_s: float) -> list[Figur
         warning_counts = dict.fromkeys(nodes, 0)
         began_s = time.monotonic()
         for turn in range(1, turn_count + 1):
+            turn_ends_s = time.monotonic() + turn_s
             for limit_mib, node in nodes.items():
                 run_loop(complete_jobs(node, turn_jobs))
                 warning_counts[limit_mib] += warns(node)
             if turn % max(turn_count // 20, 1) == 0:
                 sizes = ", ".join(f"{used_mib(node):.0f} of {limit_mib} MiB used" for limit_mib, node in nodes.items())
                 print(f"{turn * turn_jobs:,} jobs each after {time.monotonic() - began_s:,.0f} s: {sizes}", file=sys.stderr, flush=True)
-            time.sleep(max(began_s + turn * turn_s - time.monotonic(), 0))
+            time.sleep(max(turn_ends_s - time.monotonic(), 0))
         cpu_us = {limit_mib: 1e6 * (node.cpu_s() - cpu_before_s[limit_mib]) / (turn_count * turn_jobs) for limit_mib, node in nodes.items()}
         for limit_mib, node in nodes.items():
             figures += [
