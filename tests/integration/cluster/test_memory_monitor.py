@@ -80,7 +80,7 @@ async def test_free_memory_raises_no_warning_even_on_a_node_that_is_never_quiet(
 
 async def test_memory_is_returned_between_precise_jobs(monkeypatch, tmp_path):
     async with monitored(monkeypatch, tmp_path, "n1") as machine:
-        due_ms = await add_precise_jobs(machine.node, 370, 50)
+        due_ms = await add_precise_jobs(machine.node, 290, 50)
         for _ in range(3):
             machine.used_mib, machine.free_mib = machine.used_mib + 150, 50
             await asyncio.sleep(15)
