@@ -161,6 +161,16 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedstoredamaged
 
+      # A node is killed at its limit, and a backlog can get there within minutes.
+      - alert: WheelschedMemoryHigh
+        expr: wheelsched_memory_used_bytes / (wheelsched_memory_limit_bytes > 0) > 0.7
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          runbook_url: docs/runbooks.md#wheelschedmemoryhigh
+
       - alert: WheelschedQueueGrows
         expr: |
           max by (tenant, queue) (wheelsched_queue_oldest_age_seconds) > 600
@@ -224,16 +234,6 @@ groups:
           summary: '1% of fsyncs take more than {{ $value | humanizeDuration }} on {{ $labels.instance }}'
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddiskslow
-
-      # A node is killed at its limit, and a backlog can get there within minutes.
-      - alert: WheelschedMemoryHigh
-        expr: wheelsched_memory_used_bytes / (wheelsched_memory_limit_bytes > 0) > 0.7
-        for: 2m
-        labels: {severity: page}
-        annotations:
-          summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit'
-          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
-          runbook_url: docs/runbooks.md#wheelschedmemoryhigh
 
       # A node may lead again between its relapses, so this looks at the share of the time.
       - alert: WheelschedNodeDegraded

@@ -243,6 +243,15 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedStoreDamaged"}', value: 1}]}
 
+  - name: WheelschedMemoryHigh
+    interval: 1m
+    input_series:
+      - *scraped
+      - {series: wheelsched_memory_used_bytes, values: '600x66 710x3'}
+      - {series: wheelsched_memory_limit_bytes, values: '1000x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedMemoryHigh"}', value: 1}]}
+
   - name: WheelschedQueueGrows
     interval: 1m
     input_series:
@@ -302,15 +311,6 @@ tests:
       - {series: 'wheelsched_fsync_seconds_bucket{le="+Inf"}', values: '0+1000x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDiskSlow"}', value: 1}]}
-
-  - name: WheelschedMemoryHigh
-    interval: 1m
-    input_series:
-      - *scraped
-      - {series: wheelsched_memory_used_bytes, values: '600x66 710x3'}
-      - {series: wheelsched_memory_limit_bytes, values: '1000x70'}
-    promql_expr_test:
-      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedMemoryHigh"}', value: 1}]}
 
   - name: WheelschedNodeDegraded
     interval: 1m
