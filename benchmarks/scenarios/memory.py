@@ -52,6 +52,7 @@ from wheelsched.runtime.memory_use import process_bytes
 
 PARTS: Final = ("small", "level", "retries", "release", "waiting")
 SMALL_MIB, CHART_MIB = 384, 2_048
+TINY_MIB: Final = 320  # gives the smallest caches, which hide the least of a backlog's memory
 BATCH: Final = 1_000
 TURN_JOBS: Final = 20_000  # created before any is claimed; more than the small node's job cache holds
 CPU_RATIO_MAX: Final = 1.3
@@ -199,22 +200,22 @@ async def measure_release(node: Node, job_count: int, seconds: int) -> list[Figu
 
 # The fields of each kind of job, and the settings of its queue.
 _WAITING: Final[dict[str, tuple[dict[str, Any], dict[str, Any]]]] = {
-    "due tomorrow": ({"delay_s": DAY_S}, {}),
+    "later": ({"delay_s": DAY_S}, {}),
     "due": ({}, {}),
-    "with a start deadline": ({"start_deadline_s": DAY_S}, {}),
+    "deadline": ({"start_deadline_s": DAY_S}, {}),
     "retrying": ({}, {}),
-    "with its own ordered key": ({}, {"ordered_keys": True}),
-    "with its own fair key": ({}, {"fair_keys": True}),
+    "ordered": ({}, {"ordered_keys": True}),
+    "fair": ({}, {"fair_keys": True}),
     "flow": ({}, {}),
 }
 
 
-async def add_waiting(node: Node, kind: str, count: int) -> None:
+async def add_waiting(node: Node, kind: str, numbers: range) -> None:
     fields, queue_settings = _WAITING[kind]
     async with connections(node.port, 1) as (line,):
         if queue_settings:
-            await send(line, "PATCH", "/v1/queues/work", queue_settings)
-        for first in range(0, count, BATCH):
+            await send(line, "PUT", "/v1/queues/work", queue_settings)
+        for first in numbers[::BATCH]:
             if kind == "retrying":
                 await fail_jobs(line, BATCH, DAY_S)
                 continue
@@ -229,24 +230,27 @@ async def add_waiting(node: Node, kind: str, count: int) -> None:
                 raise BenchmarkFailed(f"a job was rejected: {response[:500]!r}")
 
 
-def size_after_restart(kind: str, count: int) -> int:
-    """Return the size of a node that has loaded these jobs. Its caches are as small as they can be, so that they hide little."""
-    with limited_node(1) as node:
-        run_loop(add_waiting(node, kind, count))
-        node.terminate()
-        start(node, 1)
-        while not node.status()["loaded"]:
-            time.sleep(0.1)
-        sizes = [process_bytes(node.pid)]
-        while len(sizes) < 4 or (len(set(sizes[-4:])) > 1 and len(sizes) < 30):
-            time.sleep(1)
-            sizes.append(process_bytes(node.pid))
-        return sizes[-1]
+def size_after_restart(node: Node) -> int:
+    node.terminate()
+    start(node, TINY_MIB)
+    while not node.status()["loaded"]:
+        time.sleep(0.1)
+    sizes = [process_bytes(node.pid)]
+    while len(sizes) < 4 or (len(set(sizes[-4:])) > 1 and len(sizes) < 15):
+        time.sleep(1)
+        sizes.append(process_bytes(node.pid))
+    return sizes[-1]
 
 
-def measure_waiting(count: int) -> list[Figure]:
+def measure_waiting(kind: str, count: int) -> Figure:
     """Compare `count` jobs with twice as many, which cancels out the caches and whatever else does not grow with a backlog."""
-    return [Figure(kind, (size_after_restart(kind, 2 * count) - size_after_restart(kind, count)) / count, "bytes") for kind in _WAITING]
+    sizes = []
+    with limited_node(TINY_MIB) as node:
+        for numbers in (range(count), range(count, 2 * count)):
+            run_loop(add_waiting(node, kind, numbers))
+            sizes.append(size_after_restart(node))
+    print(f"{kind}: from {sizes[0]:,} to {sizes[1]:,} bytes", file=sys.stderr, flush=True)
+    return Figure(kind, (sizes[1] - sizes[0]) / count, "bytes")
 
 
 def main() -> int:
@@ -255,6 +259,7 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, help="a multiple of 1,000; for `release`, the jobs in each large request")
     parser.add_argument("--seconds", type=int, help="how long `level` (3,600) or `release` (60) runs")
     parser.add_argument("--limit-mib", type=int, default=SMALL_MIB, help="the limit for `retries`")
+    parser.add_argument("--kind", action="append", choices=_WAITING, help="for `waiting`, only this kind of job; may be repeated")
     parser.add_argument("--check", action="store_true", help="exit 1 if a bound is broken")
     arguments = parser.parse_args()
     if arguments.part == "small":
@@ -268,7 +273,7 @@ def main() -> int:
         with limited_node(CHART_MIB) as node:
             figures = run_loop(measure_release(node, arguments.jobs or 1_000, arguments.seconds or 60))
     else:
-        figures = measure_waiting(arguments.jobs or 40_000)
+        figures = [measure_waiting(kind, arguments.jobs or 40_000) for kind in arguments.kind or _WAITING]
     return report(f"memory: {arguments.part}", figures, check=arguments.check)
 
 

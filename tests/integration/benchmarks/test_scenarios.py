@@ -111,7 +111,7 @@ RUNS = [
     Run("memory level --seconds 4", measured("2048 MiB: used at the end"), soak=True),
     Run("memory retries --jobs 1000 --limit-mib 160", measured("retries") | {"checks without the warning": 0}, soak=True),
     Run("memory release --jobs 100 --seconds 2", measured("used after the burst", "lateness, max"), soak=True),
-    Run("memory waiting --jobs 10000", measured("flow"), soak=True),
+    Run("memory waiting --jobs 10000 --kind fair --kind flow", measured("flow"), soak=True),
     Run("commands --runs 200", measured("rate of exec", "rate of a subprocess.run loop") | {"runs that did not succeed": 0}),
     Run("conversion --jobs 5000", measured("elapsed time", "CPU time")),
     Run(
