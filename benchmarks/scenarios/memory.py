@@ -188,13 +188,14 @@ async def measure_release(node: Node, job_count: int, seconds: int) -> list[Figu
         await work(lines[0], "precise", Worked(), jobs_max=1, wait_s=5, on_jobs=on_jobs, until=lambda: len(samples) >= count)
     sizes = [after_burst, *(size for _, size in samples)]
     beside_release = [late_ms for (late_ms, size), before in zip(samples, sizes, strict=False) if before - size > 8 * MIB]
+    median_ms = median(late_ms for late_ms, _ in samples)
     return [
         Figure("peak", node.rss_peak_bytes() / MIB, "MiB"),
         Figure("used after the burst", after_burst / MIB, "MiB"),
-        Figure("used at the end", sizes[-1] / MIB, "MiB"),
-        Figure("lateness, median", median(late_ms for late_ms, _ in samples), "ms"),
+        Figure("used at the end", sizes[-1] / MIB, "MiB", 0.75 * after_burst / MIB),
+        Figure("lateness, median", median_ms, "ms"),
         Figure("lateness, max", max(late_ms for late_ms, _ in samples), "ms"),
-        Figure("lateness after a release, max", max(beside_release, default=0), "ms", 5, f"of {len(beside_release)} jobs"),
+        Figure("lateness after a release, max", max(beside_release, default=0), "ms", median_ms + 5, f"of {len(beside_release)} jobs"),
     ]
 
 

@@ -40,6 +40,7 @@ class MemoryMonitor:
         self._own_bytes = 0
         self._bytes_at_release = process_bytes(os.getpid())  # just before the last release
         self._released_at_s = asyncio.get_running_loop().time()
+        self._had_changed = False  # If so, the last release may have come before the end of a burst, and another follows soon.
 
     async def run(self) -> None:
         while True:
@@ -50,6 +51,7 @@ class MemoryMonitor:
                 # A node can be killed before this has lasted long enough to be a warning, and then only its log shows why.
                 log.warning("memory_high", used_mib=use.used_bytes // MIB, limit_mib=use.limit_bytes // MIB)
             if self._is_release_due() and await self._wait_for_release():
+                self._had_changed = self._has_changed()
                 self._bytes_at_release, self._released_at_s = self._own_bytes, asyncio.get_running_loop().time()
                 await asyncio.to_thread(release_free_memory)
             await asyncio.sleep(INTERVAL_S)
@@ -57,9 +59,12 @@ class MemoryMonitor:
     def _measure(self) -> tuple[MemoryUse, int]:
         return MemoryUse(self._tree.used_bytes(), self._limits.read().size_bytes), process_bytes(os.getpid())
 
+    def _has_changed(self) -> bool:
+        return abs(self._own_bytes - self._bytes_at_release) >= CHANGE_BYTES
+
     def _is_release_due(self) -> bool:
-        has_changed = abs(self._own_bytes - self._bytes_at_release) >= CHANGE_BYTES
-        return asyncio.get_running_loop().time() - self._released_at_s >= (RELEASE_SOON_S if has_changed else RELEASE_RARELY_S)
+        pause_s = RELEASE_SOON_S if self._had_changed or self._has_changed() else RELEASE_RARELY_S
+        return asyncio.get_running_loop().time() - self._released_at_s >= pause_s
 
     async def _wait_for_release(self) -> bool:
         """Wait briefly for a gap between precise jobs, and return whether to release memory now.

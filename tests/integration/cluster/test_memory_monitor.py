@@ -103,6 +103,16 @@ async def test_a_node_with_room_waits_until_it_is_quiet(monkeypatch, tmp_path, o
         assert machine.used_mib == 200
 
 
+async def test_a_release_during_a_burst_is_followed_by_another(monkeypatch, tmp_path):
+    async with monitored(monkeypatch, tmp_path, "n1") as machine:
+        machine.used_mib = 500
+        await asyncio.sleep(15)
+        assert len(machine.released_at_ms) == 1
+        machine.free_mib = 400
+        await asyncio.sleep(12)
+        assert machine.used_mib == 100
+
+
 async def test_memory_that_is_freed_without_a_change_in_size_is_returned_later(monkeypatch, tmp_path):
     monkeypatch.setattr(memory_monitor, "RELEASE_RARELY_S", 20)
     async with monitored(monkeypatch, tmp_path, "n1") as machine:
