@@ -68,7 +68,6 @@ FLOW_TASK: Final = DemoJobKind("tasks of a flow", 4, 0, 0, {}, run_s=1.0)
 _LABELS: Final = {
     "at once": "due immediately",
     "called by URL": "HTTP callback",
-    "receiver is down": "callback to a failing receiver",
     "at work at the kill": "running when the node was killed",
     "fails for ever": "always fails",
     "through the kill": "enqueued during the outage",
