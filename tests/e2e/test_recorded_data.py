@@ -267,6 +267,9 @@ def test_three_nodes(format_version, source, tmp_path, call):
         set_clock([cluster.clock_file(name) for name in cluster.names], now_ms)
         cluster.start()
 
+    def wait_until_replicated():
+        wait_until(lambda: {replica["lag"] for group in api.ok("GET", "/v1/cluster")["groups"] for replica in group["replicas"]} == {0})
+
     try:
         start_at(story["ended_ms"])
         check_formats(api)
@@ -274,7 +277,7 @@ def test_three_nodes(format_version, source, tmp_path, call):
         check_keys_replay(api, held)
         check_work_goes_on(api, held)
         if source == "directory":
-            wait_until(lambda: {replica["lag"] for group in api.ok("GET", "/v1/cluster")["groups"] for replica in group["replicas"]} == {0})
+            wait_until_replicated()
         # Moving a cluster's clock takes a restart. Format 0 is included because its directories have just been converted.
         if source == "directory" and (IS_THOROUGH or format_version in (0, RECORDED[-1])):
             start_at(story["ended_ms"] + 2 * HOUR_MS)
@@ -282,6 +285,12 @@ def test_three_nodes(format_version, source, tmp_path, call):
             if IS_THOROUGH and format_version == RECORDED[-1]:
                 check_applications_finish(api, held)
             start_at(story["ended_ms"] + 3 * DAY_MS)
+            # After such a leap, nodes delete nothing for an hour, unless they start again with data that agrees with their clocks.
+            api.ok("POST", "/v1/jobs", {"queue": "after-the-leap"})
+            wait_until_replicated()
+            for node in cluster.nodes.values():  # Unlike a kill, this saves what each node has applied.
+                node.terminate(timeout_s=60)
+            start_at(story["ended_ms"] + 3 * DAY_MS + 5 * 60_000)
             check_purged(api, held)
         assert len(api.ok("GET", "/v1/cluster")["groups"]) == CLUSTER_GROUPS + 1
     finally:

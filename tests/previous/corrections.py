@@ -5,6 +5,10 @@ A better default or a new name is no reason for an entry. A Python test is writt
 
 CORRECTIONS = {
     "f177655f": {
+        "Nodes that started with clocks far ahead of their data deleted finished jobs at once, even if the clocks were wrong.": [
+            "test_recorded_data.py::test_three_nodes[0-directory]",
+            "test_recorded_data.py::test_three_nodes[7-directory]",
+        ],
         "With --overdue, a tenant's check did not read its quota, so it passed while new jobs were rejected.": [
             "test_check_rules.py::test_the_option_costs_no_request_for_an_empty_queue"
         ],
