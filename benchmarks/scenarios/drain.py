@@ -40,7 +40,7 @@ async def serve_and_drain(node: Node, jobs: int, began_s: float) -> Result:
                 raise BenchmarkFailed(f"job {job.payload.number} was handed out twice")
             was_claimed[job.payload.number] = True
 
-    async with connections(node.port, WORKERS) as lines:
+    async with connections(node.port, 1) as lines:
 
         async def is_loaded() -> bool:
             return bool((await status_of(lines[0]))["loaded"])
@@ -50,6 +50,7 @@ async def serve_and_drain(node: Node, jobs: int, began_s: float) -> Result:
         serving_s = time.monotonic() - began_s
         await until(is_loaded, every_s=0.1)
         loaded_s = time.monotonic() - began_s
+    async with connections(node.port, WORKERS) as lines:  # The node would have closed any that stayed unused during the load.
         cpu_before_s, drain_began_s = node.cpu_s(), time.monotonic()
         rest = await drain(lines, QUEUE, jobs - first.jobs, seconds_max=DRAIN_S_MAX, on_jobs=note_claimed)
         return Result(serving_s, loaded_s, (node.cpu_s() - cpu_before_s) / rest.jobs * 1e6, rest.jobs / (time.monotonic() - drain_began_s))
