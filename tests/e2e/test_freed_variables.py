@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import threading
+import traceback
 import weakref
 from types import SimpleNamespace
 
@@ -142,3 +143,37 @@ def test_a_buffered_log_record_keeps_its_tracebacks_until_it_is_dropped(url, mon
     assert len(variables) == 1
     buffer.flush()
     assert len(variables) == 0
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_an_exception_that_a_hook_keeps_still_shows_its_lines(url, is_async, monkeypatch):
+    app, variables, kept = App(url), weakref.WeakSet(), []
+
+    @app.around
+    def keep(job):
+        try:
+            yield
+        except ValueError as error:
+            kept.append((error, lines_of(error)))
+            raise
+
+    def lines_of(error):
+        return [(entry.filename, entry.lineno, entry.name, entry.line) for entry in traceback.extract_tb(error.__cause__.__traceback__)]
+
+    def fail(job):
+        variables.add(download := threading.Event())
+        try:
+            raise ConnectionError(id(download))
+        except ConnectionError as error:
+            raise ValueError from error
+
+    async def fail_async(job):
+        fail(job)
+
+    monkeypatch.setattr(logging.getLogger("wheelsched.worker"), "disabled", True)
+    app.task(f"kept-{is_async}", retry={"max_attempts": 1})(fail_async if is_async else fail).create_blocking()
+    with running(app):
+        until(lambda: kept and not variables)
+    [(error, lines)] = kept
+    assert lines_of(error) == lines != []
+    assert "in fail\n    raise ValueError from error" in "".join(traceback.format_exception(error))

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
 from wheelsched.core.errors import NotFound, WheelschedError
-from wheelsched.core.tracebacks import without_frames
+from wheelsched.core.tracebacks import without_variables
 from wheelsched.worker.outcomes import GiveBack, Retry, Snooze, Stopped, deciding_error, describe, lost_result_reason
 
 log = logging.getLogger("wheelsched.worker")
@@ -26,7 +26,7 @@ _TRACEBACK_LENGTH_MAX: Final = 65_536
 _FAILED: Final = ("retryable_failure", "fatal_failure")
 _LEASE_LOST: Final = "its lease expired"
 _NOT_RECORDED: Final = "its lease or its timeout ended before its outcome was recorded"
-# A log handler may keep a record and format it later, so the record's exception needs its tracebacks for as long as the record lives.
+# A log handler may keep a record and format it later, so the record's exception needs its variables for as long as the record lives.
 _HELD_FOR_RECORD: Final[weakref.WeakKeyDictionary[logging.LogRecord, _HeldError]] = weakref.WeakKeyDictionary()
 
 
@@ -65,19 +65,19 @@ def _is_deliberate(error: BaseException | None) -> bool:
 
 
 class _HeldError:
-    """Holds a handler's exception while it may still be logged, and then drops its tracebacks.
+    """Holds a handler's exception while it may still be logged, and then frees the handler's variables.
 
-    They refer to the handler's variables, and often form a cycle with them. The garbage collector would free that only much later, because
+    Its tracebacks refer to them, and often form a cycle with them. The garbage collector would free that only much later, because
     it counts objects and not bytes.
     """
 
     def __init__(self, error: BaseException | None) -> None:
-        # The traceback is noted now, because another attempt that has raised the same exception may drop it first.
+        # The traceback is noted now, because another attempt that has raised the same exception may replace it first.
         self.exc_info = None if error is None else (type(error), error, error.__traceback__)
 
     def __del__(self) -> None:
         if self.exc_info is not None:
-            without_frames(self.exc_info[1])
+            without_variables(self.exc_info[1])
 
 
 @dataclass(slots=True)

@@ -13,7 +13,7 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, Protocol
 
-from wheelsched.core.tracebacks import without_frames
+from wheelsched.core.tracebacks import without_variables
 from wheelsched.worker.attempt import soft_timeout
 from wheelsched.worker.attempt.hooks import Hooks, resolve
 from wheelsched.worker.attempt.job import Job
@@ -117,5 +117,5 @@ class Threads:
             future.set_result(result)
         else:
             # The attempt of an abandoned handler has ended, so nobody will log this error.
-            future.set_exception(without_frames(error) if scope.is_closed else error)
+            future.set_exception(without_variables(error) if scope.is_closed else error)
         del error, future  # The error's traceback refers to this frame, so either would form a cycle with the handler's variables.

@@ -28,7 +28,7 @@ from wheelsched.client.access import AccessOptions
 from wheelsched.core.job_logs import fitted
 from wheelsched.core.masking import MaskedBytes
 from wheelsched.core.platforms import use_utf8_output
-from wheelsched.core.tracebacks import without_frames
+from wheelsched.core.tracebacks import without_variables
 from wheelsched.worker.attempt import hazards, log_capture, logs, soft_timeout
 from wheelsched.worker.attempt.current import dedicated_to_jobs
 from wheelsched.worker.attempt.ending import Ending, ending_with
@@ -344,7 +344,7 @@ def _run(call: Call, hooks: Hooks) -> Ending:
             return Ending(succeeded(job.lease_token, result))
     except BaseException as error:
         ending = replace(ending_with(job, raised := contain(error)), error=PortableError(raised))
-        without_frames(raised)  # They may form a cycle with the handler's variables.
+        without_variables(raised)  # They may form a cycle with the handler's variables.
         return ending
     finally:
         job._signs.enter(Phase.WINDING_UP)
