@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.test_django_worker import append
-from tests.e2e.test_examples import DJANGO_PYTHON, Project
+from tests.e2e.test_examples import DJANGO_PYTHON, Project, wait_finished
+from wheelsched.client import Client
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
 
@@ -45,20 +46,19 @@ def test_the_check_warns_in_a_project_that_has_not_imported_the_tasks_api(projec
     assert "(wheelsched.W001) TASKS['default'] must list its QUEUES" in project.run("manage.py", "check")
 
 
-def pretend_version(project, version):
-    append(project, "config/settings.py", f"import django_tasks\ndjango_tasks.__version__ = {version!r}\n")
+def test_a_worker_runs_a_task_once_and_records_its_result(project, node):
+    """`.ci/lowest-libraries` repeats this with django-tasks 0.9 and 0.10."""
+    project.environment["WHEELSCHED_URL"] = node.url
     append(project, "config/settings.py", "INSTALLED_APPS += ['django_tasks']\n")
-
-
-def test_with_an_old_package_a_process_enqueues_but_the_worker_refuses_to_start(project):
-    pretend_version(project, "0.10.0")
-    problem = "django-tasks 0.10.0 is too old to run tasks on wheelsched; install django-tasks 0.12 or later"
-    assert f"(wheelsched.W001) {problem}" in project.run("manage.py", "check")
+    assert "no issues" in project.run("manage.py", "check")
     project.run("manage.py", "migrate")
-    assert "READY" in project.run("manage.py", "shell", "-c", "from shop.tasks import *; print(count_orders.enqueue('').status)")
-    assert problem in project.run("manage.py", "wheelsched", "worker", "--noreload", exit_code=2)
+    project.run("manage.py", "shell", "-c", "from shop.tasks import *; open('id', 'w').write(count_orders.enqueue('').id)")
+    with project.worker("manage.py", "wheelsched", "worker", "--noreload"), Client(node.url) as client:
+        assert [(job.status, job.attempt) for job in wait_finished(client, "default", 1)] == [("SUCCEEDED", 1)]
+    read = "from shop.tasks import *; result = count_orders.get_result(open('id').read()); print(result.is_finished, result.return_value)"
+    assert "True 0" in project.run("manage.py", "shell", "-c", read)
 
 
-def test_a_package_that_cannot_even_enqueue_is_named(project):
-    pretend_version(project, "0.11.0")
-    assert "django-tasks 0.11.0 is too old" in project.run("manage.py", "wheelsched", "worker", "--noreload", exit_code=2)
+def test_a_version_of_the_package_that_cannot_work_is_named(project):
+    append(project, "config/settings.py", "import django_tasks\ndjango_tasks.__version__ = '0.11.0'\nINSTALLED_APPS += ['django_tasks']\n")
+    assert "cannot use django-tasks 0.11.0" in project.run("manage.py", "wheelsched", "worker", "--noreload", exit_code=2)

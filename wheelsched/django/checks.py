@@ -37,13 +37,7 @@ def check_backend(alias: str) -> list[Any]:
 
 
 def _find_problems(backend: Any) -> Iterator[tuple[str, str]]:
-    from wheelsched.django.tasks_api import require_current_version
-
     name = f"TASKS[{backend.alias!r}]"
-    try:
-        require_current_version()
-    except ImproperlyConfigured as error:
-        yield "W001", str(error)
     for queue in backend.wheelsched_queues:
         try:
             check_name(queue, "", "queue")

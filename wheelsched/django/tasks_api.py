@@ -17,9 +17,9 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 _BUILT_IN, _PACKAGE = "django.tasks", "django_tasks"
-_PACKAGE_MIN: Final = (0, 12)
-# These versions are too old for a worker, but a process can enqueue with them.
-_PACKAGES_THAT_ENQUEUE: Final = ((0, 9), (0, 10))
+_PACKAGE_CURRENT: Final = (0, 12)
+# These earlier versions also work. Version 0.11 demands more methods of a backend.
+_EARLIER_PACKAGES: Final = ((0, 9), (0, 10))
 # The package's names for the exceptions that Django names differently.
 _PACKAGE_NAMES: Final = {"InvalidTask": "InvalidTaskError"}
 
@@ -27,26 +27,19 @@ _PACKAGE_NAMES: Final = {"InvalidTask": "InvalidTaskError"}
 API: Final = _PACKAGE if django.VERSION < (6,) or _PACKAGE in settings.INSTALLED_APPS else _BUILT_IN
 
 
-def _outdated_version(api: str) -> tuple[int, ...] | None:
-    """Return the major and minor version of `api` if it is the package and too old."""
+def _earlier_version(api: str) -> tuple[int, ...] | None:
+    """Return the major and minor version of `api` if it is the package, and older than `_PACKAGE_CURRENT`."""
     found = re.match(r"(\d+)\.(\d+)", getattr(sys.modules[api], "__version__", "")) if api == _PACKAGE else None
     version = None if found is None else tuple(map(int, found.groups()))
-    return version if version is not None and version < _PACKAGE_MIN else None
-
-
-def require_current_version() -> None:
-    """Raise `ImproperlyConfigured` if `API` is a version of the package with which tasks cannot run."""
-    if _outdated_version(API):
-        installed = sys.modules[API].__version__
-        raise ImproperlyConfigured(f"django-tasks {installed} is too old to run tasks on wheelsched; install django-tasks 0.12 or later")
+    return version if version is not None and version < _PACKAGE_CURRENT else None
 
 
 try:
     import_module(API)
 except ModuleNotFoundError as missing:
     raise ImproperlyConfigured("the Tasks API needs Django 6, or the package django-tasks 0.12 or later") from missing
-if _outdated_version(API) not in _PACKAGES_THAT_ENQUEUE:
-    require_current_version()
+if _earlier_version(API) not in (None, *_EARLIER_PACKAGES):
+    raise ImproperlyConfigured(f"wheelsched cannot use django-tasks {sys.modules[API].__version__}; install django-tasks 0.12 or later")
 
 base: Final[Any] = import_module(f"{API}.base")
 BaseBackend: Final[Any] = import_module(f"{API}.backends.base").BaseTaskBackend
@@ -56,12 +49,12 @@ import_module(f"{API}.signals")
 
 def status_named(name: str) -> Any:
     """Return the `TaskResultStatus` that Django calls `name`."""
-    return base.TaskResultStatus("SUCCEEDED" if name == "SUCCESSFUL" and _outdated_version(API) else name)
+    return base.TaskResultStatus("SUCCEEDED" if name == "SUCCESSFUL" and _earlier_version(API) else name)
 
 
 def _find_loaded(module: str, name: str) -> list[Any]:
     """Return the object `name` from `module` of each implementation that has been imported."""
-    apis = [api for api in (_BUILT_IN, _PACKAGE) if f"{api}.{module}" in sys.modules and (api == API or not _outdated_version(api))]
+    apis = [api for api in (_BUILT_IN, _PACKAGE) if f"{api}.{module}" in sys.modules and (api == API or not _earlier_version(api))]
     # Unlike a look in `sys.modules`, an import waits for another thread that is still running the module.
     return [getattr(import_module(f"{api}.{module}"), _PACKAGE_NAMES.get(name, name) if api == _PACKAGE else name) for api in apis]
 
