@@ -67,3 +67,11 @@ async def test_the_check_warns_a_week_before_its_token_expires(site, owner, monk
     assert (await site.run())[0] == (await site.run("--overdue", "1h", "--ignore", "token-expires"))[0] == 0
     monkeypatch.setenv("WHEELSCHED_TOKEN", (await owner.tokens.rotate(token.token_id)).token)
     assert [item.split()[:2] for item in await site.news()] == [["cleared", "token-expires"]]
+
+
+@pytest.mark.parametrize(("expires_at", "lifetime_s"), [("2026-01-01T01:00:30Z", 3_600), ("2026-01-28T00:00:30Z", 27 * DAY_S)])
+async def test_a_short_lived_token_passes_until_it_expires(site, owner, monkeypatch, expires_at, lifetime_s):
+    monkeypatch.setenv("WHEELSCHED_TOKEN", (await owner.tokens.create("check", scopes=["read"], expires_at=expires_at)).token)
+    assert (await site.news(), site.code) == ([], 0)
+    await site.node.advance(s=lifetime_s - 1)
+    assert (await site.news(), site.code) == ([], 0)

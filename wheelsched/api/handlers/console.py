@@ -79,4 +79,5 @@ def _session(caller: Principal) -> SessionInfo:
         scopes=["admin"] if "admin" in scopes else scopes,
         queues=None if caller.queues is None else list(caller.queues),
         expires_at=format_instant(caller.expires_at_ms) if caller.expires_at_ms else None,
+        lifetime_s=caller.lifetime_ms // 1_000 if caller.lifetime_ms else UNSET,
     )

@@ -42,6 +42,8 @@ _POLL_S: Final = 3.0
 _CONFIRM_PERIODS_MAX: Final = 3
 _OVERVIEW_PROBLEMS_MAX: Final = 50
 _TOKEN_WARNING_MS: Final = 7 * 86_400_000
+# A token with a shorter life is renewed by a program, and would fail the check for much of the time.
+_TOKEN_LIFETIME_S_MIN: Final = 28 * 86_400
 _REJECTED_TOKEN: Final = "the token was rejected, or none was given; pass a valid one with --token-file or WHEELSCHED_TOKEN_FILE"
 _OUTAGE_ERRORS: Final = (CommandFailed, Unavailable, OutcomeUnknown)
 
@@ -148,6 +150,8 @@ class _ClusterReader:
         return caller
 
     def _note_token_expiry(self, caller: Document) -> None:
+        if caller.get("lifetime_s", 0) < _TOKEN_LIFETIME_S_MIN:  # A node before 0.9.0 does not send it.
+            return
         if (expires_at := caller["expires_at"]) and parse_instant(expires_at) - self.found.now_ms <= _TOKEN_WARNING_MS:
             detail = f"the check's token {caller['name']} expires at {expires_at[:19]}Z; replace it with `wheelsched tokens rotate`"
             self._note(ProblemKey("check", TOKEN_EXPIRES), detail)

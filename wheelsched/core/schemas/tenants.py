@@ -103,6 +103,7 @@ class SessionInfo(ResponseModel, kw_only=True):
     queues: list[str] | None
     expires_at: Instant | None
     user: Annotated[str, Meta(description="The person that the `Wheelsched-User` header names.")] | UnsetType = UNSET
+    lifetime_s: Annotated[int, Meta(description="How long the token was issued for. It is absent if unlimited.")] | UnsetType = UNSET
 
 
 class AuditActor(ResponseModel, kw_only=True):

@@ -107,6 +107,7 @@ class Principal:
     used_until_ms: int = 0  # uses before this time need not be reported
     token_id: str = ""  # empty for a token from the admin file, which is never listed
     user: str = ""  # the person for whom a proxy makes this request; `name` then includes them
+    lifetime_ms: int = 0  # what the token was created with; 0 for unlimited
     admitted: dict[int, tuple[Principal, str]] = field(default_factory=dict, repr=False, compare=False)
 
 
@@ -356,8 +357,9 @@ class AccessControl:
             return  # the tenant is being deleted, along with its tokens
         scopes = _ALL if row.scopes & Scope.ADMIN else row.scopes
         used_until_ms = row.used_at_ms + HOUR_MS if row.used_at_ms else 0
+        token_id = tenants.format_token_id(digest)
         self._callers[digest] = Principal(
-            row.name, tenant, scopes, row.queues, digest, row.expires_at_ms, used_until_ms, tenants.format_token_id(digest)
+            row.name, tenant, scopes, row.queues, digest, row.expires_at_ms, used_until_ms, token_id, lifetime_ms=row.lifetime_ms
         )
 
     # Background work.

@@ -1813,6 +1813,8 @@ export interface SessionInfo {
   expiresAt: string | null;
   /** The person that the `Wheelsched-User` header names. */
   user?: string;
+  /** How long the token was issued for. It is absent if unlimited. */
+  lifetimeS?: number;
 }
 
 export interface SigningRotated {
