@@ -72,15 +72,14 @@ export class Client<Payloads = AnyPayloads> {
   }
 
   /**
-   * Closes the workers that use this client, waits for them and for the creates that are under way, and closes the connections.
-   * Running handlers can use the client until they end. It cannot be used afterwards.
+   * Waits for the creates that are under way, and closes the connections. The client cannot be used afterwards.
    *
-   * In a handler, this waits only for the creates, because the worker is waiting for that handler.
+   * This also closes the workers that use this client, but does not wait for them. The connections stay open until they have finished.
    */
   async close(): Promise<void> {
-    const isInHandler = [...transportOf(this).workers].some((worker) => worker.isCaller());
+    const hasWorkers = transportOf(this).workers.size > 0;
     const closing = this.#closeAfterWorkers();
-    await (isInHandler ? Promise.allSettled(this.#creating) : closing);
+    await (hasWorkers ? Promise.allSettled(this.#creating) : closing);
   }
 
   async #closeAfterWorkers(): Promise<void> {

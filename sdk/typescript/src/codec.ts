@@ -3,6 +3,8 @@
 import { MAP_FIELDS, RENAMED_FIELDS, VERBATIM_FIELDS } from "./generated/fields.js";
 import { parse, stringify } from "./json.js";
 
+const STARTS_WITH_DATE = /^[+-]?\d{4,6}-\d\d-\d\d/;
+
 const NAMES_CACHED_MAX = 1_000;
 
 export const snakeCase = cached((name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`));
@@ -30,7 +32,7 @@ export function checkFields(value: unknown, path: string, keysAreData = false): 
 export function timeOf(value: unknown): string | null | undefined {
   const { toJSON } = (value ?? {}) as { toJSON?: unknown };
   const json: unknown = typeof toJSON === "function" ? toJSON.call(value) : undefined;
-  return typeof json === "string" || json === null ? json : undefined;
+  return json === null || (typeof json === "string" && STARTS_WITH_DATE.test(json)) ? json : undefined;
 }
 
 export function decode<T>(text: string): T {

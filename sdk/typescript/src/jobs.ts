@@ -110,13 +110,13 @@ export class Jobs<Payloads = AnyPayloads> {
     batcher: CreateBatcher,
     queue: string,
     payload: unknown,
-    { idempotencyKey, ...options }: JobOptions,
+    { name, idempotencyKey, ...options }: JobOptions,
     caller?: object,
     place?: KeyPlace,
   ): Promise<Job> {
     if (typeof queue !== "string") throw new TypeError(`queue must be a string, not ${typeof queue}`);
     if (idempotencyKey !== undefined) checkKey(idempotencyKey);
-    const fields = withNameLabels(options);
+    const fields = withNameLabels(name === undefined ? options : { ...options, name });
     warnOfCappedBackoff(fields);
     const { codec } = this.#transport;
     // The response to a batch omits the tasks of a flow, and quotes around a key count in a batch but not in a header.

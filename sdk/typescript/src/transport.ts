@@ -83,8 +83,6 @@ export interface ItemResult {
 /** A running worker, which needs its client until it has reported its outcomes. */
 export interface RunningWorker {
   close(): Promise<void>;
-  /** Returns whether the calling code belongs to one of the worker's running attempts. */
-  isCaller(): boolean;
 }
 
 export class Transport {

@@ -17,6 +17,8 @@ export function warnOfUnknownOptions<Options>(owner: string, options: Options, k
     warnOnce(`${owner} ignores an argument that is not an object of options; ${expected}`);
     return;
   }
-  const unknown = Object.entries(options ?? {}).filter(([name, value]) => value !== undefined && !Object.hasOwn(known, name));
+  const unknown = Object.entries(Object.getOwnPropertyDescriptors(options ?? {})).filter(
+    ([name, { value, enumerable }]) => enumerable && value !== undefined && !Object.hasOwn(known, name),
+  );
   if (unknown.length > 0) warnOnce(`${owner} ignores ${unknown.map(([name]) => JSON.stringify(name)).join(", ")}; ${expected}`);
 }

@@ -39,7 +39,7 @@ function loadAnotherCopy(): typeof sdk {
 }
 
 const CLOSES: Record<string, (client: sdk.Client, worker: sdk.Worker) => Promise<unknown>> = {
-  "only the client": (client) => client.close(),
+  "only the client": (client, worker) => client.close().then(() => worker.run()),
   "the client and then the worker": (client, worker) => client.close().then(() => worker.close()),
   "the worker and then the client": (client, worker) => worker.close().then(() => client.close()),
   "both at once": (client, worker) => Promise.all([client.close(), worker.close(), client.close()]),
@@ -60,9 +60,62 @@ for (const [order, close] of Object.entries(CLOSES)) {
     await close(client, worker);
     assert.deepEqual(outcomes, [{ token: "0", outcome: "succeeded", result: "created" }]);
     await running;
+    await client.close();
     await assert.rejects(client.jobs.create("q", 1), /the client is closed/);
   });
 }
+
+test("closing the client does not wait for a handler", TIMEOUT, async (t) => {
+  const { client, outcomes } = await nodeWithJobs(t, 1);
+  const handler = new EventEmitter();
+  const q = async () => {
+    handler.emit("started");
+    await once(handler, "finish");
+  };
+  const running = new sdk.Worker(client, { q }, OPTIONS).run();
+  await once(handler, "started");
+  await client.close();
+  handler.emit("finish");
+  await running;
+  assert.equal(outcomes[0]?.outcome, "succeeded");
+});
+
+test("a process that outlives a worker which only its client has closed is told", TIMEOUT, async (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const logged = t.mock.method(console, "error", () => {});
+  for (const closesWorker of [true, false]) {
+    const { client } = await nodeWithJobs(t, 0);
+    const worker = new sdk.Worker(client, { q() {} }, OPTIONS);
+    const running = worker.run();
+    await client.close();
+    await (closesWorker ? worker.close() : running);
+    t.mock.timers.tick(5_000);
+    const lines = logged.mock.calls.filter((call) => String(call.arguments[1]).startsWith("client.close() has stopped the worker"));
+    assert.equal(lines.length, closesWorker ? 0 : 1);
+  }
+});
+
+test("options may be instances with getters and their own JSON form", async (t) => {
+  const { client, requests } = await nodeWithJobs(t, 0);
+  class Target {
+    readonly type = "http";
+    readonly url = "https://example.org/hook";
+    toJSON() {
+      return "[redacted]";
+    }
+  }
+  class Options {
+    readonly target = new Target();
+    get name() {
+      return "welcome";
+    }
+  }
+  await client.jobs.create("q", 1, new Options());
+  const { labels, target } = requests.at(-1)?.body ?? {};
+  assert.deepEqual([labels, target], [{ task: "welcome" }, { type: "http", url: "https://example.org/hook" }]);
+  const settings = Object.defineProperty({}, "database", { enumerable: true, get: () => assert.fail("an unrelated setting was read") });
+  await new sdk.Client(settings).close();
+});
 
 test("handlers that await the client's close still succeed, and the worker ends", TIMEOUT, async (t) => {
   const { client, outcomes } = await nodeWithJobs(t, 2);
