@@ -118,6 +118,15 @@ def test_a_large_callback_is_sent_as_json_by_both_sdks(url, target, in_node, tak
     assert (warnings, take_warnings()) == ([], 0)
 
 
+@pytest.mark.parametrize("headers", [{f"X-{number}": "x" for number in range(32)}, {"X-A": "x" * 4_090, "X-B": "x" * 4_090}])
+def test_a_large_callback_without_room_for_another_header_is_created_with_a_warning(url, target, in_node, take_warnings, headers):
+    target["headers"] = headers
+    from_node, (warning,) = in_node(f'return (await client.jobs.create("q", large, {{ target: {json.dumps(target)} }})).jobId')
+    with Client(url) as client:
+        assert received_types(client, [from_node, client.jobs.create("q", LARGE, target=target).job_id]) == [OCTETS, OCTETS]
+    assert OCTETS in warning and take_warnings() == 1
+
+
 def test_a_large_keyed_callback_is_the_same_request_as_in_0_8_0_and_gets_a_warning(url, target, in_node, take_warnings):
     def in_release():
         program = f"""if True:

@@ -16,7 +16,7 @@ from wheelsched.client.codec import Codec, sends_payload, unseal_or_keep
 from wheelsched.client.encoding import decode_json, encode_json, encode_object, path_segment
 from wheelsched.client.types import ClaimedJob, Job
 from wheelsched.core.errors import NotFound, PayloadTooLarge
-from wheelsched.core.limits import BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT
+from wheelsched.core.limits import BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT, TARGET_HEADERS_BYTES_MAX, TARGET_HEADERS_MAX
 
 J = TypeVar("J", Job, ClaimedJob)
 
@@ -66,10 +66,10 @@ async def _move_to_blobs(calls: Calls, body: bytes, *, has_key: bool, inherits_b
             del members["payload"]
             is_moved = True
     if is_moved and _lacks_content_type(target := decode_json(members.get("target", b"null"))):
-        if has_key:
+        headers = {**(target.get("headers") or {}), "Content-Type": "application/json"}
+        if has_key or not _are_within_limits(headers):
             warn_of_octet_stream()
         else:
-            headers = {**(target.get("headers") or {}), "Content-Type": "application/json"}
             members["target"] = Raw(encode_json({**target, "headers": headers}))
     if "job_template" in members:
         members["job_template"] = Raw(await by_reference(calls, bytes(members["job_template"]), has_key=has_key))
@@ -87,6 +87,11 @@ def _lacks_content_type(target: Any) -> bool:
     if not isinstance(target, Mapping) or not isinstance(headers := target.get("headers") or {}, Mapping):
         return False
     return sends_payload({"target": target}) and "content-type" not in map(str.lower, headers)
+
+
+def _are_within_limits(headers: Mapping[str, Any]) -> bool:
+    size = sum(len(name) + (len(value) if isinstance(value, str) else 0) for name, value in headers.items())
+    return len(headers) <= TARGET_HEADERS_MAX and size <= TARGET_HEADERS_BYTES_MAX
 
 
 def warn_if_untyped(job: Job, payload: Any) -> None:

@@ -4,7 +4,7 @@ import { warnOfUnsendable } from "./callback-warnings.js";
 import { decode, encode } from "./codec.js";
 import { sealBytes, sendsPayload, unsealBytes, type Work } from "./envelopes.js";
 import { NotFoundError, PayloadTooLargeError } from "./generated/errors.js";
-import { BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT } from "./generated/limits.js";
+import { BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT, TARGET_HEADERS_BYTES_MAX, TARGET_HEADERS_MAX } from "./generated/limits.js";
 import type { BlobInfo } from "./generated/models.js";
 import { stringify } from "./json.js";
 import { segment, type Transport } from "./transport.js";
@@ -45,8 +45,9 @@ export async function encodeWithBlobs(transport: Transport, body: object, idempo
   if (Buffer.byteLength(text) <= PAYLOAD_BYTES_DEFAULT) return text;
   const copy = decode<Work>(text);
   for (const { target } of (await moveToBlobs(transport, copy)).filter(lacksContentType)) {
-    if (idempotencyKey !== undefined) warnOfOctetStream();
-    else if (target) target.headers = { ...target.headers, "Content-Type": "application/json" };
+    const headers = { ...target?.headers, "Content-Type": "application/json" };
+    if (idempotencyKey !== undefined || !areWithinLimits(headers)) warnOfOctetStream();
+    else if (target) target.headers = headers;
   }
   return encode(copy);
 }
@@ -59,6 +60,11 @@ export function warnIfUntyped(job: object, payload: unknown): void {
 
 function lacksContentType(work: Work): boolean {
   return sendsPayload(work) && !Object.keys(work.target?.headers ?? {}).some((name) => name.toLowerCase() === "content-type");
+}
+
+function areWithinLimits(headers: object): boolean {
+  const texts = Object.entries(headers).map(([name, value]) => name + (typeof value === "string" ? value : ""));
+  return texts.length <= TARGET_HEADERS_MAX && texts.join("").length <= TARGET_HEADERS_BYTES_MAX;
 }
 
 function warnOfOctetStream(): void {
