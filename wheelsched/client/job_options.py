@@ -154,9 +154,9 @@ class NewJob(_TimedWork, frozen=True):
         return None
 
     @property
-    def _is_from_task(self) -> bool:
-        """True if a task has made the job, and added the options in its decorator."""
-        return False
+    def _decorator_options(self) -> Mapping[str, Any] | None:
+        """The options in the decorator of the task that has made the job, or None if no task has."""
+        return None
 
     def _options(self) -> dict[str, Any]:
         members = {"queue": self.queue}

@@ -58,6 +58,28 @@ def test_other_work_under_the_same_key_is_still_rejected(node, change):
         run_block(2, **change)
 
 
+@pytest.mark.parametrize("role", ["parent", "child"])
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({"run_at": "2027-03-02T00:00:00Z"}, {"run_at": "2027-03-09T00:00:00Z"}),
+        ({"delay_s": 60}, {"delay_s": 3_600}),
+        ({"delay_s": 60}, {}),
+        ({"labels": {"customer": "ada"}}, {"labels": {"customer": "bob"}}),
+    ],
+)
+def test_another_time_or_label_from_the_caller_is_still_rejected(role, first, second):
+    with SyncTestNode(start="2027-03-01T12:00:00Z", settings={"cluster": {"group_count": 1}}) as node:
+        parent = node.client.jobs.create("albums", wait_for_children=True)
+        shared = {"idempotency_key": "a", **({"wait_for_children": True} if role == "parent" else {"parent": parent.job_id})}
+        before, after = (App().task("albums", timeout_s=timeout_s)(lambda job: None) for timeout_s in (60, 120))
+        job = before.create_blocking(**shared, **first)
+        node.advance(s=30)
+        assert after.create_blocking(**shared, **first).job_id == job.job_id
+        with pytest.raises(IdempotencyKeyReused):
+            before.create_blocking(**shared, **second)
+
+
 def test_other_options_are_still_rejected_outside_a_fan_out_and_for_a_job_without_a_task(node):
     send = App().function(name="send")(lambda: None).options(idempotency_key="mail")
     send.delay()

@@ -29,8 +29,8 @@ class PreparedJob(NewJob, frozen=True, dict=True):
         return None if self.task is None else self.task._producer.codec
 
     @property
-    def _is_from_task(self) -> bool:
-        return True
+    def _decorator_options(self) -> Mapping[str, Any]:
+        return {} if self.task is None else self.task.options
 
     def replace(self, **changes: Any) -> NewJob:
         return prepared(super().replace(**changes), self.task)
