@@ -1,6 +1,9 @@
 """A command that reports a count counts only what it did."""
 
+import http.client
 import json
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
@@ -11,6 +14,32 @@ from wheelsched.client import Client
 def client(node):
     with Client(node.url) as client:
         yield client
+
+
+@pytest.fixture
+def lossy_url(node):
+    """The URL of a proxy that loses the first response from each path."""
+    seen = set()
+
+    class Proxy(BaseHTTPRequestHandler):
+        def do_POST(self):
+            upstream = http.client.HTTPConnection(node.url.removeprefix("http://"))
+            upstream.request("POST", self.path, self.rfile.read(int(self.headers["Content-Length"])), dict(self.headers))
+            response = upstream.getresponse()
+            body = response.read()
+            upstream.close()
+            if self.path in seen:
+                self.send_response_only(response.status)
+                for header in (*response.getheaders(), ("Connection", "close")):
+                    self.send_header(*header)
+                self.end_headers()
+                self.wfile.write(body)
+            seen.add(self.path)
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
 
 
 def write_lines(path, items):
@@ -54,6 +83,14 @@ def test_a_used_key_does_not_report_dead_letters_as_changed_again(call, node, cl
     assert call(*command)[1].startswith(f"0 {done}; an earlier request with this key had {done} 1")
     assert json.loads(call(*command, "--json")[1]) == {done: 0, "earlier": 1}
     assert len(client.dead_letters.list("mail")) == 1
+
+
+@pytest.mark.parametrize("key", [(), ("--key", "nightly")])
+def test_a_command_that_retries_after_a_lost_response_counts_its_work(call, client, lossy_url, tmp_path, key):
+    file = write_lines(tmp_path / "jobs", [{"queue": "mail"}])
+    assert call("jobs", "create", "--from", file, *key, "--url", lossy_url)[:2] == (0, "1 jobs created, 0 rejected\n")
+    client.complete(client.claim("mail", wait_s=30)[0].lease_token, "fatal_failure", error="failed")
+    assert call("dead-letters", "redrive", "mail", "--all", *key, "--url", lossy_url)[:2] == (0, "1 redriven\n")
 
 
 def test_an_import_says_how_many_schedules_it_left_unchanged(call, node, tmp_path):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import Iterator
 from functools import partial
 from typing import IO, Any, Final, get_args
 
@@ -122,25 +121,18 @@ def _conflict_words(job: dict[str, Any]) -> str:
 def _create_many(session: CommandContext, source: IO[bytes], key: str | None, parent: str | None) -> int:
     run = key or uuid.uuid4().hex
     shared = {} if parent is None else {"parent": parent}
-    lines = lines_of(source, "a queue")
-    with_new_key: set[int] = set()  # the unanswered lines whose key this command has made up
+    # The key ensures that neither a retry nor a repeated command creates a job twice.
+    items = (
+        (line, _with_defaults(text, job, {"idempotency_key": f"{run}-{line}", **shared})) for line, text, job in lines_of(source, "a queue")
+    )
 
-    def items() -> Iterator[tuple[int, bytes]]:
-        for line, text, job in lines:
-            if key is None and "idempotency_key" not in job:
-                with_new_key.add(line)
-            # The key ensures that neither a retry nor a repeated command creates a job twice.
-            yield line, _with_defaults(text, job, {"idempotency_key": f"{run}-{line}", **shared})
-
-    def is_created(line: int, result: BatchItemResult) -> bool:
-        # Nobody else knows a new key, so its job was created by an earlier try of this command, whose response was lost.
-        is_own = line in with_new_key and "conflict" not in result.job
-        with_new_key.discard(line)
-        return result.status == 201 or is_own
+    def is_created(_line: int, result: BatchItemResult) -> bool:
+        # A retry finds the jobs that its first try created, if only the response was lost.
+        return result.status == 201 or (session.remote.was_batch_retried and "conflict" not in result.job)
 
     resume_hint = f"repeat the command with --key {run} to continue without creating duplicates"
     sent = send(
-        session, "/v1/jobs:batch", "jobs", items(), doing="creating jobs", done="jobs created", resume_hint=resume_hint, is_done=is_created
+        session, "/v1/jobs:batch", "jobs", items, doing="creating jobs", done="jobs created", resume_hint=resume_hint, is_done=is_created
     )
     report_lines(session, sent, "jobs created", key=run)
     return FAILURE if sent.refused else OK

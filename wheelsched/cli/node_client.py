@@ -40,8 +40,9 @@ Params = Mapping[str, str | int | None]
 class _Transport(BlockingTransport):
     """A transport that keeps the body of the last successful response, and fails fast if no node was ever reachable.
 
-    `was_reachable` says whether any node has accepted a connection, and `date` is the last response's Date header.
+    `date` is the last response's Date header.
     `was_replayed` says whether the last response was the stored one of an earlier request with the same idempotency key.
+    `sent_count` counts the requests that have reached a node, including retries.
     """
 
     def __init__(self, *args: Any, is_source: bool, **options: Any) -> None:
@@ -49,8 +50,8 @@ class _Transport(BlockingTransport):
         self._is_source = is_source
         self.answer = b""
         self.date = ""
-        self.was_reachable = False
         self.was_replayed = False
+        self.sent_count = 0
         self._refusals = 0
 
     async def exchange(self, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
@@ -59,7 +60,7 @@ class _Transport(BlockingTransport):
             status, headers, content = await super().exchange(address, request)
         except Unreachable as error:
             self._refusals += 1
-            if self.was_reachable or self._refusals < len(self._addresses):
+            if self.sent_count or self._refusals < len(self._addresses):
                 raise
             self._refusals = 0  # A later call tries every node again.
             remedy = "start one with `wheelsched dev`, or set --url or WHEELSCHED_URL"
@@ -72,9 +73,9 @@ class _Transport(BlockingTransport):
                 f"cannot reach a wheelsched node at {address.url} ({error.detail}); {remedy}", exit_code=UNREACHABLE, code="unreachable"
             ) from error
         except OutcomeUnknown:
-            self.was_reachable = True
+            self.sent_count += 1
             raise
-        self.was_reachable = True
+        self.sent_count += 1
         self.date = headers.get("Date") or ""
         self.was_replayed = headers.get("Idempotent-Replayed") == "true"
         if status < 300:
@@ -137,6 +138,7 @@ class NodeConnection:
         except ValueError as error:
             raise CommandFailed(str(error), exit_code=USAGE, code="usage") from None
         self._given, self._is_source = (url, access), is_source
+        self.was_batch_retried = False  # by the last `send_batch`
         self._calls = Calls(self._transport, auto_idempotency=False)
         self.client = Client(transport=self._transport)
 
@@ -147,11 +149,12 @@ class NodeConnection:
 
     @property
     def was_reachable(self) -> bool:
-        return self._transport.was_reachable
+        return self._transport.sent_count > 0
 
     @property
     def was_replayed(self) -> bool:
-        return self._transport.was_replayed
+        """True if this connection has sent only one request, and got the stored response of an earlier one."""
+        return self._transport.was_replayed and self._transport.sent_count == 1
 
     def with_timeout(self, *, timeout_s: float, retries: int | None = None) -> NodeConnection:
         """Return a new connection to the same nodes with a different timeout, for a slow request."""
@@ -233,7 +236,10 @@ class NodeConnection:
 
         Raise if the whole request fails.
         """
-        return finished(self._calls.send_batch(path, member, items, BatchItemResult))
+        sent_before = self._transport.sent_count
+        results = finished(self._calls.send_batch(path, member, items, BatchItemResult))
+        self.was_batch_retried = self._transport.sent_count > sent_before + 1
+        return results
 
     def in_key_order(self, verb: str, job_ids: Sequence[str]) -> Sequence[str]:
         """Sort the ids of jobs that are changed one by one, so that no ordered key is reordered."""

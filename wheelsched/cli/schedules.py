@@ -299,7 +299,7 @@ def list_(session: CommandContext, queue: str | None, prefix: str | None, recent
     if session.output.as_json:
         session.output.document({"schedules": found})
         if len(found) == most:
-            print_notice(f"warning: these are only the first {limit} schedules; use --all or --export for all of them")
+            print_notice(f"warning: these may be only the first {limit} schedules; use --all or --export for all of them")
         return
     session.output.table(COLUMNS, map(schedule_cells, found))
     if recent:
