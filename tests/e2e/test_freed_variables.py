@@ -177,3 +177,19 @@ def test_an_exception_that_a_hook_keeps_still_shows_its_lines(url, is_async, mon
     [(error, lines)] = kept
     assert lines_of(error) == lines != []
     assert "in fail\n    raise ValueError from error" in "".join(traceback.format_exception(error))
+
+
+def test_a_failure_is_logged_through_the_methods_that_a_logger_class_overrides(url, monkeypatch):
+    app, logged = App(url), []
+
+    @app.task("overridden", retry={"max_attempts": 1})
+    def fail(job):
+        raise ValueError
+
+    def note(level, message, args, exc_info=None, **_):
+        logged.append((level, exc_info and exc_info[0]))
+
+    monkeypatch.setattr(logging.getLogger("wheelsched.worker"), "_log", note)
+    fail.create_blocking()
+    with running(app):
+        until(lambda: (logging.ERROR, ValueError) in logged)

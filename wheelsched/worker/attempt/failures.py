@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import traceback
-import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
+from types import TracebackType
 from typing import Any, Final
 
 from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
@@ -26,8 +26,6 @@ _TRACEBACK_LENGTH_MAX: Final = 65_536
 _FAILED: Final = ("retryable_failure", "fatal_failure")
 _LEASE_LOST: Final = "its lease expired"
 _NOT_RECORDED: Final = "its lease or its timeout ended before its outcome was recorded"
-# A log handler may keep a record and format it later, so the record's exception needs its variables for as long as the record lives.
-_HELD_FOR_RECORD: Final[weakref.WeakKeyDictionary[logging.LogRecord, _HeldError]] = weakref.WeakKeyDictionary()
 
 
 class ProcessTraceback(Exception):
@@ -64,27 +62,29 @@ def _is_deliberate(error: BaseException | None) -> bool:
     return error is not None and isinstance(deciding_error(error), Retry | Snooze)
 
 
-class _HeldError:
-    """Holds a handler's exception while it may still be logged, and then frees the handler's variables.
+class _HeldError(tuple[type[BaseException], BaseException, TracebackType | None]):
+    """The `exc_info` of a handler's exception. It frees the handler's variables once neither the worker nor a log record holds it.
 
-    Its tracebacks refer to them, and often form a cycle with them. The garbage collector would free that only much later, because
-    it counts objects and not bytes.
+    The exception's tracebacks refer to them, and often form a cycle with them. The garbage collector would free that only much later,
+    because it counts objects and not bytes.
     """
 
-    def __init__(self, error: BaseException | None) -> None:
-        # The traceback is noted now, because another attempt that has raised the same exception may replace it first.
-        self.exc_info = None if error is None else (type(error), error, error.__traceback__)
+    __slots__ = ()
 
     def __del__(self) -> None:
-        if self.exc_info is not None:
-            without_variables(self.exc_info[1])
+        without_variables(self[1])
+
+
+def _hold(error: BaseException | None) -> _HeldError | None:
+    # The traceback is noted now, because another attempt that has raised the same exception may replace it first.
+    return None if error is None else _HeldError((type(error), error, error.__traceback__))
 
 
 @dataclass(slots=True)
 class _Failure:
     claimed: ClaimedJob
     completion: Completion
-    error: _HeldError
+    error: _HeldError | None
     timer: asyncio.TimerHandle | None = None  # set until the failure has been logged
 
 
@@ -98,7 +98,7 @@ class FailureLog:
 
     def on_ended(self, claimed: ClaimedJob, error: BaseException | None, end: Completion | GiveBack | None) -> None:
         """Take note of a handler that has ended. `error` is its exception, and `end` is what the worker tells the server."""
-        held = _HeldError(error)
+        held = _hold(error)
         if isinstance(end, Completion) and end.outcome in _FAILED:
             self._unreported[claimed.lease_token] = failure = _Failure(claimed, end, held)
             if not _is_deliberate(error):
@@ -111,7 +111,7 @@ class FailureLog:
         """Take note of a handler that has ended without its lease. `timeout` is the error if the server has timed the attempt out."""
         is_own = error is not None and not _is_deliberate(error) and not _is_stop(error, None)
         cause = _cause_of(describe(error) if error is not None and is_own else timeout or _LEASE_LOST)
-        held = _HeldError(error)
+        held = _hold(error)
         if not is_cancelled:
             self._log_unconfirmed(claimed, cause, held, warns=is_own or timeout is not None)
         elif is_own:
@@ -199,15 +199,15 @@ def _cause_of(error: object) -> str:
 
 
 def _write(claimed: ClaimedJob, cause: str, error: _HeldError | None, *, dead: bool) -> None:
-    if not log.isEnabledFor(level := logging.ERROR if dead else logging.WARNING):
-        return
-    message = "job %s in queue %s is dead after attempt %d: %s" if dead else "job %s in queue %s failed on attempt %d: %s"
-    facts = {"job_id": claimed.job_id, "queue": claimed.queue, "attempt": claimed.attempt}
     # An application's filter or handler that raises must not end the worker.
     with suppress(Exception):
-        path, line, function, _ = log.findCaller()
-        exc_info = None if error is None else error.exc_info
-        record = log.makeRecord(log.name, level, path, line, message, (*facts.values(), cause), exc_info, function, facts)
-        if error is not None:
-            _HELD_FOR_RECORD[record] = error
-        log.handle(record)
+        log.log(
+            logging.ERROR if dead else logging.WARNING,
+            "job %s in queue %s is dead after attempt %d: %s" if dead else "job %s in queue %s failed on attempt %d: %s",
+            claimed.job_id,
+            claimed.queue,
+            claimed.attempt,
+            cause,
+            exc_info=error,
+            extra={"job_id": claimed.job_id, "queue": claimed.queue, "attempt": claimed.attempt},
+        )
