@@ -62,3 +62,16 @@ def test_a_worker_runs_a_task_once_and_records_its_result(project, node):
 def test_a_version_of_the_package_that_cannot_work_is_named(project):
     append(project, "config/settings.py", "import django_tasks\ndjango_tasks.__version__ = '0.11.0'\nINSTALLED_APPS += ['django_tasks']\n")
     assert "cannot use django-tasks 0.11.0" in project.run("manage.py", "wheelsched", "worker", "--noreload", exit_code=2)
+
+
+def test_an_option_that_a_subclass_adds_reaches_the_handler(project):
+    (project.folder / "shop/backend.py").write_text(
+        "from wheelsched.django import backend\n"
+        "class Backend(backend.Backend):\n"
+        "    def __init__(self, alias, params):\n"
+        "        super().__init__(alias, params)\n"
+        "        self.options = {**self.options, 'soft_timeout_s': 7}\n"
+    )
+    append(project, "config/settings.py", "TASKS['default']['BACKEND'] = 'shop.backend.Backend'\n")
+    program = "from wheelsched.django.worker import app; print(app.tasks['default'].soft_timeout_s)"
+    assert project.run("manage.py", "shell", "-v0", "-c", program) == "7\n"

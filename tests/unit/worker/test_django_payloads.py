@@ -21,3 +21,8 @@ def test_the_fields_of_a_django_task_are_ignored(schema):
 def test_an_argument_outside_kwargs_is_not_taken_for_one_of_them(schema):
     with pytest.raises(ValueError, match="unknown field `priority`"):
         schema.decode(b'{"priority":5}')
+
+
+def test_a_handwritten_call_with_a_time_is_rejected_instead_of_running_early(schema):
+    with pytest.raises(ValueError, match="unknown field `run_after`"):
+        schema.decode(b'{"task":"send","args":[],"kwargs":{},"run_after":"2030-01-01T00:00:00Z"}')

@@ -33,7 +33,8 @@ class _Payload(msgspec.Struct, forbid_unknown_fields=True):
     enqueued_at: Any = None
 
     def __post_init__(self) -> None:
-        if self.task is None or self.args is None or self.kwargs is None:  # The field is more likely a misplaced argument.
+        # A Django task's job has all four. In any other payload, such a field is a misplaced argument or option.
+        if self.priority is None or self.task is None or self.args is None or self.kwargs is None:
             for name in ("priority", "run_after", "enqueued_at"):
                 if getattr(self, name) is not None:
                     raise ValueError(f"Object contains unknown field `{name}`")
