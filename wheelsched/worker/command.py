@@ -126,8 +126,9 @@ async def _sync(app: App, settings: WorkerSettings, options: WorkerOptions, say:
         if name in synced.deleted:
             say(f"deleted the schedule {name}, which is no longer in the code")
         else:
-            remedy = unowned_remedy(name) if name in synced.unowned else "--schedules prune deletes it"
-            say(f"the schedule {name} is no longer in the code; {remedy}")
+            say(f"the schedule {name} is no longer in the code; --schedules prune deletes it")
+    for name in synced.unowned:
+        say(f"the schedule {name} is no longer in the code; {unowned_remedy(name)}")
     for broken in synced.broken:
         say(broken.describe())
     return synced

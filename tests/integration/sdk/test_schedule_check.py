@@ -187,7 +187,7 @@ def test_the_deploy_step_prints_one_line_for_each_function_and_exits_with_0(tmp_
         "the schedules invoice-0, invoice-1, invoice-2 and 2 more cannot run 'invoice' on the queue billing: the payload is not a valid "
         "call with the parameters (customer, currency): missing a required argument: 'currency'",
     ]
-    assert (found["orphaned"], found["unowned"], found["deleted"]) == (["billing.poll"], ["billing.poll"], [])
+    assert (found["orphaned"], found["unowned"], found["deleted"]) == ([], ["billing.poll"], [])
     assert [(each["task"], each["problem"], each["count"]) for each in found["broken"]] == [
         ("bill", "missing", 5),
         ("invoice", "arguments", 5),

@@ -66,9 +66,9 @@ class Synced:
 
     Attributes:
         stored: The names of the schedules that the code declares.
-        orphaned: The names of those that it no longer declares.
+        orphaned: The names of the application's own that it no longer declares.
         deleted: The orphans that were deleted.
-        unowned: The orphans that are never pruned, because they may belong to another application.
+        unowned: The undeclared schedules that are never pruned, because they may belong to another application.
         broken: The other schedules whose function is gone or does not accept their arguments.
     """
 
@@ -130,15 +130,15 @@ async def sync_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy
         error.add_note(f"schedule {schedule.name}")
         raise error
     review = await _review(client, served, policy, pages_max=None)
-    orphans = review.is_owned_by_orphan
-    deleted = tuple(name for name, is_owned in orphans.items() if is_owned and prune)
+    orphans = tuple(name for name, is_owned in review.is_owned_by_orphan.items() if is_owned)
+    deleted = orphans if prune else ()
     for name in deleted:
         try:
             await client.schedules.delete(name)
         except NotFound:
             continue
-    unowned = tuple(name for name, is_owned in orphans.items() if not is_owned)
-    return Synced(tuple(schedule.name for schedule in declared), tuple(orphans), deleted, unowned, review.broken)
+    unowned = tuple(name for name, is_owned in review.is_owned_by_orphan.items() if not is_owned)
+    return Synced(tuple(schedule.name for schedule in declared), orphans, deleted, unowned, review.broken)
 
 
 def unowned_remedy(name: str) -> str:
