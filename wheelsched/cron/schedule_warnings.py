@@ -18,6 +18,8 @@ from wheelsched.cron.fire_times import next_after
 from wheelsched.cron.local_time_matching import next_reading
 from wheelsched.cron.zones import TimeZoneOffsets, UtcOffsetTransition
 
+# How far a default anchor, which is the time of a request, may be from the sender's idea of now, or from the time of the write.
+ANCHOR_SLACK_MS: Final = 5_000
 AHEAD_MS: Final = 366 * 86_400_000
 _HOURS_ALL: Final = (1 << 24) - 1
 # These look like the everyday names of zones with DST, but are fixed offsets.
@@ -46,7 +48,7 @@ def warnings(expression: CronExpression, zone: TimeZoneOffsets, now_ms: int) -> 
 
 def default_anchor_warnings(every_ms: int, anchor_ms: int, start_ms: int) -> tuple[str, ...]:
     """Return a warning if an interval that was given no anchor would run at other times when counted from its start, which may be -1."""
-    if start_ms == -1 or (start_ms - anchor_ms) % every_ms == 0:
+    if start_ms == -1 or (start_ms - anchor_ms) % every_ms == 0 or 0 <= anchor_ms - start_ms <= ANCHOR_SLACK_MS:
         return ()
     return (
         f"every_s counts from {format_instant(anchor_ms)}, when it was set, and not from start_at; "

@@ -46,6 +46,8 @@ def has(warnings, text):
         ({"start_at": MARCH, "anchor_at": "2020-01-01T00:00:00Z"}, False),
         ({"start_at": MARCH, "anchor_at": "2026-02-01T00:00:00Z"}, False),
         ({"start_at": "2026-01-19T10:00:00Z"}, False),  # exactly one interval from now
+        ({"start_at": "2026-01-05T09:59:58Z"}, False),  # the caller's idea of now
+        ({"start_at": "2026-01-05T09:59:00Z"}, True),
     ],
 )
 async def test_an_interval_with_a_start_and_no_anchor_gets_a_warning(options, is_warned):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from wheelsched.core.errors import InvalidSchedule, Unavailable
 from wheelsched.core.ids import group_of, occurrence_id
 from wheelsched.cron import CronExpression, ScheduleTiming, TimeZoneOffsets, ZoneData, parse, warnings
-from wheelsched.cron.schedule_warnings import default_anchor_warnings
+from wheelsched.cron.schedule_warnings import ANCHOR_SLACK_MS, default_anchor_warnings
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
 from wheelsched.model.commands import ProcessOccurrence
@@ -38,8 +38,6 @@ EXISTING_MAX: Final = 100_000
 # needs about 350 steps of 10 us each.
 OVERLAPPING_MAX: Final = 2_000
 
-# How far a default anchor, which is the time of a request, is expected to be from the time of that request's write.
-_ANCHOR_SLACK_MS: Final = 5_000
 _HOUR_MS: Final = 3_600_000
 _NEXT: Final = int(ScheduleRunPhase.NEXT)
 
@@ -264,7 +262,7 @@ def _has_default_anchor(definition: Definition, now_ms: int) -> bool:
     The row does not record whether the client gave the anchor. A definition that is only previewed has no times, and counts as stored now.
     """
     created_at_ms, updated_at_ms = definition.created_at_ms or now_ms, definition.updated_at_ms or now_ms
-    return created_at_ms - _ANCHOR_SLACK_MS <= definition.anchor_ms <= updated_at_ms + _ANCHOR_SLACK_MS
+    return created_at_ms - ANCHOR_SLACK_MS <= definition.anchor_ms <= updated_at_ms + ANCHOR_SLACK_MS
 
 
 class _MissedRunPlanner:
