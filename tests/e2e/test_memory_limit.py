@@ -62,3 +62,17 @@ def test_a_machine_divides_its_limit_counts_all_its_processes_and_warns_once(tmp
         assert warned_nodes() == ["n1"] and events(parent, "memory_high")
     finally:
         machines.kill()
+
+
+@pytest.mark.parametrize(
+    ("limit_mib", "settings", "remedy"),
+    [(384, {}, None), (300, {}, "at least 384 MiB"), (384, {"store.block_cache_mib": 512}, "store.block_cache_mib")],
+)
+def test_a_node_says_at_its_start_if_it_cannot_fit_its_limit(tmp_path, limit_mib, settings, remedy):
+    machines = Machines(tmp_path, 1, 1, group_count=1, settings=settings)
+    machines.nodes["n1"].environment |= limit_memory(tmp_path / "system", limit_mib)
+    try:
+        machines.start()
+        assert [remedy in event["remedy"] for event in events(machines.nodes["n1"], "memory_too_small")] == [True] * bool(remedy)
+    finally:
+        machines.kill()

@@ -25,7 +25,7 @@ from wheelsched.cli.output import Output
 from wheelsched.core import distributions
 from wheelsched.core.platforms import IS_WINDOWS, REUSE_ADDRESS
 from wheelsched.core.settings import Settings
-from wheelsched.runtime.cache_sizes import PROCESS_MIB_MIN, describe_caches, fit_caches, load_fitted_settings, sizes_in_effect
+from wheelsched.runtime.cache_sizes import describe_caches, find_shortage, load_fitted_settings, sizes_in_effect
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.memory_limit import MIB, MemoryLimit, MemoryLimitReader
 from wheelsched.runtime.system_calls import allow_open_files
@@ -238,7 +238,7 @@ def _check_files(settings: Settings) -> Finding:
 
 
 def _check_memory(settings: Settings, limit: MemoryLimit) -> Finding:
-    sizes, fitted = sizes_in_effect(settings, limit.size_bytes), fit_caches(settings, limit.size_bytes)
+    sizes = sizes_in_effect(settings, limit.size_bytes)
     limit_mib, processes = limit.size_bytes // MIB, settings.cluster.processes
     found = f"{limit_mib:,} MiB ({limit.source})" if limit_mib else "limit unknown"
     if processes > 1:
@@ -247,12 +247,8 @@ def _check_memory(settings: Settings, limit: MemoryLimit) -> Finding:
         f"; block cache {sizes.block_cache_mib} MiB, write buffers {sizes.write_buffer_mib} MiB, job cache {sizes.job_cache_mib} MiB, "
         f"log cache {sizes.log_cache_kib:,} KiB per group"
     )
-    if 0 < limit_mib < PROCESS_MIB_MIN * processes:
-        return Finding("memory", "warning", found, f"allow at least {PROCESS_MIB_MIN} MiB for each node process")
-    # Caches that are larger than the fitted ones leave too little for everything else once they take 40% of the limit.
-    store_mib = sizes.block_cache_mib + sizes.write_buffer_mib
-    if limit_mib and store_mib > max(fitted.block_cache_mib + fitted.write_buffer_mib, 0.4 * limit_mib):
-        return Finding("memory", "warning", found, "allow more memory, or lower or remove store.block_cache_mib and store.write_buffer_mib")
+    if remedy := find_shortage(settings, limit.size_bytes):
+        return Finding("memory", "warning", found, remedy)
     return Finding("memory", "good", found)
 
 

@@ -38,11 +38,11 @@ from wheelsched.core.settings import ClockKind, LogFormat, LogLevel, Settings, o
 from wheelsched.node.config_reload import ConfigReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
 from wheelsched.runtime.allocator import reuse_large_buffers
-from wheelsched.runtime.cache_sizes import describe_caches, fit_caches, load_fitted_settings
+from wheelsched.runtime.cache_sizes import describe_caches, find_shortage, fit_caches, load_fitted_settings
 from wheelsched.runtime.config import RawSettingListItem, Value, data_dir
 from wheelsched.runtime.config_warnings import ineffective_settings
 from wheelsched.runtime.logs import setup_logs
-from wheelsched.runtime.memory_limit import MemoryLimitReader
+from wheelsched.runtime.memory_limit import MIB, MemoryLimitReader
 from wheelsched.runtime.system_calls import allow_open_files
 from wheelsched.runtime.tls import NO_AUTHORITY_REMEDY, trusts_any_authority
 
@@ -194,7 +194,10 @@ def _log_ineffective(settings: Settings) -> None:
 
 
 def _log_cache_sizes(machine: Settings) -> None:
-    log.info("caches_sized", **describe_caches(machine, MemoryLimitReader().read()))
+    limit = MemoryLimitReader().read()
+    log.info("caches_sized", **describe_caches(machine, limit))
+    if remedy := find_shortage(machine, limit.size_bytes):
+        log.warning("memory_too_small", limit_mib=limit.size_bytes // MIB, remedy=remedy)
 
 
 def run_loop(main: Callable[[], Coroutine[Any, Any, int]]) -> int:

@@ -65,6 +65,18 @@ def sizes_in_effect(settings: Settings, limit_bytes: int) -> CacheSizes:
     return fit_caches(settings, limit_bytes)._replace(block_cache_mib=store.block_cache_mib, write_buffer_mib=store.write_buffer_mib)
 
 
+def find_shortage(settings: Settings, limit_bytes: int) -> str:
+    """Return a remedy if ordinary traffic could take a machine with these fitted settings to its limit, and otherwise an empty string."""
+    sizes, fitted, limit_mib = sizes_in_effect(settings, limit_bytes), fit_caches(settings, limit_bytes), limit_bytes // MIB
+    if 0 < limit_mib < PROCESS_MIB_MIN * settings.cluster.processes:
+        return f"allow at least {PROCESS_MIB_MIN} MiB for each node process"
+    # Caches that are larger than the fitted ones leave too little for everything else once they take 40% of the limit.
+    store_mib = sizes.block_cache_mib + sizes.write_buffer_mib
+    if limit_mib and store_mib > max(fitted.block_cache_mib + fitted.write_buffer_mib, 0.4 * limit_mib):
+        return "allow more memory, or lower or remove store.block_cache_mib and store.write_buffer_mib"
+    return ""
+
+
 def describe_caches(settings: Settings, limit: MemoryLimit) -> dict[str, int | str]:
     """Return the limit and the sizes in effect, for the log and for `wheelsched doctor`."""
     sizes = sizes_in_effect(settings, limit.size_bytes)._asdict()
