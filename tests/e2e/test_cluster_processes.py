@@ -17,6 +17,7 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import size
 from tests.harness.seeds import fresh_seed
 from tests.sim.chaos import Beat, Event, Hold, Plan, Report, Seen, check_reads, most_at_once
+from wheelsched.client import Client
 
 FAULTS = size("E2E_CHAOS_FAULTS", 5)
 # A condition that does not come true within this long on a busy machine will not.
@@ -105,6 +106,29 @@ def test_each_node_stops_at_sigterm_and_comes_back(cluster: ClusterProcesses) ->
         cluster.wait("all is led", lambda others=others: len({g for n in others for g in cluster.led_by(n)}) == cluster.group_count)
         cluster.nodes[name].start()
         cluster.wait_ready()
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_new_cluster_accepts_large_payloads_and_job_keys_in_its_first_requests(tmp_path, count):
+    new = ClusterProcesses(tmp_path, count, group_count=2)
+    try:
+        new.start()
+        for node in new.nodes.values():
+            with Client(node.url) as client:
+                assert client.jobs.create("q", "x" * 100_000, job_key=node.url).payload_ref is not None
+    finally:
+        new.kill()
+
+
+def test_a_new_cluster_serves_although_one_member_holds_its_format_back(tmp_path):
+    new = ClusterProcesses(tmp_path, 3, group_count=2)
+    new.nodes["n3"].settings["cluster.format_max"] = 1
+    try:
+        new.start()
+        with Http(new.nodes["n1"].url) as http:
+            assert http.create(payload=1)["payload"] == 1 and http.get("/v1/cluster")["format"] == 1
+    finally:
+        new.kill()
 
 
 @pytest.mark.alone  # It limits how long a node may take to stop.

@@ -190,7 +190,8 @@ async def open_member(
         if identity.cluster_id:
             # Load the member table before comparing clocks: a replaced node has a different id than the settings imply.
             use_members(transport, MemberTable(store), identity, settings.cluster.nodes, roster)
-        obstacle = warn_about_loopback(settings) if identity.is_blank else ""
+        was_blank = identity.is_blank
+        obstacle = warn_about_loopback(settings) if was_blank else ""
         await transport.listen()
         running = asyncio.create_task(transport.run(), name="transport")
         joining = bootstrap(identity, settings, transport, clock, without=without, listen_first_ms=LISTEN_FIRST_MS, obstacle=obstacle)
@@ -243,6 +244,7 @@ async def open_member(
             ForcedPromotionCoordinator(identity.raft_id, participant, membership.table, membership.changes, transport.request, clock),
         )
         identity.check_not_superseded()
+        node.is_in_new_cluster = was_blank and identity.founding is not None and not without
         peer_handler.node = node
         return node
     except BaseException:

@@ -31,6 +31,9 @@ log = structlog.get_logger()
 OFFERED: Final[Rpc[int]] = Rpc("format_offered", tuple[()], int, is_safe=True)
 # The wait between attempts doubles: a new cluster is ready within moments, while a rolling upgrade may take days.
 RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
+# A new cluster's switch takes longer than this only if a member has stopped or holds it back, and the others must then serve without it.
+FIRST_SWITCH_S_MAX: Final = 5.0
+FIRST_SWITCH_POLL_S: Final = 0.01
 
 
 class FormatUpgrader:
@@ -63,6 +66,16 @@ class FormatUpgrader:
         """Raise `Unavailable` unless the cluster has switched to the format that can store `feature`."""
         if self.format < format_version:
             raise format_unavailable(feature, format_version, self.format)
+
+    async def wait_for_first_switch(self) -> None:
+        """Wait until this node's replicas have left the format that a new cluster starts with, which lacks many features."""
+        replicas, own_id = self._replicas, self._leaders.own_id
+        groups = [META_GROUP, *(group for group in self._groups if own_id in replicas.configuration(group).members())]
+        wanted = min(self._offered, OLDEST_SERVED + 1)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_SWITCH_S_MAX):
+                while any(replicas.group_state(group).format < wanted for group in groups):  # noqa: ASYNC110
+                    await asyncio.sleep(FIRST_SWITCH_POLL_S)
 
     async def _report_offered(self) -> int:
         return self._offered

@@ -82,6 +82,7 @@ class Node(NodeComponents):
         self.last_resort = LastResort(self.clock, lambda: self.cluster.view())
         self.compactions = ClusterCompactor(self, lambda: self.cluster.view())
         self._hands_over = True
+        self.is_in_new_cluster = False  # whether all the members have founded the cluster during this start
         self.promotion: ForcedPromotionCoordinator | None = None  # set by `join`
         self.certificates = CertificateWatch(self.settings.executor.secrets_dir)
         self.risks: tuple[Risk, ...] = ()  # kept up to date by `RiskMonitor`
