@@ -11,7 +11,8 @@ from typing import Any, Final, TypeVar
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
-from django.db.models import BooleanField, Func, Q
+from django.db.models import F, Q
+from django.db.models.lookups import IsNull
 from django.utils import timezone
 
 from wheelsched.client import NewJob
@@ -93,6 +94,17 @@ class _DjangoStorage(Storage):
             connections[self._alias].close()
 
 
+class _IsRarelyNull(IsNull):
+    """`IS NULL` with a hint, without which SQLite scans the whole table if its statistics say that most rows have the same key.
+
+    It is a lookup because Django 6.1 appends `= 1` to a function in a filter, and SQLite then ignores the index.
+    """
+
+    def as_sqlite(self, compiler: Any, connection: Any) -> tuple[str, Any]:
+        sql, parameters = self.as_sql(compiler, connection)
+        return f"unlikely({sql})", parameters
+
+
 class _Rows:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -104,10 +116,7 @@ class _Rows:
             return [column[0] for column in cursor.description]
 
     def list_unkeyed(self, columns: Sequence[str], after_id: int | None, limit: int) -> list[ListedRow]:
-        is_unkeyed: Any = Q(ordering_key=None)
-        if self._connection.vendor == "sqlite":
-            # Without the hint, SQLite scans the whole table if its statistics say that most rows have the same key.
-            is_unkeyed = Func(is_unkeyed, function="unlikely", output_field=BooleanField())
+        is_unkeyed = _IsRarelyNull(F("ordering_key"), True)
         query = self._all.filter(is_unkeyed, error=None, **({} if after_id is None else {"id__gt": after_id}))
         # MySQL sorts the rows if the order names a column that is NULL. PostgreSQL avoids the index unless it does.
         query = query.order_by("id") if self._connection.vendor == "mysql" else query.order_by("ordering_key", "id")
