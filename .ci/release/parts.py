@@ -20,6 +20,8 @@ CLIENTS = "tests/e2e/test_generated_clients.py"
 CALLBACKS = "tests/e2e/test_{apache,callback_credentials,callback_rewrites}.py"
 OAUTH = "tests/e2e/test_{refused,revoked}_tokens.py"
 NOTIFICATIONS = "tests/e2e/test_notifications.py"
+CLOCKS = "tests/e2e/test_{clock_repair,restore_after_clock_step,wrong_clocks}.py"
+COPIES = "tests/e2e/test_{bulk_copy,schedule_exports}.py"
 MONTH = "tests/integration/diagnostics/test_check_month.py"
 MEMBERSHIP = "tests/sim/test_membership_sim.py"
 QUIET = "tests/sim/test_quiet.py"
@@ -148,10 +150,12 @@ PARTS = [
     Part("callbacks", "Large backlogs of callbacks, and a real Apache.", f"{SOAK} {CALLBACKS}", packages="apache2-bin"),
     Part("oauth", "Callbacks whose OAuth tokens are rejected or revoked.", f"{SOAK} {OAUTH}"),
     Part("notifications", "What the check reports through restarts and outages.", f"{SOAK} {NOTIFICATIONS}"),
+    Part("clocks", "Clusters whose clocks were wrong, and their repairs.", f"{SOAK} {CLOCKS}"),
+    Part("copies", "Large copies of jobs and exports of schedules.", f"{SOAK} {COPIES}"),
     Part(
         "processes",
         "The remaining long tests of real processes, such as large disks and the cluster demo.",
-        f"{SOAK} tests/e2e {without(CELERY, RELEASES, FAULTS, CLIENTS, CALLBACKS, OAUTH, NOTIFICATIONS)}",
+        f"{SOAK} tests/e2e {without(CELERY, RELEASES, FAULTS, CLIENTS, CALLBACKS, OAUTH, NOTIFICATIONS, CLOCKS, COPIES)}",
         uses=(TYPESCRIPT_BUILD,),
     ),
     Part(
