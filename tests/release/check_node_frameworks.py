@@ -262,7 +262,11 @@ def test_a_job_waits_until_the_receiver_has_its_secret(project, client, secret, 
     with running(project, tmp_path) as application:
         job = client.jobs.create("hooks", {"order": 4711}, target=TARGET, retry={"initial_backoff_s": 0.01, "max_backoff_s": 0.01})
         wait_until(lambda: application.output.count("rejected a callback") > job.retry["max_attempts"], timeout_s=PATIENCE_S)
+        # The receiver logs before it responds, and killing it during a request would use the job's last attempt.
+        client.queues.pause("hooks")
+        wait_until(lambda: client.jobs.get(job.job_id).status != "RUNNING", timeout_s=PATIENCE_S)
     with running(project, tmp_path, secret=secret) as application:
+        client.queues.resume("hooks")
         assert client.jobs.wait(job, timeout_s=PATIENCE_S).status == "SUCCEEDED"
         assert [event["payload"] for event in application.events()] == [{"order": 4711}]
 
