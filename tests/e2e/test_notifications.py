@@ -8,6 +8,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
@@ -19,8 +20,8 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.command_workers import command_worker, wait_finished
 from tests.harness.inboxes import WEBHOOK_SECRET, chat_server, mail_server
 from tests.harness.releases import release_tree
-from wheelsched.cli.check import clearing
 from wheelsched.client import Client
+from wheelsched.core.problems import PROBLEMS
 from wheelsched.core.tokens import new_token
 
 pytestmark = pytest.mark.timeout(600)
@@ -259,7 +260,7 @@ def test_a_nodes_warning_does_not_clear_while_that_node_is_down_restarted_or_jus
     node.start()
     site.cluster.wait_ready()
     assert not is_cleared()
-    monkeypatch.setattr(clearing, "REDISCOVERY_MS", 1_000)
+    monkeypatch.setitem(PROBLEMS, "certificate-expires", replace(PROBLEMS["certificate-expires"], rediscovery_ms=1_000))
     wait(is_cleared)
 
 
