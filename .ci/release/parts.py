@@ -139,6 +139,7 @@ PARTS = [
         "previous",
         "All the public tests of the last release, including the unchanged ones.",
         f"{PYTHON} -m tests.previous --all -q -n 5 --dist loadgroup",
+        prepare=f"{MAKE} $VENV/.extra-dev",
     ),
     Part(
         "faults",
