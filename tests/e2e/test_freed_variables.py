@@ -105,7 +105,7 @@ def test_a_handler_with_a_soft_timeout(worker, client, kind):
 def test_a_handler_that_is_stopped_or_abandoned(worker, client, kind):
     cancelled, lost = enqueue(client, kind, "wait"), enqueue(client, kind, "wait, without its lease")
     timed_out, abandoned = (enqueue(client, kind, how, timeout_s=2) for how in ("wait", "outlive"))
-    until(lambda: client.jobs.get(cancelled.job_id).status == "RUNNING")
+    until((worker.folder / f"{cancelled.job_id}.held").exists)  # A job is RUNNING earlier, when a cancellation can still skip its handler.
     client.jobs.cancel(cancelled.job_id)
     until(lambda: any("handler_abandoned" in line and abandoned.job_id in line for line in worker.log().splitlines()))
     (worker.folder / f"{abandoned.job_id}.abandoned").touch()

@@ -1,6 +1,7 @@
 """Handlers that hold a variable and end as their payload says, in a worker without a garbage collector.
 
-A weak reference to the variable creates the file `JOB_ID.freed` when it dies. The hook writes the traceback that it sees to `JOB_ID.hook`.
+A handler creates the file `JOB_ID.held` once it has the variable, and a weak reference creates `JOB_ID.freed` when the variable dies.
+The hook writes the traceback that it sees to `JOB_ID.hook`.
 """
 
 import asyncio
@@ -28,6 +29,7 @@ class Download:
 def hold(job):
     job.state.download = download = Download()
     weakref.finalize(download, Path(f"{job.job_id}.freed").touch).atexit = False
+    Path(f"{job.job_id}.held").touch()
     return download
 
 
