@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -18,6 +19,8 @@ IS_WINDOWS = sys.platform == "win32"
 LIGHT_SDK_PYTHON = os.environ.get("LIGHT_SDK_PYTHON", sys.executable)
 TEXT = "zażółć 你好"
 TIMEOUT_S = 120
+# Wine rejects one of two simultaneous sends on a socket, even if its buffer is empty. Python prints this, and still handles the signal.
+WINE_WAKEUP_ERROR = re.compile(r"Exception ignored .* signal wakeup fd:\n(Traceback .*\n(  .*\n)+)?BlockingIOError: \[WinError 10035\].*\n")
 
 
 def wait_until(condition):
@@ -60,7 +63,7 @@ class Terminal:
 
     @property
     def output(self):
-        return self.stdout + self._paths[1].read_text("utf-8", "replace")
+        return self.stdout + WINE_WAKEUP_ERROR.sub("", self._paths[1].read_text("utf-8", "replace"))
 
     def wait_output(self, text):
         wait_until(lambda: text in self.output or self.process.poll() is not None)
