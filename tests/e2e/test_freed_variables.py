@@ -108,6 +108,9 @@ def test_a_handler_that_is_stopped_or_abandoned(worker, client, kind):
     until((worker.folder / f"{cancelled.job_id}.held").exists)  # A job is RUNNING earlier, when a cancellation can still skip its handler.
     client.jobs.cancel(cancelled.job_id)
     until(lambda: any("handler_abandoned" in line and abandoned.job_id in line for line in worker.log().splitlines()))
+    # The worker logs that before it closes the attempt, and leaves an error raised in between to the collector.
+    # A later job starts after both.
+    assert_freed(worker, client, enqueue(client, kind, "succeed"), "SUCCEEDED")
     (worker.folder / f"{abandoned.job_id}.abandoned").touch()
     for job, status in ((cancelled, "CANCELLED"), (lost, "SUCCEEDED"), (timed_out, "DEAD"), (abandoned, "DEAD")):
         assert_freed(worker, client, job, status)
