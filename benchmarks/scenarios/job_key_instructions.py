@@ -24,6 +24,7 @@ from benchmarks.harness.common import BenchmarkFailed, Figure, report, temporary
 from benchmarks.scenarios.instructions import UnsyncedStore, count_phases
 from tests.harness.http import call, open_api
 from wheelsched.core.settings import Settings
+from wheelsched.model.states import LANES
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
 from wheelsched.runtime.clock import VirtualClock
@@ -42,6 +43,9 @@ async def open_node(folder: str) -> AsyncIterator[Node]:
     node = await open_alone(settings, store=UnsyncedStore(Path(folder, "data"), settings.store), clock=VirtualClock(1_800_000_000_000))
     running = asyncio.create_task(node.run())
     open_api(node)
+    for lane in LANES:  # the node serves while it loads its backlog, and that work must not be counted
+        await node.dispatcher.loader.rebuild_lane(lane)
+    await node.dispatcher.loader.load_ahead()
     yield node
     node.stop()
     await running
