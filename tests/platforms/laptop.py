@@ -16,6 +16,7 @@ from wheelsched.worker.host import system
 ROOT = Path(__file__).parents[2]
 PROGRAMS = Path(__file__).parent / "programs"
 IS_WINDOWS = sys.platform == "win32"
+IS_WINE = IS_WINDOWS and "WINEPREFIX" in os.environ
 LIGHT_SDK_PYTHON = os.environ.get("LIGHT_SDK_PYTHON", sys.executable)
 TEXT = "zażółć 你好"
 TIMEOUT_S = 120
@@ -63,7 +64,8 @@ class Terminal:
 
     @property
     def output(self):
-        return self.stdout + WINE_WAKEUP_ERROR.sub("", self._paths[1].read_text("utf-8", "replace"))
+        stderr = self._paths[1].read_text("utf-8", "replace")
+        return self.stdout + (WINE_WAKEUP_ERROR.sub("", stderr) if IS_WINE else stderr)
 
     def wait_output(self, text):
         wait_until(lambda: text in self.output or self.process.poll() is not None)
