@@ -108,8 +108,8 @@ def test_a_handler_that_is_stopped_or_abandoned(worker, client, kind):
     until((worker.folder / f"{cancelled.job_id}.held").exists)  # A job is RUNNING earlier, when a cancellation can still skip its handler.
     client.jobs.cancel(cancelled.job_id)
     until(lambda: any("handler_abandoned" in line and abandoned.job_id in line for line in worker.log().splitlines()))
-    # The worker logs that before it closes the attempt, and leaves an error raised in between to the collector.
-    # A later job starts after both.
+    # If a thread fails between that log line and the end of its attempt, its variables wait for the collector, as the reference says.
+    # The worker starts another job only after that moment, so run one before letting the handler fail.
     assert_freed(worker, client, enqueue(client, kind, "succeed"), "SUCCEEDED")
     (worker.folder / f"{abandoned.job_id}.abandoned").touch()
     for job, status in ((cancelled, "CANCELLED"), (lost, "SUCCEEDED"), (timed_out, "DEAD"), (abandoned, "DEAD")):
