@@ -28,7 +28,6 @@ def files() -> GeneratedFiles:
     regions = {
         "classes": "\n\n\n".join(map(blocking_class, resources.values())),
         "attributes": "\n".join(f"self.{attribute} = Blocking{kind}(client.{attribute})" for attribute, kind in resources.items()),
-        # The methods that `AsyncClient` inherits have hand-written counterparts in `earlier.py`.
         "methods": "\n".join(_wrapper(client.name, method) for method in _coroutines(client)),
     }
     imports = [f"from wheelsched.client.{modules[kind]} import {kind}" for kind in resources.values()]
@@ -54,7 +53,7 @@ def _with_bases(kind: ast.ClassDef, classes: dict[str, ast.ClassDef]) -> Iterato
 def _coroutines(kind: ast.ClassDef) -> Iterator[ast.AsyncFunctionDef]:
     """Yield the public `async def` methods of a class. Of an overloaded method, yield only the implementation."""
     methods = {node.name: node for node in kind.body if isinstance(node, ast.AsyncFunctionDef)}
-    return (method for name, method in methods.items() if name == "__call__" or not name.startswith("_"))
+    return (method for name, method in methods.items() if not name.startswith("_"))
 
 
 def _fan_out_methods(kind: ast.ClassDef) -> Iterator[str]:

@@ -8,7 +8,6 @@ import pytest
 import sqlalchemy as sa
 
 from tests.harness.process import MakeNode
-from tests.harness.releases import release_tree
 from wheelsched.client import Client, JobFailed, NewJob
 from wheelsched.outbox import Outbox, Relay
 
@@ -34,13 +33,3 @@ def test_a_job_that_missed_its_start_deadline_in_an_outbox_is_skipped(make_node:
         assert (len(client.claim("late")), len(client.claim("in-time"))) == (0, 1)
         with pytest.raises(JobFailed, match="SKIPPED"):
             client.jobs.wait(late)
-
-
-def test_numbered_checkpoints_and_the_outbox_work_with_release_0_3(make_node: MakeNode, tmp_path) -> None:
-    node = make_node()
-    node.release = release_tree("7bbb9fb4")
-    with Client(node.start()) as client:
-        relay_login_codes(client, tmp_path)
-        (claimed,) = client.claim("in-time")
-        client.checkpoint(claimed.lease_token, "saved", number=7)
-        assert client.jobs.get(claimed.job_id, lease_token=claimed.lease_token).checkpoint == "saved"

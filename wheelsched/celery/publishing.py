@@ -18,9 +18,8 @@ from wheelsched.celery.compatibility import is_in_task
 from wheelsched.celery.messages import Envelope
 from wheelsched.client import JobOptions
 from wheelsched.client.blocking_transport import finished
-from wheelsched.client.error_facts import rejects_field
-from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, JobFinished, PayloadTooLarge, WheelschedError
-from wheelsched.core.limits import PAYLOAD_BYTES_DEFAULT, TIMEOUT_S_LONG
+from wheelsched.core.errors import IdempotencyKeyReused, JobFinished, PayloadTooLarge, WheelschedError
+from wheelsched.core.limits import PAYLOAD_BYTES_DEFAULT
 from wheelsched.core.names import valid_name
 from wheelsched.core.placed_keys import new_key
 from wheelsched.core.schemas.enums import PriorityName
@@ -68,11 +67,6 @@ class OutgoingJob:
     def create(self) -> None:
         try:
             self._send()
-        except InvalidRequest as error:
-            if not rejects_field(error, "timeout_s") or self._options["timeout_s"] == TIMEOUT_S_LONG:
-                raise
-            self._options["timeout_s"] = TIMEOUT_S_LONG  # Nodes before 0.4.0 accept no more.
-            self.create()
         except PayloadTooLarge as error:
             # Celery catches the error if the message is a chord's body, so no task would fail.
             if is_in_task() and "job_key" in self._options:

@@ -34,8 +34,6 @@ _LINGER_S: Final = 0.01
 _RETRY_S: Final = 0.5
 _OUTCOME_WAIT_S: Final = 2.0
 _FLUSH_S: Final = 10.0
-# Nodes before 0.5.0 reject outcomes in an acknowledgement. They are sent separately for this long, since the node may be upgraded.
-_SEPARATE_S: Final = 600.0
 
 T = TypeVar("T")
 
@@ -71,7 +69,6 @@ class ReportSender:
         self._waiter_count = 0
         self._is_lingering = False
         self._has_warned = False
-        self._separate_until_s = 0.0
         threading.Thread(target=self._send_new, name="wheelsched reports", daemon=True).start()
         threading.Thread(target=self._send_in_background, name="wheelsched retries", daemon=True).start()
 
@@ -170,11 +167,10 @@ class ReportSender:
         return is_healthy
 
     def _request(self, tokens: list[str], completions: list[Completion]) -> tuple[Sequence[Any], Sequence[object]]:
-        if tokens and completions and time.monotonic() >= self._separate_until_s:
-            try:
+        if tokens and completions:
+            # A proxy's size limit or one outcome can spoil the request. Sent separately, the outcomes do not hold up the next tasks.
+            with suppress(InvalidRequest, PayloadTooLarge):
                 return finished(acknowledge_and_complete(self._broker.transport, tokens, completions))
-            except (InvalidRequest, PayloadTooLarge):
-                self._separate_until_s = time.monotonic() + _SEPARATE_S
         completed = self._broker.client.complete_many(completions) if completions else ()
         return self._broker.client.acknowledge_many(tokens) if tokens else (), completed
 

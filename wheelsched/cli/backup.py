@@ -13,7 +13,6 @@ import click
 
 from wheelsched.cli.backup_request import BackupThread, backups_to
 from wheelsched.cli.continuous_backups import RestoreSource, is_continuous, open_store, rebuild, verify_timelines
-from wheelsched.cli.earlier import with_release_flag
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.options import CommandContext, Timestamp, json_option, remote_options
 from wheelsched.cli.output import Output, advancer, format_size
@@ -169,9 +168,9 @@ def verify(output: Output, path: str, timeline: str | None) -> int:
 
 
 @click.command()
-@click.argument("path", type=click.Path(file_okay=False), required=False, metavar="PATH")
+@click.argument("path", type=click.Path(file_okay=False))
 @click.option(
-    "-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), help="The new cluster's configuration.  [required]"
+    "-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), required=True, help="The new cluster's configuration."
 )
 @click.option("--node", "node_id", metavar="ID", help="Restore only this node. By default, all of cluster.nodes are restored.")
 @click.option("--hold", is_flag=True, help="Run no jobs until `wheelsched cluster release`. Use it on all nodes or none.")
@@ -181,7 +180,6 @@ def verify(output: Output, path: str, timeline: str | None) -> int:
 @click.option("--without-blobs", is_flag=True, help="Leave out the blobs in a single node's continuous backup.")
 @click.option("--skip-missing-blobs", is_flag=True, help="Leave out only the blobs that are missing or damaged, and list them.")
 @click.option("--without-later-jobs", is_flag=True, help="Save time by not listing the jobs that ran or were created afterwards.")
-@with_release_flag
 @json_option
 def restore(
     output: Output,

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.node_client import NodeConnection
-from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, WheelschedError
+from wheelsched.core.errors import OutcomeUnknown, WheelschedError
 
 # The response comes only when the backup has finished, which can take days for terabytes of data.
 _TAKE_S: Final = 7 * 86_400.0
@@ -73,9 +73,5 @@ class BackupThread(threading.Thread):
 def backups_to(remote: NodeConnection, path: str) -> list[dict[str, Any]] | None:
     """Return the status of each recent backup to `path`, newest first, or None if the request fails."""
     with suppress(CommandFailed, WheelschedError):
-        try:
-            listing = remote.get("/v1/backups", {"path": path})
-        except InvalidRequest:  # before release 0.5, a node lists only its own backups
-            listing = remote.get("/v1/backups")
-        return [each for each in listing["backups"] if each["path"] == path]
+        return list(remote.get("/v1/backups", {"path": path})["backups"])
     return None

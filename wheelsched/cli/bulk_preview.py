@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import click
@@ -13,20 +12,15 @@ from wheelsched.cli.job_rows import arguments_of, error_of
 from wheelsched.cli.options import CommandContext
 from wheelsched.cli.output import table_lines
 from wheelsched.client.insight import BulkResult
-from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.schemas.enums import BulkVerb
 
 
 def count_selected(
     session: CommandContext, verb: BulkVerb, job_ids: Sequence[str], chosen: dict[str, Any], *, finished: bool = False
 ) -> BulkResult:
-    """Make a dry run, with a preview of a filter's jobs if the node gives one."""
-    count = partial(session.client.jobs.change_many, verb, job_ids or None, dry_run=True, finished=finished, **chosen)
-    try:
-        return session.remote.call_sdk(count, preview=not job_ids)
-    except InvalidRequest:
-        # A node before 0.7.0 has no previews. The filter is sent whole again, so any condition that it lacks is still rejected.
-        return session.remote.call_sdk(count)
+    """Make a dry run, with a preview of a filter's jobs."""
+    change_many = session.client.jobs.change_many
+    return session.remote.call_sdk(change_many, verb, job_ids or None, dry_run=True, finished=finished, preview=not job_ids, **chosen)
 
 
 def job_count(counted: BulkResult) -> str:

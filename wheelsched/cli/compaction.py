@@ -12,7 +12,7 @@ import click
 from wheelsched.cli.errors import FAILURE, OK, CommandFailed
 from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.output import format_size
-from wheelsched.core.errors import NotFound, WheelschedError
+from wheelsched.core.errors import WheelschedError
 
 _LIST_PATH: Final = "/v1/cluster/compactions"
 _POLL_S: Final = 0.5
@@ -34,10 +34,7 @@ def compact(session: CommandContext) -> int:
     Example:
       wheelsched cluster compact
     """
-    try:
-        earlier = session.remote.get(_LIST_PATH)["compactions"]
-    except NotFound:
-        raise CommandFailed(f"{session.remote.url} cannot compact; upgrade all nodes to release 0.9.0 or later") from None
+    earlier = session.remote.get(_LIST_PATH)["compactions"]
     for running in [each for each in earlier if each["state"] != "done"]:
         session.output.say("waiting for an earlier compaction, which may not cover the latest deletions")
         for _ in _follow(session, running):

@@ -13,7 +13,6 @@ from wheelsched.cli import flows, job_copy, job_logs
 from wheelsched.cli.batch_requests import each, lines_of, once, report_lines, send
 from wheelsched.cli.bulk import change_many, choice_options, filter_of, filter_options
 from wheelsched.cli.callback_options import callback_options
-from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
 from wheelsched.cli.job_rows import arguments_of, error_of
 from wheelsched.cli.node_client import BatchItemResult
@@ -38,7 +37,7 @@ def _wide_cells(job: dict[str, Any]) -> tuple[object, ...]:
     return (*job_cells(job)[:-1], job["labels"].get("task"), arguments_of(job), error_of(job))
 
 
-@click.group(cls=GroupWithAliases)
+@click.group()
 def jobs() -> None:
     """Create, inspect and change jobs.
 

@@ -80,9 +80,7 @@ class _LazyGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
-            from wheelsched.cli.earlier import top_level_command
-
-            return top_level_command(self, ctx, cmd_name)
+            return None
         if cmd_name in _POSIX_COMMANDS:
             reject_on_windows(f"`wheelsched {cmd_name}`")
         module, attribute, _ = COMMANDS[cmd_name]

@@ -21,7 +21,7 @@ from wheelsched.client.bulk_order import in_key_order
 from wheelsched.client.calls import Calls, item_error
 from wheelsched.client.transport import Headers, Request
 from wheelsched.core import exact_json
-from wheelsched.core.errors import Forbidden, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
+from wheelsched.core.errors import Forbidden, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.limits import PAGE_MAX
 from wheelsched.core.urls import NodeEndpoint, split_addresses
 
@@ -245,7 +245,7 @@ class NodeConnection:
         """Sort the ids of jobs that are changed one by one, so that no ordered key is reordered."""
         try:
             return finished(in_key_order(self._calls, verb, job_ids))
-        except (Forbidden, NotFound):  # The token, or a very old node, allows only single changes.
+        except Forbidden:  # The token allows only single changes.
             return job_ids
 
     def _read(self, answer: bytes) -> Any:

@@ -12,7 +12,6 @@ import click
 
 from wheelsched.cli.batch_requests import each, once
 from wheelsched.cli.callback_options import UNSETTABLE_TARGET_FIELDS, callback_options, merge_target
-from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import OK, USAGE, CommandFailed
 from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
@@ -66,7 +65,7 @@ def schedule_cells(schedule: dict[str, Any]) -> tuple[object, ...]:
     return (schedule["name"], when(schedule), schedule.get("time_zone"), schedule["job_template"]["queue"], following[0], message, state)
 
 
-@click.group(cls=GroupWithAliases)
+@click.group()
 def schedules() -> None:
     """Manage recurring jobs.
 

@@ -18,7 +18,7 @@ Every method is written once, as `async def`. The blocking client runs the same 
 (`blocking_transport.py`). It therefore needs no thread, survives a fork, and avoids the slow import of aiohttp.
 
 Read `aio.py` first, then `jobs.py`. `creating.py` sends creates, and `auto_batch.py` combines concurrent ones. `transport.py` decides about
-retries, `access.py` handles authentication, `sync.py` is the blocking client, and `earlier.py` keeps the names of earlier releases working.
+retries, `access.py` handles authentication, and `sync.py` is the blocking client.
 """
 
 from wheelsched.client.aio import AsyncClient, Completion, Heartbeat

@@ -21,7 +21,7 @@ class _AcknowledgedAndCompleted(msgspec.Struct):
 async def acknowledge_and_complete(
     transport: Transport, tokens: Sequence[str], completions: Sequence[Completion]
 ) -> tuple[list[RunningAttempt | WheelschedError], list[Completed | WheelschedError]]:
-    """Do `acknowledge_many` and `complete_many` in one request, for the Celery transport. Nodes before 0.5.0 raise `InvalidRequest`."""
+    """Do `acknowledge_many` and `complete_many` in one request, for the Celery transport."""
     acknowledgements = msgspec.json.encode([{"token": token} for token in tokens])
     body = b'{"acknowledgements":%b,"completions":[%b]}' % (acknowledgements, b",".join(_encode_completions(completions)))
     answer = await transport.call("POST", "/v1/attempts:acknowledge", body=body)

@@ -20,7 +20,6 @@ from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded
 from wheelsched.client.cluster import Promotion
 from wheelsched.client.codec import Codec, checked_codec, seal, unseal, unseal_or_keep
 from wheelsched.client.durations import Seconds, seconds
-from wheelsched.client.earlier import EarlierAsyncClient, also_dataclass
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.events import FOLLOW_WAIT_S, Events, FeedEvent, Sinks
 from wheelsched.client.insight import Overview
@@ -44,7 +43,7 @@ from wheelsched.client.types import (
 from wheelsched.client.workers import Workers
 from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
 from wheelsched.core.envelopes import is_envelope
-from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, StaleLease, Unavailable, WheelschedError
+from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX, WORKER_SLOTS_HEADER
 from wheelsched.core.masking import hides_frames
 from wheelsched.core.schemas.enums import EventTypeName, OutcomeName, ReleaseReason
@@ -55,7 +54,6 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 
-@also_dataclass
 class Heartbeat(msgspec.Struct, frozen=True):
     """One lease to extend with `heartbeat_many`.
 
@@ -76,7 +74,6 @@ class Heartbeat(msgspec.Struct, frozen=True):
         return given(token=self.token, lease_s=self.lease_s, log=_encode_log(self.log)) | progress
 
 
-@also_dataclass
 class Completion(msgspec.Struct, frozen=True):
     """The outcome of one attempt, to report with `complete_many` or `complete_and_claim`.
 
@@ -189,7 +186,7 @@ def _attempt_path(token: str) -> str:
     return "/v1/attempts/" + path_segment(token)
 
 
-class AsyncClient(EarlierAsyncClient):
+class AsyncClient:
     """An asyncio client for a wheelsched node or cluster. Use it in `async with`, or call `close` when you are done.
 
     Most methods are grouped by resource: `jobs`, `queues`, `schedules`, `dead_letters`, `events`, `sinks`, `targets`, `signing_secrets`,
@@ -526,12 +523,7 @@ class AsyncClient(EarlierAsyncClient):
             reason: With `delay_s`, `undecodable` reports that this worker lacks the job's codec or key.
         """
         body = encode_object(given(delay_s=delay_s or None, log=_encode_log(log), reason=reason)) if delay_s or log else None
-        try:
-            await self._transport.call("POST", _attempt_path(token) + ":release", body=body, echo=StaleLease)
-        except InvalidRequest:
-            if reason != "undecodable":
-                raise
-            await self.release(token, delay_s=delay_s, log=log)  # Nodes before 0.6.0 reject a reason.
+        await self._transport.call("POST", _attempt_path(token) + ":release", body=body, echo=StaleLease)
 
     # The node
 

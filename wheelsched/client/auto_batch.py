@@ -26,7 +26,7 @@ JOBS_MAX: Final = 100
 BYTES_MAX: Final = 512 * 1024
 # How long creates are sent one by one after a quota was reached, or after something rejected a batch as a whole.
 PAUSE_S: Final = 60.0
-# Asks the node to check the tenant's limits for each job, as it does for separate requests. Older nodes ignore it.
+# Asks the node to check the tenant's limits for each job, as it does for separate requests.
 _HEADERS: Final = {"Wheelsched-Admit": "each"}
 
 

@@ -11,7 +11,6 @@ import msgspec
 from wheelsched.client.codec import Codec, unseal_response
 from wheelsched.client.durations import in_seconds
 from wheelsched.client.encoding import decode, header_value
-from wheelsched.client.error_facts import rejects_placed_key
 from wheelsched.client.transport import Answer, Repeat, Transport, after_unknown, is_repeatable
 from wheelsched.core.errors import OutcomeUnknown, WheelschedError
 from wheelsched.core.held_back import error_of_later_items
@@ -154,9 +153,8 @@ class Calls:
             except WheelschedError as error:
                 answered = [error] * len(again)  # The other items keep their results.
             for index, result in zip(again, answered, strict=True):
-                # The caller switches to a new key when a placed key is rejected. That is safe only if the very first try was rejected.
                 before = results[index]
-                if isinstance(before, WheelschedError) and (isinstance(before, OutcomeUnknown) or rejects_placed_key(result)):
+                if isinstance(before, OutcomeUnknown):
                     result = after_unknown(before.detail, result) or result
                 results[index] = result
         return results

@@ -22,7 +22,6 @@ from wheelsched.client.calls import Calls, decoded, paging
 from wheelsched.client.codec import Codec, CodecError, fields_of, seal_work, unseal
 from wheelsched.client.creating import create_in_batches
 from wheelsched.client.encoding import decode_json, encode_json
-from wheelsched.client.error_facts import existing_job_id
 from wheelsched.client.insight import JobMatches
 from wheelsched.client.types import Job
 from wheelsched.core.envelopes import MARK, is_envelope
@@ -77,7 +76,7 @@ async def _read_siblings(calls: Calls, rejected: Sequence[tuple[bytes, Idempoten
     found: dict[str, dict[str, Any]] = {}
     if not rejected or (parent := _field(first := fields_of(rejected[0][0]), "parent")) is None:
         return found
-    missing, cursor = {existing_job_id(error) for _, error in rejected}, None
+    missing, cursor = {error.job_id for _, error in rejected}, None
     with suppress(WheelschedError):
         for _ in range(len(rejected) // _READS_PER_PAGE):
             query = [("parent", parent), ("queue", _field(first, "queue")), *paging(PAGE_MAX, cursor)]
@@ -114,7 +113,7 @@ async def _compare(
     has_encoded_tasks = any(is_envelope(_payload(fields_of(task))) for task in fields_of(wanted.get("tasks")).values())
     if not has_encoded_tasks and not is_envelope(_payload(wanted)):
         raise error
-    if (job_id := existing_job_id(error)) is None:
+    if (job_id := error.job_id) is None:
         return await _kept_job(calls, wanted, error)
     path, queue = f"/v1/jobs/{job_id}", _field(wanted, "queue")
     try:

@@ -9,13 +9,11 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from wheelsched.client.calls import Calls, chunks, decoded, item_error
-from wheelsched.client.error_facts import rejects_placed_key
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Job
-from wheelsched.core.errors import InvalidRequest, WheelschedError
+from wheelsched.core.errors import WheelschedError
 from wheelsched.core.held_back import error_of_later_items
 from wheelsched.core.limits import BATCH_ITEMS_MAX, IDEMPOTENCY_KEY_LENGTH_MAX
-from wheelsched.core.placed_keys import is_placed, new_key, new_keys
 
 # What a batch holds besides its jobs' bodies: its brackets, and for each job a key in which every character may be escaped.
 _ENVELOPE_BYTES_MAX: Final = 16 + BATCH_ITEMS_MAX * (2 * IDEMPOTENCY_KEY_LENGTH_MAX + 32)
@@ -51,14 +49,8 @@ def batch_items(bodies: Sequence[bytes], keys: Sequence[str | None]) -> list[byt
 async def create_alone(calls: Calls, body: bytes, key: str | None, failed: WheelschedError | None = None) -> Job:
     """Create one job with a request of its own. `failed` is the error of a first try that was made as part of a batch."""
     headers, repeat = (None, Repeat.REFUSED) if key is None else ({"Idempotency-Key": key}, Repeat.ALWAYS)
-    try:
-        answer = await calls.transport.call("POST", "/v1/jobs", body=body, headers=headers, repeat=repeat, failed=failed)
-    except InvalidRequest as error:
-        if not _needs_ordinary_key(key, error):
-            raise
-    else:
-        return decoded(answer.body, Job)
-    return await create_alone(calls, body, new_key(""))
+    answer = await calls.transport.call("POST", "/v1/jobs", body=body, headers=headers, repeat=repeat, failed=failed)
+    return decoded(answer.body, Job)
 
 
 async def create_in_batches(
@@ -81,8 +73,6 @@ async def create_in_batches(
                 created = await _send(calls, chunk, keys, tail)
         except WheelschedError as error:
             return results + [error] * (len(bodies) - len(results))
-        if not {Job}.issuperset(map(type, created)):
-            await _resend_with_ordinary_keys(calls, chunk, keys, tail, created)
         results += created
     return results
 
@@ -121,24 +111,3 @@ async def _send(
     return await calls.send_batch(
         "/v1/jobs:batch", "jobs", batch_items(bodies, keys), CreateResult, tail=tail, repeat=repeat, order_keys=order_keys
     )
-
-
-async def _resend_with_ordinary_keys(
-    calls: Calls, bodies: Sequence[bytes], keys: Sequence[str | None], tail: bytes, results: list[Job | WheelschedError]
-) -> None:
-    """Send again the jobs whose placed keys were rejected, and replace their `results`."""
-    if again := [index for index, result in enumerate(results) if _needs_ordinary_key(keys[index], result)]:
-        try:
-            resent = await _send(calls, [bodies[index] for index in again], new_keys("", len(again)), tail)
-        except WheelschedError as error:
-            resent = [error] * len(again)
-        for index, result in zip(again, resent, strict=True):
-            results[index] = result
-
-
-def _needs_ordinary_key(key: str | None, result: object) -> bool:
-    """Return whether a node of an earlier release has rejected a placed key.
-
-    A new key is then safe. If an earlier try could have created the job, the result would be `OutcomeUnknown` instead.
-    """
-    return key is not None and rejects_placed_key(result) and is_placed(key)

@@ -11,7 +11,6 @@ import msgspec
 from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import Calls, given, paging
 from wheelsched.client.durations import Seconds, seconds
-from wheelsched.client.earlier_calls import CallableEvents
 from wheelsched.client.encoding import decode_json, encode_object, format_instant, path_segment
 from wheelsched.client.types import Page
 from wheelsched.core.schemas.enums import EventTypeName
@@ -73,7 +72,7 @@ class _SinkPage(msgspec.Struct):
     next_cursor: str | None
 
 
-class Events(CallableEvents):
+class Events:
     """Read the event feed a page at a time. Available as `client.events`. To read continuously, use `client.follow`."""
 
     def __init__(self, calls: Calls) -> None:

@@ -10,7 +10,6 @@ from typing import Final, Protocol
 from wheelsched.client.calls import Calls
 from wheelsched.client.codec import unseal_or_keep
 from wheelsched.client.codec_repeats import is_same_json
-from wheelsched.client.error_facts import existing_job_id
 from wheelsched.client.job_options import NewJob, time_of
 from wheelsched.client.types import Job, is_payload_absent
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound
@@ -32,7 +31,7 @@ async def job_with_same_work(jobs: JobReader, new: NewJob, error: IdempotencyKey
     """Return the job that has the idempotency key of `new`, a task's parent or child, if only its decorator's options differ."""
     if new._decorator_options is None or not (new.parent or new.wait_for_children) or new.tasks or new.target:
         return None
-    if (job_id := existing_job_id(error)) is None:
+    if (job_id := error.job_id) is None:
         return None
     try:
         job = await jobs.get(job_id)

@@ -24,50 +24,18 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, header_value, path_segment, wrong_argument
 from wheelsched.client.fan_out import FanOut
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
-from wheelsched.client.job_options import (
-    WORK,
-    JobOptions,
-    NewJob,
-    RetryPolicy,
-    Work,
-    WorkOptions,
-    encode_payload,
-    job_from_fields,
-    payload_of,
-    time_of,
-    work_of,
-)
+from wheelsched.client.job_options import JobOptions, NewJob, RetryPolicy, encode_payload, job_from_fields, time_of, work_of
 from wheelsched.client.key_conflicts import KeyConflicts, task_in
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page, SearchProgress
 from wheelsched.core.attempt_headers import LEASE_HEADER
 from wheelsched.core.error_line import error_line
-from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, NotFound, OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.core.errors import IdempotencyKeyReused, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX, PAYLOAD_BYTES_DEFAULT
 from wheelsched.core.schemas.enums import BulkVerb, PriorityName
 
 if TYPE_CHECKING:
     from wheelsched.client.auto_batch import AutoBatcher
-
-# Programs and pickles from earlier releases also find the job options and `FanOut` here.
-__all__ = [
-    "WORK",
-    "Chosen",
-    "FanOut",
-    "JobChanges",
-    "JobFailed",
-    "JobOptions",
-    "Jobs",
-    "Listed",
-    "NewJob",
-    "RetryPolicy",
-    "Work",
-    "WorkOptions",
-    "job_page",
-    "payload_of",
-    "time_of",
-    "work_of",
-]
 
 log = logging.getLogger("wheelsched.client")
 
@@ -367,20 +335,15 @@ class Jobs:
             if time.monotonic() < until_s:
                 raise
             raise TimeoutError(f"the status of {job_id} is still unknown after {timeout_s:g} s: {error.detail}") from error
-        can_poll, failures = True, 0
+        failures = 0
         while not current.is_final:
             wait_s = min(until_s - time.monotonic(), _WAIT_STEP_S)
-            if wait_s <= 0 and can_poll:
+            if wait_s <= 0:
                 raise TimeoutError(f"{job_id} is still {current.status} after {timeout_s:g} s")
-            polls, can_poll = can_poll, True
             try:
-                current = await (get(query=[("wait_s", f"{wait_s:.3f}")], timeout_s=wait_s + transport.timeout_s) if polls else get())
+                current = await get(query=[("wait_s", f"{wait_s:.3f}")], timeout_s=wait_s + transport.timeout_s)
                 failures = 0
-            except (Unavailable, OutcomeUnknown, InvalidRequest) as error:
-                if isinstance(error, InvalidRequest):  # A node of release 0.1.0 does not know wait_s.
-                    if not polls:
-                        raise
-                    can_poll = False
+            except (Unavailable, OutcomeUnknown) as error:
                 if (failures := failures + 1) == _WAIT_FAILURES_BEFORE_WARNING:
                     log.warning("still waiting for %s: %s", job_id, error.detail)
                 await transport.pause(max(0.0, min(until_s - time.monotonic(), 1.0)))

@@ -11,7 +11,6 @@ import msgspec
 from wheelsched.client.bulk_order import in_key_order
 from wheelsched.client.calls import Calls, given, paging
 from wheelsched.client.durations import Seconds
-from wheelsched.client.earlier_calls import CallableDeadLetters, CallableQueues
 from wheelsched.client.encoding import encode_object, path_segment
 from wheelsched.client.insight import DeadLetterSummary, History
 from wheelsched.client.job_options import RetryPolicy, work_of
@@ -98,7 +97,7 @@ def _path(queue: str) -> str:
     return "/v1/queues/" + path_segment(queue)
 
 
-class Queues(CallableQueues):
+class Queues:
     """Inspect, configure, pause, resume and delete queues. Available as `client.queues`."""
 
     def __init__(self, calls: Calls) -> None:
@@ -168,7 +167,7 @@ class Queues(CallableQueues):
         await self._calls.transport.call("DELETE", _path(queue), echo=NotFound)
 
 
-class DeadLetters(CallableDeadLetters):
+class DeadLetters:
     """Inspect, redrive and discard DEAD jobs. Available as `client.dead_letters`."""
 
     def __init__(self, calls: Calls) -> None:

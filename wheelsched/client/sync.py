@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from types import TracebackType
-from typing import Any, Self, Unpack
+from typing import Self, Unpack
 
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.aio import AsyncClient
@@ -15,7 +15,6 @@ from wheelsched.client.broadcasts import Broadcasts
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.codec import Codec
 from wheelsched.client.durations import Seconds, seconds
-from wheelsched.client.earlier import EarlierClient, EarlierClientOptions
 from wheelsched.client.events import Events, Sinks
 from wheelsched.client.jobs import Jobs
 from wheelsched.client.queues import DeadLetters, Queues
@@ -57,7 +56,6 @@ class BlockingJobs(Blocking[Jobs]):
 
 class BlockingEvents(Blocking[Events]):
     list = blocking(Events.list)
-    __call__ = blocking(Events.__call__)
 
 
 class BlockingBroadcasts(Blocking[Broadcasts]):
@@ -82,7 +80,6 @@ class BlockingQueues(Blocking[Queues]):
     resume = blocking(Queues.resume)
     history = blocking(Queues.history)
     delete = blocking(Queues.delete)
-    __call__ = blocking(Queues.__call__)
 
 
 class BlockingSchedules(Blocking[Schedules]):
@@ -106,7 +103,6 @@ class BlockingDeadLetters(Blocking[DeadLetters]):
     errors = blocking(DeadLetters.errors)
     redrive = blocking(DeadLetters.redrive)
     discard = blocking(DeadLetters.discard)
-    __call__ = blocking(DeadLetters.__call__)
 
 
 class BlockingTargets(Blocking[Targets]):
@@ -149,11 +145,7 @@ class BlockingWorkers(Blocking[Workers]):
 # END GENERATED
 
 
-class _Options(AccessOptions, EarlierClientOptions, total=False):
-    pass
-
-
-class Client(EarlierClient[AsyncClient]):
+class Client(Blocking[AsyncClient]):
     """A blocking client for a wheelsched node or cluster. It has the same methods and errors as `AsyncClient`, without `await`.
 
     Use it in `with`, or call `close` when you are done. Threads can share one client, and it keeps working after a fork. Closing it makes
@@ -182,9 +174,8 @@ class Client(EarlierClient[AsyncClient]):
         auto_idempotency: bool = True,
         transport: Transport | None = None,
         codec: Codec | None = None,
-        **options: Unpack[_Options],
+        **access: Unpack[AccessOptions],
     ) -> None:
-        access: dict[str, Any] = {name: value for name, value in options.items() if name != "connections_max"}
         transport = transport or BlockingTransport(
             urls_of(base_url), timeout_s=seconds(timeout_s), retries=retries, backoff=backoff or Backoff(), access=Access(**access)
         )

@@ -210,9 +210,7 @@ class Tenants:
         This reads the settings and writes them all back, so two concurrent calls can overwrite each other.
         """
         current = (await self._calls.ask("GET", _path(name), _StoredSettings)).settings
-        # False is every flag's default, and an older node rejects a setting that it does not know.
-        body = {setting: value for setting, value in {**current, **changes}.items() if value is not False}
-        return await self._calls.ask("PUT", _path(name), Tenant, body=encode_object(given(**body)))
+        return await self._calls.ask("PUT", _path(name), Tenant, body=encode_object(given(**{**current, **changes})))
 
     async def get(self, name: str) -> Tenant:
         """Return the settings and usage of the tenant `name`. Raises `NotFound` if there is no such tenant."""

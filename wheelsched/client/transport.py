@@ -35,7 +35,6 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client.access import Access
 from wheelsched.client.durations import Seconds, seconds
-from wheelsched.client.error_facts import rejects_placed_key
 from wheelsched.client.places import Places
 from wheelsched.core import placed_keys
 from wheelsched.core.errors import (
@@ -370,7 +369,7 @@ def after_unknown(detail: str, error: object) -> OutcomeUnknown | None:
 
     Return None if `error` itself can be raised. It cannot if it implies that nothing was accepted, although the node has not checked.
     """
-    if isinstance(error, WheelschedError) and (isinstance(error, Unavailable) or rejects_placed_key(error)):
+    if isinstance(error, Unavailable):
         return OutcomeUnknown(f"{detail}; then: {error.detail}", retry_after_s=error.retry_after_s)
     return None
 

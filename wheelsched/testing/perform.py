@@ -15,11 +15,12 @@ from wheelsched.client import Children, ClaimedJob, Completion, DataInterval, Lo
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
+from wheelsched.leasing.clock import mono_ms
 from wheelsched.testing.threads import TestThreads
 from wheelsched.worker.attempt import hazards
 from wheelsched.worker.attempt.ending import ending_of, predict_outcome
 from wheelsched.worker.attempt.hooks import Hooks
-from wheelsched.worker.attempt.job import Job, mono_ms
+from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.links import LocalLink
 from wheelsched.worker.attempt.phases import Phase
 from wheelsched.worker.attempt.state import Signs

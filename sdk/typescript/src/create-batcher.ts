@@ -3,7 +3,6 @@
 import { AsyncResource } from "node:async_hooks";
 import { backoffMs, pause } from "./backoff.js";
 import { WheelschedError } from "./error.js";
-import { InvalidRequestError } from "./generated/errors.js";
 import { BATCH_BYTES_MAX, BATCH_ITEMS_MAX } from "./generated/limits.js";
 import type { Job, JobResults } from "./generated/models.js";
 import type { KeyPlace } from "./key-order.js";
@@ -78,15 +77,9 @@ export class CreateBatcher {
   }
 
   async #sendAlone(json: string, key = this.#transport.newKey()): Promise<Job> {
-    try {
-      const response = await this.#transport.call("POST", "/v1/jobs", { body: json, headers: { "idempotency-key": key } });
-      this.#transport.notePlace(response);
-      return bodyOf<Job>(response);
-    } catch (error) {
-      // The URL may now lead to release 0.1.0, which would reject every key with a place.
-      if (error instanceof InvalidRequestError) this.#transport.forgetPlaces();
-      throw error;
-    }
+    const response = await this.#transport.call("POST", "/v1/jobs", { body: json, headers: { "idempotency-key": key } });
+    this.#transport.notePlace(response);
+    return bodyOf<Job>(response);
   }
 
   #flush(): void {

@@ -8,7 +8,6 @@
 import { isDeepStrictEqual } from "node:util";
 import { download } from "./blobs.js";
 import { isEnvelope, sealWork, unseal, type Work } from "./envelopes.js";
-import { existingJobId } from "./error-facts.js";
 import { CodecError } from "./errors.js";
 import { ForbiddenError, IdempotencyKeyReusedError, NotFoundError } from "./generated/errors.js";
 import type { Job } from "./job-types.js";
@@ -34,7 +33,7 @@ export async function createOnce(
     const wanted: Create = body;
     const hasEncodedTasks = Object.values(wanted.tasks ?? {}).some((task) => isEnvelope(task.payload));
     if (!(error instanceof IdempotencyKeyReusedError && (hasEncodedTasks || isEnvelope(wanted.payload)))) throw error;
-    const jobId = existingJobId(error);
+    const { jobId } = error;
     if (jobId === undefined) return keptJob(transport, wanted, error);
     let stored: Create;
     try {

@@ -248,22 +248,17 @@ export class Jobs<Payloads = AnyPayloads> {
       if (!(error instanceof OutcomeUnknownError && performance.now() >= untilMs)) throw error;
       throw new WaitTimeoutError((typeof job === "string" ? { jobId: job } : job) as Job, timeoutS);
     });
-    let canPoll = true;
     let failures = 0;
     while (!FINAL_STATUSES.has(current.status)) {
       const waitS = Math.min(Math.ceil(untilMs - performance.now()) / 1000, WAIT_STEP_S);
-      if (waitS <= 0 && canPoll) throw new WaitTimeoutError(current, timeoutS);
-      const polls: boolean = canPoll;
-      canPoll = true;
+      if (waitS <= 0) throw new WaitTimeoutError(current, timeoutS);
       try {
-        current = await get(polls ? { query: { waitS }, timeoutS: waitS + transport.timeoutS } : {});
+        current = await get({ query: { waitS }, timeoutS: waitS + transport.timeoutS });
         failures = 0;
       } catch (error) {
-        const isOldNode: boolean = polls && error instanceof InvalidRequestError; // Release 0.1.0 does not know wait_s.
-        if (!(isOldNode || error instanceof UnavailableError || error instanceof OutcomeUnknownError)) throw error;
+        if (!(error instanceof UnavailableError || error instanceof OutcomeUnknownError)) throw error;
         if (++failures === WAIT_FAILURES_BEFORE_WARNING)
           process.emitWarning(`still waiting for ${current.jobId}: ${error}`, "WheelschedWarning");
-        canPoll = !isOldNode;
         await pause(Math.max(0, Math.min(untilMs - performance.now(), 1000)), signal);
       }
     }

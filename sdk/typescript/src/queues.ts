@@ -40,7 +40,7 @@ export class Queues {
     });
     const given = Object.entries(changes).filter(([, value]) => value !== undefined);
     const settings = { ...current?.settings, ...Object.fromEntries(given) };
-    // An omitted setting has its default, and nodes before 0.6.0 reject some nulls.
+    // An omitted setting has its default.
     return this.put(queue, Object.fromEntries(Object.entries(settings).filter(([, value]) => value !== null)));
   }
 

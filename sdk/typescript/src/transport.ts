@@ -162,10 +162,6 @@ export class Transport {
     this.#places.set(response.url, { place: PLACE.test(place) ? place : "", expiresAtMs: performance.now() + PLACE_KEPT_MS });
   }
 
-  forgetPlaces(): void {
-    this.#places.clear();
-  }
-
   /** Sends a request and returns its decoded JSON response. */
   async json<T>(method: string, path: string, options?: CallOptions): Promise<T> {
     return unsealResponse(this.#codec, bodyOf<T>(await this.call(method, path, options)));

@@ -253,7 +253,7 @@ test("work resumes after a 400 from a proxy", async (t) => {
 });
 
 test("an http:// URL for a TLS port ends the worker at once", async (t) => {
-  const intercept = () => problem(400, "invalid-request", { detail: "this port requires TLS; use an https:// URL" });
+  const intercept = () => problem(400, "invalid-request", { detail: "this port requires TLS; use an https:// URL", requires_tls: true });
   const { running, requests } = await work(t, [], () => 1, { intercept });
   await assert.rejects(Promise.race([running, until(() => requests.length > 2)]), /requires TLS/);
 });

@@ -43,7 +43,8 @@ from wheelsched.core.errors import (
     VersionMismatch,
 )
 from wheelsched.core.instants import parse_instant
-from wheelsched.worker.attempt.job import Job, Signs
+from wheelsched.worker.attempt.job import Job
+from wheelsched.worker.attempt.state import Signs
 
 START = "2026-01-05T10:00:00Z"
 DAILY: Timetable = {"cron": "0 9 * * *", "time_zone": "Europe/Berlin"}

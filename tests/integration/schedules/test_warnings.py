@@ -128,10 +128,6 @@ WAYS_TO_STORE = {
     "put_many": lambda client, name: client.schedules.put_many([NewSchedule(name, "q", cron=STEP)]),
     "set": lambda client, name: client.schedules.set(name, cron=STEP),
     "set with a job option": lambda client, name: client.schedules.set(name, cron=STEP, timeout_s=5),
-    "create_schedule": lambda client, name: client.create_schedule(f"{name}-new", spec()),
-    "put_schedule": lambda client, name: client.put_schedule(name, spec()),
-    "put_schedules": lambda client, name: client.put_schedules([spec(name=name)]),
-    "patch_schedule": lambda client, name: client.patch_schedule(name, {"cron": STEP}),
 }
 
 
@@ -262,7 +258,7 @@ async def test_json_output_is_only_the_response(tmp_path, verb):
         if verb == "set":
             await client.schedules.put("s", "q")
         out, err = await command(node, tmp_path, "schedules", verb, "s", "--queue", "q", "--cron", STEP, "--json")
-        assert json.loads(out) == await client.get_schedule("s")
+        assert json.loads(out) == await client.request("GET", "/v1/schedules/s")
     assert err.count(STEP_TEXT) == 1
 
 

@@ -117,7 +117,7 @@ async def use(job):
 
 # The first job's deadline is moved to the moment when the test is ready, so that no timing is involved.
 FOOTER = """
-from wheelsched.worker.attempt.job import mono_ms
+from wheelsched.leasing.clock import mono_ms
 from wheelsched.worker.outcomes import StopReason
 
 app.task("work")(use)

@@ -12,7 +12,6 @@ from tests.support.sealed import CODEC
 from wheelsched.client import AsyncClient, NewJob
 from wheelsched.core.errors import IdempotencyKeyReused
 from wheelsched.testing import open_test_node
-from wheelsched.testing.direct import DirectTransport
 from wheelsched.worker import ResultUnavailable
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.slow]
@@ -84,20 +83,6 @@ async def test_every_node_reports_undecodable_jobs_until_their_snoozes_end(monke
             if reason:
                 scrapes = [await scrape(cluster.face(node)) for node in cluster.nodes]
                 assert sum(each.get("queue_problem_jobs default q undecodable", 0) for each in scrapes) == 1
-
-
-@pytest.mark.parametrize("field", [b"reason", b"unknown_to_an_old_node"])
-async def test_an_older_cluster_snoozes_the_job_without_its_reason(field):
-    class Renaming(DirectTransport):
-        async def call(self, method, path, *, body, **options):
-            return await super().call(method, path, body=body.replace(b"reason", field), **options)
-
-    async with open_test_node(settings={"cluster": {"format_max": 5}}) as node:
-        await node.client.jobs.create("q")
-        await node.advance(s=1)
-        (job,) = await node.client.claim("q", wait_s=0)
-        await AsyncClient(transport=Renaming(node)).release(job.lease_token, delay_s=30, reason="undecodable")
-        assert [(each.outcome, each.error) for each in await node.client.jobs.attempts(job.job_id)] == [("released", None)]
 
 
 async def test_a_result_that_was_not_stored_reads_as_none_unless_it_is_typed():

@@ -1,4 +1,4 @@
-"""Automatic keys follow the place that a node names, and a node of an earlier release never makes a job twice because of them."""
+"""Automatic keys follow the place that a node names."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import pytest
 from wheelsched.client import Backoff, Client, NewJob, places
 from wheelsched.client import transport as transport_module
 from wheelsched.client.transport import Request, Transport
-from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.core.limits import RETRY_KEY_PREFIX
 from wheelsched.core.placed_keys import PLACE_HEADER, PLACE_IN_KEY, format_place, is_placed
 from wheelsched.core.urls import NodeEndpoint
@@ -22,12 +21,11 @@ JOB = {"job_id": "job_1", "queue": "mail", "status": "QUEUED", "fire_at": "2026-
 
 
 class Nodes(Transport):
-    """Nodes in memory that share their jobs. Those in `old` behave as release 0.1.0, and the others name a new place in each response."""
+    """Nodes in memory that share their jobs. Each names a new place in each response, unless it is in `placeless`."""
 
     def __init__(self, *urls: str) -> None:
         super().__init__(urls, timeout_s=1, retries=2, backoff=Backoff())
-        self.old: set[str] = set()
-        self.loses_response = False
+        self.placeless: set[str] = set()
         self.sent: list[tuple[str, list[str]]] = []
         self.created: set[str] = set()
 
@@ -35,21 +33,10 @@ class Nodes(Transport):
         is_batch = request.target.endswith(":batch")
         keys = [job["idempotency_key"] for job in json.loads(request.body)["jobs"]] if is_batch else [request.headers["Idempotency-Key"]]
         self.sent.append((address.url, keys))
-        results = [self._create(address.url, key, "idempotency_key" if is_batch else "Idempotency-Key") for key in keys]
-        if self.loses_response:
-            self.loses_response = False
-            self.old = {A, B}
-            raise OutcomeUnknown("no response")
-        headers = {} if address.url in self.old else {PLACE_HEADER: format_place(0, len(self.sent))}
-        status, body = (200, {"results": results}) if is_batch else (results[0]["status"], results[0].get("problem", JOB))
+        self.created.update(keys)
+        headers = {} if address.url in self.placeless else {PLACE_HEADER: format_place(0, len(self.sent))}
+        status, body = (200, {"results": [{"status": 201, "job": JOB}] * len(keys)}) if is_batch else (201, JOB)
         return status, headers, json.dumps(body).encode()
-
-    def _create(self, url: str, key: str, name: str) -> dict[str, Any]:
-        if url in self.old and " " in key:
-            detail = f"{name} holds ' ' (U+0020); use 1 to 255 visible ASCII characters"
-            return {"status": 400, "problem": {"code": "invalid-request", "detail": detail}}
-        self.created.add(key)
-        return {"status": 201, "job": JOB}
 
     async def pause(self, wait_s: float) -> None:
         pass
@@ -93,39 +80,14 @@ def test_a_long_list_changes_place_with_each_request_and_own_keys_stay() -> None
     assert (nodes.places_used(), nodes.sent[-1][1][-1], len(nodes.created)) == ([{None}, {1}, {2, None}], "mine", 2_002)
 
 
-@both_ways
-def test_a_placed_key_that_an_old_node_rejects_is_replaced_and_the_place_forgotten(create: Create) -> None:
-    nodes = Nodes(A)
-    client = Client(transport=nodes)
-    create(client)
-    nodes.old = {A}
-    create(client)
-    create(client)
-    assert (nodes.places_used(), len(nodes.created)) == ([{None}, {1}, {None}, {None}], 3)
-
-
-@both_ways
-def test_after_a_lost_response_a_rejected_key_is_an_unknown_outcome_and_never_replaced(create: Create) -> None:
-    nodes = Nodes(A, B)
-    client = Client(transport=nodes)
-    create(client)
-    nodes.loses_response = True
-    try:
-        result = create(client)
-    except OutcomeUnknown as error:
-        result = error
-    assert isinstance(result, OutcomeUnknown) and "U+0020" in result.detail
-    assert len(nodes.created) == 2 and len({tuple(keys) for _, keys in nodes.sent[1:]}) == 1
-
-
-@pytest.mark.parametrize(("stay_s", "old", "visited"), [(0, set(), [A, A, B, B, B, A]), (3_600, set(), [A] * 6), (0, {A}, [A] * 6)])
+@pytest.mark.parametrize(("stay_s", "placeless", "visited"), [(0, set(), [A, A, B, B, B, A]), (3_600, set(), [A] * 6), (0, {A}, [A] * 6)])
 def test_a_busy_producer_moves_on_after_a_while_if_its_keys_are_placed(
-    monkeypatch: pytest.MonkeyPatch, stay_s: float, old: set[str], visited: list[str]
+    monkeypatch: pytest.MonkeyPatch, stay_s: float, placeless: set[str], visited: list[str]
 ) -> None:
     monkeypatch.setattr(places, "STAY_JOBS", 3)
     monkeypatch.setattr(places, "STAY_S", stay_s)
     nodes = Nodes(A, B)
-    nodes.old = old
+    nodes.placeless = placeless
     client = Client(transport=nodes)
     for _ in range(6):
         client.jobs.create("mail")

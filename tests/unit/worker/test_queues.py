@@ -114,6 +114,7 @@ def test_a_lasting_400_from_a_proxy_ends_the_worker_as_unavailable(server: FakeS
 def test_a_proxy_that_drops_tls_is_given_a_minute() -> None:
     claimer = Claimer(Lane("shared", ("mail",), 1), ["mail"], strict_order=False)
     error = InvalidRequest("this port requires TLS; use an https:// URL")
+    error.requires_tls = True
     assert not is_invalid_claim(error, "https://proxy")
     assert [claimer.is_hopeless(error, now_s) for now_s in (0, 59, 60)] == [False, False, True]
 

@@ -150,7 +150,7 @@ class _ClusterReader:
         return caller
 
     def _note_token_expiry(self, caller: Document) -> None:
-        if caller.get("lifetime_s", 0) < _TOKEN_LIFETIME_S_MIN:  # A node before 0.9.0 does not send it.
+        if caller.get("lifetime_s", 0) < _TOKEN_LIFETIME_S_MIN:  # It is absent if the token never expires.
             return
         if (expires_at := caller["expires_at"]) and parse_instant(expires_at) - self.found.now_ms <= _TOKEN_WARNING_MS:
             detail = f"the check's token {caller['name']} expires at {expires_at[:19]}Z; replace it with `wheelsched tokens rotate`"

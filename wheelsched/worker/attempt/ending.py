@@ -14,8 +14,9 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.client import Completion
+from wheelsched.leasing.clock import mono_ms
 from wheelsched.worker import outcomes
-from wheelsched.worker.attempt.job import Job, mono_ms
+from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.phases import ShutdownStage
 from wheelsched.worker.outcomes import Fatal, GiveBack, Postponement, Retry, Snooze, SoftTimeout, Stopped, StopReason
 

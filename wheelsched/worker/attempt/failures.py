@@ -150,8 +150,7 @@ class FailureLog:
         limit, used = claimed.max_attempts, claimed.attempt - claimed.attempt_base
 
         def write(dead: bool | None) -> None:
-            # `used` exceeds the limit only if a node before 0.9.0 has left out `attempt_base`. A redrive usually follows a full set.
-            dead = (limit is not None and used % limit == 0) if dead is None else dead
+            dead = (limit is not None and used >= limit) if dead is None else dead
             if dead or warns:
                 _write(claimed, cause, error, dead=dead)
 

@@ -28,7 +28,7 @@ from wheelsched.leasing.retries import send_patiently
 from wheelsched.worker.attempt import hazards
 from wheelsched.worker.attempt.checkpoints import Checkpoints
 from wheelsched.worker.attempt.phases import Phase
-from wheelsched.worker.attempt.state import Link, Signs
+from wheelsched.worker.attempt.state import Signs
 from wheelsched.worker.attempt.step_admission import admit, running_step
 from wheelsched.worker.attempt.steps import RunningStep
 from wheelsched.worker.host.waits import PROGRAMS
@@ -48,9 +48,6 @@ else:  # Before Python 3.13, a type variable cannot have a default at run time.
     P_co = TypeVar("P_co", covariant=True)
 
 T = TypeVar("T")
-
-# Programs from earlier releases also find `Link` and `Signs` here.
-__all__ = ["Job", "Link", "Signs", "mono_ms"]
 
 _OWNABLE: Final = (asyncio.Future, concurrent.futures.Future, threading.Thread, multiprocessing.pool.Pool, *PROGRAMS)
 _OWNING: Final = threading.Lock()

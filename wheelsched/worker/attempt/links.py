@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import Any, Final, Literal, get_args
 
 from wheelsched.client import AsyncClient, Heartbeat, LogLine
-from wheelsched.client.error_facts import needs_newer_format
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.core.job_logs import fitted
 from wheelsched.leasing.report import is_temporary
@@ -31,8 +30,6 @@ JobLogs = Literal["failed", "always", "never"]
 LendSlot = Callable[[Job, frozenset[str], float], None]
 JOB_LOGS: Final[tuple[str, ...]] = get_args(JobLogs)
 
-# A save is retried for as long as the attempt lasts, but only for this long if the cluster's data format is too old for it.
-FORMAT_WAIT_S: Final = 60.0
 LOG_INTERVAL_S: Final = 1.0
 _REFRESH_S_MAX: Final = 1.0
 # Full logs of this many attempts fit into the 1 MiB that proxies commonly allow.
@@ -148,7 +145,7 @@ class ClientLink(LocalLink):
                 waited_s, is_over = self._loop.time() - began_s, signs.phase is Phase.ENDED or job.timed_out
                 # A rejection that outlasts the lease concerns this request alone, so another attempt would repeat the work in vain.
                 is_rejected = error.status < 500 and (is_over or waited_s >= self.lease_s)
-                if not is_temporary(error) or is_rejected or (needs_newer_format(error) and waited_s >= FORMAT_WAIT_S):
+                if not is_temporary(error) or is_rejected or error.required_format is not None:
                     raise
                 if is_over:
                     break

@@ -23,7 +23,8 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
-from wheelsched.worker.attempt.job import Job, mono_ms
+from wheelsched.leasing.clock import mono_ms
+from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.steps import RunningStep
 from wheelsched.worker.host import system, waits
 from wheelsched.worker.host.waits import Waits

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from wheelsched.worker.attempt.job import mono_ms
+from wheelsched.leasing.clock import mono_ms
 from wheelsched.worker.attempt.state import Signs
 from wheelsched.worker.host import system
 from wheelsched.worker.outcomes import SoftTimeout

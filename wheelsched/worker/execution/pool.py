@@ -20,7 +20,8 @@ import structlog
 
 from wheelsched import tracing
 from wheelsched.core.errors import WheelschedError
-from wheelsched.worker.attempt.job import Job, mono_ms
+from wheelsched.leasing.clock import mono_ms
+from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.steps import Steps
 from wheelsched.worker.execution import pool_process
 from wheelsched.worker.execution.handlers import Handler, Running

@@ -14,7 +14,7 @@ import structlog
 from wheelsched.client import AsyncClient, Backoff, ClaimedJob
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
-from wheelsched.worker.attempt.job import mono_ms
+from wheelsched.leasing.clock import mono_ms
 from wheelsched.worker.host.stalls import StallWatch
 from wheelsched.worker.running.attempts import Attempts
 from wheelsched.worker.running.lanes import Claimer, Lane, is_invalid_claim

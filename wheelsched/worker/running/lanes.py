@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from wheelsched.client import ClaimedJob
-from wheelsched.client.error_facts import requires_tls
 from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.worker.tasks.task import Task
 
@@ -124,7 +123,7 @@ class Claimer:
 
 def is_invalid_claim(error: WheelschedError, url: str) -> bool:
     """Return whether a claim failed by the worker's own mistake. A proxy may return a 400 of its own, or forward HTTPS as plain HTTP."""
-    return isinstance(error, InvalidRequest) and not (url.startswith("https:") and requires_tls(error))
+    return isinstance(error, InvalidRequest) and not (url.startswith("https:") and error.requires_tls)
 
 
 def claimers_of(lane: Lane, *, strict_order: bool) -> list[Claimer]:

@@ -16,9 +16,9 @@ import structlog
 from wheelsched.client import AsyncClient, Heartbeat
 from wheelsched.core import distributions
 from wheelsched.core.errors import WheelschedError
+from wheelsched.leasing.clock import mono_ms
 from wheelsched.leasing.retries import LAST_RELEASE_S
 from wheelsched.worker.attempt.hooks import Hooks, pickle_if_possible
-from wheelsched.worker.attempt.job import mono_ms
 from wheelsched.worker.attempt.phases import ShutdownStage
 from wheelsched.worker.attempt.scope import containing_exits
 from wheelsched.worker.execution.handlers import Coroutines, Starter, Threads

@@ -16,7 +16,6 @@ from wheelsched.client import AsyncClient, ClaimedJob, Job, NewJob
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.codec import unseal_or_keep
 from wheelsched.client.codec_repeats import assume_repeat
-from wheelsched.client.error_facts import existing_job_id
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound
 from wheelsched.worker.attempt.hooks import GetLoop, Hooks
 from wheelsched.worker.payloads.checkpoint_codec import as_payload, encoded_part, payload_or_bytes
@@ -63,7 +62,7 @@ class StoredJobs:
     async def original_of(self, client: AsyncClient, new: NewJob, error: IdempotencyKeyReused) -> Job | None:
         """Return the job that has the idempotency key of `new`, if `error` is only due to the encoding. Otherwise return None."""
         may_encode = self._hooks.on_enqueue or self._hooks.has_codec  # The stored job may be from before the codec.
-        if not may_encode or not self._hooks.decoding().around or (job_id := existing_job_id(error)) is None:
+        if not may_encode or not self._hooks.decoding().around or (job_id := error.job_id) is None:
             return None
         try:
             job = await client.jobs.get(job_id)

@@ -3,8 +3,7 @@
 import { encode } from "../codec.js";
 import { sealBytes } from "../envelopes.js";
 import { WheelschedError } from "../error.js";
-import { needsNewerFormat } from "../error-facts.js";
-import { InvalidRequestError, StaleLeaseError } from "../generated/errors.js";
+import { StaleLeaseError } from "../generated/errors.js";
 import type { AttemptInfo, HeartbeatResults } from "../generated/models.js";
 import { performance, sleep } from "../real-time.js";
 import { bodyOf, segment, type Transport } from "../transport.js";
@@ -15,8 +14,6 @@ import { isTemporary, RETRY_INTERVAL_MS } from "./retries.js";
 export type LogOwner = Pick<Attempt, "token" | "log">;
 export type Release = { delayS?: number | undefined; reason?: "undecodable" | undefined };
 
-// A save is retried for as long as the attempt lasts, but only for this long if the cluster's data format is too old for it.
-const FORMAT_WAIT_MS = 60_000;
 // Full logs of this many attempts fit into the 1 MiB that proxies commonly allow.
 const LOGS_PER_REQUEST = 10;
 const LOG_TIMEOUT_S = 2;
@@ -45,7 +42,7 @@ export async function store(transport: Transport, attempt: Attempt, leaseS: numb
         break;
       }
       const waitedMs = performance.now() - beganMs;
-      if (!isTemporary(error) || (needsNewerFormat(error) && waitedMs >= FORMAT_WAIT_MS)) throw error;
+      if (!isTemporary(error) || error.requiredFormat !== undefined) throw error;
       // A rejection that outlasts the lease concerns this request alone, so another attempt would repeat the work in vain.
       if (error.status < 500 && (waitedMs >= leaseS * 1000 || attempt.stopReason === "timeout")) throw error;
       await sleep(RETRY_INTERVAL_MS);
@@ -56,13 +53,8 @@ export async function store(transport: Transport, attempt: Attempt, leaseS: numb
 
 /** Returns a job to its queue without using up an attempt. */
 export async function release(transport: Transport, token: string, { delayS, reason }: Release, signal: AbortSignal): Promise<void> {
-  try {
-    const body = delayS ? encode({ delayS, reason }) : undefined;
-    await transport.call("POST", `/v1/attempts/${segment(token)}:release`, { body, signal });
-  } catch (error) {
-    if (!(reason && error instanceof InvalidRequestError)) throw error;
-    await release(transport, token, { delayS }, signal); // Nodes before 0.6.0 reject a reason.
-  }
+  const body = delayS ? encode({ delayS, reason }) : undefined;
+  await transport.call("POST", `/v1/attempts/${segment(token)}:release`, { body, signal });
 }
 
 /**

@@ -6,7 +6,6 @@
 
 import { backoffMs } from "../backoff.js";
 import { WheelschedError } from "../error.js";
-import { requiresTls } from "../error-facts.js";
 import { CLAIM_JOBS_MAX } from "../generated/limits.js";
 import type { Claimed, ClaimedJobInfo } from "../generated/models.js";
 import { clearTimeout, setImmediate, setTimeout } from "../real-time.js";
@@ -173,7 +172,7 @@ export class Claimer {
   #isHopeless(error: unknown): boolean {
     if (!(error instanceof WheelschedError)) return true; // The client is closed.
     // A proxy may return a 400 of its own, or forward HTTPS as plain HTTP. Only the worker's own mistake is final.
-    const hasLostTls = this.#transport.url.startsWith("https:") && requiresTls(error);
+    const hasLostTls = this.#transport.url.startsWith("https:") && error.requiresTls;
     if (error.code === "invalid-request" && !hasLostTls) return true;
     const limitS = REJECTED_S_MAX[error.status];
     if (limitS === undefined) {

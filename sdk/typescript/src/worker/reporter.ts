@@ -112,7 +112,7 @@ export class Reporter {
     if (!(result instanceof WheelschedError) || result.code === "stale-lease" || result.code === "not-found") {
       this.#finish(report, result);
     } else if (isUnacceptable(result) && report.outcome.withoutLog) {
-      // A node of an earlier release knows no logs, and a proxy may allow only smaller requests.
+      // A proxy may allow only smaller requests.
       report.outcome = report.outcome.withoutLog;
       this.#enqueue(this.#retries, report);
     } else if (isUnacceptable(result) && !report.isReduced) {
