@@ -1,6 +1,6 @@
 """Builds the Python reference from the SDK's docstrings. `make generate` writes it.
 
-The page has the exported names and every SDK class that their signatures lead to. It omits whatever is defined in an `earlier.py`.
+The page has the exported names and every SDK class that their signatures lead to.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ MODULES = {
     "core.errors": "Errors",
 }
 SDK = tuple(f"wheelsched.{name}" for name in MODULES)
-# Exported only for earlier releases, or reachable but not for users.
-OMITTED = {"START_MS", "BY_CODE", "from_problem", "body", "Repeat", "Transport", "Calls", "Kind", "Producer", "Signs", "_Told"}
+# Reachable, but not for users.
+OMITTED = {"BY_CODE", "from_problem", "body", "Repeat", "Transport", "Calls", "Kind", "Producer", "Signs", "_Told"}
 OMITTED |= {"HandlerTypes", "RetryRules"}
 NOT_CONSTRUCTED = {"wheelsched.worker.tasks.task.Task", "wheelsched.worker.attempt.job.Job", "wheelsched.worker.tasks.function.Function"}
 HEAD = """\
@@ -72,7 +72,7 @@ def entries(module: Any) -> Iterator[tuple[str, Any]]:
 
 def is_sdk(value: Any) -> bool:
     module = getattr(value, "__module__", None) or ""
-    return module.startswith(SDK) and not module.endswith(".earlier") and getattr(value, "__name__", "") not in OMITTED
+    return module.startswith(SDK) and getattr(value, "__name__", "") not in OMITTED
 
 
 def mentioned(value: Any) -> Iterator[type]:

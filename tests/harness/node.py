@@ -1,21 +1,29 @@
-"""A single in-memory node on a virtual clock, for tests below the HTTP API that use commands, rows, binary ids and milliseconds.
-
-The methods for that are in `wheelsched/testing/earlier.py`, because the first release made them public.
-"""
+"""A single in-memory node on a virtual clock, for tests below the HTTP API that use commands, rows, binary ids and milliseconds."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from typing import Any
 
 from msgspec.structs import replace
 
+from tests.harness.direct_node import START_MS, DirectNode
 from wheelsched.core.settings import Settings
-from wheelsched.testing.earlier import START_MS
-from wheelsched.testing.node import TestNode as DirectNode
-from wheelsched.testing.node import open_test_node, settings_of
+from wheelsched.testing.node import settings_of
 
 __all__ = ["START_MS", "DirectNode", "make_settings", "open_test_node"]
+
+
+@asynccontextmanager
+async def open_test_node(**options: Any) -> AsyncIterator[DirectNode]:
+    """Start a `DirectNode` for the duration of an `async with` block."""
+    node = DirectNode(**options)
+    await node.open()
+    try:
+        yield node
+    finally:
+        await node.close()
 
 
 def make_settings(given: Mapping[str, Mapping[str, Any]] | None = None, *, ready_queue_max: int | None = None) -> Settings:

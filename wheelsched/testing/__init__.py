@@ -59,16 +59,14 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from wheelsched.testing.clock import SteppedClock
-    from wheelsched.testing.earlier import START_MS
     from wheelsched.testing.node import TestNode, open_test_node
     from wheelsched.testing.perform import Ended, perform
     from wheelsched.testing.sync import SyncTestNode
 
-__all__ = ["START_MS", "Ended", "SteppedClock", "SyncTestNode", "TestNode", "open_test_node", "perform"]
+__all__ = ["Ended", "SteppedClock", "SyncTestNode", "TestNode", "open_test_node", "perform"]
 
 _MODULES = {
     "SteppedClock": "clock",
-    "START_MS": "earlier",
     "TestNode": "node",
     "open_test_node": "node",
     "Ended": "perform",

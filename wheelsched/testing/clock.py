@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from wheelsched.testing.earlier import EarlierClock
+from wheelsched.runtime.clock import VirtualClock
 
 
-class SteppedClock(EarlierClock):
+class SteppedClock(VirtualClock):
     """The virtual clock of a `TestNode`, starting at `start_ms` in Unix milliseconds.
 
     Tests normally use `TestNode.advance` instead, which also lets the node process what becomes due.

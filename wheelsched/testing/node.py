@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, NoReturn, TypeVar, Unpack
+from typing import Any, Final, NoReturn, TypeVar
 
 import msgspec
 
@@ -30,7 +30,6 @@ from wheelsched.store.memory import MemoryStore
 from wheelsched.store.object_store import ObjectStore
 from wheelsched.testing.clock import SteppedClock
 from wheelsched.testing.direct import DirectTransport, Gone
-from wheelsched.testing.earlier import EarlierAdvanceOptions, EarlierNodeOptions, EarlierStepOptions, EarlierTestNode, check_options
 from wheelsched.testing.perform import Ended, run_attempt
 from wheelsched.worker import App
 from wheelsched.worker.attempt.links import ClientLink
@@ -56,12 +55,7 @@ T = TypeVar("T")
 
 @asynccontextmanager
 async def open_test_node(
-    *,
-    seed: int = 0,
-    start: datetime | str = START,
-    settings: Settings | Mapping[str, Mapping[str, Any]] | None = None,
-    serve: bool = False,
-    **earlier: Unpack[EarlierNodeOptions],
+    *, seed: int = 0, start: datetime | str = START, settings: Settings | Mapping[str, Mapping[str, Any]] | None = None, serve: bool = False
 ) -> AsyncIterator[TestNode]:
     """Start a `TestNode` for the duration of an `async with` block.
 
@@ -71,7 +65,7 @@ async def open_test_node(
         settings: Settings in the structure of the configuration file, as in `{"scheduler": {"horizon_s": 60}}`.
         serve: Also listen for HTTP on a free loopback port, at `url`.
     """
-    node = TestNode(seed=seed, start=start, settings=settings, serve=serve, **earlier)
+    node = TestNode(seed=seed, start=start, settings=settings, serve=serve)
     await node.open()
     try:
         yield node
@@ -79,7 +73,7 @@ async def open_test_node(
         await node.close()
 
 
-class TestNode(EarlierTestNode):
+class TestNode:
     """A real node that runs in memory, on a clock that only the test moves. Create one with `open_test_node`.
 
     Its `client` attribute is an `AsyncClient` that reaches the whole API without a socket. Its `clock` is a `SteppedClock`.
@@ -100,11 +94,9 @@ class TestNode(EarlierTestNode):
         start: datetime | str = START,
         settings: Settings | Mapping[str, Mapping[str, Any]] | None = None,
         serve: bool = False,
-        **earlier: Unpack[EarlierNodeOptions],
     ) -> None:
         self.settings = settings if isinstance(settings, Settings) else settings_of(settings)
-        self.clock = SteppedClock(earlier.get("start_ms", _ms_of(start)))
-        super().__init__(self.clock, earlier)
+        self.clock = SteppedClock(_ms_of(start))
         self.rng = random.Random(seed)
         self.store = MemoryStore(fatal=_fail)
         self.restart_count = 0
@@ -169,9 +161,7 @@ class TestNode(EarlierTestNode):
             self._port = self._server.port
 
     async def _open_node(self) -> Node:
-        return await open_alone(
-            self.settings, store=self.store, clock=self.clock, rng=self.rng, read_zones=self.read_zones, archive_line=archive_line
-        )
+        return await open_alone(self.settings, store=self.store, clock=self.clock, rng=self.rng, archive_line=archive_line)
 
     async def _wait_loaded(self) -> None:
         while not self.node.dispatcher.is_loaded:  # noqa: ASYNC110  # each turn of the loop reads on
@@ -244,34 +234,26 @@ class TestNode(EarlierTestNode):
 
     # Time.
 
-    async def advance(self, *, s: Seconds = 0.0, to: datetime | str | int | None = None, **earlier: Unpack[EarlierAdvanceOptions]) -> int:
+    async def advance(self, *, s: Seconds = 0.0, to: datetime | str | int | None = None) -> int:
         """Move the clock forward and return the new time in Unix milliseconds. Timers on the way fire in order, each at its own time.
 
         Args:
             s: How many seconds to advance.
             to: The time to advance to, instead of `s`.
         """
-        check_options(earlier, EarlierAdvanceOptions)
-        to_ms = self.now_ms + round(seconds(s) * 1000) + earlier.get("ms", 0) if to is None else _ms_of(to)
-        if before_deciding := earlier.get("before_deciding"):
-            if to_ms > self.now_ms + 1:
-                await self._advance_to(to_ms - 1)
-            self.clock.advance_to(to_ms)
-            await before_deciding()
-        await self._advance_to(to_ms)
-        return self.now_ms
+        await self.while_running(self.node.time_travel.advance(self._target_ms(s, to)))
+        return self.clock.wall_ms()
 
-    async def _advance_to(self, to_ms: int) -> None:
-        await self.while_running(self.node.time_travel.advance(to_ms))
+    def _target_ms(self, s: Seconds, to: datetime | str | int | None) -> int:
+        return self.clock.wall_ms() + round(seconds(s) * 1000) if to is None else _ms_of(to)
 
     async def settle(self) -> None:
         """Process everything that is due now, without moving the clock."""
         await self.while_running(self.node.time_travel.settle())
 
-    async def step_wall_clock(self, *, s: float = 0.0, **earlier: Unpack[EarlierStepOptions]) -> None:
+    async def step_wall_clock(self, *, s: float = 0.0) -> None:
         """Set the wall clock forward by `s` seconds, or back if negative, as NTP might. Then settle. Monotonic time does not move."""
-        check_options(earlier, EarlierStepOptions)
-        self.clock.step_wall(ms=round(s * 1000) + earlier.get("ms", 0))
+        self.clock.step_wall(ms=round(s * 1000))
         await self.settle()
 
     # Work.

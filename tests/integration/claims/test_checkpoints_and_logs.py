@@ -260,7 +260,7 @@ async def test_a_backup_has_the_checkpoint_the_log_and_the_acknowledgement(tmp_p
         paths = [(await leave_data(Callers(node), token=None))[0] for _ in range(4)]
         manifest = await back_up(node, tmp_path / "b")
     assert verify(tmp_path / "b") == (manifest, [])
-    async with restored_node(tmp_path / "b", now_ms=node.now_ms, settings={"cluster": {"group_count": group_count}}) as again:
+    async with restored_node(tmp_path / "b", now_ms=node.clock.wall_ms(), settings={"cluster": {"group_count": group_count}}) as again:
         await again.advance(s=60)
         callers = Callers(again)
         for path in paths:

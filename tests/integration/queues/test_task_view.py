@@ -209,7 +209,7 @@ async def test_after_a_restore_dead_letters_keep_their_tasks_and_the_counts_begi
         await run(node, "send", "fatal_failure", count=2, error="KeyError: 7")
         await node.client.jobs.create("q", labels={"task": "resize"})
         await back_up(node, tmp_path / "backup")
-        now_ms = node.now_ms
+        now_ms = node.clock.wall_ms()
     async with restored_node(tmp_path / "backup", now_ms=now_ms) as node:
         assert [(group.task, group.jobs) for group in (await node.client.dead_letters.errors()).groups] == [("send", 2)]
         (job,) = await node.client.claim("q")

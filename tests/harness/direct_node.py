@@ -1,7 +1,6 @@
-"""Names from the first release's test node, kept so that tests written against it still run. New tests use `node.client`.
+"""`DirectNode`: a `TestNode` with methods that work below HTTP.
 
-These methods work below HTTP: they take and return the node's own commands and rows, with ids as bytes and times in milliseconds. The
-field names of those rows are therefore public. The project's own tests use these methods too.
+They take and return the node's own commands and rows, with ids as bytes and times in milliseconds.
 """
 
 from __future__ import annotations
@@ -9,14 +8,17 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import hashlib
-from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, TypedDict, TypeVar
+from datetime import datetime
+from typing import Any, TypeVar
 
 import msgspec
 
+from wheelsched.api.codec.job_history import archive_line
+from wheelsched.client.durations import Seconds
 from wheelsched.core.errors import BY_CODE, NotFound, WheelschedError
 from wheelsched.core.ids import CreationSequenceCounter, keyed_job_id
+from wheelsched.core.instants import format_instant
 from wheelsched.cron import ZoneData, jitter_of
 from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.commands import AnyCommand, Cancel, Create, DiscardJob, Redrive, ReleaseLease, Reply, RunNow, UpdateJob
@@ -24,9 +26,10 @@ from wheelsched.model.rows import AttemptRow, ClaimedJob, JobSpec, JobState, Que
 from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, SkipRow
 from wheelsched.model.states import Outcome, Priority, Status
 from wheelsched.node import Node
-from wheelsched.runtime.clock import VirtualClock
+from wheelsched.node.build import open_alone
 from wheelsched.scheduler.running.leases import HeartbeatReply
 from wheelsched.services.result_types import BackfillCounts, JobFilter, JobRecord, QueueView, ScheduleRecord
+from wheelsched.testing.node import TestNode
 
 START_MS = 1_767_413_106_007  # 2026-01-03T04:05:06.007Z: every field of a date differs
 TENANT = "default"
@@ -34,37 +37,12 @@ TENANT = "default"
 T = TypeVar("T")
 
 
-class EarlierNodeOptions(TypedDict, total=False):
-    """`start_ms` is `start` in Unix milliseconds. `read_zones` supplies other time zone data, and is called at each start."""
-
-    start_ms: int
-    read_zones: Callable[[], ZoneData] | None
-
-
-class EarlierStepOptions(TypedDict, total=False):
-    """`ms` is added to `s`."""
-
-    ms: int
-
-
-class EarlierAdvanceOptions(EarlierStepOptions, total=False):
-    """`before_deciding` is awaited when the clock reaches the new time, before anything that is due at that time fires."""
-
-    before_deciding: Callable[[], Awaitable[object]] | None
-
-
-def check_options(options: Mapping[str, object], known: type) -> None:
-    """Raise TypeError for a misspelled keyword, which `**earlier` would otherwise swallow."""
-    if unknown := sorted(options.keys() - known.__annotations__.keys()):
-        raise TypeError(f"unexpected keyword argument {unknown[0]!r}")
-
-
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class EarlierQueueView(QueueView):
+class TenantQueueView(QueueView):
     tenant: str
 
     @classmethod
-    def of(cls, view: QueueView, tenant: str) -> EarlierQueueView:
+    def of(cls, view: QueueView, tenant: str) -> TenantQueueView:
         return cls(tenant=tenant, **{field.name: getattr(view, field.name) for field in dataclasses.fields(view)})
 
     @property
@@ -76,32 +54,48 @@ class EarlierQueueView(QueueView):
         return self.lateness[1] if self.lateness else None
 
 
-class EarlierClock(VirtualClock):
-    @property
-    def sleeper_count(self) -> int:
-        return sum(not woken.done() for _, _, woken in self._sleepers)
+class DirectNode(TestNode):
+    """To name a job, pass its id or what `create`, `claim` or `get` returned.
 
+    `start_ms` is `start` in Unix milliseconds. `read_zones` supplies other time zone data, and is called at each start.
+    """
 
-class EarlierTestNode(ABC):
-    """The base of `TestNode`. To name a job, pass its id or what `create`, `claim` or `get` returned."""
-
-    def __init__(self, clock: VirtualClock, options: EarlierNodeOptions) -> None:
-        check_options(options, EarlierNodeOptions)
+    def __init__(self, *, start_ms: int | None = None, read_zones: Callable[[], ZoneData] | None = None, **options: Any) -> None:
+        super().__init__(**options if start_ms is None else {**options, "start": format_instant(start_ms)})
         self.tenant = TENANT
-        self.read_zones = options.get("read_zones")
-        self._clock = clock
-        self._orders = CreationSequenceCounter(clock)
+        self.read_zones = read_zones
+        self._orders = CreationSequenceCounter(self.clock)
 
-    @property
-    @abstractmethod
-    def node(self) -> Node: ...
+    async def _open_node(self) -> Node:
+        return await open_alone(
+            self.settings, store=self.store, clock=self.clock, rng=self.rng, read_zones=self.read_zones, archive_line=archive_line
+        )
 
-    @abstractmethod
-    async def while_running(self, call: Awaitable[T]) -> T: ...
+    # Time.
 
     @property
     def now_ms(self) -> int:
-        return self._clock.wall_ms()
+        return self.clock.wall_ms()
+
+    async def advance(
+        self,
+        *,
+        s: Seconds = 0.0,
+        to: datetime | str | int | None = None,
+        ms: int = 0,
+        before_deciding: Callable[[], Awaitable[object]] | None = None,
+    ) -> int:
+        """`ms` is added to `s`. `before_deciding` is awaited at the new time, before anything that is due at that time fires."""
+        to_ms = self._target_ms(s, to) + ms
+        if before_deciding:
+            if to_ms > self.now_ms + 1:
+                await super().advance(to=to_ms - 1)
+            self.clock.advance_to(to_ms)
+            await before_deciding()
+        return await super().advance(to=to_ms)
+
+    async def step_wall_clock(self, *, s: float = 0.0, ms: int = 0) -> None:
+        await super().step_wall_clock(s=s + ms / 1000)
 
     # Jobs.
 
@@ -290,21 +284,20 @@ class EarlierTestNode(ABC):
 
     # Queues.
 
-    async def queue(self, name: str = "default") -> EarlierQueueView:
+    async def queue(self, name: str = "default") -> TenantQueueView:
         view = await self.node.queues.view(self.tenant, name)
         if view is None:
             raise NotFound(f"no queue {name}")
-        return EarlierQueueView.of(view, self.tenant)
+        return TenantQueueView.of(view, self.tenant)
 
     async def depth(self, name: str = "default") -> dict[str, tuple[int, int, int]]:
         """Jobs by status and priority (critical, default, bulk), statuses without any left out."""
         return {status.name: counts for status, counts in (await self.queue(name)).depth.items() if any(counts)}
 
-    async def put_queue(self, name: str = "default", **settings: Any) -> EarlierQueueView:
+    async def put_queue(self, name: str = "default", **settings: Any) -> TenantQueueView:
         """Replace its settings: fields of `QueueSettings`."""
-        settings.pop("paused", None)  # it was a field of the row, but putting a queue never changed it
         row = QueueSettings(**settings)
-        return EarlierQueueView.of(await self.while_running(self.node.queues.put(self.tenant, name, row)), self.tenant)
+        return TenantQueueView.of(await self.while_running(self.node.queues.put(self.tenant, name, row)), self.tenant)
 
     async def pause(self, name: str = "default") -> None:
         await self.while_running(self.node.queues.pause(self.tenant, name, True))
