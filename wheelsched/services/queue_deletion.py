@@ -6,7 +6,7 @@ between is kept, and the queue then exists again with default settings, just as 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import aclosing
 from typing import Final
 
@@ -26,7 +26,7 @@ from wheelsched.runtime.pacer import paced, paced_writes
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queues import QueueService
-from wheelsched.services.result_types import JobFilter
+from wheelsched.services.result_types import JobFilter, QueueView
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
@@ -40,6 +40,7 @@ JOBS_SCANNED_MAX = 200_000
 _FLOW: Final = "flow "
 
 QUEUE_USER: Final[Rpc[str]] = Rpc("queue_schedule", tuple[str, str, list[int]], str, is_safe=True)
+QUEUE_SCHEDULE: Final[Rpc[str]] = Rpc("queue_led_schedule", tuple[str, str], str, is_safe=True)
 QUEUE_LEFTOVERS: Final[Rpc[list[int]]] = Rpc("queue_leftovers", tuple[str, str, list[int]], list[int], is_safe=True)
 
 
@@ -52,6 +53,7 @@ class QueueDeleter:
         self._jobs = jobs
         self._leaders = leaders
         leaders.serve(QUEUE_USER, self._find_user)
+        leaders.serve(QUEUE_SCHEDULE, self._find_led_schedule)
         leaders.serve(QUEUE_LEFTOVERS, self._groups_with_leftovers)
 
     async def delete(self, tenant: str, queue: str, author: AuditAuthor, *, sees_all_queues: bool = True) -> None:
@@ -59,31 +61,29 @@ class QueueDeleter:
 
         The error names a schedule or a flow only if the caller `sees_all_queues`, because either may belong to another queue.
         """
-        await self._check_unused(tenant, queue, sees_all_queues)
+        view = await self._view(tenant, queue)
+        if any(map(any, view.depth.values())):
+            # The jobs may be a schedule's runs, which would come back. The costly search for a flow is not needed for a refusal.
+            _reject_users(queue, (await self._leaders.ask_everyone(QUEUE_SCHEDULE, tenant, queue)).values(), sees_all_queues)
+        else:
+            _reject_users(queue, await self._leaders.ask_all(QUEUE_USER, lambda groups: (tenant, queue, groups)), sees_all_queues)
+        _check_unused(view)
         await self._wipe(tenant, queue)
+        _check_unused(await self._view(tenant, queue))  # jobs, workers or settings may have arrived meanwhile
         reply = await self._leaders.propose_meta(DropQueue(tenant, queue, author))
         if reply.refusal:
             raise refusal(reply)
 
-    async def _check_unused(self, tenant: str, queue: str, sees_all_queues: bool) -> None:
+    async def _view(self, tenant: str, queue: str) -> QueueView:
         view = await self._queues.view(tenant, queue)
         if view is None:
             raise NotFound(f"queue {queue} not found")
-        if names := [name for name in await self._leaders.ask_all(QUEUE_USER, lambda groups: (tenant, queue, groups)) if name]:
-            if schedules := [name for name in names if not name.startswith(_FLOW)]:
-                user = f"schedule {min(schedules)}" if sees_all_queues else "a schedule"
-                raise QueueInUse(f"{user} creates jobs in queue {queue}; delete the schedule or change its queue first")
-            user = min(names) if sees_all_queues else "a flow"
-            raise QueueInUse(f"{user} has a task in queue {queue}; wait until the flow has finished, or cancel it first")
-        if jobs := [f"{sum(counts):,} {status.name}" for status, counts in view.depth.items() if any(counts)]:
-            raise QueueInUse(f"queue {queue} still has jobs ({', '.join(jobs)}); cancel the unfinished ones, then discard all of them")
-        if view.load.waiting_workers:
-            raise QueueInUse(f"workers are polling queue {queue} and would create it again; stop them first")
-        if view.settings.private:
-            raise QueueInUse(
-                f"queue {queue} is private, and deleting it would reveal the errors in its events and the payloads of flows with tasks "
-                "in it; to delete it anyway, turn `private` off first"
-            )
+        return view
+
+    async def _find_led_schedule(self, tenant: str, queue: str) -> str:
+        leaders = self._leaders
+        led = [group for group in range(leaders.group_count) if leaders.leader_of(group) == leaders.own_id]
+        return await self._find_schedule(tenant, queue, led)
 
     async def _find_user(self, tenant: str, queue: str, groups: Sequence[int]) -> str:
         return await self._find_schedule(tenant, queue, groups) or await self._find_flow(tenant, queue, groups)
@@ -143,3 +143,26 @@ class QueueDeleter:
             return has_tombstones or self._store.get(keys.META, last_start_key(group, tenant, queue)) is not None
 
         return list(filter(has_rows, groups))
+
+
+def _reject_users(queue: str, found: Iterable[str], sees_all_queues: bool) -> None:
+    """Raise `QueueInUse` if any leader has found a schedule or a flow that uses the queue."""
+    if names := [name for name in found if name]:
+        if schedules := [name for name in names if not name.startswith(_FLOW)]:
+            user = f"schedule {min(schedules)}" if sees_all_queues else "a schedule"
+            raise QueueInUse(f"{user} creates jobs in queue {queue}; delete the schedule or change its queue first")
+        user = min(names) if sees_all_queues else "a flow"
+        raise QueueInUse(f"{user} has a task in queue {queue}; wait until the flow has finished, or cancel it first")
+
+
+def _check_unused(view: QueueView) -> None:
+    queue = view.name
+    if jobs := [f"{sum(counts):,} {status.name}" for status, counts in view.depth.items() if any(counts)]:
+        raise QueueInUse(f"queue {queue} still has jobs ({', '.join(jobs)}); cancel the unfinished ones, then discard all of them")
+    if view.load.waiting_workers:
+        raise QueueInUse(f"workers are polling queue {queue} and would create it again; stop them first")
+    if view.settings.private:
+        raise QueueInUse(
+            f"queue {queue} is private, and deleting it would reveal the errors in its events and the payloads of flows with tasks "
+            "in it; to delete it anyway, turn `private` off first"
+        )

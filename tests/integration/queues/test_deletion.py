@@ -193,3 +193,20 @@ async def test_a_new_queue_does_not_inherit_the_strict_rate_of_a_deleted_one(nod
             await cluster.call(1, "POST", f"/v1/jobs/{job['job_id']}:discard", {"finished": True})
             await asyncio.sleep(1)
             await cluster.call(1, "DELETE", "/v1/queues/q")
+
+
+async def test_a_job_that_arrives_during_the_search_for_flows_keeps_the_queue_and_its_pause(monkeypatch):
+    async with open_test_node() as node:
+        searches = []
+
+        async def find_flow(*_arguments):
+            searches.append(await node.client.jobs.create("mail"))
+            return ""
+
+        monkeypatch.setattr(node.node.queue_deleter, "_find_flow", find_flow)
+        await node.client.queues.pause("mail")
+        for _ in range(2):
+            with pytest.raises(QueueInUse, match="1 QUEUED"):
+                await node.client.queues.delete("mail")
+        assert len(searches) == 1, "a queue that has jobs is kept without a search"
+        assert not await node.client.claim("mail")
