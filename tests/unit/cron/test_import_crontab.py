@@ -301,3 +301,9 @@ def test_the_machines_own_time_zone_is_settled_by_the_zone_option(line: str) -> 
     text = f"{line}\n0 9 * * * backup\n"
     assert only(read_crontab(text, the_settings(zone="Asia/Tokyo"))).time_zone == "Asia/Tokyo"
     assert "--zone" in refusal(read_crontab(text, the_settings()))
+
+
+def test_an_entry_below_too_many_variables_is_rejected():
+    plan = read_crontab("".join(f"NAME_{number}=x\n0 * * * * /bin/task{number}\n" for number in range(201)), the_settings())
+    assert len(plan.schedules) == 200
+    assert [problem.what for problem in plan.problems] == ["201 variables are set above this entry, but the limit is 200"]

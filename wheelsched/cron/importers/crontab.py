@@ -43,6 +43,8 @@ _ACCOUNT: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,31}\$?")
 # so a run that is less than a minute late still starts.
 _MISSED_RUNS: Final = {"policy": "run_latest", "starting_deadline_s": 60}
 _NUMBERED: Final = re.compile(r"(?P<first>(?:.*-)?[0-9a-f]{8})-\d+")
+# Every entry gets a copy of all the variables above it.
+VARIABLES_MAX: Final = 200
 _SLUG_WORDS_MAX: Final = 4
 _SLUG_LENGTH_MAX: Final = 48
 # Commands that often come before the main one, as in `cd /srv/shop && ./manage.py cleanup`.
@@ -247,6 +249,11 @@ def _add_entry(collector: ImportPlanBuilder, reading: _ParserState, place: str, 
     warnings += _command_warnings(user, command, stdin)
     payload: dict[str, Any] = {"command": command}
     payload |= {name: value for name, value in (("stdin", stdin), ("user", user)) if value is not None}
+    if len(reading.env) > VARIABLES_MAX:
+        raise ImportEntryRejected(
+            f"{len(reading.env):,} variables are set above this entry, but the limit is {VARIABLES_MAX}",
+            "set a variable that only one command needs in that command, or move them to a file that the commands read",
+        )
     if reading.env:
         payload["env"] = dict(reading.env)
     collector.add(
