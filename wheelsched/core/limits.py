@@ -24,6 +24,7 @@ LEASE_S_MIN, LEASE_S_MAX = 1, 43_200
 WAIT_S_MAX = 60
 # Requests that wait for a job's result or a broadcast on one node. Each may be a call to a peer, which accepts 10,000 at once.
 RESULT_WAITS_MAX = 5_000
+FEED_WAITS_MAX = 5_000  # requests that wait for events on one node
 RATE_PER_S_MIN = 0.0000115  # one per day, rounded down so that 0.0000115 and 0.0000116 are both accepted
 RATE_BURST_MAX = 1_000_000
 RATE_PER_KEY_PER_S_MAX = 1_000  # a key's starts are at least a millisecond apart

@@ -59,6 +59,7 @@ from wheelsched.services.events.alerts import QueueProblemMonitor
 from wheelsched.services.events.maintenance import EventFeedMaintenance
 from wheelsched.services.events.reader import EventFeedReader
 from wheelsched.services.events.sinks import SinkService
+from wheelsched.services.events.watcher import EventFeedWatcher
 from wheelsched.services.fan_out import ChildLister
 from wheelsched.services.forecast import ForecastService
 from wheelsched.services.jobs import JobService
@@ -251,6 +252,7 @@ class NodeComponents:
 
         # Events.
         self.feed = EventFeedReader(store, replicas, leaders, clock)
+        self.feed_watcher = EventFeedWatcher(self.feed, replicas, leaders)
         self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
         self.broadcasts = BroadcastService(leaders, clock, rng, lambda: self.upgrade.format)
         alerts = QueueProblemMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
@@ -288,6 +290,7 @@ class NodeComponents:
             "backups": self.continuous_backups.run,
             "requested backups": self.detached_backups.run,
             "sinks": self.sinks.run,
+            "feed readers": self.feed_watcher.run,
             "broadcasts": self.broadcasts.run,
             "files": self.files.run,
             "access": self.access.run,
@@ -354,6 +357,8 @@ class NodeComponents:
         if self._started:
             self.dispatcher.on_effects(group, effects)
             self.sinks.on_effects(group, effects)
+            if self.feed_watcher.activity:
+                self.feed_watcher.on_effects(group, effects)
             if self.results.waiters:
                 self.results.on_effects(effects)
             if group == keys.META_GROUP:
@@ -384,6 +389,7 @@ class NodeComponents:
             self.dispatcher.unlead(group)
             self.zones.on_follow(group)
             self.sinks.on_follow(group)
+            self.feed_watcher.on_follow(group)
             self.results.on_follow(group)
             self.broadcasts.on_follow(group)
         self._on_leadership_changed()

@@ -1,15 +1,15 @@
-"""Lets a request wait at a group's leader for something to happen, such as the end of a job or a broadcast."""
+"""Lets a request wait for something to happen, such as the end of a job, a broadcast or an event."""
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
 from wheelsched.api.context.request import Request
-from wheelsched.api.context.shared_state import SharedHttpHandlerState
 from wheelsched.core import limits
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.services.tenants.auth import AccessControl
@@ -21,11 +21,24 @@ _WAIT_RETRY_S: Final = 0.25
 
 
 async def wait_at_leader(access: AccessControl, request: Request, wait: Callable[[int], Awaitable[None]], wait_s: float) -> None:
+    """Wait for a job's result or a broadcast, as `_wait` does. A node allows at most `RESULT_WAITS_MAX` such requests."""
+    remedy = "follow the event feed for results"
+    with _count_wait(request.shared.result_waits, limits.RESULT_WAITS_MAX, request.tenant, "results or broadcasts", remedy):
+        await _wait(access, request, wait, wait_s)
+
+
+async def wait_for_events(access: AccessControl, request: Request, wait: Callable[[int], Awaitable[None]], wait_s: float) -> None:
+    """Wait for the event feed, as `_wait` does. A node allows at most `FEED_WAITS_MAX` such requests."""
+    with _count_wait(request.shared.feed_waits, limits.FEED_WAITS_MAX, request.tenant, "events", "let one reader follow several queues"):
+        await _wait(access, request, wait, wait_s)
+
+
+async def _wait(access: AccessControl, request: Request, wait: Callable[[int], Awaitable[None]], wait_s: float) -> None:
     """Run `wait(wait_ms)` for up to `wait_s`, and then check that the caller's token is still valid.
 
     `AccessControl.end_polls` ends the wait early if the caller's token is revoked, or if this node stops or loses contact with leaders.
     """
-    with _count_wait(request.shared, request.tenant), suppress(TimeoutError):
+    with suppress(TimeoutError):
         async with asyncio.timeout(None) as scope:
             access.polls[scope] = request.caller
             try:
@@ -40,17 +53,16 @@ async def wait_at_leader(access: AccessControl, request: Request, wait: Callable
 
 
 @contextmanager
-def _count_wait(shared: SharedHttpHandlerState, tenant: str) -> Iterator[None]:
-    """Count the request as waiting while the block runs. A node allows at most `RESULT_WAITS_MAX` such requests.
+def _count_wait(counts: Counter[str], limit: int, tenant: str, awaited: str, remedy: str) -> Iterator[None]:
+    """Count the request as waiting while the block runs.
 
     Raise `Unavailable` if the tenant already has at least as many waiting requests as the node has room left for. One tenant can thus use
     at most half of the limit.
     """
-    counts = shared.result_waits
-    if counts[tenant] >= limits.RESULT_WAITS_MAX - counts.total():
+    if counts[tenant] >= limit - counts.total():
         raise Unavailable(
-            f"{counts[tenant]:,} requests of this tenant already wait for results or broadcasts on this node, which is the limit; retry "
-            "shortly, or follow the event feed for results",
+            f"{counts[tenant]:,} requests of this tenant already wait for {awaited} on this node, which is the limit; retry shortly, or "
+            f"{remedy}",
             retry_after_s=1,
         )
     counts[tenant] += 1

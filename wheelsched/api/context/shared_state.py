@@ -34,6 +34,7 @@ class SharedHttpHandlerState:
         "counters",
         "document",
         "draining",
+        "feed_waits",
         "lanes",
         "orders",
         "rejections",
@@ -70,6 +71,7 @@ class SharedHttpHandlerState:
         self.rejections = RejectionMetrics()
         self.document = document
         self.draining = False
+        self.feed_waits = Counter[str]()  # by tenant, the requests that wait for events
         self.result_waits = Counter[str]()  # by tenant, the requests that wait for a job to finish or for a broadcast
         self._access = access
 

@@ -4,6 +4,7 @@ A slow reader or sink cannot hold up the scheduler. Events are kept for `feed.ke
 falls further behind is told that it missed some.
 
 `engine/events.py` writes the rows. Read `reader.py` first: it collects events from the leaders of all groups, and `cloudevents.py`
-renders them. `sinks.py` tracks the push subscriptions, and `sender.py` delivers to them through the executor (`batch_queue.py`).
+renders them. `watcher.py` wakes the readers that wait.
+`sinks.py` tracks the push subscriptions, and `sender.py` delivers to them through the executor (`batch_queue.py`).
 `alerts.py` adds events for queue trouble, and `maintenance.py` runs those checks and deletes old events.
 """

@@ -12,6 +12,7 @@ import msgspec
 
 from wheelsched.api.codec import credential_detection, cursors, redaction
 from wheelsched.api.codec.query_params import bound_of
+from wheelsched.api.context.long_polls import TIMER_SLACK_S, wait_for_events
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.cluster.routing.paging import PageByteBudget
 from wheelsched.core import limits
@@ -30,8 +31,6 @@ from wheelsched.node import Node
 from wheelsched.services.events.cloudevents import render
 from wheelsched.services.events.reader import BEGIN_AGAIN, SLICE_EVENTS, UNBEGUN
 
-# A waiting reader polls with exponential backoff. It needs no notification, so it adds no cost to writes.
-_POLL_S_FIRST, _POLL_S_MAX = 0.05, 0.4
 # A page ends after this many slices even if it is not full. That bounds a request to scanning about 100,000 events.
 _SLICES_MAX: Final = 100
 _Position = tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=UNBEGUN)]]
@@ -45,14 +44,12 @@ async def read(node: Node, request: Request) -> Response:
     # The checksum leaves out the cluster name, so that another cluster's cursor is reported as expired rather than invalid.
     codec = cursors.CursorCodec("", "events", request.tenant)
     positions = dict(enumerate(await _start(node, query, codec)))
-    pause_s = _POLL_S_FIRST
     while True:
         events, is_cut = await _page(node, request, positions, wanted, limit)
-        left_s = round(until_s - loop.time(), 3)  # rounded, because a sleep below the loop's resolution returns at once and this would spin
-        if events or is_cut or left_s <= 0 or request.shared.draining:
+        left_s = until_s - loop.time()
+        if events or is_cut or left_s < TIMER_SLACK_S or request.shared.draining:
             break
-        await asyncio.sleep(min(pause_s, left_s))
-        pause_s = min(2 * pause_s, _POLL_S_MAX)
+        await wait_for_events(node.access, request, lambda _: node.feed_watcher.wait(request.tenant, positions, wanted), left_s)
     cursor = codec.cursor(msgspec.msgpack.encode((await node.feed.identity(), list(positions.values()))))
     page = {"events": list(map(msgspec.Raw, events)), "next_cursor": cursor}
     return Response(200, encode(page | {"has_more": True} if is_cut else page))
