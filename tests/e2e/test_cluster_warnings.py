@@ -12,7 +12,6 @@ from playwright.async_api import expect
 from tests.harness.browser import CHROMIUM, User, open_browser, open_page
 from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
-from tests.harness.releases import release_tree
 from wheelsched.cli.stop_blockers import stop_blockers
 from wheelsched.core.instants import format_instant
 from wheelsched.runtime.tls import certificate_end_s
@@ -72,18 +71,3 @@ async def test_a_certificate_with_two_days_left_shows_everywhere_until_it_is_ren
 
 def print_status(*options):
     return subprocess.check_output([sys.executable, "-m", "wheelsched.cli", "cluster", "status", *options], text=True)
-
-
-@pytest.mark.soak
-def test_a_healthy_cluster_with_nodes_of_release_0_6_has_no_warning(tmp_path):
-    cluster = ClusterProcesses(tmp_path, group_count=4)
-    cluster.nodes["n2"].release = cluster.nodes["n3"].release = release_tree("66ac82d8")
-
-    def have_all_started():
-        status = cluster.ask("n2", "/v1/cluster")
-        return status and all((node["uptime_s"] or 0) > 10 for node in status["nodes"])
-
-    with running(cluster):
-        cluster.wait("an old node gets every node's report", have_all_started, pause_s=0.5)
-        wait_for_risks(cluster, [])
-        assert "0.6.0" in print_status("--url", cluster.nodes["n2"].url)

@@ -21,6 +21,7 @@ from test_systemd import Manager
 
 from tests.harness.certificates import Authority
 from tests.harness.machines import Machines
+from tests.harness.risks import placement_risks
 
 pytestmark = [pytest.mark.linux, pytest.mark.timeout(400)]
 WAIT_S = 120
@@ -109,7 +110,7 @@ def test_killing_every_process_of_one_machine_under_load_loses_nothing(make_mach
     cluster = machines.wait_settled()
     machine_of = {node["id"]: node["machine"] for node in cluster["nodes"]}
     assert machine_of == {f"{name}{suffix}": name for name in machines.names for suffix in ("", "-p2")}
-    assert cluster["warnings"] == []
+    assert placement_risks(cluster) == []
     for group in cluster["groups"]:
         voters = sorted(machine_of[replica["node"]] for replica in group["replicas"] if replica["role"] == "voter")
         assert voters == ["n1", "n2", "n3"] or (group["group"] == "meta" and max(map(voters.count, voters)) * 2 < len(voters))
@@ -160,7 +161,7 @@ def test_a_single_node_grows_to_two_processes_and_a_crashed_one_is_restarted(mak
         assert "WATCHDOG=1" in systemd.hear_until("READY=1")
     cluster = machine.wait_settled()
     assert [(each["id"], each["holds"]) for each in cluster["nodes"]] == [("n1", 2), ("n1-p2", 2)]
-    assert cluster["warnings"] == []
+    assert placement_risks(cluster) == []
     assert (machine.folder / "n1/processes/peer-secret").stat().st_mode & 0o777 == 0o600
 
     # The shared port reaches both processes, and only their own ports serve metrics.

@@ -33,9 +33,9 @@ OVERLOAD = [f"--ignore={code}" for code in ("node-degraded", "disk-slow", "clock
 
 
 class Site:
-    """Nodes with TLS and tokens, of which the first `old_count` run `release`, by default 0.6.0, and the tenant `acme`."""
+    """Nodes with TLS and tokens, of which the first `old_count` run 0.7.0, and the tenant `acme`."""
 
-    def __init__(self, folder, call, stack, size, old_count=0, settings=None, release="66ac82d8"):
+    def __init__(self, folder, call, stack, size, old_count=0, settings=None):
         self.folder, self.call, self.authority = folder, call, Authority(folder)
         (folder / "admin").write_text(new_token())
         settings = {"auth.mode": "token", "auth.admin_token_file": folder / "admin", **(settings or {})}
@@ -45,7 +45,7 @@ class Site:
             self.nodes[0].settings = {key: value for key, value in self.nodes[0].settings.items() if not re.match("cluster|node", key)}
             cluster.write_file({"cluster": {"group_count": 4}, "http": {"port": cluster.http_ports["n1"]}})
         for node in self.nodes[:old_count]:
-            node.release = release_tree(release)
+            node.release = release_tree("ce998c4c")
         stack.callback(cluster.kill)
         cluster.start()
         self.url = ",".join(node.url for node in self.nodes)
@@ -110,10 +110,10 @@ def fail_a_command_and_kill_its_worker(site):
     wait_finished(client, sleeping)
 
 
-@pytest.mark.parametrize(("size", "old_count"), [(1, 0), soak(3, 0), soak(1, 1), soak(3, 3), soak(3, 2)])
-def test_each_kind_of_trouble_reaches_mail_and_chat_in_the_next_check(open_site, tmp_path, fake, size, old_count):
+@pytest.mark.parametrize("size", [1, soak(3)])
+def test_each_kind_of_trouble_reaches_mail_and_chat_in_the_next_check(open_site, tmp_path, fake, size):
     (bucket := tmp_path / "bucket").mkdir()
-    site = open_site(size, old_count, {"backups.url": bucket.as_uri(), "backups.lag_max_s": 2, "executor.allow_networks": "[127.0.0.0/8]"})
+    site = open_site(size, 0, {"backups.url": bucket.as_uri(), "backups.lag_max_s": 2, "executor.allow_networks": "[127.0.0.0/8]"})
     client = site.client
     assert site.check("--ignore", "backup-behind") == 0
 
@@ -131,7 +131,7 @@ def test_each_kind_of_trouble_reaches_mail_and_chat_in_the_next_check(open_site,
     fail_a_command_and_kill_its_worker(site)
     wait(lambda: client.jobs.list(queue="hooks", status="DEAD").items)
     wait(lambda: b"backup-behind" in site.admin.request("GET", "/v1/overview", query={"all_tenants": "true"}))
-    wait(lambda: old_count or b"certificate-expires" in site.admin.request("GET", "/v1/cluster"))
+    wait(lambda: b"certificate-expires" in site.admin.request("GET", "/v1/cluster"))
     of_queues = [
         r"command: expr 6 .*\n  error: .*status 3(\n  .*)+\| 42",
         r"command: sleep 500.*\n  error: .*lease",
@@ -141,7 +141,7 @@ def test_each_kind_of_trouble_reaches_mail_and_chat_in_the_next_check(open_site,
         "Problem no-worker in queue acme/idle",
     ]
     assert site.check("--confirm", 0.1) == 1
-    site.expect(*of_queues, "Problem backup-behind", *["Problem certificate-expires"] * (not old_count))
+    site.expect(*of_queues, "Problem backup-behind", "Problem certificate-expires")
 
     queues = ["shop", "tasks", "hooks", "slow", "idle"]
     for token, names in (("named", queues), ("unnamed", [])):
@@ -193,7 +193,7 @@ def test_this_check_works_on_nodes_of_0_7_0_and_shares_its_state_with_that_relea
         done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         assert (done.returncode, done.stderr) == (1, "")
 
-    site = open_site(size, size, release="ce998c4c")
+    site = open_site(size, size)
     client, overdue = site.client, ("--overdue", "1s", "--confirm", 0)
     site.fail()
     check_with_0_7_0()

@@ -15,6 +15,7 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.links import free_ports
 from tests.harness.machines import Machines
 from tests.harness.releases import release_tree
+from tests.harness.risks import placement_risks
 from tests.support import operations
 from tests.support.operations import restart, voter_counts, wait_settled
 from wheelsched.cli import main
@@ -103,18 +104,18 @@ def test_a_single_node_grows_to_three_replicas_and_survives_a_lost_disk(make_clu
         cluster.replication_factor = 3
         cluster.write_file()
         restart(cluster, "n2")
-        (warning,) = wait_settled(cluster, "n1", lambda found: found["warnings"])["warnings"]
+        (warning,) = placement_risks(wait_settled(cluster, "n1", placement_risks))
         assert "cluster.replication_factor is 3 on n2, but the cluster uses 1" in warning
         operations.change_replication_factor(cluster, 3)
 
         # A service manager starts the emptied node before the operator has replaced it.
         erase(cluster.nodes["n3"])
         assert "wheelsched cluster replace n3" in refusal_of(cluster.nodes["n3"])
-        assert "n3 has lost its data directory" in cluster.ask("n1", "/v1/cluster")["warnings"][0]
+        assert "n3 has lost its data directory" in placement_risks(cluster.ask("n1", "/v1/cluster"))[0]
         operate(cluster, "n1", "replace", "n3")
         cluster.nodes["n3"].start()
         found = wait_settled(cluster, "n1", lambda found: len(found["nodes"]) == 3)
-        assert (voter_counts(found), found["warnings"]) == ({3}, [])
+        assert (voter_counts(found), placement_risks(found)) == ({3}, [])
 
 
 def test_five_replicas_survive_two_failures_and_the_cluster_shrinks_again(make_cluster):
@@ -153,7 +154,7 @@ def test_zones_and_a_new_address_are_set_by_restarts(make_cluster):
         for name, zone in zip(("n4", "n3", "n2", "n1"), "abcc", strict=True):
             restart(cluster, name, {"node.zone": zone})
         found = wait_settled(cluster, "n1", lambda found: all(node["zone"] for node in found["nodes"]))
-        assert str(old_port) not in found["nodes"][3]["peer"] and found["warnings"] == []
+        assert str(old_port) not in found["nodes"][3]["peer"] and placement_risks(found) == []
         for group in found["groups"]:
             assert {"n3", "n4"} < {replica["node"] for replica in group["replicas"] if replica["role"] == "voter"}
         cluster.wait("n4 leads group 0", lambda: 0 in cluster.led_by("n4") or operate(cluster, "n1", "transfer", "0", "n4"), pause_s=2)
@@ -219,7 +220,7 @@ def test_a_damaged_replica_is_found_and_rebuilt(make_cluster):
     # While another node is down, the damaged one reports the damage and keeps the majority.
     cluster.nodes["n1"].kill()
     table = operations.damage_jobs_table(cluster.nodes["n3"].data_dir)
-    cluster.wait("the warning", lambda: table.name in str((cluster.ask("n2", "/v1/cluster") or {}).get("warnings")), pause_s=0.2)
+    cluster.wait("the warning", lambda: table.name in str((cluster.ask("n2", "/v1/cluster") or {}).get("risks")), pause_s=0.2)
     assert len(create_jobs(cluster.nodes["n2"].url, range(10))) == 10
     cluster.nodes["n1"].start()
     assert cluster.nodes["n3"].exit_code(WAIT_S) == 1

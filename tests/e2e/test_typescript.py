@@ -23,7 +23,6 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.fan_out_kills import check_fan_out_with_kills
 from tests.harness.pages import ROOT, blocks_of
 from tests.harness.process import MakeNode, NodeProcess
-from tests.harness.releases import RELEASES, release_tree
 from tests.harness.typescript import SDK, install_packed, need_node, run
 from tests.integration.sdk.test_codec import recording_proxy
 from tests.integration.sdk.test_tasks import working
@@ -274,23 +273,6 @@ def test_requests_and_heartbeats_use_the_token_and_mutual_tls(project: Path, mak
     assert run("node", "-e", ROUND_TRIP, json.dumps(options | {"caFile": authority.ca_file}), cwd=project).splitlines()[-1] == "0,1,2"
     with pytest.raises(RuntimeError, match=r"cannot connect to https://.*certificate"):
         run("node", "-e", ROUND_TRIP, json.dumps(options | {"retries": 0}), cwd=project)
-
-
-def test_a_release_without_searches_rejects_every_new_filter(project: Path, make_node: MakeNode) -> None:
-    node = make_node()
-    node.release = release_tree("66ac82d8")
-    program = """
-        const client = new (require("wheelsched").Client)({ urls: process.argv[1] });
-        for (const filter of [{ payload: "a" }, { error: "a" }, { errorGroup: "a" }, { upcomingRuns: false }])
-          client.jobs.list(filter).catch((error) => console.log(error.code));
-    """
-    assert run("node", "-e", program, node.start(), cwd=project).split() == ["invalid-request"] * 4
-
-
-def test_the_sdk_works_with_the_previous_release(project: Path, make_node: MakeNode) -> None:
-    node = make_node()
-    node.release = release_tree(RELEASES[-1])
-    assert run("node", "-e", ROUND_TRIP, json.dumps({"urls": node.start()}), cwd=project).splitlines()[-1] == "0,1,2"
 
 
 async def test_python_and_typescript_read_each_others_encrypted_data(project: Path, url: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,7 +28,7 @@ async def test_every_node_names_a_broken_link_and_only_its_ends_may_stop():
         status, blockers = statuses[2], ["the link between n01 and n02 is broken or too slow"]
         assert [stop_blockers(status, names) for names in (["n01"], ["n02"], ["n03"], [])] == [[], [], blockers, blockers]
         assert "other nodes still reach n02" in stop_blockers(statuses[0], ["n01"])[1]
-        assert status["settled"] and not status["warnings"] and all(node["ready"] for node in status["nodes"])
+        assert status["settled"] and all(node["ready"] for node in status["nodes"])
         cluster.links.heal()
         await cluster.settle("n01", lambda status: not status["risks"] and not stop_blockers(status))
 

@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 
 from tests.harness.calling import OK, REFUSED, Calling
 from tests.harness.http import Body
+from tests.harness.risks import risk_details
 from tests.harness.socket_cluster import metrics_of
 from tests.harness.virtual_zones import open_zones
 from wheelsched.api.executor_api import ExecutorRequestHandler
@@ -83,7 +84,9 @@ async def test_a_node_with_a_slow_disk_leads_nothing_until_it_is_well_even_if_it
         assert slow["fsync_takes_ms"] >= 150 and slow["groups_handed_over"] > 0
         assert "its fsyncs take 15" in (await degraded(cluster))[sick]
         assert [name for name, node in cluster.nodes.items() if (await metrics_of(node))["node_degraded"]] == [sick]
-        assert any(f"{sick} is degraded" in warning for warning in (await cluster.call(sick, "GET", "/v1/cluster"))["warnings"])
+        assert any(
+            f"{sick} is degraded" in warning for warning in risk_details(await cluster.call(sick, "GET", "/v1/cluster"), "node-degraded")
+        )
         await asyncio.sleep(8)
         cluster.disks[sick].extra_delay_ms = 0
         await assert_no_election(cluster, 5)

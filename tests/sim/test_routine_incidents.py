@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from tests.harness.calling import OK, Calling
+from tests.harness.risks import risk_details
 from tests.harness.virtual_zones import VirtualZones, open_zones
 from tests.sim.test_node_health import groups_on, leaders, run_jobs, running
 from wheelsched.core.ids import format_job_id
@@ -38,7 +39,7 @@ async def test_a_full_node_gets_no_replicas_until_it_has_space_and_the_status_sa
         await cluster.call("n01", "POST", "/v1/cluster/nodes/n04:drain")
         await asyncio.sleep(5)
         info = await cluster.call("n01", "GET", "/v1/cluster")
-        assert groups_on(info, "n03") == before and "n03 gets no more replicas" in info["warnings"][0]
+        assert groups_on(info, "n03") == before and "n03 gets no more replicas" in risk_details(info, "disk-low")[-1]
         cluster.disks["n03"].writable = True
         await asyncio.sleep(5)
         assert groups_on(await cluster.call("n01", "GET", "/v1/cluster"), "n04") <= {"meta"}
@@ -78,4 +79,6 @@ async def test_dead_members_are_reported_and_do_not_make_the_survivors_unready()
         await asyncio.sleep(8)
         assert [node.readiness().reasons for node in cluster.nodes.values()] == [(), ()]
         await run_jobs(cluster, "n01", 100)
-        assert [text.split("`")[1] for text in info["warnings"]] == [f"wheelsched cluster remove n0{number} --force" for number in (4, 5)]
+        assert [text.split("`")[1] for text in risk_details(info, "node-abandoned")] == [
+            f"wheelsched cluster remove n0{number} --force" for number in (4, 5)
+        ]

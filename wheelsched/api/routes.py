@@ -790,8 +790,8 @@ ROUTES: Final = (
           handler=cluster.get, tag="cluster", operation_id="cluster_get",
           summary="Get the cluster's nodes, groups, leaders, replication lag and clock offsets.",
           responses={200: ClusterInfo}, errors=(404,),
-          description="A single node is a cluster of one. `warnings` says why the cluster would not survive the loss of a zone or "
-                      "machine, and `settled` is true when no replica is being moved."),
+          description="A single node is a cluster of one. `risks` lists what threatens the service or its data, "
+                      "and `settled` is true when no replica is being moved."),
     Route(method="POST", path="/v1/cluster:promote", scope=_ADMIN, level=_CLUSTER,
           handler=cluster.promote, tag="cluster", operation_id="cluster_promote",
           summary="Make the standby nodes the active side. Send this to a standby node.", body=PromotionRequest, body_optional=True,

@@ -116,14 +116,13 @@ def _show_standby(session: CommandContext, found: Cluster) -> None:
 
 
 def _show_warnings(session: CommandContext, found: Cluster) -> None:
-    coded = [f"{risk['detail']} [{risk['code']}, see {risk['runbook']}]" for risk in found.get("risks", ())]
-    for warning in coded or found.get("warnings", ()):  # releases before 0.7.0 send only the sentences
-        session.output.say(f"warning: {warning}")
+    for risk in found["risks"]:
+        session.output.say(f"warning: {risk['detail']} [{risk['code']}, see {risk['runbook']}]")
 
 
 def _show_upgrade(session: CommandContext, found: Cluster) -> None:
-    """Name the nodes that keep the cluster on an older format. Nodes of release 0.1.0 do not report formats."""
-    current, offers = found.get("format", 1), {node["id"]: node.get("format_max") or 0 for node in found["nodes"] if not node["lost"]}
+    """Name the nodes that keep the cluster on an older format."""
+    current, offers = found["format"], {node["id"]: node["format_max"] or 0 for node in found["nodes"] if not node["lost"]}
     if (newest := max([NEWEST_FORMAT, *offers.values()])) > current:
         waiting_for = ", ".join(name for name, offer in offers.items() if offer < newest) or "the switch"
         session.output.say(f"The cluster uses format {current}. Format {newest} is waiting for {waiting_for}.")

@@ -97,11 +97,6 @@ _ROWS: Final = (
         "docs/security.md#rotate-or-revoke-a-token",
     ),
     ProblemKind(
-        "cluster-warning", CHECK, AT_ONCE, ALL_NODES,
-        "A node of release 0.6.0 or earlier has a warning, which has no code of its own.",
-        "docs/monitoring.md#cluster-warnings",
-    ),
-    ProblemKind(
         "node-down", OVERVIEW | WARNINGS, IF_IT_LASTS, NAMED_NODES,
         "A member did not respond to the overview within 1 s. It is a warning if no node reaches it, which also happens during a restart.",
         "docs/runbooks.md#wheelschednodemissing", severity="error", alerts=("WheelschedDown", "WheelschedNodeMissing"),

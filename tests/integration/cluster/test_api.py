@@ -213,17 +213,7 @@ def a_document(**states: tuple[str, int, int]) -> dict[str, Any]:
         standby_lag_s=None,
     )
     found = ClusterInfo(
-        name="prod",
-        id="00",
-        version=1,
-        replication_factor=3,
-        format=2,
-        era=0,
-        promoting=False,
-        settled=True,
-        warnings=[],
-        nodes=nodes,
-        groups=[group],
+        name="prod", id="00", version=1, replication_factor=3, format=2, era=0, promoting=False, settled=True, nodes=nodes, groups=[group]
     )
     document: dict[str, Any] = msgspec.to_builtins(found)
     return document
@@ -274,7 +264,8 @@ def test_changes_send_what_was_asked(fake: ScriptedNode, call: Call, arguments: 
 
 
 def test_status_and_changes_show_zones_standby_nodes_and_warnings(fake: ScriptedNode, call: Call) -> None:
-    document = a_document(n1=("active", 1, 1), s1=("active", 0, 1)) | {"era": 2, "warnings": ["one zone is too few"]}
+    risk = {"code": "zone-risk", "detail": "one zone is too few", "runbook": "docs/cluster.md"}
+    document = a_document(n1=("active", 1, 1), s1=("active", 0, 1)) | {"era": 2, "risks": [risk]}
     document["nodes"][0]["zone"] = "eu-1a"
     document["nodes"][1] |= {"standby": True, "reasons": ["standby"]}
     document["groups"][0]["standby_lag_s"] = 0.31

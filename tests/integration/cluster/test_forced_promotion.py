@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from tests.harness.risks import risk_details
 from tests.harness.virtual_regions import VirtualRegions, open_regions
 from tests.sim.promotion_sim import Load, check_jobs, promote
 from wheelsched.cluster.promotion import coordinator
@@ -150,7 +151,7 @@ async def test_the_lag_limit_stops_the_active_side_until_it_is_lifted() -> None:
         assert not await takes_writes()
         (trouble,) = [each for each in (await regions.call("n1", "GET", "/v1/overview"))["trouble"] if each["code"] == "no-leader"]
         assert "cluster.standby_lag_max_s" in trouble["detail"] and "no leader" not in trouble["detail"]
-        assert trouble["detail"] in (await regions.call("n1", "GET", "/v1/cluster"))["warnings"]
+        assert trouble["detail"] in risk_details(await regions.call("n1", "GET", "/v1/cluster"), "waiting-for-standby")
         await regions.kill("n1")
         await regions.start("n1")
         assert not await takes_writes(), "a restart must not give the old side more time"

@@ -19,11 +19,15 @@ NAMES = [f"n{number}" for number in range(1, 10)]
 PLACES = {name: (zone, "") for name, zone in zip(NAMES, "aaabbbccc", strict=True)}
 
 
+def warnings_of(view: ClusterStatusReport, *codes: str) -> list[str]:
+    return [risk.detail for risk in view.risks if risk.code in codes]
+
+
 def is_spread(view: ClusterStatusReport) -> bool:
     zones = {member.name: member.zone for member in view.members}
     counts = [Counter(zones[replica.name] for replica in group.replicas if replica.role == "voter") for group in view.groups]
     shapes = [sorted(count.values()) for count in counts]
-    at_risk = any("zone" in warning for warning in view.warnings)  # nine nodes also get a warning for having only four groups
+    at_risk = warnings_of(view, "zone-risk", "zone-unset")
     return view.is_settled and is_settled(view) and shapes == [[1, 1, 1]] * GROUPS + [[1, 2, 2]] and not at_risk
 
 
@@ -59,8 +63,8 @@ async def test_a_cluster_that_grows_out_of_one_zone_warns_until_it_is_spread(mon
         cluster.poll_s = 0.5
         first = cluster.nodes["n1"]
         jobs = await create(first, 20)
-        view = await cluster.wait(lambda view: bool(view.warnings) and view.is_settled)
-        assert "at least three zones" in view.warnings[0]
+        view = await cluster.wait(lambda view: bool(warnings_of(view, "zone-risk")) and view.is_settled)
+        assert "at least three zones" in warnings_of(view, "zone-risk")[0]
         assert await troubles(cluster) == {"zone-risk": ("warning", GROUPS + 1)}
         assert (await metrics_of(first))["groups_at_zone_risk"] == GROUPS + 1
         for name in random.Random(1).sample(NAMES[3:], 6):
@@ -93,7 +97,7 @@ async def test_format_1_data_is_spread_once_the_cluster_has_switched_formats(mon
 async def test_nodes_that_share_two_machines_get_a_warning_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch)
     async with cluster_of("n1", "n2", "n3", places={"n1": ("", "x"), "n2": ("", "x"), "n3": ("", "y")}) as cluster:
-        await cluster.wait(lambda view: bool(view.warnings))
+        await cluster.wait(lambda view: bool(warnings_of(view, "machine-risk")))
         assert await troubles(cluster) == {"machine-risk": ("warning", GROUPS + 1)}
         seen = await metrics_of(cluster.nodes["n1"])
         assert (seen["groups_at_machine_risk"], seen["groups_at_zone_risk"]) == (GROUPS + 1, 0)

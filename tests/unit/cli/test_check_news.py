@@ -16,8 +16,8 @@ def deliver(state, found):
     return replace(state, ledgers={"mail": ledger}), due
 
 
-def test_asking_old_and_new_nodes_in_turn_neither_clears_nor_repeats_a_problem():
-    old = CheckFindings(NOW_MS, problems={ProblemKey("overview", "node-down"): "n3"}, sources={"overview", "warnings"})
+def test_a_problem_that_moves_between_the_overview_and_the_risks_neither_clears_nor_repeats():
+    old = CheckFindings(NOW_MS, problems={ProblemKey("overview", "node-down"): "n3"}, sources={"overview"})
     new = CheckFindings(NOW_MS, problems={ProblemKey("risks", "node-down"): "n3"}, sources={"overview", "risks"})
     state, counts = NEW_STATE, []
     for found in (old, new) * 2:

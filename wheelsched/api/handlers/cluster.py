@@ -42,7 +42,6 @@ async def get(node: Node, request: Request) -> Response:
         era=view.era,
         promoting=view.is_switching,
         settled=view.is_settled,
-        warnings=list(view.warnings),
         nodes=[_member(member) for member in view.members],
         groups=[_group(group) for group in view.groups],
         risks=[_risk(risk) for risk in view.risks],

@@ -185,11 +185,6 @@ class _ClusterReader:
     def _read_warnings(self, cluster: Document) -> None:
         found = self.found
         found.members = _summarise_members(cluster)
-        if "risks" not in cluster:  # release 0.6.0
-            for warning in set(cluster["warnings"]) - set(found.problems.values()):
-                self._note(ProblemKey("warnings", "cluster-warning", subject=re.sub(r"\b\d[\d.,]*", "N", warning)), warning)
-            found.sources.add("warnings")
-            return
         # The overview has some of these too, but with only one node's view, and without a runbook.
         codes = {"node-down", *(risk["code"] for risk in cluster["risks"])}
         found.problems = {key: detail for key, detail in found.problems.items() if key.tenant or key.code not in codes}
@@ -197,8 +192,6 @@ class _ClusterReader:
             subject = " ".join(filter(None, (risk.get("node"), risk.get("subject"))))
             self._note(ProblemKey("risks", risk["code"], subject=subject), f"{risk['detail']} (see {risk['runbook']})")
         found.sources.add("risks")
-        if not cluster["warnings"]:
-            found.sources.add("warnings")
 
     def _read_queues(self, api: TenantApi, name: str, is_restricted: bool) -> None:
         """Read the queues' own lists of problems, because the overview is limited in length and needs an unrestricted token."""

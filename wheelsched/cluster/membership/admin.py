@@ -118,8 +118,7 @@ class ClusterStatusReport:
 
     `is_switching`: the standby and active nodes are swapping roles (a planned promotion).
     `is_settled`: no replica is being moved, and no move will start unless a node goes down or comes up.
-    `warnings`: sentences that say why the cluster would not survive the loss of a zone or a machine, or what else an operator must fix.
-    `risks`: those warnings and all others, with their codes.
+    `risks`: what threatens the service or its data, and what else an operator must fix.
     """
 
     cluster_id: bytes
@@ -130,7 +129,6 @@ class ClusterStatusReport:
     era: int = 0
     is_switching: bool = False
     is_settled: bool = True
-    warnings: tuple[str, ...] = ()
     risks: tuple[Risk, ...] = ()
 
 
@@ -232,7 +230,6 @@ class ClusterAdmin:
         assert cluster is not None
         faults = {group: fault for report in state.reports.values() for group, fault in report.faults}
         rows = sorted(state.groups.values(), key=lambda row: row.group)
-        listed = list(self._listed_risks(state))
         return ClusterStatusReport(
             cluster.cluster_id,
             cluster.version,
@@ -242,12 +239,11 @@ class ClusterAdmin:
             cluster.era,
             state.is_switching,
             _is_settled(state),
-            tuple(risk.detail for risk in listed),
-            risks.merge(risks.cluster_risks(state, self._table.name_of), listed),
+            risks.merge(risks.cluster_risks(state, self._table.name_of), self._derived_risks(state)),
         )
 
-    def _listed_risks(self, state: MembershipPlanInput) -> Iterator[Risk]:
-        """Yield the risks that also appear in `warnings`. Scripts may treat any entry there as a failure, so add no kind to these."""
+    def _derived_risks(self, state: MembershipPlanInput) -> Iterator[Risk]:
+        """Yield the risks that this node derives from the placement, the settings and the members' state."""
         name_of = self._table.name_of
         for placement in find_risks(state.members, state.groups, state.replication_factor):
             yield Risk(f"{placement.domain.name.lower()}-risk", placement.detail)
@@ -396,10 +392,9 @@ class SingleNodeAdmin:
             is_standby=False,
         )
         groups = tuple(self._group(group, name) for group in sorted(self._groups))
-        damage = list(risks.damage_risks(name, health))
         own = risks.node_risks(name, health, may_be_unready=uptime_ms < risks.STARTING_MS)
-        found = (*damage, *own, *risks.old_backup_risks({name: health}))
-        return ClusterStatusReport(b"", 1, 1, (member,), groups, warnings=tuple(risk.detail for risk in damage), risks=found)
+        found = (*risks.damage_risks(name, health), *own, *risks.old_backup_risks({name: health}))
+        return ClusterStatusReport(b"", 1, 1, (member,), groups, risks=found)
 
     def _group(self, group: int, name: str) -> GroupStatusView:
         status = self._replicas.status(group)

@@ -23,12 +23,12 @@ BACKUP_OLD_MS: Final = 2 * _DAY_MS
 NameOf = Callable[[int], str]
 
 
-def merge(reported: Iterable[Risk], listed: Iterable[Risk]) -> tuple[Risk, ...]:
-    """Return each reported risk once, although several nodes may report it, and then the listed risks that those do not cover."""
+def merge(reported: Iterable[Risk], derived: Iterable[Risk]) -> tuple[Risk, ...]:
+    """Return each reported risk once, although several nodes may report it, and then the derived risks that those do not cover."""
     found: dict[tuple[str, str, str], Risk] = {}
     for risk in reported:
         found.setdefault((risk.code, risk.node, risk.subject), risk)
-    return (*found.values(), *(risk for risk in listed if (risk.code, risk.node, risk.subject) not in found))
+    return (*found.values(), *(risk for risk in derived if (risk.code, risk.node, risk.subject) not in found))
 
 
 def cluster_risks(state: MembershipPlanInput, name_of: NameOf) -> Iterator[Risk]:

@@ -174,10 +174,9 @@ class ClusterInfo(msgspec.Struct, kw_only=True):
     era: Annotated[int, Meta(description="Grows with each promotion of the standby nodes; 0 until the first.")]
     promoting: Annotated[bool, Meta(description="Whether a planned promotion is still moving voters to the new active side.")]
     settled: Annotated[bool, Meta(description="Whether no replica is being moved, or is about to be.")]
-    warnings: Annotated[list[str], Meta(description="Why the cluster would not survive the loss of a zone or a machine.")]
     nodes: list[ClusterMember]
     groups: list[ClusterGroup]
-    risks: Annotated[list[ClusterRisk], Meta(description="All warnings with their codes, including kinds that `warnings` omits.")] = []
+    risks: Annotated[list[ClusterRisk], Meta(description="The cluster's warnings, with their codes.")] = []
 
 
 class Transferring(msgspec.Struct, kw_only=True):

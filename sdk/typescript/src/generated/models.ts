@@ -471,11 +471,9 @@ export interface ClusterInfo {
   promoting: boolean;
   /** Whether no replica is being moved, or is about to be. */
   settled: boolean;
-  /** Why the cluster would not survive the loss of a zone or a machine. */
-  warnings: Array<string>;
   nodes: Array<ClusterMember>;
   groups: Array<ClusterGroup>;
-  /** All warnings with their codes, including kinds that `warnings` omits. */
+  /** The cluster's warnings, with their codes. */
   risks?: Array<ClusterRisk>;
 }
 

@@ -21,8 +21,7 @@ export default function Cluster() {
 // By the groups: `leads` does not count the meta group.
 const isHandingOver = (node, groups) => node.state === "draining" && groups.some(({ leader }) => leader === node.id || !leader);
 
-// A node of an older release sends no risks, and perhaps no warnings.
-function Body({ nodes: all, groups, promoting, warnings = [], risks = warnings.map((detail) => ({ detail })) }) {
+function Body({ nodes: all, groups, promoting, risks }) {
   const nodes = all.filter((node) => node.state !== "removed").sort(byPlace);
   const hasStandby = nodes.some(({ standby }) => standby);
   const columns = [
