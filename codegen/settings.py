@@ -99,7 +99,7 @@ def _response_type(setting: DeclaredField) -> str:
     if setting.is_struct:
         return _RESPONSE_TYPES[setting.name]
     null = " | None" if setting.is_nullable else ""
-    if setting.since > 1 and not setting.always_shown:
+    if setting.since:
         return f"{setting.kind.__name__} | UnsetType{null} = UNSET"
     return f"{setting.kind.__name__}{null}"
 
@@ -187,7 +187,7 @@ def _format_table() -> str:
 
     endpoints: dict[tuple[int, str], dict[str, None]] = {}
     for route in ROUTES:
-        names: dict[int, list[str]] = {route.since: []} if route.since > 1 else {}
+        names: dict[int, list[str]] = {route.since: []} if route.since else {}
         for field in route.gated_fields:
             names.setdefault(field.since, []).append(f"`{field.name}`")
         for format_version, fields in names.items():

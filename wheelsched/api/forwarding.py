@@ -94,26 +94,17 @@ class RequestForwarder:
         if route.method != "GET":
             request.dedup_id = self._new_dedup_id()
 
-        is_forwarded = False
-
         async def forward_to(leader: int) -> Response:
-            nonlocal is_forwarded
-            is_forwarded = True
             body = REQUEST.encode((_to_forwarded(route, request),))
             response = REQUEST.decode_result(await node.leaders.request(leader, REQUEST.name, body, int(route.patience_s * 1_000)))
             return Response(response.status, response.body, response.content_type, response.headers, payload_ref=response.payload_ref)
 
-        try:
-            return await node.leaders.at_leader(
-                group,
-                lambda: one_try(request, self._run_handler(route, request)),
-                lambda leader: one_try(request, forward_to(leader)),
-                is_safe=route.is_safe,
-            )
-        except InvalidRequest:
-            if not is_forwarded or (body := await rolling_upgrade.body_to_resend(node, route, request)) is None:
-                raise
-        return await self._at_leader(group, route, msgspec.structs.replace(request, body=body))
+        return await node.leaders.at_leader(
+            group,
+            lambda: one_try(request, self._run_handler(route, request)),
+            lambda leader: one_try(request, forward_to(leader)),
+            is_safe=route.is_safe,
+        )
 
     def _new_dedup_id(self) -> int:
         """Return a random id that lets the state machine recognise a change that is sent again after a lost response."""

@@ -226,20 +226,21 @@ class Route:
     group: Callable[[Node, Request], int] | None = None
     is_safe: bool = True
     patience_s: float = 10.0
-    since: int = 1
+    # The data format that the route needs, if a cluster may still use an older one.
+    since: int = 0
 
     # The action to record in the audit log. It is empty for routes that are not audited: reads, and the changes that producers and workers
     # make, which show in each job's events.
     action: str = field(init=False, default="")
-    # The fields of the body that need a later format than the first. A route that only reads has none, because it stores nothing.
+    # The fields of the body that need such a format. A route that only reads has none, because it stores nothing.
     gated_fields: tuple[DeclaredField, ...] = field(init=False, default=())
     # Whether the route or one of its fields needs such a format, so that `rolling_upgrade.py` must check the request.
     is_gated: bool = field(init=False, default=False)
 
     def __post_init__(self) -> None:
         if self.body is not None and issubclass(self.body, RequestModel) and self.scope is not Scope.READ:
-            object.__setattr__(self, "gated_fields", tuple(each for each in declared_fields(self.body) if each.since > 1))
-        object.__setattr__(self, "is_gated", self.since > 1 or bool(self.gated_fields))
+            object.__setattr__(self, "gated_fields", tuple(each for each in declared_fields(self.body) if each.since))
+        object.__setattr__(self, "is_gated", bool(self.since or self.gated_fields))
         if self.method != "GET" and self.scope in (Scope.OPERATE, Scope.ADMIN):
             object.__setattr__(self, "action", self.operation_id)
 
@@ -497,7 +498,7 @@ ROUTES: Final = (
                       "is `running`."),
     Route(method="GET", path="/v1/jobs/{job_id}/logs", scope=_READ, check_queue_scope=token_queue_scope.check_job,
           handler=job_logs.get, tag="jobs", operation_id="jobs_logs", summary="Get the logs of a job's attempts.",
-          responses={200: JobLogs}, errors=(404,), group=_of_job, since=3,
+          responses={200: JobLogs}, errors=(404,), group=_of_job,
           description="Returns the newest 10 attempts that have a log, oldest first. Each keeps its first and last lines, up to 64 KiB. "
                       "A job in a private queue needs the `operate` scope."),
     Route(method="GET", path="/v1/jobs/{job_id}/events", scope=_READ, check_queue_scope=token_queue_scope.check_job,
@@ -526,7 +527,7 @@ ROUTES: Final = (
                       "`job-finished`."),
     Route(method="POST", path="/v1/jobs/{job_id}:close", scope=_PRODUCE, check_queue_scope=token_queue_scope.check_job,
           handler=jobs.close, tag="jobs", operation_id="jobs_close", summary="Say that a parent has all its children.",
-          body=Nothing, body_optional=True, responses={200: Job}, errors=(404, 409, 415), group=_of_job, since=3,
+          body=Nothing, body_optional=True, responses={200: Job}, errors=(404, 409, 415), group=_of_job,
           description="The parent becomes due once none of its children is unfinished, and accepts more children until then. It is safe "
                       "to repeat. A parent that has finished without being closed gets 409 `job-finished`."),
     Route(method="POST", path="/v1/jobs/{job_id}:redrive", scope=_OPERATE, check_queue_scope=token_queue_scope.check_job,
@@ -607,7 +608,7 @@ ROUTES: Final = (
           description="Omitted settings return to their defaults. The queue is created if it does not exist, but jobs and claims also "
                       "create it, so this request is optional."),
     Route(method="DELETE", path="/v1/queues/{queue}", scope=_OPERATE, check_queue_scope=token_queue_scope.check_queue_in_path,
-          handler=queues.delete, tag="queues", operation_id="queues_delete", since=2,
+          handler=queues.delete, tag="queues", operation_id="queues_delete",
           summary="Delete a queue that has no jobs, schedules or waiting workers.", responses={204: None}, errors=(404, 409), is_long=True,
           description="A queue that is private or in use gets 409 `queue-in-use`, even if it has only finished jobs. A later job or claim"
                       " creates the queue again, with default settings."),
@@ -660,13 +661,13 @@ ROUTES: Final = (
           description="The new lease counts from now. If the response has `cancel_requested`, the worker should stop and complete the "
                       "attempt as `cancelled`." + _STALE_LEASE_NOTE),
     Route(method="POST", path="/v1/attempts/{lease_token}:acknowledge", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
-          handler=attempts.acknowledge, tag="attempts", operation_id="attempts_acknowledge", lane=RequestCategory.COMPLETIONS, since=3,
+          handler=attempts.acknowledge, tag="attempts", operation_id="attempts_acknowledge", lane=RequestCategory.COMPLETIONS,
           summary="Keep a job from running again if its worker is lost.", body=Nothing, body_optional=True, responses={200: AttemptInfo},
           errors=(409, 413, 415),
           description="This is durable and safe to repeat. Afterwards an expired lease, a timeout or a release without `delay_s` makes the "
                       "job DEAD with the error type `worker_lost`." + _STALE_LEASE_NOTE),
     Route(method="POST", path="/v1/attempts/{lease_token}:checkpoint", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
-          handler=attempts.checkpoint, tag="attempts", operation_id="attempts_checkpoint", lane=RequestCategory.COMPLETIONS, since=3,
+          handler=attempts.checkpoint, tag="attempts", operation_id="attempts_checkpoint", lane=RequestCategory.COMPLETIONS,
           summary="Store a value for the job's later attempts.", body=CheckpointRequest, responses={200: AttemptInfo},
           errors=(409, 413, 415), headers=(_CHECKPOINT_NUMBER,),
           description="The value is durable before the response, and replaces any earlier one. Later claims of the job have it as "
@@ -690,7 +691,7 @@ ROUTES: Final = (
                       "Results are in request order."),
     Route(method="POST", path="/v1/attempts:acknowledge", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
           handler=attempts.acknowledge_batch, tag="attempts", operation_id="attempts_acknowledge_batch", lane=RequestCategory.COMPLETIONS,
-          summary="Acknowledge up to 1,000 attempts.", body=AcknowledgementBatch, responses={200: AcknowledgementResults}, since=3,
+          summary="Acknowledge up to 1,000 attempts.", body=AcknowledgementBatch, responses={200: AcknowledgementResults},
           errors=(413, 415), item=b'"token"',
           description="Each item acts as a single acknowledgement. The response is 200 even if some fail, so check each result's `status`. "
                       "Results are in request order."),
@@ -874,12 +875,12 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/broadcasts", scope=_PRODUCE, lesser_scope=_WORK, check_queue_scope=token_queue_scope.by_handler,
           handler=broadcasts.publish, tag="broadcasts", operation_id="broadcasts_publish", summary="Publish messages to channels.",
           body=BroadcastBatch, body_bytes_max=limits.BROADCAST_REQUEST_BYTES_MAX, responses={204: None}, errors=(413, 415),
-          headers=(_BROADCAST_KEY,), item=b'"channel"', since=3,
+          headers=(_BROADCAST_KEY,), item=b'"channel"',
           description="Publishes all of the messages in order, or none. They are kept in one node's memory for up to two minutes, and "
                       "are never stored. A channel needs no declaration."),
     Route(method="GET", path="/v1/broadcasts", scope=_PRODUCE, lesser_scope=_WORK, check_queue_scope=token_queue_scope.by_handler,
           handler=broadcasts.poll, tag="broadcasts", operation_id="broadcasts_poll", summary="Read the messages of channels.",
-          responses={200: BroadcastList}, query=(*_BROADCASTS, *_PAGING), is_poll=True, since=3,
+          responses={200: BroadcastList}, query=(*_BROADCASTS, *_PAGING), is_poll=True,
           description="Pass each response's `next_cursor` to the next request, on any node. `missed` is true if messages after the "
                       "cursor may have been lost, because they expired or were displaced, or because a leader changed."),
     Route(method="GET", path="/v1/sinks", scope=_READ,

@@ -96,7 +96,7 @@ def change_many(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...
     asks = not (yes or dry_run or job_ids) and sys.stdin.isatty()
     if counted.matched and _may_take_upcoming_runs(verb, chosen):
         if (preview := counted.preview) is None:
-            print_notice("warning: this may include the next run of each schedule; --no-upcoming-runs leaves those out, from data format 7")
+            print_notice("warning: this may include the next run of each schedule; --no-upcoming-runs leaves those out")
         elif preview["upcoming_runs"] and not asks:
             print_notice(f"warning: this includes {upcoming_text(preview)}; choose with --no-upcoming-runs or --upcoming-runs")
         elif preview["upcoming_runs"] and not click.confirm(f"also {verb} {upcoming_text(preview)}?", err=True):

@@ -332,12 +332,6 @@ async def _serve_until_stopped(
     from wheelsched import api
     from wheelsched.store.disk_space import BALLAST_NAME
 
-    if node.is_in_new_cluster:
-        switching = asyncio.create_task(node.upgrade.wait_for_first_switch(), name="first format switch")
-        try:
-            await stop.wait_or(switching)
-        finally:
-            switching.cancel()
     http = settings.http
     own_port = own_http_port(http.port, split_process_name(settings.node.id)[1]) if settings.cluster.processes > 1 else None
     try:

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from wheelsched.engine.context import ApplyContext
-from wheelsched.model.command_traits import FORMAT_GATED, format_error
+from wheelsched.model.command_traits import format_error
 from wheelsched.model.commands import TRAITS, Command, Reply
+from wheelsched.model.formats import OLDEST_REPLAYED
 
 _Command = TypeVar("_Command", bound=Command)
 Rule = Callable[[ApplyContext, _Command], Reply]
@@ -24,7 +25,7 @@ def rule(kind: type[_Command]) -> Callable[[Rule[_Command]], Rule[_Command]]:
     def register(function: Rule[_Command]) -> Rule[_Command]:
         if kind in RULES:
             raise TypeError(f"the command {kind.__name__} has two rules")
-        RULES[kind] = _gated(function) if kind in FORMAT_GATED else function
+        RULES[kind] = _gated(function) if TRAITS[kind].since > OLDEST_REPLAYED else function
         return function
 
     return register

@@ -39,7 +39,7 @@ from wheelsched.model.command_traits import ONE_JOB
 from wheelsched.model.commands import EntryPayload, Reply
 from wheelsched.model.effects import Effect
 from wheelsched.model.fan_out import link_of
-from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_REPLAYED
 from wheelsched.model.rows import GroupState, JobState
 
 require_all_rules()
@@ -62,7 +62,7 @@ class GroupStateMachine:
         A command is rejected through its reply, never by an exception. An exception means that the entry is invalid: no release of
         wheelsched would have proposed it.
         """
-        invariant(OLDEST_SERVED <= entry.version <= NEWEST_FORMAT, "entry_version_known", version=entry.version)
+        invariant(OLDEST_REPLAYED <= entry.version <= NEWEST_FORMAT, "entry_version_known", version=entry.version)
         if state.is_just_restored:
             jump_to_clock(state, entry.stamp_ms, since_ms=state.time_ms)
         elif state.fencing >= FENCING_GAP and state.format < 3:

@@ -6,13 +6,13 @@ from typing import Any, Final
 
 from wheelsched.core.errors import Unavailable
 from wheelsched.model.commands import TRAITS, Command, MakesJobDue, RepeatSafety
-from wheelsched.model.formats import format_unavailable
+from wheelsched.model.formats import OLDEST_SERVED, format_unavailable
 
 ONE_JOB: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.one_job)
 NEEDS_LEASE: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.needs_lease)
 NEW_WORK: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.new_work)
 CONSTANT_WORK: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.constant_work)
-FORMAT_GATED: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.since > 1)
+FORMAT_GATED: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.since > OLDEST_SERVED)
 _SAFE_TO_REPEAT: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.repeat is RepeatSafety.SAFE)
 _ALWAYS_DUE: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.due is MakesJobDue.ALWAYS)
 _DUE_UNLESS_DELAYED: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.due is MakesJobDue.UNLESS_DELAYED)

@@ -4,15 +4,14 @@ Each group has a format (`GroupState.format`), and only a `RaiseFormat` in the g
 same entry. A rule or an encoder that differs between formats must ask the group's format and nothing else. The golden logs in
 `tests/formats/` fail when a change is not gated in this way.
 
-0   Commit 84557fa. It is not served: `wheelsched.services.format0` converts it at the first start.
+0   Commit 84557fa. It is not replayed: `wheelsched.services.format0` converts it at the first start.
 1   Commit 9f19729.
 2   Version 0.2.0, commit 489d8e74.
 3   Version 0.3.0, commit 7bbb9fb4.
 4   Version 0.4.0, commit 7d1717f1.
 5   Version 0.5.0, commit 0e3c9c55.
 6   Version 0.6.0, commit 66ac82d8.
-7   Version 0.7.0, commit ce998c4c; version 0.8.0, commit f177655f; and version 0.9.0.
-    `docs/older-releases.md` lists what each format changes.
+7   Version 0.7.0, commit ce998c4c; version 0.8.0, commit f177655f; and version 0.9.0, commit eba6943a.
 
 A format is opened only when a change needs one, and can change until it is released. See `docs/contributing/formats.md`.
 """
@@ -22,8 +21,11 @@ from typing import Final
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.settings import Settings
 
-# A release serves every format in this range, so that nodes can be replaced one at a time.
-OLDEST_SERVED: Final = 1
+# A blank group begins in this format, and the engine replays logs of every format from this one on.
+OLDEST_REPLAYED: Final = 1
+# A release serves every format from this one on, so that nodes can be replaced one at a time. A leader raises an older group before it
+# accepts any command, so no code outside the engine and the backups needs to know the older formats.
+OLDEST_SERVED: Final = 7
 NEWEST_FORMAT: Final = 7
 
 

@@ -35,7 +35,7 @@ from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.settings import Settings
 from wheelsched.cron import ZoneData
 from wheelsched.model import keys
-from wheelsched.model.formats import offered_format
+from wheelsched.model.formats import OLDEST_SERVED, offered_format
 from wheelsched.node.canaries import CanaryRunner
 from wheelsched.node.clock_skew_check import ClockSkewMonitor
 from wheelsched.node.components import ArchiveLine, NodeComponents, PeerNetworkHooks
@@ -136,6 +136,7 @@ async def open_alone(
                 on_commit_ms=lambda ms: metrics.commit_latency.observe(ms / 1000),
                 commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
                 before_entries=lambda inboxes, stamp_ms: node.dispatcher.claim_on_create.before_entries(inboxes, stamp_ms),
+                first_format=offered_format(settings),
                 settings=_replica_settings(settings, caches, voters_min=1, processes=1),
             )
 
@@ -184,18 +185,18 @@ async def open_member(
             clock=clock,
             rng=rng,
             raft_id=identity.raft_id,
-            formats=(directory_format(store), offered_format(settings)),
+            formats=(_served_format(store), offered_format(settings)),
         )
         roster = StandbyRoster()
         if identity.cluster_id:
             # Load the member table before comparing clocks: a replaced node has a different id than the settings imply.
             use_members(transport, MemberTable(store), identity, settings.cluster.nodes, roster)
-        was_blank = identity.is_blank
-        obstacle = warn_about_loopback(settings) if was_blank else ""
+        obstacle = warn_about_loopback(settings) if identity.is_blank else ""
         await transport.listen()
         running = asyncio.create_task(transport.run(), name="transport")
         joining = bootstrap(identity, settings, transport, clock, without=without, listen_first_ms=LISTEN_FIRST_MS, obstacle=obstacle)
         await _unless_ended(running, joining)
+        transport.require_format(_served_format(store))
         peers = {peer.node: peer.name for peer in transport.statistics().peers}
         await _unless_ended(running, format0.settle_sources(store, identity.raft_id, peers, transport.request, clock))
         guard = ClockSkewMonitor(clock, transport.offsets)
@@ -244,7 +245,6 @@ async def open_member(
             ForcedPromotionCoordinator(identity.raft_id, participant, membership.table, membership.changes, transport.request, clock),
         )
         identity.check_not_superseded()
-        node.is_in_new_cluster = was_blank and identity.founding is not None and not without
         peer_handler.node = node
         return node
     except BaseException:
@@ -301,6 +301,7 @@ def _build_member(
             commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
             before_entries=lambda inboxes, stamp_ms: node.dispatcher.claim_on_create.before_entries(inboxes, stamp_ms),
             accepts_vote=guard.accepts_vote,
+            first_format=_served_format(store),
             settings=_replica_settings(
                 settings, caches, voters_min=settings.cluster.replication_factor, processes=settings.cluster.processes
             ),
@@ -349,6 +350,11 @@ async def _unless_ended(running: asyncio.Task[None], work: Coroutine[Any, Any, N
         task.cancel()
 
 
+def _served_format(store: Store) -> int:
+    """Return the oldest format in which a member can serve this data. A founder has recorded its cluster's first format there."""
+    return max(directory_format(store), OLDEST_SERVED)
+
+
 def _check_format(store: Store, settings: Settings) -> None:
     if (found := directory_format(store)) > offered_format(settings):
         raise DataDirectoryUnusable(
@@ -378,7 +384,7 @@ def open_store(settings: Settings, metrics: Metrics) -> Store:
     )
     store = open_rocks()
     if format0.has_format_0(store):
-        format0.convert_directory(store, data_dir, settings.store, format_max=offered_format(settings))
+        format0.convert_directory(store, data_dir, settings.store)
         store = open_rocks()
     return store
 

@@ -204,9 +204,7 @@ class NodeComponents:
         # Callbacks, blobs and backups.
         self.targets = TargetHealthService(dispatcher.callbacks, leaders, clock, settings.node.id)
         self.signing = SigningKeyService(store, clock, leaders.propose_meta, leaders.catch_up)
-        self.blobs = BlobService(
-            settings, store, replicas, leaders, clock, expiry, rng, lambda: dispatcher.on_hold, lambda: self.upgrade.format
-        )
+        self.blobs = BlobService(settings, store, replicas, leaders, clock, expiry, rng, lambda: dispatcher.on_hold)
         self.archive = dispatcher.purger if isinstance(dispatcher.purger, ArchivingPurger) else None
         self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
         self.detached_backups = DetachedBackups(self.backups, leaders)
@@ -254,7 +252,7 @@ class NodeComponents:
         self.feed = EventFeedReader(store, replicas, leaders, clock)
         self.feed_watcher = EventFeedWatcher(self.feed, replicas, leaders)
         self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
-        self.broadcasts = BroadcastService(leaders, clock, rng, lambda: self.upgrade.format)
+        self.broadcasts = BroadcastService(leaders, clock, rng)
         alerts = QueueProblemMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
         feed_retention = EventFeedMaintenance(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
 

@@ -2,7 +2,9 @@
 
 The leader of the meta group asks all members, learners included, and raises the meta group's format. The leader of each other group
 then raises its own, because applying an entry cannot look into another group. Both steps are log entries and may be repeated, so a
-crash or a new leader needs no handling here. A new cluster takes the same steps at its first start.
+crash or a new leader needs no handling here.
+
+A new group, or one in a format that is only replayed, is raised by its leader at once (`cluster/replication/leadership.py`).
 """
 
 from __future__ import annotations
@@ -27,13 +29,10 @@ from wheelsched.store import Store
 
 log = structlog.get_logger()
 
-# A format 1 release does not know this RPC, so a node that does not respond is assumed to offer only format 1.
+# A node that does not respond is assumed to offer only `OLDEST_SERVED`.
 OFFERED: Final[Rpc[int]] = Rpc("format_offered", tuple[()], int, is_safe=True)
-# The wait between attempts doubles: a new cluster is ready within moments, while a rolling upgrade may take days.
+# The wait between attempts doubles: a restarted cluster is ready within moments, while a rolling upgrade may take days.
 RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
-# A new cluster's switch takes longer than this only if a member has stopped or holds it back, and the others must then serve without it.
-FIRST_SWITCH_S_MAX: Final = 5.0
-FIRST_SWITCH_POLL_S: Final = 0.01
 
 
 class FormatUpgrader:
@@ -60,22 +59,12 @@ class FormatUpgrader:
 
         It is read from this node's replica of the meta group, the Raft group for cluster-wide data, so it may lag behind a switch.
         """
-        return self._replicas.group_state(META_GROUP).format
+        return self._replicas.cluster_format
 
     def require(self, format_version: int, feature: str) -> None:
         """Raise `Unavailable` unless the cluster has switched to the format that can store `feature`."""
         if self.format < format_version:
             raise format_unavailable(feature, format_version, self.format)
-
-    async def wait_for_first_switch(self) -> None:
-        """Wait until this node's replicas have left the format that a new cluster starts with, which lacks many features."""
-        replicas, own_id = self._replicas, self._leaders.own_id
-        groups = [META_GROUP, *(group for group in self._groups if own_id in replicas.configuration(group).members())]
-        wanted = min(self._offered, OLDEST_SERVED + 1)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(FIRST_SWITCH_S_MAX):
-                while any(replicas.group_state(group).format < wanted for group in groups):  # noqa: ASYNC110
-                    await asyncio.sleep(FIRST_SWITCH_POLL_S)
 
     async def _report_offered(self) -> int:
         return self._offered

@@ -82,7 +82,6 @@ class Node(NodeComponents):
         self.last_resort = LastResort(self.clock, lambda: self.cluster.view())
         self.compactions = ClusterCompactor(self, lambda: self.cluster.view())
         self._hands_over = True
-        self.is_in_new_cluster = False  # whether all the members have founded the cluster during this start
         self.promotion: ForcedPromotionCoordinator | None = None  # set by `join`
         self.certificates = CertificateWatch(self.settings.executor.secrets_dir)
         self.risks: tuple[Risk, ...] = ()  # kept up to date by `RiskMonitor`
@@ -247,12 +246,10 @@ class Node(NodeComponents):
         The header suggests a partition for the client's next jobs. The client includes that partition in their idempotency keys ("placed
         keys"), which puts those jobs in the same Raft group.
 
-        Return an empty tuple in two cases:
-
-        - The cluster has not switched to data format 2. A node of the previous release would reject placed keys.
-        - The tenant has a `max_due_per_minute` quota. Each group enforces an equal part of it, so the jobs must be spread evenly.
+        Return an empty tuple if the tenant has a `max_due_per_minute` quota. Each group enforces an equal part of it, so the jobs must be
+        spread evenly.
         """
-        if self.upgrade.format < 2 or self.quotas.minute_max(tenant):
+        if self.quotas.minute_max(tenant):
             return ()
         return (self._places.header_after(job_count),)
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
-from functools import lru_cache
 from typing import Final
 
 from wheelsched.core.celery_jobs import retry_reason
@@ -32,17 +30,12 @@ def retry_summary(result: bytes) -> str | None:
     return reason and reason.splitlines()[0][:_SUMMARY_LENGTH_MAX]
 
 
-def error_pattern(error: bytes) -> str:
+def cause_pattern(error: bytes) -> str:
     """Return the first line of an error with numbers and ids replaced by `#`, so that similar errors compare equal.
 
-    The line is cut to its final length after the replacement. Numbers vary in length, so cutting first would end similar errors at
-    different words.
+    The first code that names the cause, such as an HTTP status, is kept. The line is cut to its final length after the replacement.
+    Numbers vary in length, so cutting first would end similar errors at different words.
     """
-    return mask_ids(error_line(error)[: 2 * _SUMMARY_LENGTH_MAX])[:_SUMMARY_LENGTH_MAX]
-
-
-def cause_pattern(error: bytes) -> str:
-    """Return `error_pattern`, but keep the first code that names the cause, such as an HTTP status."""
     parts = _CODE.split(error_line(error)[: 2 * _SUMMARY_LENGTH_MAX], maxsplit=1)
     parts[::2] = map(mask_ids, parts[::2])
     return "".join(parts)[:_SUMMARY_LENGTH_MAX]
@@ -57,10 +50,3 @@ def type_pattern(pattern: str) -> str:
 def mask_ids(text: str) -> str:
     """Replace the numbers and hexadecimal ids in a text with `#`."""
     return _NUMBER.sub("#", _HEXADECIMAL.sub(lambda run: run[0] if run[0].isalpha() else "#", text))
-
-
-@lru_cache(maxsize=1_024)
-def error_group(queue: str, task: str, pattern: str) -> str:
-    """Return the id of a group of dead letters before format 7, from its `error_pattern`. Such an id selects the same jobs for ever."""
-    source = f"{queue} {task!a}" if task else queue
-    return hashlib.blake2b(f"{source}\0{pattern}".encode(), digest_size=8).hexdigest()

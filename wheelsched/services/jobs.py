@@ -38,13 +38,11 @@ from wheelsched.model.rows import (
     place_of,
     split_job,
     status_of,
-    task_of,
 )
 from wheelsched.model.schedules import ChildCounts, SuccessorOccurrence
 from wheelsched.model.states import FINAL, LEASED, Status
 from wheelsched.runtime.pacer import pace, paced
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.services.error_summary import error_group, error_pattern
 from wheelsched.services.failure_causes import FailureCause
 from wheelsched.services.job_listing import NO_MATCH, JobScanner, SortKeyRange
 from wheelsched.services.job_matching import has_wanted_origin, has_wanted_text, is_upcoming_run
@@ -410,7 +408,7 @@ class JobService:
         return replace(record, payload=record.payload[: PAYLOAD_PREVIEW_BYTES + 1], result=result, progress=b"")
 
     def _is_in_group(self, wanted: JobFilter, record: JobRecord) -> bool:
-        """Return whether a job is in the filter's group of dead letters, whose id may also come from an earlier release."""
+        """Return whether a job is in the filter's group of dead letters."""
         state, group_id = record.state, wanted.error_group
         if has_task_outside(wanted.token_queues, record.spec):
             return self.cause_of(record, is_hidden=True).is_in(group_id)
@@ -419,7 +417,7 @@ class JobService:
                 return True
             if wanted.hides_private:
                 return False
-        return self.cause_of(record, is_hidden=False).is_in(group_id) or group_id == error_group(state.queue, *self.grouping_of(record))
+        return self.cause_of(record, is_hidden=False).is_in(group_id)
 
     def cause_of(self, record: JobRecord, *, is_hidden: bool) -> FailureCause:
         """Return what a dead job is grouped by. A summary leaves out a flow whose dead step it lists, so such flows are kept apart."""
@@ -428,14 +426,6 @@ class JobService:
             where = "the same" if self.has_dead_step(record, record.state.queue) else "another"
             return cause._replace(source=f"{cause.source or 'flow'} with a dead task in {where} queue")
         return cause
-
-    def grouping_of(self, record: JobRecord) -> tuple[str, str]:
-        """Return the task and the error pattern by which a dead job is grouped before format 7.
-
-        The task counts only from format 3, because a node of an earlier release would compute another id for the same group.
-        """
-        by_task = self._replicas.group_state(group_of(record.state.job_id, self._group_count)).format >= 3
-        return task_of(record.spec) if by_task else "", error_pattern(record.error)
 
     def has_dead_step(self, flow: JobRecord, queue: str) -> bool:
         """Return whether one of a flow's steps is a dead letter in `queue`, or in any queue if that is empty."""

@@ -44,8 +44,7 @@ class JobFilter:
     is_basic: bool = False  # records come without result and progress, and with only enough of the payload for a preview
     job_key: str = ""  # only unfinished jobs with this key; needs `queue`
     parent: str = ""  # only the children of the job with this id
-    job_keys: tuple[str, ...] = ()  # like `job_key`, for a bulk cancellation (format 6, because an earlier release would ignore it)
-    # An earlier release would ignore the remaining fields too, so they need format 7.
+    job_keys: tuple[str, ...] = ()  # like `job_key`, for a bulk cancellation
     payload: str = field(default="", repr=False)  # only jobs whose payload has these whole words
     error: str = field(default="", repr=False)  # only jobs whose error line contains this text
     upcoming_runs: bool = True  # whether a schedule's upcoming run can match

@@ -22,7 +22,7 @@ import msgspec
 
 from wheelsched.core.node_process_layout import PROCESSES_NAME
 from wheelsched.core.platforms import O_BINARY, lock_nowait, read_at, sync_directory, write_at
-from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_REPLAYED
 from wheelsched.store.disk_space import BALLAST_NAME
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError
 
@@ -42,7 +42,7 @@ class DirectoryIdentity(msgspec.Struct, array_like=True, frozen=True):
     `incarnation` is 16 random bytes, chosen when the directory is created, that distinguish it from any other directory.
     """
 
-    format_version: int = OLDEST_SERVED  # raised by `format.py`
+    format_version: int = OLDEST_REPLAYED  # raised by `format.py`
     cluster_name: str = "wheelsched"
     group_count: int = 32
     node_id: str = "n1"
@@ -124,7 +124,7 @@ class DataDirectory:
             format_version = msgspec.msgpack.decode(row)[0]
         except (msgspec.DecodeError, TypeError, IndexError, KeyError) as error:
             raise StoreCorrupt(f"the identity row of {self.path} cannot be read: {error}; restore a backup") from error
-        if format_version not in range(OLDEST_SERVED, NEWEST_FORMAT + 1):
+        if format_version not in range(OLDEST_REPLAYED, NEWEST_FORMAT + 1):
             raise DataDirectoryUnusable(
                 f"{self.path} has format {format_version}, but this release reads formats up to {NEWEST_FORMAT}; start the release that "
                 "wrote it, or restore a backup taken before the upgrade"

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import msgspec
 
-from wheelsched.model.formats import OLDEST_SERVED
+from wheelsched.model.formats import OLDEST_REPLAYED
 from wheelsched.model.keys import RAFT_META
 from wheelsched.store import Store
 from wheelsched.store.data_directory import IDENTITY_KEY
@@ -18,9 +18,9 @@ from wheelsched.store.raftlog import Puts
 
 
 def directory_format(store: Store) -> int:
-    """Return the data directory's format version, or `OLDEST_SERVED` if none is recorded, as may happen with a store in memory."""
+    """Return the data directory's format version, or `OLDEST_REPLAYED` if none is recorded, as may happen with a store in memory."""
     row = store.get(RAFT_META, IDENTITY_KEY)
-    return OLDEST_SERVED if row is None else int(msgspec.msgpack.decode(row)[0])
+    return OLDEST_REPLAYED if row is None else int(msgspec.msgpack.decode(row)[0])
 
 
 def add_directory_format(store: Store, puts: Puts, format_version: int) -> None:

@@ -14,7 +14,7 @@ from tests.harness.releases import FORMAT_OF_RELEASE, RELEASES, ROOT, release_tr
 from tests.support.format_gates import format_gates, moved
 from tests.unit.engine.test_golden_logs import first_difference
 from wheelsched.engine import fast_path
-from wheelsched.model.formats import OLDEST_SERVED
+from wheelsched.model.formats import OLDEST_REPLAYED
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("format_gates")]
 
@@ -33,7 +33,7 @@ def logs_and_results(format_version):
     return logs, {name: replay(*log) for name, log in logs.items()}
 
 
-@pytest.mark.parametrize("format_version", range(OLDEST_SERVED, RELEASED + 1))
+@pytest.mark.parametrize("format_version", range(OLDEST_REPLAYED, RELEASED + 1))
 def test_a_released_format_writes_what_the_last_release_writes(format_version, monkeypatch):
     logs, results = logs_and_results(format_version)
     command = [sys.executable, "-P", ROOT / "tests/formats/replay.py"]

@@ -11,9 +11,9 @@ from tests.formats.golden import Replica, read_golden
 from wheelsched.engine import context, fast_path
 from wheelsched.model import keys, rows
 from wheelsched.model.commands import AnyCommand, ChangeMembers, PutTenant, decode_entry, encode_entry
-from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_REPLAYED
 
-SERVED = [*(pytest.param(older, marks=pytest.mark.slow) for older in range(OLDEST_SERVED, NEWEST_FORMAT)), NEWEST_FORMAT]
+REPLAYED = [*(pytest.param(older, marks=pytest.mark.slow) for older in range(OLDEST_REPLAYED, NEWEST_FORMAT)), NEWEST_FORMAT]
 ADVICE = (
     "Replicas of two releases would now write different rows. Gate the change on `group_state.format`. "
     "If this format is not released yet, record it again with `python -m tests.formats.golden`. "
@@ -43,7 +43,7 @@ def first_difference(format_version):
     return None
 
 
-@pytest.mark.parametrize("format_version", SERVED)
+@pytest.mark.parametrize("format_version", REPLAYED)
 @pytest.mark.parametrize("engine", ["compiled", "plain"])
 def test_each_entry_writes_the_recorded_bytes(format_version, engine, monkeypatch):
     if engine == "plain":
@@ -61,15 +61,15 @@ def test_a_field_appended_without_a_gate_is_noticed(monkeypatch):
         appended: int = 0
 
     monkeypatch.setattr(context, "AttemptRow", LongerAttemptRow)
-    assert first_difference(OLDEST_SERVED) is not None
+    assert first_difference(OLDEST_REPLAYED) is not None
 
 
 def test_a_rule_changed_without_a_gate_is_noticed(monkeypatch):
     monkeypatch.setattr(context, "placed", lambda _job_id, base_ms, window_ms: (int(window_ms > 0), base_ms))
-    assert first_difference(OLDEST_SERVED) is not None
+    assert first_difference(OLDEST_REPLAYED) is not None
 
 
-@pytest.mark.parametrize("format_version", SERVED)
+@pytest.mark.parametrize("format_version", REPLAYED)
 def test_the_reference_msgpack_package_reads_and_writes_the_same_bytes(format_version):
     replica = Replica()
     encoded = [replica.apply(group, payload)[0][1] for group, payload, *_ in read_golden(format_version)]

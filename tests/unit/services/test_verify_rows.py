@@ -5,7 +5,7 @@ import pytest
 from tests.formats.golden import Replica, read_golden
 from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk
 from wheelsched.model import keys, rows
-from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_REPLAYED
 from wheelsched.services.backup.verify import _read_rows
 
 
@@ -21,7 +21,7 @@ def verify_row(family, key, row):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("format_version", range(OLDEST_SERVED, NEWEST_FORMAT + 1))
+@pytest.mark.parametrize("format_version", range(OLDEST_REPLAYED, NEWEST_FORMAT + 1))
 def test_every_row_of_a_golden_log_is_accepted(format_version):
     written = written_rows(format_version)
     for family, key, row in written:
@@ -30,7 +30,7 @@ def test_every_row_of_a_golden_log_is_accepted(format_version):
 
 
 def test_damage_in_the_options_of_a_waiting_job_is_found():
-    key, row = next((key, row) for family, key, row in written_rows(OLDEST_SERVED, 100) if family == keys.JOBS)
+    key, row = next((key, row) for family, key, row in written_rows(OLDEST_REPLAYED, 100) if family == keys.JOBS)
     spec, _ = rows.split_job(row)
     damaged = row.replace(spec, b"\xc1" + spec[1:])  # MessagePack never uses this byte
     assert rows.decode_header(damaged) == rows.decode_header(row)

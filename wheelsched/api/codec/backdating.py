@@ -24,10 +24,7 @@ def body_to_fingerprint(model: JobCreate, body: bytes) -> bytes:
 
 
 def backdated(node: Node, model: JobCreate, command: Create) -> Create:
-    """Return `command` with the due time that it would have had at the request's `requested_at`, or unchanged if there is none.
-
-    Before format 4 the field is ignored. Rejecting it would hold up an outbox for as long as an upgrade takes.
-    """
+    """Return `command` with the due time that it would have had at the request's `requested_at`, or unchanged if there is none."""
     if isinstance(model.requested_at, UnsetType):
         return command
     if model.start_deadline_s is UNSET or model.wait_for_children is True:
@@ -38,6 +35,4 @@ def backdated(node: Node, model: JobCreate, command: Create) -> Create:
         raise invalid("/requested_at", f"requested_at {shown(model.requested_at)} {error}") from None
     if requested_ms <= 0:
         raise invalid("/requested_at", f"requested_at {shown(model.requested_at)} must be after the start of 1970")
-    if node.upgrade.format < 4:
-        return command
     return replace(CreateBackdated(*astuple(command)), run_at_ms=max(command.run_at_ms, requested_ms + command.delay_ms), delay_ms=0)

@@ -58,14 +58,13 @@ async def parse_job(node: Node, request: Request) -> ValidatedJobCreate:
     """Parse and validate the body of a single create."""
     body, order, item, key = request.body, request.shared.orders.take(), None, header_key(request)
     if key.startswith('"'):
-        key = await unquoted_key(node, key, lambda quoted: job_exists(request, ids.keyed_job_id(request.tenant, quoted)))
+        key = await unquoted_key(key, lambda quoted: job_exists(request, ids.keyed_job_id(request.tenant, quoted)))
     if not request.traceparent and not credential_detection.needs_check(node, request):
         item = fast_path.scan_job(body, node.settings.limits.payload_bytes, node.clock.wall_ms() + DELAY_MS_MAX, _specs)
         if item is not None and len(item) == 6:
             return _from_fields(node, request, item, body, key, 0, order)
         if item is not None and len(item) == 7:
             draft = _from_fields(node, request, item[:6], body, key, 0, order)
-            node.upgrade.require(2, "job_key")
             draft.command = create_in_order(node, job_keys.keyed(request, draft.command, item[6], key))
             return draft
     model = strict_json.decode(JobCreate, body)
@@ -117,7 +116,7 @@ async def _scan_batch(node: Node, request: Request) -> list[ValidatedJobCreate |
     if unparsed:
         await _check_blobs(node, request, items, [index for index, _ in unparsed])
     new_ids = node.new_job_ids(request.tenant, sizes.count(6))
-    fast_path.build_creates(items, new_ids, request.tenant, spread_ms, order, digest, lifetime_mark(node, limits.RETRY_KEY_PREFIX))
+    fast_path.build_creates(items, new_ids, request.tenant, spread_ms, order, digest, lifetime_mark(limits.RETRY_KEY_PREFIX))
     return items
 
 
@@ -129,7 +128,7 @@ def _scan_keyed_item(node: Node, request: Request, body: bytes, spread_ms: int, 
     job, _, tail = body.rpartition(b',"idempotency_key":"')
     if request.traceparent or len(body) > limits.REQUEST_BYTES_MAX or b'"job_key"' not in job or not (last := _match_last_key(tail)):
         return b""
-    if not lifetime_mark(node, key := last[1].decode()):  # The mark also shows that the cluster's format has job keys.
+    if not lifetime_mark(key := last[1].decode()):  # The mark also shows that the cluster's format has job keys.
         return b""
     item = fast_path.scan_job(job + b"}", node.settings.limits.payload_bytes, node.clock.wall_ms() + DELAY_MS_MAX, _specs)
     if item is None or len(item) != 7:
@@ -233,7 +232,7 @@ def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key
         raise refuse(faults)
     body = backdating.body_to_fingerprint(model, body)
     draft = _from_fields(node, request, (model.queue, priority, run_at_ms, delay_ms, payload, spec), body, key, spread_ms, order)
-    draft.command = fan_out.with_fan_out(node, model, job_keys.with_key(node, request, model, draft.command, key), key)
+    draft.command = fan_out.with_fan_out(model, job_keys.with_key(request, model, draft.command, key), key)
     draft.command = create_in_order(node, backdating.backdated(node, model, draft.command), None if delay_ms else run_at_ms)
     return draft
 
@@ -257,7 +256,7 @@ def _from_fields(
         spread_ms,
         spec.row,
         payload,
-        fingerprint(body) + lifetime_mark(node, key) if key else b"",
+        fingerprint(body) + lifetime_mark(key) if key else b"",
         order,
     )
     if spec.spec.graph:

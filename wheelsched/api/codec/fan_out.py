@@ -15,16 +15,15 @@ from wheelsched.model.commands import Create, CreateInFanOut
 from wheelsched.node import Node
 
 
-def checked_filter(node: Node, parent: str | UnsetType, pointer: str) -> str:
+def checked_filter(parent: str | UnsetType, pointer: str) -> str:
     """Validate the `parent` of a job filter and return it, or an empty string if it is unset."""
     if isinstance(parent, UnsetType):
         return ""
     check_parent_id(parent, pointer)
-    node.upgrade.require(3, "parent")
     return parent
 
 
-def with_fan_out(node: Node, model: JobCreate, command: Create, idempotency_key: str) -> Create:
+def with_fan_out(model: JobCreate, command: Create, idempotency_key: str) -> Create:
     """Return `command` extended with the request's `parent` and `wait_for_children`, or unchanged if it has neither.
 
     A child also gets a new id in its parent's partition, so its idempotency key is scoped to the parent.
@@ -33,7 +32,6 @@ def with_fan_out(node: Node, model: JobCreate, command: Create, idempotency_key:
     is_parent = model.wait_for_children is True
     if not is_parent and model.parent is UNSET:
         return command
-    node.upgrade.require(3, "wait_for_children" if is_parent else "parent")
     close_within_ms = ms_of(model.close_within_s, limits.CLOSE_WITHIN_S_DEFAULT * 1_000) if is_parent else 0
     extended = replace(CreateInFanOut(*astuple(command)), close_within_ms=close_within_ms)
     if (parent_id := ids.parse_job_id(given(model.parent, ""))) is None:

@@ -21,8 +21,6 @@ from wheelsched.core.placed_keys import KEY_PATTERN, PLACE_HEADER, is_placed
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.commands import Create
 from wheelsched.model.idempotency import SHORT_LIVED_MARK
-from wheelsched.model.keys import META_GROUP
-from wheelsched.node import Node
 
 _KEY: Final = re.compile(KEY_PATTERN)
 _is_retry_key: Final = methodcaller("startswith", limits.RETRY_KEY_PREFIX)
@@ -43,27 +41,18 @@ def header_key(request: Request) -> str:
     return checked_key(key, "", "Idempotency-Key")
 
 
-async def unquoted_key(node: Node, key: str, is_in_use: Callable[[str], Awaitable[bool]]) -> str:
+async def unquoted_key(key: str, is_in_use: Callable[[str], Awaitable[bool]]) -> str:
     """Remove the quotes around an `Idempotency-Key` value, so that `"abc"` becomes `abc`. Return an unquoted value unchanged.
 
-    Releases that use data format 1 treat the quotes as part of the key, and a retry must use the same key as the original request. The
-    quotes are therefore kept in two cases:
-
-    - The cluster has not yet switched to format 2.
-    - Something was already created under the quoted key, as `is_in_use(key)` reports.
+    Data format 1 stored the quotes as part of the key, and a retry must use the same key as the original request. So the quotes are kept
+    if something was already created under the quoted key, as `is_in_use(key)` reports.
     """
     match = _QUOTED.fullmatch(key)
     if match is None:
         return key
-    if _cluster_format(node) < 2:
-        await node.access.catch_up()  # a node that is joining or lagging may not know of the switch
-    if _cluster_format(node) < 2 or await is_in_use(key):
+    if await is_in_use(key):
         return key
     return re.sub(r"\\(.)", r"\1", match[1])
-
-
-def _cluster_format(node: Node) -> int:
-    return node.replicas.group_state(META_GROUP).format
 
 
 async def job_exists(request: Request, job_id: bytes) -> bool:
@@ -95,14 +84,14 @@ def fingerprint(body: bytes) -> bytes:
     return digest(canonical(body))
 
 
-def lifetime_mark(node: Node, key: str) -> bytes:
+def lifetime_mark(key: str) -> bytes:
     """Return the suffix that records, in a job's fingerprint (the hash of its request), that its idempotency key is short-lived.
 
     A key is short-lived if it starts with `wheelsched-retry:`. Such a key only covers a client's retries, so its job can be purged sooner.
 
-    Return empty bytes for any other key. Also return empty bytes before data format 2, because older formats cannot store the suffix.
+    Return empty bytes for any other key.
     """
-    return SHORT_LIVED_MARK if _is_retry_key(key) and _cluster_format(node) >= 2 else b""
+    return SHORT_LIVED_MARK if _is_retry_key(key) else b""
 
 
 def digest(form: bytes) -> bytes:

@@ -13,7 +13,7 @@ from wheelsched.core import ids, limits
 from wheelsched.core.schemas.base import given, ms_of
 from wheelsched.core.schemas.jobs import JobCreate, check_max_delay
 from wheelsched.core.schemas.problem import invalid
-from wheelsched.model.commands import TRAITS, Create, CreateBackdated, CreateInOrder, CreateWithKey, Redrive, RedriveInOrder
+from wheelsched.model.commands import Create, CreateBackdated, CreateInOrder, CreateWithKey, Redrive, RedriveInOrder
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.rows import decode_spec
 from wheelsched.node import Node
@@ -22,40 +22,37 @@ from wheelsched.node import Node
 _FORBIDDEN: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
-def checked(node: Node, job_key: str, pointer: str) -> str:
+def checked(job_key: str, pointer: str) -> str:
     """Validate a job key, the caller's name for what a job is about, and return it.
 
-    Raise `InvalidRequest` for the field at `pointer` if the key is invalid. Raise `Unavailable` if the cluster's data format cannot store
-    job keys yet.
+    Raise `InvalidRequest` for the field at `pointer` if the key is invalid.
     """
     bad = _FORBIDDEN.search(job_key)
     if bad or not 1 <= len(job_key) <= limits.JOB_KEY_LENGTH_MAX:
         fault = f"contains U+{ord(bad[0]):04X}" if bad else f"has {len(job_key)} characters"
         raise invalid(pointer, f"job_key {fault}; use 1 to {limits.JOB_KEY_LENGTH_MAX} characters, and no control characters")
-    node.upgrade.require(2, "job_key")
     return job_key
 
 
-def checked_filter(node: Node, job_key: str | UnsetType, queue: str, pointer: str) -> str:
+def checked_filter(job_key: str | UnsetType, queue: str, pointer: str) -> str:
     """Validate the `job_key` of a job filter and return it, or an empty string if it is unset. A key requires a `queue` as well."""
     if isinstance(job_key, UnsetType):
         return ""
     if not queue:
         raise invalid(pointer, "job_key needs queue as well, because a key is scoped to its queue")
-    return checked(node, job_key, pointer)
+    return checked(job_key, pointer)
 
 
-def with_key(node: Node, request: Request, model: JobCreate, command: Create, idempotency_key: str) -> Create:
+def with_key(request: Request, model: JobCreate, command: Create, idempotency_key: str) -> Create:
     """Return `command` extended with the request's `job_key` and `on_conflict`, or unchanged if the request has no job key."""
     check_max_delay(model)
     if isinstance(model.job_key, UnsetType):
         if model.on_conflict is not UNSET:
             raise invalid("/on_conflict", "on_conflict needs job_key, which says which jobs conflict")
         return command
-    job_key = checked(node, model.job_key, "/job_key")
+    job_key = checked(model.job_key, "/job_key")
     on_conflict = int(OnConflict[given(model.on_conflict, "allow").upper()])
-    if (max_delay_ms := ms_of(model.max_delay_s, -1)) >= 0:
-        node.upgrade.require(3, "max_delay_s")
+    max_delay_ms = ms_of(model.max_delay_s, -1)
     return replace(keyed(request, command, job_key, idempotency_key), on_conflict=on_conflict, max_delay_ms=max_delay_ms)
 
 
@@ -67,7 +64,7 @@ def keyed(request: Request, command: Create, job_key: str, idempotency_key: str)
 
 def _is_ordered(node: Node, tenant: str, queue: str) -> bool:
     """Return whether a queue needs the commands of `engine/key_order.py`. The state machine cannot read the queue's settings itself."""
-    return node.queues.settings(tenant, queue).ordered_keys and node.upgrade.format >= TRAITS[CreateInOrder].since
+    return node.queues.settings(tenant, queue).ordered_keys
 
 
 def create_in_order(node: Node, command: Create, given_run_at_ms: int | None = None) -> Create:

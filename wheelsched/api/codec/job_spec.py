@@ -84,8 +84,6 @@ def _graph(node: Node, tenant: str, tasks: bytes) -> bytes:
         raise too_large("tasks", len(tasks), limits.FLOW_BYTES_MAX)
 
     def read_content(task: flow_schemas.FlowTask, queue: str, faults: list[Fault]) -> tuple[int, bytes, bytes]:
-        if task.when == "failed":
-            node.upgrade.require(2, "when: failed")
         priority, payload, spec = _content(node, task, "", faults)
         return priority, payload, with_default_retry(spec, node.queues.settings(tenant, queue).retry).row
 
@@ -101,7 +99,6 @@ def _content(node: Node, model: CommonJobRequestFields, traceparent: str, faults
         check_payload_allowed(spec.spec.target, payload)
         if (size := len(model.target.body.encode())) > node.settings.limits.payload_bytes:
             raise too_large("target.body", size, node.settings.limits.payload_bytes)
-        node.upgrade.require(2, "target.body")
     return priority, b"null" if payload is None else payload, spec
 
 
@@ -198,17 +195,10 @@ def with_default_retry(spec: ParsedJobSpec, default: RetryDefault | None) -> Par
     return parsed_spec(replace(spec.spec, **{name: value for name, value in fields if value >= 0}))
 
 
-def check_retry_policy(node: Node, retry: Retry, faults: list[Fault]) -> None:
-    """Validate a retry policy. Raise `Unavailable` if the cluster's data format cannot store it yet."""
-    check_retry(retry, faults)
-    if retry.for_s is not UNSET:
-        node.upgrade.require(3, "retry.for_s")
-
-
 def spec_fields(node: Node, model: CommonJobRequestFields | JobPatch, faults: list[Fault]) -> dict[str, Any]:
     """Return the `JobSpec` fields that a request body sets, except for the timing window."""
     retry = given(model.retry, Retry())
-    check_retry_policy(node, retry, faults)
+    check_retry(retry, faults)
     labels = given(model.labels, None)
     if labels:
         check_labels(labels, faults)

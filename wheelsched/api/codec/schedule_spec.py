@@ -20,7 +20,6 @@ from wheelsched.core.schemas.problem import Fault, inside, refuse
 from wheelsched.core.schemas.schedules import Interval, MissedRuns, ScheduleCreate, SchedulePatch, SchedulePreview, SchedulePut
 from wheelsched.cron import jitter_of
 from wheelsched.cron.holidays import parse_day
-from wheelsched.model.flows import task_queues
 from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap
 from wheelsched.node import Node
 
@@ -63,15 +62,7 @@ def parse_definition(node: Node, request: Request, model: ScheduleBody, base: De
         }
     if faults:
         raise refuse(faults)
-    definition = replace(base, **changes)
-    if definition.max_concurrency >= 0 and task_queues(definition.spec):
-        require_flow_limit_format(node)
-    return definition
-
-
-def require_flow_limit_format(node: Node) -> None:
-    """Raise `Unavailable` unless the cluster's data format can limit how many of a schedule's flows run at once."""
-    node.upgrade.require(2, "max_concurrency for a schedule of flows")
+    return replace(base, **changes)
 
 
 def _timing(model: ScheduleBody, base: Definition, faults: list[Fault]) -> dict[str, object]:

@@ -62,7 +62,7 @@ class SettingsCodec(Generic[Row, Info]):
             name = _stored_name(setting)
             value = getattr(row, name)
             is_default = value == getattr(usual, name)
-            if is_default and setting.since > format_version and not setting.always_shown:
+            if is_default and setting.since > format_version:
                 continue
             if (convert := self.show.get(setting.name)) is not None:
                 value = convert(value)

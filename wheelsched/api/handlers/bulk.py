@@ -108,8 +108,6 @@ async def redrive_many(node: Node, request: Request) -> Response:
 
 async def discard_many(node: Node, request: Request) -> Response:
     model = strict_json.decode(BulkDiscard, request.body)
-    if model.finished is True:
-        node.upgrade.require(2, "deleting a finished job")
     return await _run_action(node, request, _DISCARD_FINISHED if model.finished is True else _DISCARD, model)
 
 
@@ -249,7 +247,7 @@ async def _select_by_ids(node: Node, request: Request, action: _BulkAction, mode
     result = BulkResult(matched=len(job_ids), is_exact=True, changed=0, refused=dict(+refused), next_cursor=next_cursor)
     if model.dry_run is True and sort_keys:
         result.sort_keys = sort_keys
-    if _gets_preview(node, request, model):
+    if _gets_preview(request, model):
         result.preview = _preview(node, request, await node.selections.summarise_ids(request.tenant, job_ids))
     return job_ids, result
 
@@ -260,7 +258,7 @@ async def _select_by_filter(node: Node, request: Request, action: _BulkAction, m
     Return their ids and a `BulkResult`. Its `changed` is 0, because the action has not been applied yet. A dry run only counts the matching
     jobs, and returns no ids.
     """
-    wanted = _filter(node, request, action, given(model.filter, BulkFilter()))
+    wanted = _filter(request, action, given(model.filter, BulkFilter()))
     codec = cursors.CursorCodec(node.settings.cluster.name, action.name, wanted)
     marks, after = _position(codec, model, tuple[list[Mark], bytes]) or (await node.selections.marks(), None)
     if len(marks) != node.settings.cluster.group_count:
@@ -269,7 +267,7 @@ async def _select_by_filter(node: Node, request: Request, action: _BulkAction, m
     if model.dry_run is True:
         if is_restricted:
             raise Forbidden("the token is restricted to some queues, so a dry run needs filter.queue")
-        if _gets_preview(node, request, model):
+        if _gets_preview(request, model):
             summary = await node.selections.summarise(wanted, marks, after)
             preview = _preview(node, request, summary)
             return [], BulkResult(
@@ -285,8 +283,8 @@ async def _select_by_filter(node: Node, request: Request, action: _BulkAction, m
     return job_ids, BulkResult(matched=len(job_ids), is_exact=True, changed=0, refused={}, next_cursor=next_cursor)
 
 
-def _gets_preview(node: Node, request: Request, model: BulkRequest) -> bool:
-    return model.preview is True and node.upgrade.format >= job_filters.SEARCH_FORMAT and bool(request.caller.scopes & Scope.READ)
+def _gets_preview(request: Request, model: BulkRequest) -> bool:
+    return model.preview is True and bool(request.caller.scopes & Scope.READ)
 
 
 def _preview(node: Node, request: Request, summary: SelectionSummary) -> BulkPreview:
@@ -311,13 +309,11 @@ def _invalid_cursor() -> InvalidRequest:
     return invalid("/cursor", "the cursor is invalid or belongs to a different action or selection of jobs; start again without a cursor")
 
 
-def _filter(node: Node, request: Request, action: _BulkAction, model: BulkFilter) -> JobFilter:
+def _filter(request: Request, action: _BulkAction, model: BulkFilter) -> JobFilter:
     if replace(model, labels=model.labels or UNSET, upcoming_runs=UNSET) == BulkFilter():
         raise invalid("/filter", "filter is empty and would match every job; set at least one field, such as queue, status or labels")
     is_key_in_any_queue = action is _CANCEL and model.queue is UNSET and _has_keys(model)
-    if is_key_in_any_queue:
-        node.upgrade.require(3, "cancelling by job key in all queues")  # An earlier release would find no jobs.
-    wanted = job_filters.from_body(node, request, model, action.changes, key_needs_queue=not is_key_in_any_queue)
+    wanted = job_filters.from_body(request, model, action.changes, key_needs_queue=not is_key_in_any_queue)
     if is_search := bool(wanted.payload or wanted.error):
         check_scope(request.caller, Scope.READ)  # a count would reveal the content
     if isinstance(model.queue, str):
@@ -326,13 +322,12 @@ def _filter(node: Node, request: Request, action: _BulkAction, model: BulkFilter
         raise Forbidden(f"the token is restricted to some queues ({', '.join(request.caller.queues)}); select one with filter.queue")
     if model.job_key is not UNSET and action not in (_CANCEL, _RUN):
         raise invalid("/filter/job_key", f"job_key selects unfinished jobs, so it does not apply to {action.name}; use job_ids")
-    return dataclasses.replace(wanted, job_keys=_checked_keys(node, action, model))
+    return dataclasses.replace(wanted, job_keys=_checked_keys(action, model))
 
 
-def _checked_keys(node: Node, action: _BulkAction, model: BulkFilter) -> tuple[str, ...]:
+def _checked_keys(action: _BulkAction, model: BulkFilter) -> tuple[str, ...]:
     if isinstance(model.job_keys, UnsetType):
         return ()
     if action is not _CANCEL or model.job_key is not UNSET or model.parent is not UNSET:
         raise invalid("/filter/job_keys", "job_keys applies only to a cancellation, and cannot be combined with job_key or parent")
-    node.upgrade.require(6, "job_keys")
-    return tuple(dict.fromkeys(job_keys.checked(node, key, f"/filter/job_keys/{index}") for index, key in enumerate(model.job_keys)))
+    return tuple(dict.fromkeys(job_keys.checked(key, f"/filter/job_keys/{index}") for index, key in enumerate(model.job_keys)))

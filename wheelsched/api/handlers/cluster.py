@@ -61,8 +61,6 @@ async def add_node(node: Node, request: Request) -> Response:
     for name, value in (("http", http), ("peer", peer)):
         if not value:
             raise invalid(f"/{name}", f"{name} is required; send the {name} address of {model.id} as host:port")
-    if standby:
-        node.upgrade.require(2, "a standby node")
     return _accepted(await node.cluster.add(model.id, http, peer, standby=standby, author=request.author))
 
 

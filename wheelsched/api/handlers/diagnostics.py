@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors, redaction, responses
 from wheelsched.api.codec.query_params import bound_of, name_in, wants_all_tenants
-from wheelsched.api.codec.selection.job_filters import SEARCH_FORMAT
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers import jobs
 from wheelsched.core import limits
@@ -32,7 +31,6 @@ from wheelsched.services.diagnostics.dead_letters import DeadLetterErrorGroup
 from wheelsched.services.diagnostics.job_search import JobSearchQuery
 from wheelsched.services.diagnostics.overview import TenantOverview
 from wheelsched.services.diagnostics.tasks import TaskActivity
-from wheelsched.services.error_summary import error_group
 from wheelsched.services.privacy import has_task_outside
 from wheelsched.services.queue_problems import DetectedProblem, age_s
 from wheelsched.services.result_types import JobRecord, MinuteForecast
@@ -48,12 +46,9 @@ _MINUTE_MS: Final = 60_000
 _HOURS_DEFAULT: Final = 24
 
 
-def _tenant_or_all(node: Node, request: Request) -> str:
-    """Return the request's tenant, or an empty string for all tenants. A node of an older release would find no jobs under that name."""
-    if not wants_all_tenants(request):
-        return request.tenant
-    node.upgrade.require(4, "all_tenants")
-    return ""
+def _tenant_or_all(request: Request) -> str:
+    """Return the request's tenant, or an empty string for all tenants."""
+    return "" if wants_all_tenants(request) else request.tenant
 
 
 async def search(node: Node, request: Request) -> Response:
@@ -62,7 +57,7 @@ async def search(node: Node, request: Request) -> Response:
         raise invalid("?text", f"text must have 1 to {limits.JOB_KEY_LENGTH_MAX} characters; send the end of a job id, or a job key")
     if queue:
         request.check_queue(queue)
-    tenant = _tenant_or_all(node, request)
+    tenant = _tenant_or_all(request)
     codec = cursors.CursorCodec(node.settings.cluster.name, "search", repr((tenant, queue, text)))
     query = JobSearchQuery(tenant, text, queue, request.caller.queues)
     found = await node.job_search.find(query, cursors.position_of(request.query, codec))
@@ -118,23 +113,19 @@ async def waiting(node: Node, request: Request) -> Response:
 
 async def dead_letter_groups(node: Node, request: Request) -> Response:
     queue, sees_all = name_in(request, "queue"), redaction.sees_all(request)
-    by_cause, token_queues = node.upgrade.format >= SEARCH_FORMAT, request.caller.queues
+    token_queues = request.caller.queues
 
     async def make() -> bytes:
-        groups, is_exact = await node.dead_letters.read(
-            request.tenant, queue, by_cause=by_cause, hides_private=not sees_all, token_queues=token_queues
-        )
-        rendered = [_group(group, sees_all, by_cause) async for group in paced(groups, request.tenant)]
+        groups, is_exact = await node.dead_letters.read(request.tenant, queue, hides_private=not sees_all, token_queues=token_queues)
+        rendered = [_group(group, sees_all) async for group in paced(groups, request.tenant)]
         return encode(diagnostics.DeadLetterSummary(groups=rendered, jobs=sum(group.jobs for group in groups), is_exact=is_exact))
 
     return await redaction.cached(node, request, ("dead letters", queue, sees_all, token_queues), _DEAD_LETTERS_TTL_S, make)
 
 
-def _group(group: DeadLetterErrorGroup, sees_all: bool, by_cause: bool) -> diagnostics.DeadLetterGroup:
+def _group(group: DeadLetterErrorGroup, sees_all: bool) -> diagnostics.DeadLetterGroup:
     return diagnostics.DeadLetterGroup(
-        error_group=group.cause.group_id
-        if by_cause or group.pattern is None
-        else error_group(group.queue, group.task, group.pattern or ""),
+        error_group=group.cause.group_id,
         queue=group.queue,
         task=group.task or None,
         source=group.source + group.path or UNSET,
@@ -211,7 +202,7 @@ def _trouble(found: DetectedProblem) -> diagnostics.TroubleInfo:
 
 async def forecast(node: Node, request: Request) -> Response:
     """Return the number of jobs due in each whole minute of [from, to). The default range is the next 24 hours."""
-    tenant, now_ms = _tenant_or_all(node, request), node.clock.wall_ms()
+    tenant, now_ms = _tenant_or_all(request), node.clock.wall_ms()
     from_ms = bound_of(request.query, "from", now_ms)
     to_ms = bound_of(request.query, "to", from_ms + _HOURS_DEFAULT * 3_600_000)
     from_ms -= from_ms % _MINUTE_MS

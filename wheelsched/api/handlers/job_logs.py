@@ -28,7 +28,7 @@ from wheelsched.node import Node
 def parse(node: Node, token: tuple[bytes, int, int], log: list[LogLine] | UnsetType) -> AppendLog | None:
     """Validate the `log` field of a request, and return the command that stores it, or None if there is nothing to store.
 
-    A log that is too long is trimmed, and before format 3 it is ignored. Rejecting it would hold up the outcome that it comes with.
+    A log that is too long is trimmed, because rejecting it would hold up the outcome that it comes with.
     """
     if isinstance(log, UnsetType) or not log:
         return None
@@ -40,8 +40,7 @@ def parse(node: Node, token: tuple[bytes, int, int], log: list[LogLine] | UnsetT
     gap_at = next((position for position, line in enumerate(kept) if line.number != position), len(kept))
     omitted_count = sum(line.number is UNSET for line in log[gap_at : gap_at + len(log) - len(kept)])
     lines = [replace(line, number=given(log[line.number].number, 0)) for line in kept]
-    command = AppendLog(*token, lines, dedup_id=node.rng.getrandbits(62) + 1, omitted=(gap_at, omitted_count))
-    return command if node.upgrade.format >= 3 else None
+    return AppendLog(*token, lines, dedup_id=node.rng.getrandbits(62) + 1, omitted=(gap_at, omitted_count))
 
 
 def _parse_line(node: Node, index: int, line: LogLine) -> NumberedLine:

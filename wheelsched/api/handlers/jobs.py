@@ -105,7 +105,7 @@ async def _history(node: Node, request: Request) -> tuple[JobRecord, list[tuple[
 
 async def list_jobs(node: Node, request: Request) -> Response:
     query = request.query
-    wanted = job_filters.from_query(node, request, descending=_order(request) == "desc", is_basic=_view(request) != "full")
+    wanted = job_filters.from_query(request, descending=_order(request) == "desc", is_basic=_view(request) != "full")
     limit = cursors.limit_of(query)
     by_activity = _order(request) == "activity"
     codec = cursors.CursorCodec(node.settings.cluster.name, "activity" if by_activity else "jobs", wanted)
@@ -309,8 +309,6 @@ async def _changed(node: Node, request: Request, job_id: bytes, reply: Reply) ->
 async def discard(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
     finished = given(strict_json.decode(DiscardRequest, request.body).finished, False)
-    if finished:
-        node.upgrade.require(2, "deleting a finished job")
     reply = await node.propose(DiscardJob(job_id, request.tenant, request.author, finished=finished))
     if reply.refusal:
         raise refusal(reply)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from wheelsched.api.codec import cursors, job_spec, redaction, responses
+from wheelsched.api.codec import cursors, redaction, responses
 from wheelsched.api.codec.query_params import choice_in, name_in
 from wheelsched.api.codec.settings import QUEUE_SETTINGS, ineffective_queue_settings
 from wheelsched.api.context.request import Request, Response, ok
@@ -18,7 +18,7 @@ from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.attempts import CLAIM_QUEUES_MAX
 from wheelsched.core.schemas.base import check_name, given, ms_of
 from wheelsched.core.schemas.callback_rewrites import check_rewrites
-from wheelsched.core.schemas.jobs import Retry
+from wheelsched.core.schemas.jobs import Retry, check_retry
 from wheelsched.core.schemas.problem import Fault, invalid, refuse
 from wheelsched.core.schemas.queues import Demand, Queue, QueuePage, QueuePauseRequest, QueuePut
 from wheelsched.core.schemas.strict_json import encode
@@ -27,8 +27,6 @@ from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
 from wheelsched.runtime.pacer import paced
 from wheelsched.services.result_types import QueueView
-
-_FORMAT_1_RATE_MIN: Final = 0.001
 
 
 def queue_in_path(request: Request) -> str:
@@ -128,7 +126,7 @@ def _check_moving_callbacks(node: Node, request: Request, queue: str, settings: 
 async def put(node: Node, request: Request) -> Response:
     queue = queue_in_path(request)
     model = strict_json.decode(QueuePut, request.body)
-    settings, author = checked_settings(node, model), request.author
+    settings, author = checked_settings(model), request.author
     moves_callbacks = _check_moving_callbacks(node, request, queue, settings)
     if settings.callback_rewrites:
         author = replace(author, detail=encode(model).decode())  # the usual truncation could hide a rule from the audit log
@@ -138,17 +136,14 @@ async def put(node: Node, request: Request) -> Response:
     return ok(_render(node, view))
 
 
-def checked_settings(node: Node, model: QueuePut) -> QueueSettings:
+def checked_settings(model: QueuePut) -> QueueSettings:
     """Return the settings to store, with the strict rate limiter turned on if the rate needs it.
 
     A queue has the strict limiter if its `rate_burst` is set, where 0 stands for the default size. A rate below one job per second needs
     that limiter even if the request gives no burst: with the ordinary one, a restart could let a job start too early.
-
-    Format 1 has no strict limiter. There, raise `Unavailable` for a rate below `_FORMAT_1_RATE_MIN`, and keep the ordinary limiter for any
-    other rate.
     """
     faults: list[Fault] = []
-    job_spec.check_retry_policy(node, given(model.retry, Retry()), faults)
+    check_retry(given(model.retry, Retry()), faults)
     check_rewrites(model.callback_rewrites or [], faults)
     if faults:
         raise refuse(faults)
@@ -156,9 +151,7 @@ def checked_settings(node: Node, model: QueuePut) -> QueueSettings:
     if settings.ordered_keys and (limit := settings.max_concurrency_per_key) > 1:
         cause = f"ordered_keys runs one job of a key at a time, but max_concurrency_per_key is {limit:,}; remove one of the two settings"
         raise invalid("/ordered_keys", cause)
-    if 0 < settings.rate_per_s < _FORMAT_1_RATE_MIN:
-        node.upgrade.require(2, f"a rate_per_s below {_FORMAT_1_RATE_MIN}")
-    if settings.rate_burst < 0 < settings.rate_per_s < 1 and node.upgrade.format >= 2:
+    if settings.rate_burst < 0 < settings.rate_per_s < 1:
         return replace(settings, rate_burst=0)
     return settings
 

@@ -31,7 +31,7 @@ async def start_run(node: Node, request: Request) -> Response:
     """Start a manual run of a schedule, or return the run that its idempotency key already started."""
     name = name_of(request)
     model = strict_json.decode(RunCreate, request.body)
-    key = await unquoted_key(node, header_key(request), lambda quoted: job_exists(request, keyed_run_id(request.tenant, name, quoted)))
+    key = await unquoted_key(header_key(request), lambda quoted: job_exists(request, keyed_run_id(request.tenant, name, quoted)))
     faults: list[Fault] = []
     run_at_ms, delay_ms = job_spec.time_of(node, model.run_at, model.delay_s, faults)
     payload = job_spec.payload_of(node, model)
@@ -61,7 +61,7 @@ async def start_run(node: Node, request: Request) -> Response:
         traceparent=request.traceparent,
         minute_max=node.quotas.minute_max(request.tenant),
     )
-    reply = await start(fingerprint=fingerprint(request.body) + lifetime_mark(node, key) if key else b"")
+    reply = await start(fingerprint=fingerprint(request.body) + lifetime_mark(key) if key else b"")
     if reply.refusal == IdempotencyKeyReused.code:
         reply = await start(fingerprint=format_0_fingerprint(request.body))
     if reply.refusal == QuotaExceeded.code:

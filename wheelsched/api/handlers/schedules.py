@@ -85,7 +85,7 @@ async def create(node: Node, request: Request) -> Response:
         found = await node.schedules.read(request.tenant, model.name)
         return found is not None and found.definition.key_digest == _digest(key)
 
-    if key := await unquoted_key(node, header_key(request), is_in_use):
+    if key := await unquoted_key(header_key(request), is_in_use):
         definition = replace(definition, key_digest=_digest(key), fingerprint=fingerprint(request.body))
     definition = with_anchor(definition, node.clock.wall_ms())
     await _check(node, definition)

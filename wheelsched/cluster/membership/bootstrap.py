@@ -5,7 +5,8 @@ directory it first saw for the blank node. A majority would not be safe, because
 term.
 
 If no node knows a different data directory for it, the node becomes a *founder*. All founders write the same initial state without further
-coordination, because the cluster id, the first members and the start of each log are derived from the list.
+coordination, because the cluster id, the first members and the start of each log are derived from the list. They must all offer
+the same data format, which the cluster then has from its first entry.
 
 A node that is added later (`wheelsched cluster add`) has a row in the member table instead. Before it takes part, that row is bound to its
 data directory through the meta group's log. The members dial such a node, so it joins them even if its own list names none of them.
@@ -31,6 +32,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.settings import Settings, split_address
 from wheelsched.model.cluster import MemberRow
+from wheelsched.model.formats import OLDEST_SERVED, offered_format
 from wheelsched.runtime.system_calls import notify_systemd
 from wheelsched.store import DataDirectoryUnusable
 
@@ -89,6 +91,7 @@ class BootstrapResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `recorded`: the id of the first data directory that the responder saw for the requester's raft id; empty if it saw none.
     `founding`: the initial nodes and parameters of the cluster that the responder created, or would create. None if it joined later.
     `is_member`: the requester is in the member table, and has not already joined with a different data directory.
+    `format`: the data format that the responder's cluster uses, or that it offers for a new one. Releases before 0.10.0 omit it.
     """
 
     name: str
@@ -96,6 +99,7 @@ class BootstrapResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     recorded: bytes
     founding: InitialCluster | None
     is_member: bool = False
+    format: int = OLDEST_SERVED
 
 
 class JoinResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -147,6 +151,7 @@ class BootstrapHandler:
     def __init__(self, identity: LocalIdentityStore, settings: Settings, *, table: MemberJoinOperations | None = None) -> None:
         self._identity = identity
         self._wanted = identity.wanted_founding(settings)
+        self._offered_format = offered_format(settings)
         self.table = table  # set once the member table exists
 
     def register(self, server: RpcServer, catch_up: Callable[[], Awaitable[None]] | None = None) -> None:
@@ -177,6 +182,7 @@ class BootstrapHandler:
             identity.known(request.raft_id),
             self._wanted if identity.is_blank else identity.founding,
             table is not None and table.awaits(request.name, request.raft_id, request.incarnation),
+            self._offered_format if identity.is_blank else max(identity.format, OLDEST_SERVED),
         )
 
     async def _join(self, request: BootstrapRequest) -> JoinResponse:
@@ -220,7 +226,8 @@ async def bootstrap(
         raise BootstrapRefused(f"--without lists {', '.join(unknown)}, which is not in cluster.nodes")
     if identity.name in without:
         raise BootstrapRefused(f"--without cannot list {identity.name}, because it is this node")
-    await _Bootstrap(identity, identity.wanted_founding(settings), transport, clock, frozenset(without), report_ms, patience_ms).run(
+    founding, offered = identity.wanted_founding(settings), offered_format(settings)
+    await _Bootstrap(identity, founding, offered, transport, clock, frozenset(without), report_ms, patience_ms).run(
         listen_first_ms, obstacle
     )
 
@@ -232,6 +239,7 @@ class _Bootstrap:
         self,
         identity: LocalIdentityStore,
         founding: InitialCluster,
+        offered_format: int,
         transport: BootstrapTransport,
         clock: Clock,
         without: frozenset[str],
@@ -240,6 +248,7 @@ class _Bootstrap:
     ) -> None:
         self._identity = identity
         self._founding = founding
+        self._offered_format = self._first_format = offered_format
         self._transport = transport
         self._clock = clock
         self._without = without
@@ -277,7 +286,8 @@ class _Bootstrap:
         if refusal is not None:
             raise refusal  # Inside `except*`, Python 3.11.2 would wrap it in another group.
         if self._identity.is_blank:
-            await self._identity.found(self._founding)
+            # Restored data keeps its format until all members offer a newer one, as in an upgrade.
+            await identity.found(self._founding, first_format=0 if identity.restored is not None else self._first_format)
             log.info("cluster_founded", cluster_id=self._founding.cluster_id.hex(), nodes=[node.name for node in self._founding.nodes])
         self._transport.adopt(self._identity.cluster_id, era=self._identity.era)
 
@@ -326,8 +336,18 @@ class _Bootstrap:
         if response.cluster_id:
             # The responder has already founded the cluster, either after hearing from this node or with `--without` this node.
             # One that joined later cannot vouch that this node has never voted.
-            return response.cluster_id == self._founding.cluster_id and response.founding is not None
+            if response.cluster_id != self._founding.cluster_id or response.founding is None:
+                return False
+            if response.format > self._offered_format:
+                raise BootstrapRefused(
+                    f"the cluster of {response.name} uses data format {response.format}, but {identity.name} offers "
+                    f"{self._offered_format}; give it the same release and the same cluster.format_max"
+                )
+            self._first_format = min(self._first_format, response.format)
+            return True
         differences = self._founding.differences(response.founding) if response.founding is not None else ["its list of nodes is unknown"]
+        if response.format != self._offered_format and identity.restored is None:
+            differences.append(f"data format {self._offered_format} and {response.format}, by their releases or cluster.format_max")
         if differences:
             raise BootstrapRefused(
                 f"{identity.name} and {response.name} cannot form a cluster because they differ in: {'; '.join(differences)}. Give both "

@@ -17,7 +17,7 @@ from wheelsched.cluster.transport.frames import HandshakeHello
 from wheelsched.core.clock import Rng
 from wheelsched.core.settings import Settings, raft_ids
 from wheelsched.model.appended_fields import used_fields
-from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_REPLAYED
 from wheelsched.model.keys import RAFT_META
 from wheelsched.model.promotion import ForcedPromotionSeal
 from wheelsched.raft import Configuration
@@ -85,7 +85,7 @@ class LocalIdentityStore:
     def create(cls, store: Store, *, cluster_name: str, group_count: int, node_id: str, rng: Rng) -> LocalIdentityStore:
         """Write a new identity that belongs to no cluster. The write is not synced yet."""
         incarnation = rng.getrandbits(8 * INCARNATION_BYTES).to_bytes(INCARNATION_BYTES, "big")
-        identity = cls(store, NodeIdentityRow(OLDEST_SERVED, cluster_name, group_count, node_id, incarnation))
+        identity = cls(store, NodeIdentityRow(OLDEST_REPLAYED, cluster_name, group_count, node_id, incarnation))
         identity._write()
         return identity
 
@@ -222,11 +222,16 @@ class LocalIdentityStore:
         self._row = msgspec.structs.replace(self._row, restored=founding)
         self._write()
 
-    async def found(self, founding: InitialCluster) -> None:
-        """Durably record that this node is one of the initial members of the new cluster `founding`."""
+    @property
+    def format(self) -> int:
+        """The data directory's format."""
+        return directory_format(self._store)
+
+    async def found(self, founding: InitialCluster, *, first_format: int = 0) -> None:
+        """Durably record that this node is one of the initial members of the new cluster `founding`, which begins in `first_format`."""
         assert self.is_blank and self.raft_id in {node.raft_id for node in founding.nodes}
         self._row = msgspec.structs.replace(self._row, cluster_id=founding.cluster_id, founding=founding)
-        self._write()
+        self._write(first_format)
         await self._store.sync()
 
     async def join(self, cluster_id: bytes, *, era: int = 0) -> None:
@@ -265,9 +270,9 @@ class LocalIdentityStore:
         if self._row.superseded:
             raise DataDirectoryUnusable(self._row.superseded)
 
-    def _write(self) -> None:
+    def _write(self, format_min: int = 0) -> None:
         # The replicas raise the format in the stored row, so the one in `self._row` may be stale.
-        row = msgspec.structs.replace(self._row, format_version=directory_format(self._store))
+        row = msgspec.structs.replace(self._row, format_version=max(self.format, format_min))
         self._store.write({RAFT_META: {IDENTITY_KEY: msgspec.msgpack.encode(used_fields(row, "restored"))}})
 
 

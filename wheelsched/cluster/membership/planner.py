@@ -266,7 +266,6 @@ def plan_members(state: MembershipPlanInput, incarnations: Mapping[int, bytes]) 
     """
     changed: list[MemberRow] = []
     meta = state.groups.get(META_GROUP)
-    stores_places = META_GROUP in state.leaders and state.leaders[META_GROUP][1].format >= 2
     for node, row in sorted(state.members.items()):
         now = row
         if not row.incarnation and row.state == MemberState.ACTIVE and incarnations.get(node):
@@ -278,7 +277,7 @@ def plan_members(state: MembershipPlanInput, incarnations: Mapping[int, bytes]) 
         report = state.reports.get(node)
         if report is not None and report.peer and not row.is_gone:
             now = replace(now, http=report.http, peer=report.peer)
-        if report is not None and stores_places and not row.is_gone:
+        if report is not None and not row.is_gone:
             now = replace(now, zone=report.zone, machine=report.machine)
         if now != row:
             changed.append(now)

@@ -17,7 +17,7 @@ def new_replication_factor(state: MembershipPlanInput) -> int:
     """Return the replication factor that the cluster should switch to now, or 0 if it keeps the stored one."""
     nodes = [node for node, row in state.members.items() if row.state != MemberState.REMOVED and not row.is_gone]
     wanted = {state.reports[node].replication_factor if node in state.reports else 0 for node in nodes}
-    if len(wanted) != 1 or wanted == {state.replication_factor} or _meta_format(state) < 3 or state.is_switching:
+    if len(wanted) != 1 or wanted == {state.replication_factor} or META_GROUP not in state.leaders or state.is_switching:
         return 0
     return wanted.pop()
 
@@ -27,14 +27,9 @@ def replication_factor_warnings(state: MembershipPlanInput) -> Iterator[str]:
     stored = state.replication_factor
     for wanted in sorted({report.replication_factor for report in state.reports.values()} - {0, stored}):
         names = sorted(state.members[node].name for node, report in state.reports.items() if report.replication_factor == wanted)
-        needs_format = " and the cluster uses format 3" if _meta_format(state) < 3 else ""
         yield (
             f"cluster.replication_factor is {wanted} on {', '.join(names)}, but the cluster uses {stored}; it changes once all nodes are "
-            f"up with the same value{needs_format}"
+            "up with the same value"
         )
     if (count := state.expected_count()) < stored:
         yield f"cluster.replication_factor is {stored}, but only {count} of the nodes can hold a voter; add nodes"
-
-
-def _meta_format(state: MembershipPlanInput) -> int:
-    return state.leaders[META_GROUP][1].format if META_GROUP in state.leaders else 0

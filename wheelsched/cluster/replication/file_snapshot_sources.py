@@ -8,7 +8,7 @@ from typing import Final
 
 import structlog
 
-from wheelsched.cluster.replication.file_snapshots import FILES_FORMAT, FileSnapshotSource, is_large
+from wheelsched.cluster.replication.file_snapshots import FileSnapshotSource, is_large
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.cluster.replication.settings_and_status import CopyProgress, RaftReplicaSettings
 from wheelsched.core.clock import Clock
@@ -73,7 +73,7 @@ class FileSnapshotSources:
 
     def _add(self, replica: Replica, message: InstallSnapshot) -> bool:
         key, settings = (replica.group, message.to), self._settings
-        if replica.state.format < FILES_FORMAT or key in self._failed:
+        if key in self._failed:
             return False
         if not is_large(self._store, replica.group, settings.file_snapshot_bytes_min):
             return False

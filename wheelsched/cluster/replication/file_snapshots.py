@@ -8,8 +8,7 @@ only names the files that have already arrived. Once the receiver has all files,
 2. The files are ingested one by one.
 3. One batch writes the group state, log start, hard state and configuration, and deletes `P`.
 
-If start-up finds `P`, it ingests the files whose rows are missing, and then writes the last batch. Only groups in format 3 or later are
-sent this way, because an earlier release could neither receive the files nor finish their installation after a rollback.
+If start-up finds `P`, it ingests the files whose rows are missing, and then writes the last batch.
 """
 
 from __future__ import annotations
@@ -35,7 +34,6 @@ from wheelsched.store.views import SortedFile, StoreView, ViewFailed
 
 log = structlog.get_logger()
 
-FILES_FORMAT: Final = 3
 DATA_BYTES: Final = 512 * 1024
 # The sender does not see acknowledgements. But the transport and the receiver buffer fewer chunks than this, so a chunk has been handled
 # once this many later ones have been requested. If that ever proved wrong, the receiver would reject the resumed transfer.

@@ -24,6 +24,7 @@ from wheelsched.cluster.replication.replica import ReadIndexRound, Replica
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown
+from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import RaftRequestVerdict, TimeoutNow
 
@@ -44,9 +45,11 @@ SUCCESSOR_LAG_ENTRIES_MAX: Final = 4
 class LeadershipTracker:
     """Decides for each group whether this node may act as its leader, and calls `on_lead` and `on_follow` when that changes.
 
-    Winning the election is not enough: the node must also have caught up with its log and hold the leader lease.
+    Winning the election is not enough: the node must also have caught up with its log and hold the leader lease, and the group
+    must have a format that this release serves.
 
     `touch(replica)`: marks the replica's Raft core as having work.
+    `raise_format(replica)`: queues the command that takes the group out of a format that is only replayed.
     """
 
     def __init__(
@@ -57,6 +60,7 @@ class LeadershipTracker:
         touch: Callable[[Replica], None],
         on_lead: Callable[[int], None],
         on_follow: Callable[[int], None],
+        raise_format: Callable[[Replica], None],
     ) -> None:
         self._clock = clock
         self._settings = settings
@@ -64,6 +68,7 @@ class LeadershipTracker:
         self._touch = touch
         self._on_lead = on_lead
         self._on_follow = on_follow
+        self._raise_format = raise_format
         self.on_grace: Callable[[int, bool], None] = lambda _group, _begins: None
         self._late_from_ms: int | None = None  # start time of the first round in the current run of late rounds
         self._late_at_ms = 0  # when the last late round was confirmed
@@ -93,7 +98,7 @@ class LeadershipTracker:
         Caught up means that it has applied all entries from earlier terms, and all that it proposed under an earlier lease.
         """
         leadership = replica.raft.leadership
-        if leadership is None or leadership.lease_void:
+        if leadership is None or leadership.lease_void or replica.state.format < OLDEST_SERVED:
             return False
         if replica.state.applied_index < max(leadership.first_own_index, replica.acts_from_index):
             return False
@@ -121,6 +126,8 @@ class LeadershipTracker:
                 # Start a lease round with the first heartbeats. It is confirmed at about the time when earlier entries are applied.
                 self.ask(replica, ReadIndexRound(led_term, self._clock.mono_ms()))
                 self._touch(replica)
+        if replica.state.format < OLDEST_SERVED:
+            self._leave_old_format(replica)
         if self.may_lead(replica) != replica.leading:
             if replica.leading:
                 if not self._has_grace(replica):
@@ -132,6 +139,16 @@ class LeadershipTracker:
             replica.grace_until_ms = 0
             self.on_grace(replica.group, False)
             self._touch(replica)
+
+    def _leave_old_format(self, replica: Replica) -> None:
+        """Propose a served format, once in each term, as soon as this leader has applied the entries of earlier terms.
+
+        Those entries come first in the log, so every replica applies them by their own format's rules, wherever it had stopped.
+        """
+        leadership = replica.raft.leadership
+        if leadership is not None and replica.state.applied_index >= leadership.first_own_index and replica.raised_term != replica.led_term:
+            replica.raised_term = replica.led_term
+            self._raise_format(replica)
 
     def _has_grace(self, replica: Replica) -> bool:
         """Return whether a group that may no longer be led has only let its lease lapse, and is in the grace period. Begin that if not."""

@@ -44,10 +44,12 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
 from wheelsched.engine import JobCache
+from wheelsched.model.cluster import CLUSTER_KEY, decode_cluster
 from wheelsched.model.command_traits import FORMAT_GATED, NEEDS_LEASE, format_error
-from wheelsched.model.commands import AnyCommand, Complete, Create, decode_entry
+from wheelsched.model.commands import AnyCommand, Complete, Create, RaiseFormat, decode_entry
 from wheelsched.model.effects import Effect
-from wheelsched.model.keys import META_GROUP
+from wheelsched.model.formats import OLDEST_SERVED
+from wheelsched.model.keys import META, META_GROUP
 from wheelsched.model.promotion import ForcedPromotionSeal
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import (
@@ -115,6 +117,7 @@ class MultiRaft:
     `accepts_vote(node)`: returns whether that node's vote may count. If not, the vote is dropped as if the network had lost it.
     `first_configuration(group)`: returns the group's members at bootstrap, and is used if none are stored. If the result has no voters, the
         replica waits for a snapshot.
+    `first_format`: the format that a new group, or one in a format that is only replayed, gets before it accepts any command.
     """
 
     def __init__(
@@ -136,6 +139,7 @@ class MultiRaft:
         commands_max: Callable[[int, Sequence[Proposal | BatchedProposal]], int] = lambda _group, _inbox: ENTRY_COMMANDS_MAX,
         before_entries: Callable[[Iterable[tuple[int, Sequence[Proposal | BatchedProposal]]], int], None] = lambda _inboxes, _ms: None,
         accepts_vote: Callable[[int], bool] = lambda _node: True,
+        first_format: int = OLDEST_SERVED,
         settings: RaftReplicaSettings | None = None,
     ) -> None:
         """Load every group from disk, and finish any snapshot installation that a crash interrupted."""
@@ -150,6 +154,7 @@ class MultiRaft:
         self._commands_max = commands_max
         self._before_entries = before_entries
         self._accepts_vote = accepts_vote
+        self._first_format = first_format
         self._replicas = {group: load_replica(store, raft_log, group, node_id, self.settings, rng, first_configuration) for group in groups}
         self._is_alone = all(replica.is_alone() for replica in self._replicas.values())
         self._applier = LogEntryApplier(
@@ -164,7 +169,7 @@ class MultiRaft:
         self._wake = asyncio.Event()
         self._outbox = PeerOutbox(peers)
         self._inboxes = ProposalQueues()
-        self._leaderships = LeadershipTracker(clock, self.settings, self._inboxes, self._touch, on_lead, on_follow)
+        self._leaderships = LeadershipTracker(clock, self.settings, self._inboxes, self._touch, on_lead, on_follow, self._raise_format)
         self._snapshots = SnapshotTransfers(store, raft_log, clock, peers, self.settings, self._touch, self._enqueue_message)
         self._removal = ReplicaRemover(store, raft_log, self.settings, rng, self._outbox.add, self._on_removed)
         self._compactor = LogCompactor(store, raft_log, peers, self.settings, self._snapshots)
@@ -252,6 +257,12 @@ class MultiRaft:
     def replicas(self) -> Mapping[int, Replica]:
         """This node's replicas, by group. The caller must not change them."""
         return self._replicas
+
+    @property
+    def cluster_format(self) -> int:
+        """The data format that the cluster uses, as far as this node's replica of the meta group knows."""
+        found = self._replicas[META_GROUP].state.format
+        return found if found >= OLDEST_SERVED else self._first_format
 
     def watermark_ms(self, group: int) -> int:
         return self._replicas[group].state.watermark_ms
@@ -438,7 +449,7 @@ class MultiRaft:
         return asyncio.get_running_loop()  # cached, because this costs a system call before Python 3.12
 
     def _check_leads(self, replica: Replica, *, by_lease: bool) -> None:
-        if replica.raft.leadership is None:
+        if replica.raft.leadership is None or replica.state.format < OLDEST_SERVED:
             raise replica.not_leader()
         if replica.works_until_ms is not None and self._clock.mono_ms() >= replica.works_until_ms:
             self._leaderships.review(replica)
@@ -447,6 +458,14 @@ class MultiRaft:
             self._leaderships.review(replica)  # so that `on_follow` runs before the caller sees the error
             if not replica.leading:  # otherwise the command waits for the lease to be renewed
                 raise replica.not_leader()
+
+    def _raise_format(self, replica: Replica) -> None:
+        """Queue a group's first command. It does not wait for absent members, or a cluster that has lost one could never serve again."""
+        row = self._store.get(META, CLUSTER_KEY) if replica.group == META_GROUP else None
+        command = RaiseFormat(self._first_format, 0 if row is None else decode_cluster(row).version)
+        self._inboxes.add(replica, Proposal(command, None, 0), 1, command_bytes(command))
+        self._idle.clear()
+        self._wake.set()
 
     def propose(self, group: int, command: AnyCommand, *, urgent: bool = False) -> ProposalReplyCollector:
         return self.propose_many(((group, command),), urgent=urgent)

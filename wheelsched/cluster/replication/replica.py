@@ -131,6 +131,7 @@ class Replica(AppliedGroupState):
         "noted_index",
         "pending",
         "raft",
+        "raised_term",
         "reads",
         "removal_notice",
         "rounds",
@@ -151,6 +152,7 @@ class Replica(AppliedGroupState):
         self.lost_ticks = 0  # ticks since the leadership was lost, while `in_log` is not empty
         self.pending: deque[tuple[int, Ready]] = deque()  # (write number, Ready) pairs that wait for an fsync
         self.led_term = 0  # the term in which this node was last seen to be the Raft leader; 0 if it is not
+        self.raised_term = 0  # the term in which this node last proposed to leave a format that is not served
         self.leading = False  # whether `on_lead` was called more recently than `on_follow`
         self.lease_until_ms = 0
         self.grace_until_ms = 0  # not 0 while `leading` is kept although the lease has lapsed; see `leadership.py`

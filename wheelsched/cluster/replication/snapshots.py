@@ -1,6 +1,6 @@
 """Snapshots as a stream of rows: reading a group's whole state at the leader, staging it at the receiver, and installing it.
 
-Backups, small groups and groups before format 3 use this form. Other groups travel as sorted files (`file_snapshots.py`).
+Backups and small groups use this form. Other groups travel as sorted files (`file_snapshots.py`).
 
 A snapshot is the group's key range in every state column family, plus the matching `GroupState` (the row `A`). Only one thread writes, so
 cursors opened in the same loop iteration see one consistent state. The snapshot travels in chunks. Each chunk's checksum also covers all
@@ -114,9 +114,7 @@ class SnapshotView:
 
         Call this only once. The view's cursors keep old row versions alive, so each cursor is released as soon as it has been read.
 
-        A chunk larger than `bytes_max` is split into `SnapshotChunkPart` chunks. A release that only knows storage format 1 cannot read
-        those.
-        Nothing is lost by that, because it would also reject the oversized chunk.
+        A chunk larger than `bytes_max` is split into `SnapshotChunkPart` chunks.
         """
         yield _encode_chunk(self._header)
         crc = count = 0

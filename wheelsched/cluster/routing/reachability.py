@@ -45,13 +45,13 @@ class LeaderGossip(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The message in which a node tells its peers what it leads and what it can reach.
 
     `groups`: the data groups that it leads, each with its term.
-    `missed_count`: how many groups have no leader that it can reach. Release 0.1 sends neither this nor `leads_meta`.
+    `missed_count`: how many groups have no leader that it can reach.
     `is_stale`: it lacks the latest settings (`meta_gate.py`), so it should be given no leadership.
     """
 
     groups: list[tuple[int, int]]
     leads_meta: bool = False
-    missed_count: int | None = None
+    missed_count: int = 0
     is_stale: bool = False
 
 
@@ -175,19 +175,12 @@ class LeaderReachabilityTracker:
     def _compare(self, missed: Collection[int], reached: Sequence[int], *, node_count: int) -> NodeServingStatus:
         if not missed:
             return NodeServingStatus.SERVING
-        if any(self._reaches_more(node, missed, reached) for node in reached):
+        if any(self._gossip[node].missed_count < len(missed) for node in reached):
             return NodeServingStatus.BEHIND
         misses_data = any(group != META_GROUP for group in missed)
         if len(missed) == len(self._groups) or (misses_data and 2 * (len(reached) + 1) < node_count):
             return NodeServingStatus.ISOLATED
         return NodeServingStatus.SERVING
-
-    def _reaches_more(self, node: int, missed: Collection[int], reached: Sequence[int]) -> bool:
-        if (missed_count := self._gossip[node].missed_count) is not None:
-            return missed_count < len(missed)
-        # An older peer sends no count. If most voters of a missed group are up and elect nobody, they follow a leader out of our reach.
-        up = {self._replicas.node_id, *reached}
-        return any(2 * len(up.intersection(voters := self._replicas.configuration(group).voters)) > len(voters) for group in missed)
 
     def _set_connectivity(self, connectivity: NodeServingStatus) -> None:
         was_cut_off, self.connectivity = self.is_cut_off, connectivity

@@ -71,11 +71,8 @@ class CommandReplyOrError(msgspec.Struct, array_like=True, frozen=True, gc=False
     detail: str = ""
 
 
-# Nodes up to release 0.5.0 respond without a mark, and ignore the response.
 LEADS: Final[Rpc[MetaMark | None]] = Rpc("leads", tuple[LeaderGossip], MetaMark | None, is_safe=True)
 META_INDEX: Final[Rpc[int]] = Rpc("meta_index", tuple[()], int, is_safe=True)
-# Nodes up to release 0.2.0 use this name for `META_INDEX` while they start.
-META_POSITION: Final[Rpc[int]] = Rpc("meta_position", tuple[()], int, is_safe=True)
 PROPOSE: Final[Rpc[list[CommandReplyOrError]]] = Rpc("propose", tuple[list[tuple[int, AnyCommand]]], list[CommandReplyOrError])
 
 
@@ -122,7 +119,6 @@ class LeaderRouter(RpcServer):
         self.serve(LEADS, self._on_gossip, with_sender=True)
         self.serve(PROPOSE, self._propose_here)
         self.serve(META_INDEX, self._meta_index)
-        self.serve(META_POSITION, self._meta_index)
 
     # Tracking leaders.
 
@@ -216,11 +212,7 @@ class LeaderRouter(RpcServer):
                     self._gate.on_mark(mark, sent_at_ms)
 
     async def _ask_for_marks(self, gate: MetaGate) -> None:
-        """Get marks from the meta group's leader whenever gossip brings none: at start-up, on a standby node, or beside older releases.
-
-        These marks are not relayed. A leader up to release 0.5.0 never takes a drained node back into the group, so that node would stay
-        unready, and block the rolling upgrade that repairs it.
-        """
+        """Get marks from the meta group's leader whenever gossip brings none: at start-up, or on a standby node. They are not relayed."""
         while True:
             mark, leader, asked_at_ms = gate.newest_mark(), self.leader_of(META_GROUP), self._clock.mono_ms()
             if leader is not None and (mark is None or mark.age_ms >= MARK_OVERDUE_MS):
@@ -422,7 +414,7 @@ class LeaderRouter(RpcServer):
 
     async def _propose_all(self, pairs: Sequence[tuple[int, AnyCommand]]) -> list[CommandReplyOrError]:
         for _, command in pairs:
-            if type(command) in FORMAT_GATED and (error := format_error(command, self._replicas.group_state(META_GROUP).format)):
+            if type(command) in FORMAT_GATED and (error := format_error(command, self._replicas.cluster_format)):
                 raise error
         maybe: set[int] = set()
 

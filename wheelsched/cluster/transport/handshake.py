@@ -49,7 +49,7 @@ class HandshakeIdentity:
     `settings`: the cluster-wide settings, from `core.settings.shared_settings`.
     `secret`: the shared secret that each side proves to the other. If it is empty, no proof is required.
     `versions`: the lowest and highest supported protocol version. Protocol versions are storage format numbers. The lowest is the data
-        directory's current format, and the highest is the newest format that the node offers.
+        directory's format or `OLDEST_SERVED`, and the highest is the newest format that the node offers.
     `era`: the number of the latest forced promotion (a failover to the standby nodes) that this node took part in or joined after, or 0.
     """
 
@@ -64,18 +64,9 @@ class HandshakeIdentity:
     settings: Mapping[str, str] = field(default_factory=dict)
     secret: bytes = field(default=b"", repr=False)
     versions: tuple[int, int] = (OLDEST_SERVED, NEWEST_FORMAT)
-    # The secret as release 0.1 reads it from the file, including any byte order mark. Empty if unknown.
-    earlier_secret: bytes = field(default=b"", repr=False)
     era: int = 0
     # A second secret that peers may prove instead, during a rotation. This node never proves it. Empty if there is none.
     extra_secret: bytes = field(default=b"", repr=False)
-
-    def secret_for(self, peer_release: str) -> bytes:
-        """Return the shared secret as a peer that runs `peer_release` reads it from the secret file.
-
-        Release 0.1 keeps a byte order mark that later releases strip. Matching that lets a rolling upgrade work with any secret file.
-        """
-        return self.earlier_secret if self.earlier_secret and peer_release.startswith("0.1.") else self.secret
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,17 +145,19 @@ def find_refusal(mine: HandshakeHello, theirs: HandshakeHello) -> HandshakeRefus
     """Return why the two nodes are incompatible, in a message that names both, or None if they are compatible."""
     if theirs.magic != MAGIC:
         return HandshakeRefusal("magic", f"the peer is not a wheelsched node; it sent {theirs.magic[:32]!r}")
+    if theirs.protocol_max < OLDEST_SERVED:
+        return HandshakeRefusal(
+            "version",
+            f"{theirs.name} (release {theirs.release or 'unknown'}) offers data format {theirs.protocol_max}, but {mine.name} (release "
+            f"{mine.release or 'unknown'}) needs peers with format {OLDEST_SERVED} or later; stop all nodes, and start them all on the new "
+            f"release, without a cluster.format_max below {OLDEST_SERVED}",
+        )
     if agreed_version(mine, theirs) is None:
         return HandshakeRefusal(
             "version",
             f"{theirs.name} speaks protocol {theirs.protocol_min} to {theirs.protocol_max} (release {theirs.release or 'unknown'}), "
             f"{mine.name} {mine.protocol_min} to {mine.protocol_max} (release {mine.release or 'unknown'}); "
             "upgrade the older node, or raise its cluster.format_max",
-        )
-    if _is_format_0(theirs):
-        return HandshakeRefusal(
-            "version",
-            f"{theirs.name} runs a release with format 0, which cannot run beside {mine.name}; stop all nodes, then upgrade all of them",
         )
     if theirs.cluster_name != mine.cluster_name:
         return HandshakeRefusal(
@@ -239,14 +232,6 @@ def is_predecessor(name: str, raft_id: int, *, of: int) -> bool:
 def _generation(name: str, raft_id: int) -> int:
     """Return which of the successive nodes with this name has the raft id, counting from 1, or 0 if none has."""
     return next((number for number in range(1, _GENERATIONS_MAX) if raft_id_of_generation(name, number) == raft_id), 0)
-
-
-def _is_format_0(hello: HandshakeHello) -> bool:
-    """Return whether the sender of `hello` runs the early release that stores data in format 0.
-
-    That release also announces protocol 1, so it is recognized as the only one that lacks the shared setting `feed.keep_s`.
-    """
-    return hello.release == "0.1.0" and bool(hello.settings) and "feed.keep_s" not in dict(hello.settings)
 
 
 def agreed_version(mine: HandshakeHello, theirs: HandshakeHello) -> int | None:

@@ -145,15 +145,14 @@ class HandshakeExchange:
         return make_hello(self._local.identity, expects=expects, nonce=nonce, bulk=bulk, table_version=table_version)
 
     def _proof(self, caller: HandshakeHello, listener: HandshakeHello, *, by_caller: bool) -> bytes:
-        theirs = listener if caller.raft_id == self._local.identity.raft_id else caller
-        return proof_of(self._local.identity.secret_for(theirs.release), caller=caller, listener=listener, by_caller=by_caller)
+        return proof_of(self._local.identity.secret, caller=caller, listener=listener, by_caller=by_caller)
 
     def _authentication_refusal(
         self, connection: PeerConnection, theirs: HandshakeHello, proof: bytes, *, caller: HandshakeHello, listener: HandshakeHello
     ) -> HandshakeRefusal | None:
         """Return a refusal unless the peer has proven one of the accepted secrets and, if it uses TLS, has a certificate for its name."""
         identity = self._local.identity
-        secrets = [identity.secret_for(theirs.release), *filter(None, [identity.extra_secret])]
+        secrets = [identity.secret, *filter(None, [identity.extra_secret])]
         if not any(is_proof(proof, proof_of(secret, caller=caller, listener=listener, by_caller=theirs is caller)) for secret in secrets):
             return secret_refusal(theirs)
         tls = self._local.tls

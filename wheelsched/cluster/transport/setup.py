@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Final, NamedTuple
 
 import structlog
@@ -161,7 +160,6 @@ class ClusterSecrets(NamedTuple):
     """The contents of the secret files. See `HandshakeIdentity` for what each is used for."""
 
     secret: bytes
-    earlier_secret: bytes
     extra_secret: bytes
 
 
@@ -169,11 +167,11 @@ def read_secrets(cluster: ClusterSettings) -> ClusterSecrets:
     """Read the secret files. Raise a `ValueError` that starts with the setting's name if one is unusable."""
     secret, extra = read_secret(cluster.secret_file), cluster.extra_secret_file
     extra_secret = read_secret(extra, setting="cluster.extra_secret_file", may_be_empty=True) if extra else b""
-    return ClusterSecrets(secret, Path(cluster.secret_file).read_bytes().strip(), extra_secret)
+    return ClusterSecrets(secret, extra_secret)
 
 
 def _with_secrets(identity: HandshakeIdentity, secrets: ClusterSecrets) -> HandshakeIdentity:
-    return replace(identity, secret=secrets.secret, earlier_secret=secrets.earlier_secret, extra_secret=secrets.extra_secret)
+    return replace(identity, secret=secrets.secret, extra_secret=secrets.extra_secret)
 
 
 def read_secret(file: str, *, setting: str = "cluster.secret_file", may_be_empty: bool = False) -> bytes:

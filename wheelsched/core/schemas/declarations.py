@@ -33,9 +33,7 @@ class DeclaredField:
     le: float | None = None
     default: float | None = None
     default_text: str = ""
-    since: int = 1
-    feature: str = ""
-    always_shown: bool = False
+    since: int = 0
     waits: bool = False
     flag: str = ""
     hint: str = ""
@@ -69,9 +67,7 @@ def setting(
     default: float | None = None,
     default_text: str = "",
     default_in_schema: bool = False,
-    since: int = 1,
-    feature: str = "",
-    always_shown: bool = False,
+    since: int = 0,
     waits: bool = False,
     flag: str = "",
     hint: str = "",
@@ -88,10 +84,8 @@ def setting(
         default: The value of an omitted number that cannot be null. It must equal the row's default. A `bool` is false by default.
         default_text: The default in words, if the value would not be clear. For a nullable setting, it is "no limit" unless given.
         default_in_schema: Whether the OpenAPI document states the default.
-        since: The data format that can store the setting. Until the cluster has switched to it, a request that uses the setting gets
-            503, and responses omit the setting, because a client may send them back to an older node.
-        feature: What that 503 calls the setting, if not by its name.
-        always_shown: Whether responses include the setting before its format. Use it only if a release has done so.
+        since: The data format that the setting needs, if a cluster may still use an older one. Until the switch, a request that uses
+            the setting gets 503, and responses omit it, because a client may send them back to an older node.
         waits: Whether a request that uses a queue setting is answered only once every node knows it.
         flag: Its command-line option, if that is not its name with hyphens and without `_s`.
         hint: A few words that the console shows beside its name.
@@ -106,8 +100,6 @@ def setting(
         default=default,
         default_text=default_text,
         since=since,
-        feature=feature,
-        always_shown=always_shown,
         waits=waits,
         flag=flag,
         hint=hint,

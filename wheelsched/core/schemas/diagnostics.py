@@ -245,7 +245,7 @@ class WorkCount(ResponseModel, kw_only=True):
 
 
 class BulkPreview(ResponseModel, kw_only=True):
-    """What a bulk action would change. It needs data format 7 and the `read` scope, and is omitted otherwise."""
+    """What a bulk action would change. It needs the `read` scope, and is omitted otherwise."""
 
     counts: Annotated[list[WorkCount], Meta(description="The 20 largest counts, largest first.")]
     upcoming_runs: Annotated[int, Meta(description="How many of the jobs are runs of schedules whose time has not come.")]

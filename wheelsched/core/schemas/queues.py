@@ -9,7 +9,7 @@ from msgspec import UNSET, Meta, UnsetType
 from wheelsched.core import limits
 from wheelsched.core.schemas.base import Instant, RequestModel, ResponseModel, SpreadS
 from wheelsched.core.schemas.callback_rewrites import REWRITES_MAX, CallbackRewrite, CallbackRewriteInfo
-from wheelsched.core.schemas.declarations import setting, since
+from wheelsched.core.schemas.declarations import setting
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.core.schemas.jobs import Retry
 
@@ -37,7 +37,7 @@ class QueuePut(RequestModel, kw_only=True):
     )] | UnsetType | None = UNSET
     max_concurrency_per_key: Annotated[int, setting(
         "How many jobs with the same `job_key` may run at once, across all workers.",
-        title="Running at once per job key", ge=1, le=1_000_000, since=2, waits=True, details="See [Job keys](#job-keys).",
+        title="Running at once per job key", ge=1, le=1_000_000, waits=True, details="See [Job keys](#job-keys).",
     )] | UnsetType | None = UNSET
     rate_per_s: Annotated[float, setting(
         "How many jobs may start per second, across all workers. The lowest rate is one a day.",
@@ -45,12 +45,12 @@ class QueuePut(RequestModel, kw_only=True):
     )] | UnsetType | None = UNSET
     rate_per_key_per_s: Annotated[float, setting(
         "How many jobs with the same `job_key` may start per second. Their starts are evenly spaced, and other keys are not delayed.",
-        title="Starts per second per job key", flag="--rate-per-key", ge=limits.RATE_PER_S_MIN, le=limits.RATE_PER_KEY_PER_S_MAX, since=3,
+        title="Starts per second per job key", flag="--rate-per-key", ge=limits.RATE_PER_S_MIN, le=limits.RATE_PER_KEY_PER_S_MAX,
         waits=True, details="See [Job keys](#job-keys).",
     )] | UnsetType | None = UNSET
     rate_burst: Annotated[int, setting(
         "How many jobs may start at once under `rate_per_s`, which it requires. With 1, starts are evenly spaced.",
-        title="Starts at once", hint="1 spaces starts evenly", flag="--burst", ge=1, le=limits.RATE_BURST_MAX, since=2,
+        title="Starts at once", hint="1 spaces starts evenly", flag="--burst", ge=1, le=limits.RATE_BURST_MAX,
         default_text="one second's worth", details="The default is at least 1. See [Strict rates](queues.md#strict-rates).",
     )] | UnsetType | None = UNSET
     lease_s: Annotated[float, setting(
@@ -78,38 +78,38 @@ class QueuePut(RequestModel, kw_only=True):
     )] | UnsetType = UNSET
     retry: Annotated[Retry, setting(
         "The retry policy of new jobs, flow tasks and schedule templates that have none of their own.",
-        title="Retries", default_text="none", since=2, feature="a default retry policy", waits=True,
+        title="Retries", default_text="none", waits=True,
         details="It has the same fields as a job's, and responses omit it if it is unset. Existing jobs and schedules keep their policy.",
     )] | UnsetType | None = UNSET
     retry_on: Annotated[list[Annotated[int, Meta(ge=400, le=499)]], Meta(max_length=limits.RETRY_ON_MAX), setting(
         "Additional 4xx statuses after which the queue's callbacks are retried, including those that are already waiting.",
-        title="Retried statuses", default_text="none", since=4, waits=True,
+        title="Retried statuses", default_text="none", waits=True,
         details="It holds up to 20, which add to each target's own `retry_on`. Responses omit it if it is empty.",
     )] | UnsetType | None = UNSET
     count_every_response: Annotated[bool, setting(
         "Make every response to a callback use an attempt, even a 502 or 503 to a circuit breaker's probe.",
-        title="A probe's 502 or 503", choices=("Uses no attempt", "Uses an attempt"), since=5, waits=True,
+        title="A probe's 502 or 503", choices=("Uses no attempt", "Uses an attempt"), waits=True,
         details="See [Attempts](reference/callbacks.md#attempts). Responses omit it if it is false.",
     )] | UnsetType = UNSET
     connect_when_due: Annotated[bool, setting(
         "Connect to a callback's host only when the job is due, and never ahead of a crowded second.",
-        title="HTTPS connections", choices=("May be opened ahead", "Opened only when a job is due"), since=5, waits=True,
+        title="HTTPS connections", choices=("May be opened ahead", "Opened only when a job is due"), waits=True,
         details="See [Connections](reference/callbacks.md#connections). Responses omit it if it is false.",
     )] | UnsetType = UNSET
     fair_keys: Annotated[bool, setting(
         "Let the job keys that have due jobs take turns, so that one key's backlog does not delay the others.",
-        title="Jobs of different keys", choices=("Start in order of due time", "Take turns"), since=5, waits=True,
+        title="Jobs of different keys", choices=("Start in order of due time", "Take turns"), waits=True,
         details="See [Fair turns](job-keys.md#fair-turns). Responses omit it if it is false.",
     )] | UnsetType = UNSET
     ordered_keys: Annotated[bool, setting(
         "Run one job of each job key at a time, and let no other overtake it while it waits for a retry.",
-        title="Jobs of the same key", choices=("May overtake a retry", "Run in strict order"), since=5, waits=True,
+        title="Jobs of the same key", choices=("May overtake a retry", "Run in strict order"), waits=True,
         details="See [Strict order](job-keys.md#strict-order). Responses omit it if it is false.",
     )] | UnsetType = UNSET
     callback_rewrites: Annotated[list[CallbackRewrite], Meta(max_length=REWRITES_MAX), setting(
         "Rules that send the queue's callbacks to other URLs, including those that are already waiting. "
         "Each has `from`, `to` and optionally `secret_headers`.",
-        title="Callback rewrites", default_text="none", since=6, waits=True,
+        title="Callback rewrites", default_text="none", waits=True,
         details="Changing them also needs the `read` scope. See [Rewrites](reference/callbacks.md#rewrites). "
         "Responses omit it if it is empty.",
     )] | UnsetType | None = UNSET
@@ -124,10 +124,9 @@ class PauseRequest(RequestModel, kw_only=True):
 
 
 class QueuePauseRequest(PauseRequest, kw_only=True):
-    for_s: (
-        Annotated[float, Meta(ge=0.001, le=limits.DELAY_S_MAX, description="Resume the queue after this many seconds."), since(3)]
-        | UnsetType
-    ) = UNSET
+    for_s: Annotated[float, Meta(ge=0.001, le=limits.DELAY_S_MAX, description="Resume the queue after this many seconds.")] | UnsetType = (
+        UNSET
+    )
 
 
 class DeadSelection(RequestModel, kw_only=True):
@@ -165,10 +164,10 @@ class DefaultRetryInfo(ResponseModel, kw_only=True):
 class QueueSettingsInfo(ResponseModel, kw_only=True):
     # BEGIN GENERATED settings: `make generate` writes this from `QueuePut`.
     max_concurrency: int | None
-    max_concurrency_per_key: int | UnsetType | None = UNSET
+    max_concurrency_per_key: int | None
     rate_per_s: float | None
-    rate_per_key_per_s: float | UnsetType | None = UNSET
-    rate_burst: int | UnsetType | None = UNSET
+    rate_per_key_per_s: float | None
+    rate_burst: int | None
     lease_s: float
     retention_s: float
     weights: WeightsInfo
@@ -176,10 +175,10 @@ class QueueSettingsInfo(ResponseModel, kw_only=True):
     private: bool
     retry: DefaultRetryInfo | UnsetType = UNSET
     retry_on: list[int] | UnsetType = UNSET
-    count_every_response: bool | UnsetType = UNSET
-    connect_when_due: bool | UnsetType = UNSET
-    fair_keys: bool | UnsetType = UNSET
-    ordered_keys: bool | UnsetType = UNSET
+    count_every_response: bool
+    connect_when_due: bool
+    fair_keys: bool
+    ordered_keys: bool
     callback_rewrites: list[CallbackRewriteInfo] | UnsetType = UNSET
     # END GENERATED
 

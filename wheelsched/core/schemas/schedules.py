@@ -19,7 +19,6 @@ from wheelsched.core.schemas.base import (
     ResponseModel,
     batch_item,
 )
-from wheelsched.core.schemas.declarations import since
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy, PriorityName, StatusName
 from wheelsched.core.schemas.jobs import Job, JobTemplate, PayloadRef, RetryInfo, TargetJson, TasksJson, Timing
 from wheelsched.core.schemas.queues import PauseInfo
@@ -118,7 +117,7 @@ class _ScheduleFields(RequestModel, kw_only=True):
         | UnsetType
         | None
     ) = UNSET
-    skip_dates: Annotated[SkipDates, since(2)] | UnsetType | None = UNSET
+    skip_dates: SkipDates | UnsetType | None = UNSET
     paused: (
         Annotated[
             bool,

@@ -16,7 +16,6 @@ from typing import Final, TypeGuard
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.replication.proposals import BatchedProposal, Proposal
 from wheelsched.core.errors import Unavailable
-from wheelsched.engine.claim_on_create import KEYED_SINCE
 from wheelsched.model.command_traits import may_be_due
 from wheelsched.model.commands import Acknowledge, ClaimJobsOnCreate, Complete, Create, CreateInOrder, CreateWithKey, Reply
 from wheelsched.model.effects import Effect, JobsChanged
@@ -69,10 +68,9 @@ class ClaimOnCreate:
             # Jobs in several groups take the usual path, which hands them to a worker together and in order.
             if queue is not None and queue.waiters and len(by_group) == 1:
                 ((group, creates),) = by_group.items()
-                format_version = replicas.group_state(group).format
-                if not _KEYED.isdisjoint(map(type, creates)) and (format_version < KEYED_SINCE or queue.settings.limits_keys):
+                if queue.settings.limits_keys and not _KEYED.isdisjoint(map(type, creates)):
                     continue
-                if format_version >= 2 and self._is_free(queue) and all(map(_is_plain, creates)):
+                if self._is_free(queue) and all(map(_is_plain, creates)):
                     self._claim(group, queue, creates)
 
     def _is_free(self, queue: QueueState) -> bool:

@@ -11,14 +11,11 @@ from typing import Any, Final, NamedTuple
 
 from wheelsched.cluster.routing.router import Request
 from wheelsched.cluster.routing.rpc import Rpc, RpcServer
-from wheelsched.core.clock import Clock
-from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.core.errors import OutcomeUnknown, WheelschedError
 from wheelsched.core.tracebacks import without_frames
 
 # A batch is closed once it has this many bytes, and a larger request is sent by itself.
 BATCH_BYTES_MAX: Final = 1024 * 1024
-# A peer that has rejected a batch, as older releases do, is sent single requests for this long.
-UNSUPPORTED_MS: Final = 10_000
 
 # Takes (method, body) of each request, and returns the body of each response.
 BATCH: Final[Rpc[list[bytes]]] = Rpc("claim_batch", tuple[list[tuple[str, bytes]]], list[bytes])
@@ -38,20 +35,18 @@ class _Queued(NamedTuple):
 class RpcBatcher:
     """Combines the requests that one event loop iteration makes to a peer. The handlers of those requests must not wait for anything."""
 
-    def __init__(self, request: Request, clock: Clock, spawn: Spawn) -> None:
+    def __init__(self, request: Request, spawn: Spawn) -> None:
         self._request = request
-        self._clock = clock
         self._spawn = spawn
         self._open: dict[int, list[_Queued]] = {}  # by node: the batch that is still being filled
         self._open_bytes: dict[int, int] = {}
-        self._single_until_ms: dict[int, int] = {}
         self._in_flight = 0
 
     async def request(self, node: int, method: str, body: bytes, timeout_ms: int) -> bytes:
         """Send a request as `Transport.request` does. It goes out at once if no other request is in flight."""
         self._in_flight += 1
         try:
-            if self._in_flight > 1 and len(body) <= BATCH_BYTES_MAX and self._clock.mono_ms() >= self._single_until_ms.get(node, 0):
+            if self._in_flight > 1 and len(body) <= BATCH_BYTES_MAX:
                 queued = _Queued(method, body, timeout_ms, asyncio.get_running_loop().create_future())
                 response = await queued.response if self._add(node, queued) else None
                 if isinstance(response, WheelschedError):
@@ -85,10 +80,7 @@ class RpcBatcher:
                 if len(responses) != len(batch):
                     raise OutcomeUnknown(f"a batch of {len(batch)} requests got {len(responses)} responses")
             except WheelschedError as error:
-                if type(error) is Unavailable:  # the peer itself has rejected the batch, so nothing was executed
-                    self._single_until_ms[node] = self._clock.mono_ms() + UNSUPPORTED_MS
-                else:
-                    responses = [without_frames(error)] * len(batch)
+                responses = [without_frames(error)] * len(batch)
         for queued, response in zip(batch, responses, strict=True):
             if not queued.response.done():
                 queued.response.set_result(response)

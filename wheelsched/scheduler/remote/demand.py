@@ -2,7 +2,7 @@
 
 Demand is sent when it changes. It is also resent every second for the queues that are *active*, that is, have had jobs or claims that do
 not wait, because their hints must stay fresh. For all other queues, one digest a second renews the demand and shows whether any was lost.
-So idle long polls cost nothing but their own requests. A peer of an older release rejects the digest, and is sent all demand instead.
+So idle long polls cost nothing but their own requests.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Final
 
 from wheelsched.cluster.routing.router import Request
 from wheelsched.core.clock import Clock
-from wheelsched.core.errors import Unavailable
 from wheelsched.scheduler.ready.queues import ClaimWaiter, QueueState
 from wheelsched.scheduler.remote.batching import Spawn
 from wheelsched.scheduler.remote.offers import (
@@ -289,12 +289,8 @@ class DemandSender:
 
     async def _send_digest(self, node: int, body: bytes) -> None:
         differing: Sequence[int] = ()
-        try:
+        with suppress(*RPC_ERRORS):  # the next digest follows within a second
             differing = DEMAND_DIGEST.decode_result(await self._request(node, DEMAND_DIGEST.name, body, RENEW_MS))
-        except RPC_ERRORS as error:
-            # Only a rejection by the peer itself means an older release. Sending everything to a slow peer would add to its load.
-            if type(error) is Unavailable:
-                differing = range(BUCKET_COUNT)
         for number in differing:
             for queue in self._wanted[number % BUCKET_COUNT]:
                 self._schedule_demand(node, queue)

@@ -222,7 +222,7 @@ class JobOfferSender:
         self._bookings: _Bookings | None = None
         self._claims = claims
         self._queues = queues
-        self._batcher = RpcBatcher(request, clock, spawn)
+        self._batcher = RpcBatcher(request, spawn)
         self._offers_in_flight = 0
         self._clock = clock
         self._spawn = spawn

@@ -91,13 +91,10 @@ class EarlyOccurrenceJobCreator:
         turns = [
             (second.due_s, start, second)
             for second, count in counts.items()
-            if second.due_s in self._crowded_s and second.group not in self._inflight and self._is_upgraded(second.group)
+            if second.due_s in self._crowded_s and second.group not in self._inflight
             for start in range(0, count, SLICE)
         ]
         self._slices = deque(() if self._hold.is_on else (second for _, _, second in sorted(turns)))
-
-    def _is_upgraded(self, group: int) -> bool:
-        return self._replicas.group_state(group).format >= 2
 
     async def _decide_slice(self, patience_s: float | None) -> None:
         """Propose the commands that run or skip the next planned batch of occurrences. Wait up to `patience_s` for them to be applied."""

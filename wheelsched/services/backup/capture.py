@@ -17,7 +17,7 @@ import structlog
 
 from wheelsched.cluster.replication.snapshots import SnapshotNotInstallableError, SnapshotView
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
-from wheelsched.model.formats import OLDEST_SERVED
+from wheelsched.model.formats import OLDEST_REPLAYED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Configuration, InstallSnapshot
 from wheelsched.runtime.bandwidth import BandwidthLimit
@@ -155,7 +155,7 @@ async def take_backup(
     Raise `OSError`, `Unavailable` if a group cannot be read, or whatever `check` raises. The files written so far are then not a backup.
     """
     entries = []
-    highest_format = OLDEST_SERVED
+    highest_format = OLDEST_REPLAYED
     throttle = BandwidthLimit(bytes_per_s, catch_up_s=1)
     reader = bytes.fromhex(about.id)
     for group in (*range(about.group_count), META_GROUP):

@@ -22,7 +22,7 @@ import msgspec
 
 from wheelsched.cluster.replication.snapshots import SnapshotChunkValidator, SnapshotNotInstallableError, SnapshotRowsChunk
 from wheelsched.core.platforms import sync_directory
-from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_REPLAYED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import GroupState
 
@@ -64,7 +64,7 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
     `checksum` is the BLAKE2b hash of this document with an empty `checksum`.
     """
 
-    format: int = OLDEST_SERVED  # the highest data format of any group; format 0 backups say 1
+    format: int = OLDEST_REPLAYED  # the highest data format of any group; format 0 backups say 1
     id: str
     release: str
     cluster: str

@@ -16,7 +16,7 @@ from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock, Rng
-from wheelsched.core.errors import InvalidRequest, NotFound, PayloadTooLarge, Unavailable, WheelschedError
+from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, WheelschedError
 from wheelsched.core.instants import INSTANT_MS_MAX, format_instant
 from wheelsched.core.limits import REPLICATED_BLOB_BYTES_MAX
 from wheelsched.core.settings import Settings
@@ -75,7 +75,6 @@ class BlobService:
         expiry: ExpiryClock,
         rng: Rng,
         is_held: Callable[[], bool],
-        cluster_format: Callable[[], int],
     ) -> None:
         self._store = store
         self._replicas = replicas
@@ -84,7 +83,6 @@ class BlobService:
         self._expiry = expiry
         self._rng = rng
         self._is_held = is_held
-        self._cluster_format = cluster_format
         self.replicated = ReplicatedBlobs(store, replicas, leaders)
         self._folder = data_dir(settings).absolute() if settings.store.kind == "rocksdb" else None
         url = settings.blobs.url
@@ -101,20 +99,10 @@ class BlobService:
         self._sweep_lock = asyncio.Lock()
         leaders.serve(REFERENCED, self._referenced_here)
 
-    @property
-    def _can_replicate(self) -> bool:
-        return self._cluster_format() >= 4
-
-    def _require_storage(self) -> None:
-        # This is not the usual 503 for a later format, because clients then send the payload inline, which a raised limit may allow.
-        if self.objects is None and not self._can_replicate:
-            raise NotFound("blobs need data format 4, or blobs.url set to a bucket or directory that all nodes can reach")
-
     # Upload and download.
 
     async def put(self, tenant: str, body: AsyncIterator[bytes], *, by_content: bool = False) -> tuple[str, int]:
         """Store a blob and return (reference, size). With `by_content`, the reference ends in a content digest instead of random bytes."""
-        self._require_storage()
         if self._may_be_shared and self._is_held():
             raise Unavailable("a cluster on hold writes nothing to blobs.url; retry after `wheelsched cluster release`", retry_after_s=1)
         if len(self._uploading) >= (UPLOADS_MAX if tenant in self._uploading else 2 * UPLOADS_MAX):
@@ -163,13 +151,12 @@ class BlobService:
 
         The content is not fetched until the caller iterates over `BlobDownload.pieces`, so an unused result needs no closing.
         """
-        self._require_storage()
         at_ms = uploaded_at_ms(ref)
         if at_ms is None or at_ms > INSTANT_MS_MAX:
             return None
         if self.objects is not None and (found := await self._open_object(self.objects, f"{_day(at_ms)}/{tenant}/{ref}")):
             return found
-        size = await self.replicated.size(tenant, ref) if self._can_replicate else 0
+        size = await self.replicated.size(tenant, ref)
         return BlobDownload(size, self.replicated.pieces(tenant, ref, size)) if size else None
 
     async def _open_object(self, objects: ObjectStore, name: str) -> BlobDownload | None:
@@ -203,15 +190,14 @@ class BlobService:
         keep_ms = max(self._keep_ms, SHARED_GRACE_MS) if self._may_be_shared and not tenant else self._keep_ms
         is_done = self.objects is None or await self.sweep_store(self.objects, tenant, before_ms, keep_ms)
         with LogAndSuppressErrors("blob sweep"):
-            return (not self._can_replicate or await self._sweep_replicated(tenant, before_ms)) and is_done
+            return await self._sweep_replicated(tenant, before_ms) and is_done
         return False
 
     async def owners_on_nodes(self) -> set[str]:
         """Return the tenants that have blobs on the nodes' own disks, which leaves out a shared store."""
         owners: set[str] = set()
-        if self._can_replicate:
-            async for page in self.replicated.pages(""):
-                owners.update(tenant for tenant, _ in page)
+        async for page in self.replicated.pages(""):
+            owners.update(tenant for tenant, _ in page)
         if self.is_local and self.objects is not None:
             for day in await self.objects.folders():
                 async for names in self.objects.names(day):

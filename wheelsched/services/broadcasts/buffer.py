@@ -32,7 +32,7 @@ class BroadcastPage(msgspec.Struct, array_like=True, frozen=True):
     messages: list[tuple[str, bytes]]
     position: Position
     missed: bool
-    numbers: list[int] = []  # of the messages; a leader of release 0.3.0 sends none
+    numbers: list[int] = []  # of the messages
 
     @property
     def size_bytes(self) -> int:

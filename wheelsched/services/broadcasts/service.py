@@ -6,7 +6,7 @@ Only that group's leadership is used: nothing enters its log. When the leader ch
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from operator import attrgetter
 from typing import Final
@@ -38,8 +38,7 @@ _size_of: Final = attrgetter("size_bytes")
 class BroadcastService:
     """Holds the buffers of the tenants whose group this node leads, and reaches the others' through their leaders."""
 
-    def __init__(self, leaders: LeaderRouter, clock: Clock, rng: Rng, cluster_format: Callable[[], int]) -> None:
-        self._cluster_format = cluster_format
+    def __init__(self, leaders: LeaderRouter, clock: Clock, rng: Rng) -> None:
         self._fetched = PayloadCache(
             clock, lambda tenant, epoch, numbers: leaders.ask(self.group_of(tenant), FETCH, tenant, epoch, numbers)
         )
@@ -65,8 +64,7 @@ class BroadcastService:
     async def read(self, tenant: str, channels: list[str], position: Position, limit: int) -> BroadcastPage:
         """Return up to `limit` messages that follow `position`, without waiting."""
         group = self.group_of(tenant)
-        # Before format 4, the leader may run a release that has only `READ`.
-        if self._cluster_format() < 4 or self._leaders.leader_of(group) == self._leaders.own_id:
+        if self._leaders.leader_of(group) == self._leaders.own_id:
             return await self._leaders.ask(group, READ, tenant, channels, position, limit)
         page = await self._leaders.ask(group, LIST, tenant, channels, position, limit)
         if page.size_bytes or not page.messages:

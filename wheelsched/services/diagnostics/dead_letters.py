@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
-from functools import partial
 from operator import attrgetter
 from typing import Final
 
@@ -57,7 +56,6 @@ _Part = tuple[list[DeadLetterErrorGroup], int]  # (groups, number of jobs scanne
 
 DEAD_COUNT: Final[Rpc[int]] = Rpc("dead_count", tuple[JobFilter], int, is_safe=True)
 DEAD_SORT_KEYS: Final[Rpc[list[bytes]]] = Rpc("dead_places", tuple[JobFilter, list[int], None, int], list[bytes], is_safe=True)
-DEAD_GROUPS: Final[Rpc[_Part]] = Rpc("dead_groups", tuple[JobFilter, list[int], SortKeyRange], _Part, is_safe=True)
 DEAD_CAUSES: Final[Rpc[_Part]] = Rpc("dead_causes", tuple[JobFilter, list[int], SortKeyRange], _Part, is_safe=True)
 
 
@@ -71,18 +69,15 @@ class DeadLetterGrouper:
         self._leaders = leaders
         leaders.serve(DEAD_COUNT, self._count_here)
         leaders.serve(DEAD_SORT_KEYS, jobs.listing.first)
-        leaders.serve(DEAD_GROUPS, partial(self._groups_here, by_cause=False))
-        leaders.serve(DEAD_CAUSES, partial(self._groups_here, by_cause=True))
+        leaders.serve(DEAD_CAUSES, self._groups_here)
 
     async def read(
-        self, tenant: str, queue: str, *, by_cause: bool, hides_private: bool, token_queues: tuple[str, ...] | None = None
+        self, tenant: str, queue: str, *, hides_private: bool, token_queues: tuple[str, ...] | None = None
     ) -> tuple[list[DeadLetterErrorGroup], bool]:
         """Group a tenant's dead jobs by queue, task and error. Return (the groups, largest first; whether they cover all dead jobs).
 
         Only the `JOBS_MAX` jobs with the latest `fire_at` are examined. An empty `queue` means all queues. A flow is left out if its
         dead step is listed, because both are the same failure, and redriving either continues the flow.
-
-        `by_cause` needs format 7. Without it, jobs are grouped as in earlier releases, so that all leaders agree.
         """
         wanted = JobFilter(tenant, queue, frozenset({Status.DEAD}), hides_private=hides_private, token_queues=token_queues)
         span = SortKeyRange.of(wanted)
@@ -95,32 +90,27 @@ class DeadLetterGrouper:
                 await pace(tenant)
                 newest = sorted(newest + sort_keys, reverse=True)[:JOBS_MAX]
             span.start = newest[-1] if newest else span.start
-        parts = await self._leaders.ask_all(DEAD_CAUSES if by_cause else DEAD_GROUPS, lambda groups: (wanted, groups, span))
+        parts = await self._leaders.ask_all(DEAD_CAUSES, lambda groups: (wanted, groups, span))
         merged: _Groups = {}
         async for group in paced([group for groups, _ in parts for group in groups], tenant):
             _add(merged, group)
-        largest = _largest(await _without_variants(merged, tenant) if by_cause else merged)
+        largest = _largest(await _without_variants(merged, tenant))
         return largest, is_all and sum(group.jobs for group in largest) == sum(count for _, count in parts)
 
     async def _count_here(self, wanted: JobFilter) -> int:
         queues = [queue for queue in self._dispatcher.queues.of_tenant(wanted.tenant) if wanted.queue in ("", queue.name)]
         return sum([queue.sums()[-1] async for queue in paced(queues, wanted.tenant)])
 
-    async def _groups_here(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, *, by_cause: bool) -> _Part:
+    async def _groups_here(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange) -> _Part:
         found: _Groups = {}
         async for record in self._jobs.each(wanted, groups, span):
             if record is not None and not (record.spec.graph and self._jobs.has_dead_step(record, wanted.queue)):
                 state, at_ms = record.state, record.state.finished_at_ms
                 is_private = self._queues.is_private(state.tenant, state.queue, record.spec)
-                is_outside = has_task_outside(wanted.token_queues, record.spec)
-                if by_cause or is_outside:
-                    is_hidden = is_outside or (is_private and wanted.hides_private)
-                    _, task, source, path, pattern = self._jobs.cause_of(record, is_hidden=is_hidden)
-                else:
-                    (task, pattern), source, path = self._jobs.grouping_of(record), "", ""
+                is_hidden = has_task_outside(wanted.token_queues, record.spec) or (is_private and wanted.hides_private)
+                _, task, source, path, pattern = self._jobs.cause_of(record, is_hidden=is_hidden)
                 _add(found, DeadLetterErrorGroup(state.queue, pattern, is_private, 1, at_ms, at_ms, state.job_id, task, source, path))
-        if by_cause:
-            found = await _without_variants(found, wanted.tenant)
+        found = await _without_variants(found, wanted.tenant)
         return _largest(found), sum(group.jobs for group in found.values())
 
 

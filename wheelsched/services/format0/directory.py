@@ -46,14 +46,14 @@ def has_format_0(store: Store) -> bool:
     return any(state.format == 0 for state in stored_groups(store).values())
 
 
-def convert_directory(old: RocksStore, path: Path, settings: StoreSettings, *, format_max: int) -> None:
+def convert_directory(old: RocksStore, path: Path, settings: StoreSettings) -> None:
     """Convert the data directory at `path` from format 0, the oldest storage format. Raise a `StoreError` if that is not possible.
 
-    `old` is the store that has the directory open, and this function closes it. `format_max` is the newest format that the settings allow.
+    `old` is the store that has the directory open, and this function closes it.
     """
     started_s = time.monotonic()
     try:
-        _check_possible(old, path, format_max)
+        _check_possible(old, path)
         log.info("conversion_started", data_dir=str(path), format=0)
         _build(old, path, settings)
     finally:
@@ -90,12 +90,7 @@ def finish_conversion(path: Path) -> None:
         directory.release()
 
 
-def _check_possible(old: Store, path: Path, format_max: int) -> None:
-    if format_max < _DIRECTORY_FORMAT:
-        raise DataDirectoryUnusable(
-            f"{path} has format 0, which converts to format {_DIRECTORY_FORMAT}, but cluster.format_max is {format_max}; "
-            "remove that setting"
-        )
+def _check_possible(old: Store, path: Path) -> None:
     if (path / KEPT_NAME).exists():
         raise DataDirectoryUnusable(f"{path} has format 0, but {path / KEPT_NAME} is left from an earlier conversion; move or delete it")
     shutil.rmtree(path / ASIDE_NAME, ignore_errors=True)

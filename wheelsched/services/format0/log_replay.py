@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from wheelsched.engine import GroupStateMachine, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Create, EntryPayload, PurgeFinishedJobs, PutQueue, PutSchedule
-from wheelsched.model.formats import OLDEST_SERVED
+from wheelsched.model.formats import OLDEST_REPLAYED
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, EntryKind, decode_change
 from wheelsched.services.format0.rows import convert_definition, convert_queue, convert_spec, converted_serial
@@ -46,7 +46,7 @@ def apply_tail(log: RaftLog, new: Store, group: int, state: GroupState, configur
 
 def translate_entry(payload: bytes) -> EntryPayload:
     _, stamp_ms, commands = msgspec.msgpack.decode(payload)
-    return EntryPayload(OLDEST_SERVED, stamp_ms, [_translate(fields, stamp_ms) for fields in commands])
+    return EntryPayload(OLDEST_REPLAYED, stamp_ms, [_translate(fields, stamp_ms) for fields in commands])
 
 
 def _translate(fields: list[Any], stamp_ms: int) -> AnyCommand:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from wheelsched.core.ids import format_job_id, serial_of
 from wheelsched.model import keys
 from wheelsched.model.audit import PauseAuditInfo
-from wheelsched.model.formats import OLDEST_SERVED
+from wheelsched.model.formats import OLDEST_REPLAYED
 from wheelsched.model.rows import (
     FinishedJobRow,
     GroupState,
@@ -85,7 +85,7 @@ def convert_group(old: Store, new: Store, group: int, state: GroupState) -> Grou
     copy(keys.SCHEDULES, b"k", convert_skip)
     copy(keys.META, b"", convert_meta)
     # The checksum covered the old bytes, so the current window is not compared.
-    return replace(state, format=OLDEST_SERVED, order=_ORDER_END, digest=0, digest_from=-1, checked_index=0, checked_digest=0)
+    return replace(state, format=OLDEST_REPLAYED, order=_ORDER_END, digest=0, digest_from=-1, checked_index=0, checked_digest=0)
 
 
 def _batches(store: Store, family: str, prefix: bytes) -> Iterator[Rows]:

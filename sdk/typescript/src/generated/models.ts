@@ -261,7 +261,7 @@ export interface BulkFilter {
   upcomingRuns?: boolean | undefined;
 }
 
-/** What a bulk action would change. It needs data format 7 and the `read` scope, and is omitted otherwise. */
+/** What a bulk action would change. It needs the `read` scope, and is omitted otherwise. */
 export interface BulkPreview {
   /** The 20 largest counts, largest first. */
   counts: Array<WorkCount>;
@@ -1487,10 +1487,10 @@ export interface QueuePut {
 
 export interface QueueSettingsInfo {
   maxConcurrency: number | null;
-  maxConcurrencyPerKey?: number | null;
+  maxConcurrencyPerKey: number | null;
   ratePerS: number | null;
-  ratePerKeyPerS?: number | null;
-  rateBurst?: number | null;
+  ratePerKeyPerS: number | null;
+  rateBurst: number | null;
   leaseS: number;
   retentionS: number;
   weights: WeightsInfo;
@@ -1498,10 +1498,10 @@ export interface QueueSettingsInfo {
   private: boolean;
   retry?: DefaultRetryInfo;
   retryOn?: Array<number>;
-  countEveryResponse?: boolean;
-  connectWhenDue?: boolean;
-  fairKeys?: boolean;
-  orderedKeys?: boolean;
+  countEveryResponse: boolean;
+  connectWhenDue: boolean;
+  fairKeys: boolean;
+  orderedKeys: boolean;
   callbackRewrites?: Array<CallbackRewriteInfo>;
 }
 

@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import AsyncIterator
 from typing import Final
 
-from wheelsched.api.codec.selection.job_filters import SEARCH_FORMAT
 from wheelsched.api.context.request import Request
 from wheelsched.model import keys
 from wheelsched.node import Node
@@ -21,7 +20,7 @@ async def key_places(node: Node, request: Request, job_ids: list[bytes]) -> KeyP
     """Return the places of those jobs that have a key in one of the caller's queues with `ordered_keys`."""
     queues = node.dispatcher.queues.of_tenant(request.tenant)
     ordered = {queue.name for queue in queues if queue.settings.ordered_keys and request.may_name(queue.name)}
-    if not ordered or node.upgrade.format < SEARCH_FORMAT:
+    if not ordered:
         return {}
     return {
         job_id: place for job_id, place in (await node.selections.key_places(request.tenant, job_ids)).items() if place.queue in ordered

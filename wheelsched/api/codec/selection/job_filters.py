@@ -19,16 +19,13 @@ from wheelsched.core.schemas.diagnostics import BulkFilter
 from wheelsched.core.schemas.enums import StatusName
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.states import Status
-from wheelsched.node import Node
 from wheelsched.services.result_types import JobFilter
 
-# From this format on, every leader knows searches, `upcoming_runs`, previews, groups by cause and the order of listed ids.
-SEARCH_FORMAT: Final = 7
 _TEXT_PARAMETERS: Final = ("queue", "schedule", "job_key", "parent", "payload", "error", "error_group")
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 
-def from_query(node: Node, request: Request, *, descending: bool, is_basic: bool) -> JobFilter:
+def from_query(request: Request, *, descending: bool, is_basic: bool) -> JobFilter:
     """Return the filter of `GET /v1/jobs`."""
     query = request.query
     statuses = []
@@ -45,9 +42,9 @@ def from_query(node: Node, request: Request, *, descending: bool, is_basic: bool
         labels.append((key, value))
     texts: dict[str, Any] = {name: query[name][0] for name in _TEXT_PARAMETERS if name in query}
     model = BulkFilter(**texts, upcoming_runs=choice_in(request, "upcoming_runs", "true", "false") == "true")
-    _search_text(node, model.error_group, "?", "error_group")  # an earlier leader would match it against private errors too
+    _search_text(model.error_group, "?", "error_group")
     return replace(
-        _shared_conditions(node, request, model, "?"),
+        _shared_conditions(request, model, "?"),
         statuses=frozenset(statuses),
         labels=tuple(labels),
         from_ms=bound_of(query, "from", 0),
@@ -57,10 +54,10 @@ def from_query(node: Node, request: Request, *, descending: bool, is_basic: bool
     )
 
 
-def from_body(node: Node, request: Request, model: BulkFilter, default_statuses: frozenset[Status], *, key_needs_queue: bool) -> JobFilter:
+def from_body(request: Request, model: BulkFilter, default_statuses: frozenset[Status], *, key_needs_queue: bool) -> JobFilter:
     """Return the filter of a bulk action, apart from `job_keys`, which only a cancellation has."""
     return replace(
-        _shared_conditions(node, request, model, "/filter/", key_needs_queue=key_needs_queue),
+        _shared_conditions(request, model, "/filter/", key_needs_queue=key_needs_queue),
         statuses=frozenset(Status[name] for name in given(model.status, ())) or default_statuses,
         labels=tuple(model.labels.items()) if isinstance(model.labels, dict) else (),
         from_ms=_bound(model.from_, "from", 0),
@@ -69,34 +66,32 @@ def from_body(node: Node, request: Request, model: BulkFilter, default_statuses:
     )
 
 
-def _shared_conditions(node: Node, request: Request, model: BulkFilter, prefix: str, *, key_needs_queue: bool = True) -> JobFilter:
+def _shared_conditions(request: Request, model: BulkFilter, prefix: str, *, key_needs_queue: bool = True) -> JobFilter:
     """Check the conditions that are written alike in a query and in a body. `prefix` starts the pointer of an error."""
     for field, name in (("queue", model.queue), ("schedule", model.schedule)):
         if isinstance(name, str):
             check_name(name, prefix + field, field)
     queue = given(model.queue, "")
     if key_needs_queue or isinstance(model.job_key, UnsetType):
-        job_key = job_keys.checked_filter(node, model.job_key, queue, f"{prefix}job_key")
+        job_key = job_keys.checked_filter(model.job_key, queue, f"{prefix}job_key")
     else:
-        job_key = job_keys.checked(node, model.job_key, f"{prefix}job_key")
-    if model.upcoming_runs is False:
-        node.upgrade.require(SEARCH_FORMAT, "the filter upcoming_runs")
+        job_key = job_keys.checked(model.job_key, f"{prefix}job_key")
     return JobFilter(
         request.tenant,
         queue,
         schedule=given(model.schedule, ""),
         error_group=given(model.error_group, ""),
         job_key=job_key,
-        parent=fan_out.checked_filter(node, model.parent, f"{prefix}parent"),
-        payload=_search_text(node, model.payload, prefix, "payload"),
-        error=_search_text(node, model.error, prefix, "error"),
+        parent=fan_out.checked_filter(model.parent, f"{prefix}parent"),
+        payload=_search_text(model.payload, prefix, "payload"),
+        error=_search_text(model.error, prefix, "error"),
         upcoming_runs=model.upcoming_runs is not False,
         hides_private=not redaction.sees_all(request),
         token_queues=request.caller.queues,
     )
 
 
-def _search_text(node: Node, text: str | UnsetType, prefix: str, name: str) -> str:
+def _search_text(text: str | UnsetType, prefix: str, name: str) -> str:
     """Return a valid search text, or an empty string if there is none. No error quotes the text, because it is often personal data."""
     if isinstance(text, UnsetType):
         return ""
@@ -106,7 +101,6 @@ def _search_text(node: Node, text: str | UnsetType, prefix: str, name: str) -> s
         raise invalid(prefix + name, f"{name} has only spaces, which would match almost every job; give some text, or omit the filter")
     if _SURROGATE.search(text):
         raise invalid(prefix + name, f"{name} contains half of a surrogate pair; send valid Unicode text")
-    node.upgrade.require(SEARCH_FORMAT, f"the filter {name}")
     return text
 
 

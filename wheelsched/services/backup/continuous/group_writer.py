@@ -27,7 +27,6 @@ from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.limits import CLOCK_STEP_BACK_MS_MAX
 from wheelsched.core.settings import Settings
 from wheelsched.model.commands import decode_entry
-from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Entry, EntryKind
 from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.pacer import pace
@@ -46,7 +45,7 @@ _SEGMENT_COST_BYTES: Final = 16 * 1024
 _BASES_KEPT_MAX: Final = 168
 # Reading this much of the log blocks the event loop for about a millisecond.
 READ_BYTES: Final = 256 * 1024
-# A head holds up to this much of the log, from format 4 on. Before that, a node of release 0.3 may have to read the head.
+# A head holds up to this much of the log.
 TAIL_BYTES_MAX = 32 * 1024
 # Old heads are deleted after this many new ones.
 HEADS_PER_PRUNING = 64
@@ -111,8 +110,8 @@ class BackupContext:
         return f"{self.rng.getrandbits(48):012x}"
 
     def check_step_back(self, by_ms: int) -> None:
-        """Raise `ClockWentBack` if a step of this size needs a new timeline. Before format 4, a cluster cannot switch timelines."""
-        if by_ms > CLOCK_STEP_BACK_MS_MAX and self.replicas.group_state(META_GROUP).format >= 4:
+        """Raise `ClockWentBack` if a step of this size needs a new timeline."""
+        if by_ms > CLOCK_STEP_BACK_MS_MAX:
             raise ClockWentBack(by_ms)
 
     async def put(self, name: str, data: bytes) -> None:
@@ -307,7 +306,7 @@ class GroupBackupWriter:
                 await self._write_segment(chain, chain.tail)
             if chain.tail is not None:
                 segment = msgspec.structs.replace(segment, after_ms=chain.tail.after_ms, entries=chain.tail.entries + entries)
-            if is_last and self._replicas.group_state(self.group).format >= 4 and entry_bytes(segment.entries) <= TAIL_BYTES_MAX:
+            if is_last and entry_bytes(segment.entries) <= TAIL_BYTES_MAX:
                 chain.tail = segment
             else:
                 await self._write_segment(chain, segment)

@@ -28,7 +28,7 @@ from wheelsched.model import keys, tenants
 from wheelsched.model.blobs import REF, naming_key
 from wheelsched.model.commands import AnyCommand, EntryPayload, decode_entry
 from wheelsched.model.effects import Effect
-from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_REPLAYED
 from wheelsched.model.replicated_blobs import sizes_prefix
 from wheelsched.model.rows import GroupState, decode_group
 from wheelsched.raft import Configuration, Entry, EntryKind, InstallSnapshot
@@ -327,9 +327,9 @@ def _decode(name: str, entry: Entry) -> EntryPayload | None:
 
 
 def _check_format(name: str, found: int) -> None:
-    if not OLDEST_SERVED <= found <= NEWEST_FORMAT:
+    if not OLDEST_REPLAYED <= found <= NEWEST_FORMAT:
         raise DamagedFile(
-            f"{name} has data format {found}, but this release replays formats {OLDEST_SERVED} to {NEWEST_FORMAT}; use the release that "
+            f"{name} has data format {found}, but this release replays formats {OLDEST_REPLAYED} to {NEWEST_FORMAT}; use the release that "
             "wrote it"
         )
 

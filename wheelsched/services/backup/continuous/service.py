@@ -277,7 +277,7 @@ class ContinuousBackupService:
         if self.is_held():
             return True
         led = [group for group in self._groups if self._replicas.leads(group)]
-        if self._conflict and self._replicas.group_state(META_GROUP).format >= 4:
+        if self._conflict:
             await self._leaders.propose([(META_GROUP, SwitchBackupTimeline(bytes.fromhex(self.timeline), secrets.token_bytes(8)))])
             await self._leaders.catch_up()
         feed_id = await self._feed_id() if led else self._store.get(META, FEED_ID_KEY)
