@@ -164,7 +164,7 @@ spec:
                     app.kubernetes.io/component: node
       containers:
         - name: node
-          image: registry.example.org/wheelsched:0.9.0
+          image: registry.example.org/wheelsched:0.10.0
           args: [serve, -c, /etc/wheelsched/settings/wheelsched.yaml]
           env:
             - name: WHEELSCHED_NODE__ID

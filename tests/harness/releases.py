@@ -12,6 +12,8 @@ from typing import Final
 
 import pytest
 
+from wheelsched.model.formats import OLDEST_SERVED
+
 ROOT: Final = Path(__file__).resolve().parents[2]
 # `make test-previous` runs tests in a tree without a history, whose package is a link into the checkout.
 CHECKOUT: Final = (ROOT / "wheelsched").resolve().parent
@@ -26,10 +28,11 @@ FORMAT_OF_RELEASE: Final = {
     "66ac82d8": 6,
     "ce998c4c": 7,
     "f177655f": 7,
+    "eba6943a": 7,
 }
 RELEASES: Final = tuple(FORMAT_OF_RELEASE)
 # These can run beside today's code in one cluster.
-ROLLING_RELEASES: Final = tuple(commit for commit, version in FORMAT_OF_RELEASE.items() if version > 0)
+ROLLING_RELEASES: Final = tuple(commit for commit, version in FORMAT_OF_RELEASE.items() if version >= OLDEST_SERVED)
 
 
 def release_tree(commit: str) -> Path:

@@ -39,9 +39,9 @@ def test_a_field_that_is_appended_after_the_release_is_noticed(monkeypatch):
         check_unchanged(NEWEST_FORMAT, recorded)
 
 
-def test_a_new_setting_that_names_a_released_format_is_noticed():
-    with pytest.raises(AssertionError, match=r"(?s)Use since=7.*callback_rewrites"):
-        check_unchanged(6, [line for line in declarations() if "callback_rewrites" not in line])
+def test_a_new_command_that_names_a_released_format_is_noticed():
+    with pytest.raises(AssertionError, match=r"(?s)Use since=8.*since=1: command"):
+        check_unchanged(7, [line for line in declarations() if not line.startswith("since=1: command")])
 
 
 def test_a_version_has_a_date_exactly_if_it_is_recorded():
