@@ -1,4 +1,4 @@
-# make setup | test | test-slow | test-previous | release-check | demo | example | drill | chaos | bench | peers | conformance | generate |
+# make setup | test | test-slow | release-check | demo | example | drill | chaos | bench | peers | conformance | generate |
 # lint | docs | lock | fuzz | release-record | dist | binary | binary-test | systemd-test | image | image-test | chart |
 # pods-test | windows-test | arm-test | clean.
 # Everything lives in .venv and two node_modules folders; nothing outside the tree is touched.
@@ -53,7 +53,7 @@ FORMAT = $(shell sed -n 's/^NEWEST_FORMAT.*= //p' wheelsched/model/formats.py)
 IMAGE ?= wheelsched:$(VERSION)
 ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
-.PHONY: setup test test-slow test-previous release-check soak demo example drill chaos bench peers conformance cron-year generate lint lock fuzz docs release-record dist binary binary-test image image-test chart clean
+.PHONY: setup test test-slow release-check soak demo example drill chaos bench peers conformance cron-year generate lint lock fuzz docs release-record dist binary binary-test image image-test chart clean
 
 setup: $(STAMP)
 
@@ -88,7 +88,7 @@ $(TYPESCRIPT)/node_modules/.installed: $(TYPESCRIPT)/package-lock.json
 	@touch $@
 
 # Everything is installed first, because tests run without a network. No target lets the environment turn that off.
-test test-slow test-previous: export TESTS_USE_NETWORK := 0
+test test-slow: export TESTS_USE_NETWORK := 0
 
 # These tests use a fake node, so they run again only after the SDK has changed. The folders are listed to notice a deleted file.
 $(TYPESCRIPT)/node_modules/.tested: $(NODE_STAMP) $(wildcard tests/vectors/webhooks.jsonl) \
@@ -112,10 +112,6 @@ test-slow: $(VENV)/.extra-test $(NODE_STAMP) $(PEERS_STAMP)
 	$(PYTHON) -m pytest -q --maxfail=25 --durations=60 $(LANES) --no-loadscope-reorder -m 'slow and not alone' $(TESTS)
 	@echo "== the tests that need the machine to themselves"
 	$(if $(ALONE_SELECTED),$(PYTHON) -m pytest -q --durations=5 -m alone $(ALONE_SELECTED))
-
-# The previous release's tests and examples, on today's code. RELEASE=7bbb9fb4 chooses another release.
-test-previous: $(VENV)/.extra-test $(NODE_STAMP)
-	$(PYTHON) -m tests.previous $(if $(RELEASE),--release $(RELEASE)) -q --durations=5 -n 2 --dist loadgroup
 
 # Everything that CI omits, in named parts. PARTS=list shows them, and PARTS="plain mutants" runs only those.
 # It skips a part whose last pass still holds, unless FORCE=1 is given. AT_ONCE=1 runs the parts in turn.
@@ -191,10 +187,10 @@ fuzz: $(VENV)/.extra-test $(VENV)/.extra-fuzz
 docs: $(VENV)/.extra-docs
 	@$(PYTHON) docs/build_site.py
 
-# The last step of docs/contributing/releasing.md. It records the public API and, for a new format, data fixtures. Neither changes again.
+# The last step of docs/contributing/releasing.md. It records the documented names and, for a new format, data fixtures.
 # It also saves the release check's results, which the next release needs in order to skip a part.
 release-record: $(VENV)/.extra-test
-	$(PYTHON) -m tests.public.record $(VERSION)
+	$(PYTHON) -m tests.public.record
 	$(PYTHON) -m tests.formats.record
 	$(PYTHON) .ci/release-check --save
 	$(PYTHON) -m pytest -q tests/public tests/unit/services/test_split.py

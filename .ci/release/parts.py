@@ -14,7 +14,7 @@ SOAK = f"{IN_FULL} {PYTEST} -m 'soak and not alone'"
 SIM = f"{PYTHON} -m tests.sim"
 
 CELERY = "tests/e2e/test_celery*.py"
-RELEASES = "tests/e2e/test_{earlier_programs,recorded_data,systemd_procedures,upgrade}.py"
+RELEASES = "tests/e2e/test_{last_release,recorded_data,systemd_procedures,upgrade}.py"
 FAULTS = "tests/e2e/test_{continuous_backup_chaos,crash,failover,flow_kills,long_poll}.py"
 CLIENTS = "tests/e2e/test_generated_clients.py"
 CALLBACKS = "tests/e2e/test_{apache,callback_credentials,callback_rewrites}.py"
@@ -134,13 +134,7 @@ PARTS = [
         f"{IN_FULL} {PYTEST_PARALLEL} tests/attempts",
     ),
     Part("celery", "The other pools, brokers and sizes of the Celery tests.", f"{SOAK} {CELERY}"),
-    Part("releases", "The earlier releases' guides, and their upgrades under load.", f"{IN_FULL} {PYTEST_PARALLEL} {RELEASES}"),
-    Part(
-        "previous",
-        "All the public tests of the last release, including the unchanged ones.",
-        f"{PYTHON} -m tests.previous --all -q -n 5 --dist loadgroup",
-        prepare=f"{MAKE} $VENV/.extra-dev",
-    ),
+    Part("releases", "The recorded data of each format, and upgrades under load.", f"{IN_FULL} {PYTEST_PARALLEL} {RELEASES}"),
     Part(
         "faults",
         "Many more kills, hang-ups and broken links.",

@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: ["lint", "quick", "slow", "processes", "drill", "versions", "packages", "previous"]
+        part: ["lint", "quick", "slow", "processes", "drill", "versions", "packages", "executable"]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:

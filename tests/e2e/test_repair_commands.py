@@ -1,23 +1,17 @@
-"""The commands that find and repair jobs, against a real node, the last release without searches, and a cluster that has both."""
+"""The commands that find and repair jobs, against a real node."""
 
 import io
 import json
 import re
 import subprocess
 import sys
-from functools import partial
 
 import pytest
 
-from tests.e2e.test_upgrade_requests import has_format, lead_all
 from tests.harness.celery_workers import wait_for
-from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import NodeProcess
-from tests.harness.releases import release_tree
 from tests.support.threaded_servers import http_server
 from wheelsched.client import Client
-from wheelsched.core.errors import InvalidRequest, Unavailable
-from wheelsched.model.formats import NEWEST_FORMAT
 
 pytestmark = pytest.mark.xdist_group("repair")
 ENVELOPE = {"headers": {"id": "old"}, "properties": {}}
@@ -215,45 +209,3 @@ def test_a_queue_that_was_paused_before_maintenance_is_still_paused_after_it(cli
     for line in ("pause payment", "resume payment", "set payment --max-concurrency 1"):
         assert "payment has no jobs and no workers; did you mean payments?" in run(f"queues {line}")[1]
     assert run("queues resume payments") == ("payments: resumed\n", "")
-
-
-@pytest.mark.timeout(300)
-def test_new_filters_are_rejected_until_every_node_knows_them(tmp_path, call):
-    cluster = ClusterProcesses(tmp_path, group_count=1)
-    cluster.nodes["n1"].release = release_tree("66ac82d8")
-    try:
-        cluster.start()
-        cluster.wait("n2 has format 6", partial(has_format, cluster, "n2", 6))
-        lead_all(cluster)
-        for name, rejection in (("n1", InvalidRequest), ("n2", Unavailable)):
-            url = cluster.nodes[name].url
-            with Client(url, retries=0) as client:
-                client.jobs.create_many([{"queue": name, "payload": "ada", "labels": {"task": task}} for task in "aabc"])
-                dead = [fail_next(client, name, f"HTTP {status}") for status in (401, 410)]
-                for wanted in ({"payload": "bob"}, {"error": "bob"}, {"upcoming_runs": False}):
-                    for method in (client.jobs.list, partial(client.jobs.change_many, "cancel")):
-                        with pytest.raises(rejection, match=next(iter(wanted))):
-                            method(queue=name, **wanted)
-                (group,) = client.dead_letters.errors(name).groups
-                with pytest.raises(rejection, match="error_group"):
-                    client.jobs.list(error_group=group.error_group)
-                for option in ("--payload=bob", "--error=bob", "--no-upcoming-runs"):
-                    for command in ("list", "cancel --yes", "run --yes", "redrive --yes", "discard --yes"):
-                        assert call("jobs", *command.split(), "--queue", name, option, "--url", url)[0] != 0
-                assert [job.status for job in client.jobs.list(queue=name)] == ["DEAD", "DEAD", "QUEUED", "QUEUED"]
-                lines = [f"jobs cancel --queue {name} --task b --since 1h --yes", "jobs list --wide", f"jobs copy {dead[0]}", "tasks"]
-                for line in (*lines, "dead-letters errors", "queues pause --all --note x", "queues resume --all --note x"):
-                    assert call(*line.split(), "--url", url)[0] == 0, line
-                assert [job.status for job in client.jobs.list(queue=name)] == ["DEAD", "DEAD", "CANCELLED", "QUEUED", "QUEUED"]
-                if name == "n1":
-                    assert call("jobs", "redrive", *dead, "--url", url)[0] == 0
-
-        cluster.nodes["n1"].terminate()
-        cluster.nodes["n1"].release = None
-        cluster.nodes["n1"].start()
-        cluster.wait("the format has switched", partial(has_format, cluster, "n2", NEWEST_FORMAT))
-        with Client(url) as client:
-            assert [job.job_id for job in client.jobs.list(error_group=group.error_group)] == dead
-            assert client.jobs.change_many("discard", payload="ada", error="410").changed == 1
-    finally:
-        cluster.kill()

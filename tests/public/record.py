@@ -1,4 +1,4 @@
-"""Record the public surface of the installed wheelsched as tests/public/NAME.json: python -m tests.public.record NAME
+"""Replace the recording in this folder with the documented names of the installed release: python -m tests.public.record
 
 A Python member is written as `async (a b= * c=) -> Returned : Held`. `=` marks an optional parameter, `Returned` names the types in the
 result of a call, and `Held` names the types in the value of an attribute. Each of these types has an entry of its own.
@@ -31,18 +31,16 @@ import msgspec
 
 import wheelsched
 from tests.public.deployed import describe_deployed
+from tests.public.documented import describe_guides, documented
 from tests.public.typescript import describe_typescript
 from wheelsched.worker.options import add_arguments
 
 FOLDER = Path(__file__).parent
 MODULES = ("client", "worker", "outbox", "testing", "webhooks", "core.errors", "celery")
 # Public names in modules that are otherwise internal.
-SINGLE_NAMES = (
-    *("worker.command.run_worker", "worker.options.add_arguments", "worker.options.WorkerOptions"),
-    *("worker.job.Job", "worker.task.Task", "worker.function.Function", "worker.outcomes.Fatal"),
-)
-# Settings and running workers refer to these by name, so only their paths are public.
-IMPORT_PATHS = ("celery.transport.Transport", "worker.handover")
+SINGLE_NAMES = ("worker.command.run_worker", "worker.options.add_arguments", "worker.options.WorkerOptions")
+# Settings refer to these by name, so only their paths are public.
+IMPORT_PATHS = ("celery.transport.Transport",)
 PROTOCOLS = {"__call__", "__iter__", "__len__", "__getitem__", "__enter__", "__exit__", "__aenter__", "__aexit__"}
 # The SDK's own classes are described whole. Of any other class, only a record's fields are public.
 SDK = tuple(f"wheelsched.{module}" for module in MODULES)
@@ -50,8 +48,9 @@ SDK = tuple(f"wheelsched.{module}" for module in MODULES)
 INSTANTIATED = ("AsyncClient", "Client", "App", "TestNode")
 
 
-def snapshots() -> dict[str, dict[str, Any]]:
-    return {path.stem: json.loads(path.read_text(encoding="utf-8")) for path in sorted(FOLDER.glob("*.json"))}
+def recording() -> dict[str, Any]:
+    (path,) = FOLDER.glob("*.json")
+    return json.loads(path.read_text(encoding="utf-8"))
 
 
 def describe() -> dict[str, Any]:
@@ -74,17 +73,16 @@ def describe_python() -> dict[str, Any]:
             value = getattr(module, member)
             names[f"{name}.{member}"] = types.member(value) + (f" = {value!r}" if isinstance(value, int | str) else "")
     for name in (*SINGLE_NAMES, *IMPORT_PATHS):
-        value = pkgutil.resolve_name(f"wheelsched.{name}")
-        names[name] = types.member(value) if name in SINGLE_NAMES else ""
+        with contextlib.suppress(ImportError, AttributeError):  # The comparison reports a documented name that is gone.
+            value = pkgutil.resolve_name(f"wheelsched.{name}")
+            names[name] = types.member(value) if name in SINGLE_NAMES else ""
     return {"names": names, "types": dict(sorted(types.found.items()))}
 
 
 def exported(module: Any) -> list[str]:
-    """Return `__all__` or the public names that the module defines, and the names that it keeps for earlier releases."""
+    """Return `__all__`, or else the public names that the module defines."""
     defined = re.findall(r"^(?:class |def |async def )?([A-Za-z]\w*)(?:\(|:| =)", inspect.getsource(module), re.MULTILINE)
-    prefix = module.__name__.removeprefix("wheelsched.") + "."
-    earlier = {name.removeprefix(prefix) for snapshot in snapshots().values() for name in snapshot["names"] if name.startswith(prefix)}
-    return sorted(name for name in {*getattr(module, "__all__", defined), *earlier} if hasattr(module, name))
+    return sorted(name for name in set(getattr(module, "__all__", defined)) if hasattr(module, name))
 
 
 class Types:
@@ -214,13 +212,18 @@ def keywords_of(typed_dict: Any) -> list[str]:
 
 def describe_commands() -> dict[str, str]:
     """Write parameters as `ARGUMENT`, `--flag`, `--option=` or `--option=one|other`, with `!` if required and `+` if repeatable."""
-    paths = {tuple(path.split()[1:]) for snapshot in snapshots().values() for path in snapshot["commands"]}  # some are hidden by now
-    found = {path: find_command(path) for path in sorted({*listed_commands(()), *paths})}
+    found = {path: find_command(path) for path in sorted(listed_commands(()))}
     return {
         " ".join(("wheelsched", *path)): " ".join(word for parameter in command.params for word in parameter_words(parameter))
         for path, command in found.items()
-        if command is not None
     }
+
+
+def hidden_commands_and_flags() -> Iterator[str | tuple[str, str]]:
+    for path in listed_commands(()):
+        name, command = " ".join(("wheelsched", *path)), find_command(path)
+        yield from [name] * command.hidden
+        yield from ((name, flag) for each in command.params if getattr(each, "hidden", False) for flag in each.opts)
 
 
 def describe_worker_arguments() -> dict[str, str]:
@@ -254,8 +257,8 @@ def parameter_words(parameter: click.Parameter) -> list[str]:
 
 # What a running node and the commands print
 
-# Each line is run with --json, in this order, unless the release lacks the command. A snapshot refers to lines by their text, so add lines
-# and never change one. A `$NAME` is set in `run_commands`.
+# Each line is run with --json, in this order, unless the release lacks the command. The recording refers to lines by their text, so
+# change one only when a release is recorded. A `$NAME` is set in `run_commands`.
 SCRIPT = """
 version
 config check $SETTINGS
@@ -265,21 +268,17 @@ jobs create --from $JOBS
 jobs get $WAITING
 jobs why $WAITING
 jobs list --queue mail
-jobs update $WAITING --delay 2h
 jobs set $WAITING --delay 3h
 jobs run $WAITING
 jobs cancel $WAITING
 jobs cancel --queue mail --dry-run
 jobs attempts $DEAD_0
 jobs events $DEAD_0
-dlq list failing
 dead-letters list failing
 dead-letters errors
 jobs redrive $DEAD_0
 jobs discard $DEAD_1
-dlq redrive failing $DEAD_2
-dlq discard failing $DEAD_3
-dead-letters redrive failing $DEAD_4
+dead-letters redrive failing $DEAD_2
 dead-letters discard failing --all --yes
 queues set mail --max-concurrency 2
 queues pause mail
@@ -289,9 +288,7 @@ queues list
 schedules create report --queue reports --cron @hourly --zone Europe/Berlin
 schedules put poll --queue reports --every 1h
 schedules put --from $SCHEDULES
-schedules patch report --timeout 1m
 schedules set report --timeout 2m
-schedules show report
 schedules get report
 schedules list
 schedules preview @daily
@@ -324,12 +321,10 @@ tokens list
 audit
 cluster status
 cluster release
-restore --release
 backup $BACKUP
 verify $BACKUP
 restore $BACKUP -c $SETTINGS
 completion bash
-bench --list
 """
 FILES = {
     "SETTINGS": "node: {data_dir: $FOLDER/restored}\nhttp: {port: 0}\ncluster: {group_count: 8}\n",
@@ -375,7 +370,7 @@ def run_commands(url: str, folder: str) -> dict[str, str]:
         values[name] = f"{folder}/{name.lower()}"
         Path(values[name]).write_text(text.replace("$FOLDER", folder), encoding="utf-8")
     values["WAITING"] = json.loads(fetch(f"{url}/v1/jobs", {"queue": "mail", "delay_s": 60}))["job_id"]
-    for number in range(6):
+    for number in range(4):
         values[f"DEAD_{number}"] = json.loads(fetch(f"{url}/v1/jobs", {"queue": "failing"}))["job_id"]
         (job,) = json.loads(fetch(f"{url}/v1/queues/failing:claim", {"wait_s": 30}))["jobs"]
         fetch(f"{url}/v1/attempts/{job['lease_token']}:complete", {"outcome": "fatal_failure", "error": "it failed"})
@@ -465,21 +460,21 @@ def field(schema: dict[str, Any], is_required: bool) -> str:
     return " ".join(["!"] * is_required + sorted(set(words(schema))))
 
 
-def write(name: str) -> Path:
+def write(path: Path) -> None:
     """Write one entry per line, so that the file is short and can be searched."""
+    surface = documented(describe() | {"typescript": describe_typescript()}, set(hidden_commands_and_flags()))
     sections = [
         f'"{title}": {{\n' + ",\n".join(f"{json.dumps(key)}: {json.dumps(value, separators=(',', ':'))}" for key, value in entries.items())
-        for title, entries in (describe() | {"typescript": describe_typescript()}).items()
+        for title, entries in (surface | {"guides": describe_guides()}).items()
     ]
-    path = FOLDER / f"{name}.json"
+    for earlier in FOLDER.glob("*.json"):
+        earlier.unlink()
     path.write_text("{" + "\n},\n".join(sections) + "\n}}\n", encoding="utf-8")
-    return path
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
-        sys.exit("usage: python -m tests.public.record NAME")
-    if sys.argv[1] in snapshots():
-        print(f"{sys.argv[1]} is already recorded, and its record never changes")
+    if (path := FOLDER / f"{wheelsched.__version__}.json").exists():
+        print(f"{path.stem} is already recorded, and its recording never changes")
     else:
-        print(f"recorded {Path(wheelsched.__file__).parent} as {write(sys.argv[1])}")
+        write(path)
+        print(f"recorded {Path(wheelsched.__file__).parent} as {path}")

@@ -1,4 +1,4 @@
-"""Today's code offers everything that each release offered, and accepts every call that a release accepted."""
+"""Today's code offers every name that the last release's manual documents, unless the changelog gives an upgrade step for it."""
 
 import copy
 
@@ -8,47 +8,89 @@ import pytest
 import wheelsched.client
 from tests.harness.typescript import need_node
 from tests.public.compare import breaks, signature
-from tests.public.record import describe, describe_commands, describe_python, find_command, snapshots
+from tests.public.documented import documented_python
+from tests.public.record import describe, describe_commands, describe_python, find_command, recording
 from tests.public.typescript import describe_declarations, describe_typescript
+from tests.public.upgrade_steps import REMEDY, UNRELEASED, has_upgrade_step, without_upgrade_step
 from wheelsched.client.jobs import Jobs
 from wheelsched.core import errors
 
-RELEASES = snapshots()
-RELEASE = RELEASES["9f19729"]
-# The only exception. It was a bookkeeping flag in a row that the first test node returned; rows no longer hold it, so it has no true value.
-del RELEASES["84557fa"]["types"]["model.schedules.Run"]["capped"]
+RELEASE = recording()
 
 
-@pytest.fixture(scope="module")
-def today():
-    return describe()
+def changelog_with(text, status=UNRELEASED):
+    return f"# Changelog\n\n## 2.0.0\n\n{status}\n\n{text}\n\n## 1.0.0, 2027-01-01\n\n### Upgrade steps\n\n- Stop using `payload`.\n"
 
 
 @pytest.mark.slow
-@pytest.mark.xdist_group("public_surface")
-@pytest.mark.parametrize("release", RELEASES)
-def test_everything_that_a_release_offered_is_still_offered(release, today):
-    found = breaks(RELEASES[release], today)
-    assert not found, "\n".join([f"programs written for {release} would break; keep an alias in earlier.py:", *found])
+def test_every_documented_name_is_still_offered_or_has_an_upgrade_step():
+    found = without_upgrade_step(breaks(RELEASE, describe()))
+    assert not found, "\n".join([REMEDY, *found])
 
 
 @pytest.mark.slow
-def test_the_typescript_sdk_still_offers_what_each_release_offered():
+def test_every_documented_typescript_name_is_still_offered_or_has_an_upgrade_step():
     need_node()
-    today = {"types": {}, "typescript": describe_typescript()}
-    assert [found for release in RELEASES.values() for found in breaks(release, today)] == []
+    found = without_upgrade_step(breaks(RELEASE, {"typescript": describe_typescript()}))
+    assert not found, "\n".join([REMEDY, *found])
+
+
+@pytest.fixture
+def new_breaks():
+    """Return a function that lists the breaks of the Python SDK that the test itself has caused."""
+    before = breaks(RELEASE, describe_python())
+    return lambda: [found for found in breaks(RELEASE, describe_python()) if found not in before]
+
+
+def test_removing_a_documented_name_fails_until_the_changelog_has_its_step(monkeypatch, new_breaks):
+    monkeypatch.delattr(Jobs, "waiting")
+    found = new_breaks()
+    assert "names: client.AsyncClient.jobs.`waiting` is gone" in found
+    assert without_upgrade_step(found, changelog_with("### Changed\n\n- `client.jobs.waiting` is gone.")) == found
+    assert without_upgrade_step(found, changelog_with("### Upgrade steps\n\n- Replace `client.jobs.waiting`.")) == []
+
+
+def test_removing_an_undocumented_name_fails_nothing(monkeypatch):
+    monkeypatch.setattr(Jobs, "peek", lambda self: None, raising=False)
+    released = describe_python()
+    assert "peek" in released["types"]["client.jobs.Jobs"]
+    recorded = RELEASE | documented_python(released, "AsyncClient")
+    monkeypatch.delattr(Jobs, "peek")
+    assert breaks(recorded, describe_python()) == []
+    monkeypatch.delattr(Jobs, "waiting")
+    assert breaks(recorded, describe_python()) == ["names: client.AsyncClient.jobs.`waiting` is gone"]
+
+
+@pytest.mark.parametrize(
+    ("text", "is_allowed"),
+    [
+        ("### Upgrade steps\n\n- Remove `payload`.", True),
+        ("### Upgrade steps\n\n- Remove `jobs.payload`.", True),
+        ("### Upgrade steps\n\n- Remove `jobs payload`.", True),
+        ("### Upgrade steps\n\n- Remove the payload from `a` or `b`.", False),
+        ("### Upgrade steps\n\n- Remove `raw_payload` and `payload.size`.", False),
+        ("### Upgrade steps\n\n- None.\n\n### Fixed\n\n- `payload` works.", False),
+        ("", False),
+    ],
+)
+def test_a_step_must_give_the_name_in_backticks(text, is_allowed):
+    assert has_upgrade_step("payload", changelog_with(text)) == is_allowed
+
+
+def test_the_steps_of_a_released_version_allow_nothing():
+    assert not has_upgrade_step("payload", changelog_with("### Upgrade steps\n\n- Remove `payload`.", status=""))
 
 
 @pytest.mark.parametrize(
     ("was", "now", "expected"),
     [
-        ("Jobs, type", "type", "typescript: Jobs is gone"),
-        ("    cancel(job: string): Promise<void>;\n", "", "typescript: Jobs.cancel is gone"),
-        ("options?: {", "options: {", "typescript: Jobs.get lacks takes:1"),
-        ("fetchBlob", "withBlob", "typescript: Jobs.get lacks .fetchBlob"),
-        ("order?:", "order:", "typescript: Filter.order lacks optional"),
-        (' | "desc"', "", 'typescript: Filter.order lacks "desc"'),
-        ("    queue?: string;\n", "", "typescript: Filter.queue is gone"),
+        ("Jobs, type", "type", "typescript: `Jobs` is gone"),
+        ("    cancel(job: string): Promise<void>;\n", "", "typescript: Jobs.`cancel` is gone"),
+        ("options?: {", "options: {", "typescript: Jobs.`get` lacks takes:1"),
+        ("fetchBlob", "withBlob", "typescript: Jobs.get lacks .`fetchBlob`"),
+        ("order?:", "order:", "typescript: Filter.`order` lacks optional"),
+        (' | "desc"', "", 'typescript: Filter.order lacks "`desc`"'),
+        ("    queue?: string;\n", "", "typescript: Filter.`queue` is gone"),
     ],
 )
 def test_a_break_in_the_typescript_sdk_is_found(was, now, expected):
@@ -67,63 +109,61 @@ def test_a_break_in_the_typescript_sdk_is_found(was, now, expected):
 @pytest.mark.parametrize(
     ("section", "name", "value", "expected"),
     [
-        ("outbox", "ordering_key", "varchar(32)", "outbox: ordering_key lacks null"),
-        ("outbox", "owner", "text", "outbox: the new column owner must allow null, because producers of the release do not fill it"),
-        ("django", "column wheelsched_outbox.body", None, "django: column wheelsched_outbox.body is gone"),
-        ("django", "setting OUTBOX_DATABASES", None, "django: setting OUTBOX_DATABASES is gone"),
-        ("chart", "storage.size", None, "chart: storage.size is gone"),
-        ("chart", "workers.*.queues", "str", "chart: workers.*.queues lacks list"),
+        ("outbox", "ordering_key", "varchar(32)", "outbox: `ordering_key` lacks null"),
+        ("outbox", "owner", "text", "outbox: the new column `owner` must allow null, because producers of the release do not fill it"),
+        ("django", "column wheelsched_outbox.body", None, "django: column wheelsched_outbox.`body` is gone"),
+        ("django", "setting OUTBOX_DATABASES", None, "django: setting `OUTBOX_DATABASES` is gone"),
+        ("chart", "storage.size", None, "chart: `storage.size` is gone"),
+        ("chart", "workers.*.queues", "str", "chart: `workers.*.queues` lacks list"),
     ],
 )
 def test_a_changed_outbox_column_django_setting_or_chart_value_is_found(section, name, value, expected):
-    changed = copy.deepcopy(RELEASES["0.2.0"])
+    changed = copy.deepcopy(RELEASE)
     changed[section] = {key: entry for key, entry in (changed[section] | {name: value}).items() if entry is not None}
-    assert breaks(RELEASES["0.2.0"], changed) == [expected]
+    assert breaks(RELEASE, changed) == [expected]
 
 
 def test_a_removed_name_is_found(monkeypatch):
     monkeypatch.delattr(wheelsched.client, "RetryPolicy")
-    monkeypatch.delattr(Jobs, "waiting")
     monkeypatch.delattr(wheelsched.client.Attempt, "error")
     found = breaks(RELEASE, describe_python())
-    assert "names: client.RetryPolicy is gone" in found
-    assert "names: client.AsyncClient.jobs.waiting is gone" in found
-    assert "names: client.Client.jobs.attempts().error is gone" in found
+    assert "names: client.`RetryPolicy` is gone" in found
+    assert "names: client.Client.jobs.attempts().`error` is gone" in found
 
 
 def test_a_removed_parameter_is_found(monkeypatch):
     async def payload(self): ...
 
     monkeypatch.setattr(Jobs, "payload", payload)
-    assert "names: client.AsyncClient.jobs.payload no longer takes job_id as argument 1" in breaks(RELEASE, describe_python())
+    assert "names: client.AsyncClient.jobs.payload no longer takes `job_id` as argument 1" in breaks(RELEASE, describe_python())
 
 
-def test_a_changed_error_code_is_found(monkeypatch):
+def test_a_changed_error_code_is_found(monkeypatch, new_breaks):
     monkeypatch.setattr(errors.NotFound, "code", "missing")
-    assert breaks(RELEASE, describe_python()) == ["names: core.errors.NotFound.code is no longer 'not-found'"]
+    assert new_breaks() == ["names: core.errors.NotFound.`code` is no longer 'not-found'"]
 
 
 def test_a_removed_flag_and_a_new_required_one_are_found(monkeypatch):
     command = find_command(("queues", "pause"))
     kept = [parameter for parameter in command.params if parameter.name != "note"]
     monkeypatch.setattr(command, "params", [*kept, click.Option(["--why"], required=True)])
-    assert breaks(RELEASE, {"commands": describe_commands()}) == [
-        "commands: wheelsched queues pause no longer takes --note",
-        "commands: wheelsched queues pause now requires --why",
+    assert [found for found in breaks(RELEASE, {"commands": describe_commands()}) if "queues pause" in found] == [
+        "commands: wheelsched queues pause no longer takes `--note`",
+        "commands: wheelsched queues pause now requires `--why`",
     ]
 
 
 @pytest.mark.parametrize(
     ("place", "value", "expected"),
     [
-        (("routes", "GET /v1/forecast"), None, "routes: GET /v1/forecast is gone"),
-        (("routes", "GET /v1/jobs", "query queue"), None, "routes: GET /v1/jobs > query queue is gone"),
-        (("routes", "GET /v1/jobs", "query shard"), "! string", "routes: GET /v1/jobs now requires query shard"),
-        (("models", "Job", "fire_at"), None, "routes: POST /v1/jobs > 201 > fire_at is gone"),
-        (("settings", "http.port"), None, "settings: http.port is gone"),
-        (("metrics", "wheelsched_in_flight"), None, "metrics: wheelsched_in_flight is gone"),
-        (("metrics", "wheelsched_dead_letters"), "gauge tenant", "metrics: wheelsched_dead_letters lacks queue"),
-        (("json", "version"), "native version", "json: version lacks python"),
+        (("routes", "GET /v1/forecast"), None, "routes: `GET /v1/forecast` is gone"),
+        (("routes", "GET /v1/jobs", "query queue"), None, "routes: GET /v1/jobs > query `queue` is gone"),
+        (("routes", "GET /v1/jobs", "query shard"), "! string", "routes: GET /v1/jobs now requires query `shard`"),
+        (("models", "Job", "fire_at"), None, "routes: POST /v1/jobs > 201 > `fire_at` is gone"),
+        (("settings", "http.port"), None, "settings: `http.port` is gone"),
+        (("metrics", "wheelsched_in_flight"), None, "metrics: `wheelsched_in_flight` is gone"),
+        (("metrics", "wheelsched_dead_letters"), "gauge tenant", "metrics: wheelsched_dead_letters lacks `queue`"),
+        (("json", "version"), "native version", "json: version lacks `python`"),
     ],
 )
 def test_a_removed_route_field_setting_metric_or_key_is_found(place, value, expected):

@@ -1,4 +1,4 @@
-"""Runs the same Celery scenarios on today's transport, where all must pass, and on earlier releases, to show which they would catch."""
+"""Celery tasks that fail, exit or lose their result backend at awkward moments."""
 
 import time
 from contextlib import ExitStack
@@ -66,15 +66,13 @@ class Scenarios:
 
 
 NAMES = [name for name in vars(Scenarios) if not name.startswith("_")]
-RIGHT_IN = {None: NAMES, "7d1717f1": ["failed_group_of_singletons", "interrupted_group", "exit_in_task"], "0e3c9c55": []}
 
 
-@pytest.mark.parametrize("release", [pytest.param(each, marks=[pytest.mark.soak] if each else []) for each in RIGHT_IN])
-def test_the_scenarios_have_the_right_results(node, tmp_path, release):
+def test_the_scenarios_have_the_right_results(node, tmp_path):
     settings = {"imports": ["tests.support.celery_scenarios"], "broker_transport_options": {}}
-    with Client(node.url) as client, Shop(broker_url(node.url), tmp_path, release=release, **settings) as shop:
+    with Client(node.url) as client, Shop(broker_url(node.url), tmp_path, **settings) as shop:
         scenarios = Scenarios(shop, client)
-        assert [name for name in NAMES if getattr(scenarios, name)()] == RIGHT_IN[release]
+        assert [name for name in NAMES if getattr(scenarios, name)()] == NAMES
 
 
 @pytest.mark.parametrize("pool", ["threads", *(pytest.param(each, marks=pytest.mark.soak) for each in ("gevent", "prefork", "solo"))])
