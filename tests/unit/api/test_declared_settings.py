@@ -21,7 +21,7 @@ MODELS = {
     "retry_on": [404, 409],
     "callback_rewrites": [{"from": "http://a.example", "to": "https://b.example", "secret_headers": {"X-Key": "key"}}],
 }
-OMITTED_IF_UNSET = {"retry", "retry_on", "count_every_response", "connect_when_due", "fair_keys", "ordered_keys", "callback_rewrites"}
+OMITTED_IF_UNSET = {"retry", "retry_on", "callback_rewrites"}
 
 
 def shown(codec, body, format_version=NEWEST_FORMAT):

@@ -112,10 +112,6 @@ def _show_burst(burst: int) -> int | None:
     return burst if burst > 0 else None
 
 
-def _show_if_set(value: bool) -> bool | UnsetType:
-    return value or UNSET
-
-
 QUEUE_SETTINGS: Final = SettingsCodec(
     QueuePut,
     QueueSettings,
@@ -131,10 +127,6 @@ QUEUE_SETTINGS: Final = SettingsCodec(
         "retry": _show_retry,
         "rate_burst": _show_burst,
         "retry_on": lambda statuses: list(statuses) or UNSET,
-        "count_every_response": _show_if_set,
-        "connect_when_due": _show_if_set,
-        "fair_keys": _show_if_set,
-        "ordered_keys": _show_if_set,
         "callback_rewrites": show_rewrites,
     },
 )
