@@ -18,6 +18,7 @@ from tests.harness.process import size
 from tests.harness.seeds import fresh_seed
 from tests.sim.chaos import Beat, Event, Hold, Plan, Report, Seen, check_reads, most_at_once
 from wheelsched.client import Client
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 
 FAULTS = size("E2E_CHAOS_FAULTS", 5)
 # A condition that does not come true within this long on a busy machine will not.
@@ -120,13 +121,20 @@ def test_a_new_cluster_accepts_large_payloads_and_job_keys_in_its_first_requests
         new.kill()
 
 
-def test_a_new_cluster_serves_although_one_member_holds_its_format_back(tmp_path):
-    new = ClusterProcesses(tmp_path, 3, group_count=2)
-    new.nodes["n3"].settings["cluster.format_max"] = 1
+@pytest.mark.parametrize("format_max", [0, OLDEST_SERVED])
+def test_a_cluster_that_is_founded_without_a_node_has_its_format_from_the_first_request(tmp_path, format_max):
+    new = ClusterProcesses(tmp_path, 3, group_count=2, settings={"cluster.format_max": format_max})
     try:
-        new.start()
-        with Http(new.nodes["n1"].url) as http:
-            assert http.create(payload=1)["payload"] == 1 and http.get("/v1/cluster")["format"] == 1
+        for name in ("n1", "n2"):
+            new.nodes[name].arguments = [*new.nodes[name].arguments, "--without", "n3"]
+            new.nodes[name].spawn()
+        with Http(new.nodes["n1"].wait_ready()) as http:
+            assert http.get("/v1/cluster")["format"] == (format_max or NEWEST_FORMAT)
+            new.wait_ready(["n1", "n2"])
+            assert http.create(job_key="a")["job_key"] == "a"
+            assert {group["format"] for group in http.get("/v1/cluster")["groups"]} == {format_max or NEWEST_FORMAT}
+        new.nodes["n3"].start()
+        new.wait_ready()
     finally:
         new.kill()
 

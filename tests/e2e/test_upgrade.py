@@ -90,8 +90,7 @@ def under_load(cluster):
     wait_until(lambda: all(api.ok("GET", f"/v1/jobs/{job_id}")["status"] == "SUCCEEDED" or load.work(api) for job_id in load.created))
 
 
-# CI switches the format under load only from the last release that has an older one. `test_upgrade_requests.py` upgrades every release
-# without load, and `test_rollback.py` covers the last release.
+# CI switches the format under load only from the last release that has an older one.
 *OLDER, LATEST = (commit for commit in ROLLING_RELEASES if FORMAT_OF_RELEASE[commit] < NEWEST_FORMAT)
 
 
@@ -224,11 +223,7 @@ def test_a_rolling_upgrade_a_rollback_and_the_switch(previous, tmp_path):
         assert view(cluster, "n1")["format"] == old_format
         assert [node["format_max"] for node in view(cluster, "n1")["nodes"]] == [NEWEST_FORMAT, NEWEST_FORMAT, old_format]
         placed_id = create_placed(cluster, "n1")[1]
-        repeated = [create_placed(cluster, name) for name in cluster.names]
-        if old_format == 1:  # no node offers a place yet, and the old node rejects a placed key, which it would hash
-            assert repeated == [(200, placed_id, None)] * 2 + [(400, None, None)]
-        else:
-            assert [response[:2] for response in repeated] == [(200, placed_id)] * 3
+        assert [create_placed(cluster, name)[:2] for name in cluster.names] == [(200, placed_id)] * 3
         # Python only prints an error in the patch, and the old release would then have compared no checksums.
         assert "Error in sitecustomize" not in (tmp_path / "cluster/n3.log").read_text()
         replace(cluster, "n3", ROOT)
@@ -333,7 +328,7 @@ def change_row(data_dir, family, change):
 @pytest.mark.parametrize(("format_version", "told"), [(0, "has format 0 and cannot be converted"), (1, "is damaged and cannot be read")])
 def test_damaged_rows_are_refused_and_left_as_they_are(format_version, told, tmp_path):
     unpack(format_version, "single", tmp_path)
-    node = single_node(tmp_path, settings={"cluster.format_max": 1} if format_version else {})
+    node = single_node(tmp_path)
     change_row(node.data_dir, keys.META, lambda row: (row[0], b"\x01\x91\xc0") if row[0].startswith(b"\xff\xffq") else row)
     before = rows_of(node.data_dir, cluster="wheelsched", group_count=8)
     assert told in refusal(node)

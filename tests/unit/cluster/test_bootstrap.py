@@ -17,6 +17,7 @@ from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.core.settings import Settings, raft_ids
 from wheelsched.model.cluster import MemberRow
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP, RAFT_META
 from wheelsched.node.build import open_alone
 from wheelsched.node.peer_handler import PeerMessageHandler
@@ -94,7 +95,33 @@ async def test_an_operator_may_leave_one_out_that_never_ran() -> None:
         await MeetingNode("n1").bootstrap(without=["n9"])
 
 
+@pytest.mark.parametrize(("founders_max", "expected"), [(0, NEWEST_FORMAT), (OLDEST_SERVED, OLDEST_SERVED)])
+async def test_every_founder_records_the_format_that_the_cluster_began_with(founders_max, expected) -> None:
+    n1, n2, late = MeetingNode("n1", format_max=founders_max), MeetingNode("n2", format_max=founders_max), MeetingNode("n3")
+    async with network(n1, n2, late):
+        await asyncio.gather(n1.bootstrap(without=["n3"]), n2.bootstrap(without=["n3"]))
+        await late.bootstrap()
+    assert [LocalIdentityStore.load(node.store.crash()).format for node in (n1, n2, late)] == [expected] * 3
+
+
 # ---- those who must not
+
+
+async def test_nodes_that_offer_different_formats_found_no_cluster() -> None:
+    n1, n2 = MeetingNode("n1", names=("n1", "n2")), MeetingNode("n2", names=("n1", "n2"), format_max=OLDEST_SERVED)
+    async with network(n1, n2, names=("n1", "n2")):
+        with pytest.raises(BootstrapRefused, match=f"data format {NEWEST_FORMAT} and {OLDEST_SERVED}, by their releases"):
+            await n1.bootstrap()
+    assert n1.identity.is_blank
+
+
+async def test_a_late_founder_that_offers_an_older_format_is_refused() -> None:
+    n1, n2, late = MeetingNode("n1"), MeetingNode("n2"), MeetingNode("n3", format_max=OLDEST_SERVED)
+    async with network(n1, n2, late):
+        await asyncio.gather(n1.bootstrap(without=["n3"]), n2.bootstrap(without=["n3"]))
+        with pytest.raises(BootstrapRefused, match=f"uses data format {NEWEST_FORMAT}, but n3 offers {OLDEST_SERVED}"):
+            await late.bootstrap()
+    assert late.identity.is_blank
 
 
 async def test_a_wiped_node_is_refused_with_the_remedy() -> None:
@@ -276,7 +303,7 @@ async def test_the_answer_names_what_a_blank_node_would_make() -> None:
     node = MeetingNode("n1")
     question = msgspec.msgpack.encode(BootstrapRequest("n2", raft_ids(NAMES)["n2"], b"a" * 16))
     answer = msgspec.msgpack.decode(await node.rpcs.answer(2, "bootstrap", question), type=BootstrapResponse)
-    assert answer == BootstrapResponse("n1", b"", b"", InitialCluster.of(node.settings))
+    assert answer == BootstrapResponse("n1", b"", b"", InitialCluster.of(node.settings), format=NEWEST_FORMAT)
     with pytest.raises(InvalidRequest, match="cannot be decoded"):
         await node.rpcs.answer(2, "bootstrap", b"\x01")
     with pytest.raises(Unavailable):
