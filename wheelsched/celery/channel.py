@@ -105,9 +105,12 @@ class Channel(virtual.Channel):
     def _size(self, queue: str) -> int:
         with kombu_errors(), self._broker.within():
             try:
-                return sum(self._broker.client.queues.get(valid_name(queue)).depth.get("QUEUED", {}).values())
+                found = self._broker.client.queues.get(valid_name(queue))
             except NotFound:
                 return 0
+        # Workers declare their queues during a load too, so this cannot fail. An upper bound never makes a full queue look empty.
+        statuses = ("QUEUED", "SCHEDULED") if found.is_loading else ("QUEUED",)
+        return sum(sum(found.depth.get(status, {}).values()) for status in statuses)
 
     def _purge(self, queue: str) -> int:
         """Delete a queue's waiting tasks, including delayed ones. The runs of schedules are left alone."""

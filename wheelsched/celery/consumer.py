@@ -254,11 +254,12 @@ class JobConsumer:
     def receive_notices(self, names: dict[str, str]) -> None:
         """Claim revocation notices, which need no slot, unless the last are still waiting. `names` maps their queues to Celery's."""
         if not any(delivery.job.queue in names for delivery in self.leases.deliveries()):
-            self._on_jobs(names, self._claim_now(names, CLAIM_JOBS_MAX))
+            self._on_jobs(names, self._claim_now(names, CLAIM_JOBS_MAX, slots=0))
 
-    def _claim_now(self, names: dict[str, str], jobs_max: int) -> Claim:
+    def _claim_now(self, names: dict[str, str], jobs_max: int, *, slots: int | None = None) -> Claim:
         sent_at_ms, broker = mono_ms(), self._broker
-        return Claim(sent_at_ms, jobs_max, broker.client.claim(list(names), jobs_max=jobs_max, lease_s=broker.lease_s, fetch_blobs=False))
+        jobs = broker.client.claim(list(names), jobs_max=jobs_max, lease_s=broker.lease_s, fetch_blobs=False, slots=slots)
+        return Claim(sent_at_ms, jobs_max, jobs)
 
     def make_room(self, delivery_tag: str) -> Delivery | None:
         """Stop counting a message against the prefetch limit. Return its delivery, or None if it was no longer counted."""

@@ -167,7 +167,10 @@ class Claimer(Poller):
     def _poll(self) -> None:
         if room := self._wait_for_room():
             queues, lease_s, sent_at_ms = list(self._queues), self._broker.lease_s, mono_ms()
-            jobs = self._client.claim(queues, jobs_max=room, lease_s=lease_s, wait_s=_WAIT_S, worker=self._worker, fetch_blobs=False)
+            # With `slots`, the node knows that this is a worker, and returns no 503 while it loads a backlog. 0 means an unknown number.
+            jobs = self._client.claim(
+                queues, jobs_max=room, lease_s=lease_s, wait_s=_WAIT_S, worker=self._worker, fetch_blobs=False, slots=0
+            )
             self._on_jobs(Claim(sent_at_ms, room, jobs))
             self._queues.rotate(0 if self._is_ordered else -1)
 

@@ -54,17 +54,24 @@ def list_(session: CommandContext, prefix: str | None, limit: int) -> None:
 
 
 def _cells(queue: dict[str, Any]) -> tuple[object, ...]:
-    depth = queue.get("depth") or {}
     lateness = queue.get("lateness") or {}
     return (
         queue["name"],
-        *(sum((depth.get(status) or {}).values()) for status in _SHOWN),
+        *(depth_cell(queue, status) for status in _SHOWN),
         seconds(queue.get("oldest_ready_age_s")),
         seconds(lateness.get("p50_s")),
         seconds(lateness.get("p99_s")),
         "paused" if queue.get("paused") else None,
         ", ".join(queue.get("trouble", ())) or None,
     )
+
+
+def depth_cell(queue: dict[str, Any], *statuses: str) -> int | str:
+    """Return a queue's number of jobs with these statuses, marked as a bound while its backlog is being loaded."""
+    count: int = sum(sum(queue["depth"].get(status, {}).values()) for status in statuses)
+    if queue.get("is_loading") and statuses[0] in ("QUEUED", "SCHEDULED"):
+        return f"at least {count:,}" if statuses[0] == "QUEUED" else f"at most {count:,}"
+    return count
 
 
 def seconds(value: float | None) -> str | None:

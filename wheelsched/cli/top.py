@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 import click
 
 from wheelsched.cli.options import CommandContext, remote_options
-from wheelsched.cli.queues import seconds
+from wheelsched.cli.queues import depth_cell, seconds
 from wheelsched.cli.tenants import usage_cell
 
 # A node does not refresh its overview more often than this.
@@ -64,7 +64,10 @@ def _show(session: CommandContext, overview: dict[str, Any], lists: dict[str, An
     output, trouble = session.output, overview["trouble"]
     count = overview.get("trouble_count", len(trouble))
     calm = "all on time" if "tenants" in lists else "all on time in this tenant"
-    output.result(overview | lists, f"{overview['now']}  " + (f"{count:,} problem{'s' * (count != 1)}" if trouble else calm))
+    facts = [f"{count:,} problem{'s' * (count != 1)}"] if trouble else []
+    if overview.get("is_loading"):
+        facts.append("still loading the backlog, so some due jobs count as scheduled")
+    output.result(overview | lists, f"{overview['now']}  {'; '.join(facts) or calm}")
     if trouble:
         rows = [(each["severity"], each["code"], _place(each), each["since"], each["detail"]) for each in trouble[:_TROUBLE_LINES]]
         output.table(("SEVERITY", "PROBLEM", "QUEUE", "SINCE", "~DETAIL"), rows)
@@ -103,17 +106,16 @@ def _tenant_cells(tenant: dict[str, Any]) -> tuple[object, ...]:
 
 
 def _cells(queue: dict[str, Any]) -> tuple[object, ...]:
-    depth = {status: sum(counts.values()) for status, counts in queue["depth"].items()}
     cap = queue["settings"]["max_concurrency"]
     return (
         queue["name"],
-        depth["QUEUED"],
+        depth_cell(queue, "QUEUED"),
         seconds(queue["oldest_ready_age_s"]),
         queue["running"] if cap is None else f"{queue['running']} of {cap}",
         f"{queue['starts_per_s']:.1f}",
         seconds(queue["empty_in_s"] or None),
-        depth["SCHEDULED"] + depth["RETRYING"],
-        depth["DEAD"],
+        depth_cell(queue, "SCHEDULED", "RETRYING"),
+        depth_cell(queue, "DEAD"),
         queue["waiting_workers"],
         ", ".join(queue["trouble"]) or None,
     )

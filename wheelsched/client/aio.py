@@ -112,6 +112,7 @@ def _encode_log(log: Sequence[LogLine]) -> msgspec.Raw | None:
 
 class _Claimed(msgspec.Struct):
     jobs: tuple[ClaimedJob, ...]
+    is_loading: bool = False
 
 
 class _Now(msgspec.Struct):
@@ -346,6 +347,9 @@ class AsyncClient:
         A claim that may have reached the server is not retried. If the response is lost, its jobs return to the queue when their leases
         expire. Cancelling the call releases any jobs that it was claiming.
 
+        While a node is still loading these queues' backlog, a claim that finds no job is retried, and then raises `Unavailable`. If you
+        give `slots`, you count as a worker that keeps polling, and get an empty tuple instead.
+
         Args:
             queues: A queue's name, or several in order of preference.
             jobs_max: The maximum number of jobs, up to 100.
@@ -386,7 +390,10 @@ class AsyncClient:
         """
         ends = msgspec.Raw(b"[%b]" % b",".join(_encode_completions(completions, self._calls.codec)))
         answer = await self._claim(queues, jobs_max, wait_s, slots, given(lease_s=lease_s, worker=worker, completions=ends))
-        return tuple(batch_values(answer, _Ended, len(completions))), await self._claimed(answer, fetch_blobs)
+        results, jobs = tuple(batch_values(answer, _Ended, len(completions))), await self._claimed(answer, fetch_blobs)
+        if not jobs and slots is None and decoded(answer, _Claimed).is_loading:
+            jobs = await self.claim(queues, jobs_max=jobs_max, lease_s=lease_s, worker=worker, fetch_blobs=fetch_blobs)
+        return results, jobs
 
     async def _claim(
         self, queues: str | Sequence[str], jobs_max: int, wait_s: Seconds, slots: int | None, members: dict[str, Any]

@@ -50,6 +50,7 @@ class Overview(Struct, frozen=True, kw_only=True):
         trouble: The current problems.
         tenant_count: With `all_tenants`, the number of tenants.
         trouble_count: With `all_tenants`, the number of problems, of which `trouble` has up to 50.
+        is_loading: Whether a node is still loading due jobs. Until then, `jobs` counts some of them as `scheduled`.
     """
 
     now: datetime
@@ -61,6 +62,7 @@ class Overview(Struct, frozen=True, kw_only=True):
     finished: Mapping[str, int] = {}
     tenant_count: int | None = None
     trouble_count: int | None = None
+    is_loading: bool = False
 
 
 class JobMatches(Struct, frozen=True, kw_only=True):

@@ -267,6 +267,7 @@ class Queue(_Record, frozen=True, kw_only=True):
         empty_in_s: The estimated time until the backlog is drained.
         trouble: The codes of the queue's current problems.
         warnings: The settings that have no effect, and why.
+        is_loading: Whether a node is still loading the queue's due jobs. Until then, `depth` counts some of them as SCHEDULED.
     """
 
     name: str
@@ -283,6 +284,7 @@ class Queue(_Record, frozen=True, kw_only=True):
     trouble: tuple[str, ...] = ()
     settings: QueueSettings = QueueSettings()
     warnings: tuple[str, ...] = ()
+    is_loading: bool = False
 
 
 class Target(_Record, frozen=True, kw_only=True):

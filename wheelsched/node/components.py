@@ -34,6 +34,7 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.limit_shares import LimitShareClient
 from wheelsched.services.attempts import AttemptService
+from wheelsched.services.backlog_loading import BacklogLoading
 from wheelsched.services.backup.backup_requests import BackupService, read_at_leaders
 from wheelsched.services.backup.continuous.service import ContinuousBackupService
 from wheelsched.services.backup.detached import DetachedBackups
@@ -174,7 +175,15 @@ class NodeComponents:
             self.meta_gate = MetaGate(replicas, clock, self._on_gate_changed)
             dispatcher.claims.withhold()
         leaders = self.leaders = LeaderRouter(
-            replicas, clock, self.group_count, lambda: dispatcher.led, request, peers, lambda: self.roster.is_standby, self.meta_gate
+            replicas,
+            clock,
+            self.group_count,
+            lambda: dispatcher.led,
+            request,
+            peers,
+            lambda: self.roster.is_standby,
+            self.meta_gate,
+            dispatcher.is_loading_any_queue,
         )
         on_format = network.on_format if network is not None else lambda _format: None
         self.upgrade = FormatUpgrader(offered_format(settings), store, replicas, leaders, on_format)
@@ -186,6 +195,7 @@ class NodeComponents:
         self.schedules = ScheduleService(
             store, replicas, dispatcher, leaders, clock, rng, record_queue=queues.note, complete=jobs.record_of
         )
+        loading = BacklogLoading(dispatcher, leaders)
         self.timed_pauses = TimedPauseResumer(dispatcher.queues, leaders, clock)
         self.queue_deleter = QueueDeleter(store, queues, jobs, leaders)
         self.children = ChildLister(store, replicas, jobs, leaders)
@@ -308,7 +318,7 @@ class NodeComponents:
             self.allowances = LimitShareClient(dispatcher, replicas, leaders, request, clock, rng)
             self.background_tasks["format upgrade"] = self.upgrade.run
             self.background_tasks |= {"leaders": leaders.run, "remote claims": claims.run, "allowances of queues": self.allowances.run}
-        self.claims = ClaimService(attempts, queues, dispatcher, leaders, self.remote_claims)
+        self.claims = ClaimService(attempts, queues, dispatcher, leaders, self.remote_claims, loading)
         self.claim = self.claims.take
 
     def _name_of(self, node: int) -> str:

@@ -147,7 +147,7 @@ class GaugeCollector:
                 continue
             for name, all_labels, value in self._job_samples(queue, labels):
                 before = others.get((name, all_labels), 0)
-                others[name, all_labels] = max(before, value) if name == "queue_oldest_age_seconds" else before + value
+                others[name, all_labels] = max(before, value) if name in ("queue_oldest_age_seconds", "queue_loading") else before + value
             yield None
         yield from ((name, all_labels, value) for (name, all_labels), value in others.items())
 
@@ -156,6 +156,8 @@ class GaugeCollector:
         cancelling = queue.cancelling if running else 0
         for status, count in zip(_UNFINISHED, (scheduled, queued, running - cancelling, retrying, cancelling), strict=True):
             yield "queue_depth", (*labels, status), count
+        if self._dispatcher.is_loading(queue):
+            yield "queue_loading", labels, 1
         yield "dead_letters", labels, dead
         yield "queue_waiting_workers", labels, len(queue.waiters)
         if (oldest_ms := self._dispatcher.backlog.oldest_ms(queue)) is not None:

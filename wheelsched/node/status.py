@@ -27,7 +27,7 @@ def node_status(node: Node) -> dict[str, Any]:
         "standby": node.roster.is_standby,
         "uptime_s": round(time.time() - node.started_at_s, 3),
         "clock": "virtual" if node.clock_is_virtual else "real",
-        "loaded": node.dispatcher.is_loaded,
+        "loaded": node.dispatcher.is_loaded and not node.dispatcher.is_loading_any_queue(),
         "held": node.dispatcher.on_hold,
         "queues": len(node.dispatcher.queues),
         "time_zone_data": node.zones.version,

@@ -54,6 +54,7 @@ SECTIONS: Final = {
     "Queues": (
         MetricFamily("gauge", "queue_depth", "Unfinished jobs, by status.", *_QUEUE, "status"),
         MetricFamily("gauge", "queue_oldest_age_seconds", "How long the oldest QUEUED job has been due; absent if there is none.", *_QUEUE),
+        MetricFamily("gauge", "queue_loading", "1 while due jobs are not loaded, and count as SCHEDULED; otherwise absent.", *_QUEUE),
         MetricFamily("gauge", "queue_paused", "1 while the queue is paused.", *_QUEUE),
         MetricFamily("gauge", "queue_waiting_workers", "Claim requests long-polling on this node.", *_QUEUE),
         MetricFamily("gauge", "queue_claim_age_seconds", "Time since this node's last poll (or startup); 0 during a long poll.", *_QUEUE),

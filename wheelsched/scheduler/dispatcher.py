@@ -163,6 +163,7 @@ class Dispatcher:
         hold = self._hold = RestoreHold()
         fire_wakeup = InterruptibleSleep(clock)
         self.led: list[int] = []  # the led groups, ascending; the components share this list, so change it in place
+        self._load_began_ms: int | None = None  # None once the backlog is known to have been loaded and fired
         self._led_terms: dict[int, int] = {}  # the Raft term of each group in `led`
         self.queues: QueueRegistry = QueueRegistry(
             clock,
@@ -357,6 +358,7 @@ class Dispatcher:
         self.purger.begin(group)
         self._child_cancellations.begin(group)
         self.loader.start(group)
+        self._load_began_ms = self._clock.wall_ms()
 
     def unlead(self, group: int) -> None:
         """Stop acting as a group's leader, and drop the group's in-memory state before returning."""
@@ -453,6 +455,21 @@ class Dispatcher:
         """Whether every due or running job of the groups that this node leads has been loaded into memory."""
         return not self.loader.is_behind
 
+    def is_catching_up(self) -> bool:
+        """Return whether jobs that were due when this node began to lead their group may not count as QUEUED yet."""
+        if (began_ms := self._load_began_ms) is None:
+            return False
+        if not (self.loader.has_unread(self._clock.wall_ms()) or self.firing.has_unfired(began_ms)):
+            self._load_began_ms = None
+        return self._load_began_ms is not None
+
+    def is_loading(self, queue: QueueState) -> bool:
+        """Return whether some of the jobs that a queue's depth counts as SCHEDULED may be due, and only not loaded yet."""
+        return self.is_catching_up() and any(self.depth(queue)[Status.SCHEDULED])
+
+    def is_loading_any_queue(self) -> bool:
+        return self.is_catching_up() and any(any(self.depth(queue)[Status.SCHEDULED]) for queue in self.queues if any(queue.cells))
+
     async def _reload(self) -> None:
         """Rebuild the timers and ready queues after the wall clock was set back. Leases use monotonic time, so they are kept."""
         self.firing.forget()
@@ -465,6 +482,7 @@ class Dispatcher:
         self.callbacks.targets.forget_parked()
         for queue in self.queues:
             queue.clear_ready()
+        self._load_began_ms = self._clock.wall_ms()
         for group in self.led:
             self.loader.start(group)
         for lane in LANES:

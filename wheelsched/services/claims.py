@@ -44,6 +44,7 @@ from wheelsched.scheduler.remote.forwarded_claims import (
     encode_states,
 )
 from wheelsched.services.attempts import AttemptService, End, Results, complete_all
+from wheelsched.services.backlog_loading import CHECK_INTERVAL_MS, CHECKS_MAX, BacklogLoading, still_loading
 from wheelsched.services.queues import QueueService
 
 _SUCCEEDED: Final = int(Outcome.SUCCEEDED)
@@ -61,14 +62,21 @@ Take = Callable[..., Awaitable[list[ClaimedJob]]]  # `ClaimService.take` with ev
 
 
 class ClaimRenderer(NamedTuple):
-    """The API's functions that render the two halves of a claim's response. `results` also takes the request id."""
+    """The API's functions that render the two halves of a claim's response.
+
+    `results` also takes the request id. `loading` replaces the first half if there are no jobs, but a backlog is still being loaded.
+    """
 
     jobs: Callable[[list[ClaimedJob]], bytes]
     results: Callable[[Results, str], bytes]
+    loading: bytes
 
 
 class WorkerClaim(msgspec.Struct):
-    """A validated and authorised claim. `completions` is None if the request has no such field, and `body_bytes` is the request's size."""
+    """A validated and authorised claim. `completions` is None if the request has no such field, and `body_bytes` is the request's size.
+
+    `keeps_polling` means that the caller is a worker, which claims again after an empty response.
+    """
 
     tenant: str
     queues: Sequence[str]
@@ -79,6 +87,7 @@ class WorkerClaim(msgspec.Struct):
     completions: list[End] | None
     request_id: str
     body_bytes: int
+    keeps_polling: bool
 
 
 class AppliedCompletions(msgspec.Struct, gc=False):
@@ -92,7 +101,13 @@ class ClaimService:
     """Serves workers' claims from the whole cluster. `remote` is None on a single node."""
 
     def __init__(
-        self, attempts: AttemptService, queues: QueueService, dispatcher: Dispatcher, leaders: LeaderRouter, remote: RemoteClaims | None
+        self,
+        attempts: AttemptService,
+        queues: QueueService,
+        dispatcher: Dispatcher,
+        leaders: LeaderRouter,
+        remote: RemoteClaims | None,
+        loading: BacklogLoading,
     ) -> None:
         self._attempts = attempts
         self._queues = queues
@@ -101,6 +116,7 @@ class ClaimService:
         self._find_queue = dispatcher.queues.get
         self._leaders = leaders
         self._remote = remote
+        self._loading = loading
 
     def take(
         self,
@@ -152,6 +168,7 @@ class ClaimService:
         tenant, queues, ends, wait_ms = wanted.tenant, wanted.queues, wanted.completions, wanted.wait_ms
         take: Take = partial(self.take, tenant, queues, jobs_max=wanted.jobs_max, lease_ms=wanted.lease_ms, worker=wanted.worker)
         jobs: list[ClaimedJob] = []
+        was_loading, is_loading = self._loading.is_possible(), False
         if completed is not None or ends is None:
             pass  # there are no completions left to apply
         elif (peer := self._peer_that_leads(ends, wanted.body_bytes)) is not None:
@@ -187,10 +204,28 @@ class ClaimService:
                     jobs = await poll(take, 0 if reach.is_cut_off else wait_ms)
                     if not jobs and reach.is_cut_off:
                         raise self._cut_off()
+                    if not jobs and (was_loading or self._loading.is_possible()):
+                        jobs, is_loading = await self._claim_during_load(wanted, partial(poll, take))
                 except Unavailable:
                     if not ends:
                         raise  # if there were completions, a 503 would wrongly imply that they were not accepted
-        return jobs, render.jobs(jobs), None if completed is None else completed.results_json
+        return jobs, render.loading if is_loading else render.jobs(jobs), None if completed is None else completed.results_json
+
+    async def _claim_during_load(
+        self, wanted: WorkerClaim, poll: Callable[[int], Awaitable[list[ClaimedJob]]]
+    ) -> tuple[list[ClaimedJob], bool]:
+        """Claim again, because an empty result proves nothing unless the load had ended before. Return the jobs, or whether it goes on.
+
+        A caller that may take an empty response for an empty queue gets `Unavailable` instead, after a short wait. A worker does not,
+        because it would log an error, and neither does a claim with completions, because those were accepted.
+        """
+        may_stop = not wanted.keeps_polling and not wanted.completions
+        for _ in range(CHECKS_MAX):
+            is_loading = await self._loading.affects(wanted.tenant, wanted.queues)
+            waits = is_loading and may_stop
+            if (jobs := await poll(CHECK_INTERVAL_MS if waits else 0)) or not waits:
+                return jobs, is_loading and not jobs
+        raise still_loading()
 
     def _cut_off(self) -> Unavailable:
         return Unavailable(f"{self._leaders.reach.reason()}; claim at another node", retry_after_s=1)

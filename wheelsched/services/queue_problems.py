@@ -65,6 +65,7 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
     longest_block: tuple[int, bytes] = (NEVER, b"")  # (since when, the id of the key's holder)
     undecodable_snoozes: int = 0
     first_undecodable_at_ms: int = NEVER
+    is_loading: bool = False  # `ready` and the due times may leave out jobs that a leader has not loaded yet
 
     @property
     def may_have_problems(self) -> bool:
@@ -91,6 +92,7 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
         self.last_start_at_ms = max(self.last_start_at_ms, part.last_start_at_ms)
         self.no_capacity_at_ms = max(self.no_capacity_at_ms, part.no_capacity_at_ms)
         self.is_at_tenant_cap |= part.is_at_tenant_cap
+        self.is_loading |= part.is_loading
         self.starts_peak += part.starts_peak
         self.due_at_ms = min(self.due_at_ms, part.due_at_ms)
         self.task_due_at_ms = min(self.task_due_at_ms, part.task_due_at_ms)

@@ -170,6 +170,7 @@ class QueueService:
         load = QueueBacklogReport(
             queue.name, max(sum(queue.queued), 0), queue.running, len(queue.waiters), activity.last_claim_at_ms, activity.starts.last_at_ms
         )
+        load.is_loading = self._dispatcher.is_loading(queue)
         if queue.settings.rate_per_s >= 0:
             load.starts_peak = activity.starts.peak(now_ms - LIMIT_GRACE_MS)
         if load.ready and queue.settings.strict_burst:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from functools import partial
 
 import pytest
 
@@ -11,6 +12,10 @@ from tests.harness.callers import Callers
 from tests.harness.checks import check_audit, check_depth
 from tests.harness.cluster import GROUP_COUNT, open_test_cluster
 from tests.harness.node import make_settings, open_test_node
+from wheelsched import testing
+from wheelsched.client import Completion
+from wheelsched.core.errors import Unavailable
+from wheelsched.core.ids import group_of, parse_job_id
 from wheelsched.scheduler.firing import timer_loader
 
 pytestmark = pytest.mark.slow
@@ -212,3 +217,67 @@ async def test_a_fault_in_the_middle_of_a_drain_neither_skips_nor_repeats_a_job(
             assert numbers == sorted(numbers)
         depth = (await cluster.call(entry, "GET", "/v1/queues/q"))["depth"]
         assert {status: total for status, counts in depth.items() if (total := sum(counts.values()))} == {"SUCCEEDED": count}
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("delay_s", [0, 60], ids=["due before the stop", "due while the node was down"])
+async def test_a_queue_that_is_not_loaded_is_never_reported_as_empty(delay_s):
+    async with open_node() as node:
+        await fill(node, 400, delay_s=delay_s)
+        await fill(node, 1, batch=1, queue="late", delay_s=delay_s)
+        lock = await restart_with_loader_stopped(node, down_s=2 * delay_s)
+        api = partial(Callers(node).call, token=None)
+        for response in (await api("POST", "/v1/queues/late:claim", {}), await api("GET", "/v1/demand?queue=late")):
+            assert (response.status, response.json["code"]) == (503, "unavailable")
+        polled = await api("POST", "/v1/queues/late:claim", {"wait_s": 1}, Wheelsched_Worker_Slots="4")
+        assert (polled.status, polled.json) == (200, {"jobs": [], "is_loading": True})
+        for path in ("/v1/queues/late", "/v1/overview", "/v1/overview?all_tenants=true"):
+            assert (await api("GET", path)).json["is_loading"] is True
+        assert (await api("POST", "/v1/queues/done:claim", {})).json == {"jobs": []}, "a queue without waiting jobs is known to be empty"
+
+        claiming = asyncio.ensure_future(api("POST", "/v1/queues/late:claim", {}))
+        await asyncio.sleep(0.3)
+        lock.release()
+        assert len((await claiming).json["jobs"]) == 1
+        await node.settle()
+        assert (await api("GET", "/v1/demand?queue=q")).json["due"] == 400
+        assert "is_loading" not in (await api("GET", "/v1/queues/q")).json
+
+
+@pytest.mark.virtual_time
+async def test_no_node_reports_an_empty_queue_while_a_new_leader_loads_it():
+    async with open_test_cluster() as cluster:
+        await cluster.call(1, "POST", "/v1/jobs", {"queue": "mail"})
+        (running,) = (await cluster.call(1, "POST", "/v1/queues/mail:claim", {"lease_s": 3_600}))["jobs"]
+        job_id = (await cluster.call(1, "POST", "/v1/jobs", {"queue": "late"}))["job_id"]
+        leader = cluster.leader_of(group_of(parse_job_id(job_id), GROUP_COUNT))
+        others = cluster.others(leader)
+        locks = [cluster.face(node).dispatcher.loader._lock for node in others]
+        for lock in locks:
+            await lock.acquire()
+        await cluster.nodes[leader].crash()
+        await asyncio.sleep(4)
+        for node in others:
+            for request in (("POST", "/v1/queues/late:claim", {}), ("GET", "/v1/demand?queue=late")):
+                with pytest.raises(Unavailable, match="still loading"):
+                    await cluster.call(node, *request)
+            assert (await cluster.call(node, "GET", "/v1/queues/late"))["is_loading"]
+        completions = [{"token": running["lease_token"], "outcome": "succeeded"}]
+        response = await cluster.call(others[0], "POST", "/v1/queues/late:claim", {"completions": completions})
+        assert (response["is_loading"], response["results"][0]["status"]) == (True, 200)
+        for lock in locks:
+            lock.release()
+        assert [job["job_id"] for job in (await cluster.call(others[1], "POST", "/v1/queues/late:claim", {}))["jobs"]] == [job_id]
+
+
+@pytest.mark.virtual_time
+async def test_the_client_does_not_report_an_empty_queue_after_completions(monkeypatch):
+    async with testing.open_test_node() as node:
+        await node.client.jobs.create("mail")
+        (job,) = await node.client.claim("mail")
+        monkeypatch.setattr(node.node.dispatcher, "is_catching_up", lambda: True)
+        await node.client.jobs.create("mail", delay_s=60)
+        assert await node.client.claim("mail", slots=1) == ()
+        assert (await node.client.queues.get("mail")).is_loading and (await node.client.overview()).is_loading
+        with pytest.raises(Unavailable, match="still loading"):
+            await node.client.complete_and_claim([Completion(job.lease_token, "succeeded")], "mail")

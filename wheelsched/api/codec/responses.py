@@ -319,7 +319,8 @@ def queue(view: QueueView, format_version: int) -> Queue:
         waiting_workers=load.waiting_workers,
         last_claim_at=format_instant(load.last_claim_at_ms) if load.last_claim_at_ms else None,
         starts_per_s=round(view.starts_per_s, 3),
-        empty_in_s=round(load.ready / view.starts_per_s, 3) if view.starts_per_s and not settings.paused else None,
+        empty_in_s=round(load.ready / view.starts_per_s, 3) if view.starts_per_s and not (settings.paused or load.is_loading) else None,
+        is_loading=load.is_loading or UNSET,
         trouble=[trouble.code for trouble in trouble_of(load, settings, view.now_ms)],
         settings=QUEUE_SETTINGS.to_info(settings, format_version),
     )

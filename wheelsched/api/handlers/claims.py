@@ -23,7 +23,9 @@ from wheelsched.node import Node
 from wheelsched.services.attempts import End
 from wheelsched.services.claims import ClaimRenderer, Take, WorkerClaim
 
-RENDERER: Final = ClaimRenderer(lambda jobs: fast_path.claimed_json(jobs) if jobs else b'{"jobs":[]}', attempts.ended_json)
+RENDERER: Final = ClaimRenderer(
+    lambda jobs: fast_path.claimed_json(jobs) if jobs else b'{"jobs":[]}', attempts.ended_json, b'{"jobs":[],"is_loading":true}'
+)
 
 
 async def claim_queue(node: Node, request: Request) -> Response:
@@ -57,7 +59,18 @@ async def _claim(
     if logs:
         await attempts.store_logs(node, tenant, ends, logs)
     lease_ms, wait_ms, completions = ms_of(model.lease_s, None), ms_of(model.wait_s, 0), None if model.completions is UNSET else ends
-    wanted = WorkerClaim(tenant, queues, jobs_max, lease_ms, wait_ms, worker, completions, request.request_id, len(request.body))
+    wanted = WorkerClaim(
+        tenant,
+        queues,
+        jobs_max,
+        lease_ms,
+        wait_ms,
+        worker,
+        completions,
+        request.request_id,
+        len(request.body),
+        WORKER_SLOTS_HEADER in request.headers,
+    )
     completed = None
     # Hold a fair-queue slot while taking jobs that are ready, but not while waiting for more.
     work_queue, size = request.shared.work_queue, max(node.claims.expected_jobs(wanted), len(ends))

@@ -174,6 +174,7 @@ def _overview(view: TenantOverview) -> diagnostics.Overview:
         oldest_ready_age_s=age_s(view.oldest_due_at_ms, view.now_ms),
         lateness=diagnostics.LatenessByTiming(*map(responses.lateness, view.lateness)),
         jobs=diagnostics.JobSums(*view.jobs),
+        is_loading=view.is_loading or UNSET,
         finished=diagnostics.FinishedSums(*view.finished),
         trouble=list(map(_trouble, view.trouble)),
         history=history_info(view.history_from_ms, view.history),

@@ -203,7 +203,7 @@ class _ClusterReader:
             for code in queue["trouble"]:
                 if (key := self._queue_key(code, api.tenant, queue["name"])) not in self.found.problems:
                     self._note(key, detail)
-            if count_jobs(queue, "QUEUED") and queue["oldest_ready_age_s"] is None:
+            if queue.get("is_loading") or (count_jobs(queue, "QUEUED") and queue["oldest_ready_age_s"] is None):
                 self.found.unmeasured_queues.add((api.tenant, queue["name"]))
         if self._selection.overdue_ms:
             source = f"oldest jobs of {api.tenant}/{name}"
@@ -231,6 +231,8 @@ class _ClusterReader:
         self._long_runs.setdefault(api.tenant, []).extend(search.list_long_runs())
         if detail := search.describe_waiting():
             self._note(overdue, detail)
+        elif queue.get("is_loading"):
+            found.undecided.add(overdue)
         if detail := search.describe_failing():
             self._note(retrying, detail)
         elif search.is_retry_running:

@@ -47,12 +47,14 @@ class LeaderGossip(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `groups`: the data groups that it leads, each with its term.
     `missed_count`: how many groups have no leader that it can reach.
     `is_stale`: it lacks the latest settings (`meta_gate.py`), so it should be given no leadership.
+    `is_loading`: it has not loaded all due jobs of its groups yet (`services/backlog_loading.py`).
     """
 
     groups: list[tuple[int, int]]
     leads_meta: bool = False
     missed_count: int = 0
     is_stale: bool = False
+    is_loading: bool = False
 
 
 class NodeServingStatus(Enum):
@@ -81,7 +83,9 @@ class LeaderReachabilityTracker:
         peers: Callable[[], Sequence[int]],
         is_standby: Callable[[], bool] = bool,
         is_stale: Callable[[], bool] = bool,
+        is_loading: Callable[[], bool] = bool,
     ) -> None:
+        self._is_loading = is_loading
         self._is_stale = is_stale
         self._is_standby = is_standby
         self._replicas = replicas
@@ -96,6 +100,7 @@ class LeaderReachabilityTracker:
         self.missed_count = len(self._groups)  # groups with no leader that this node can reach
         self._is_starting = True
         self.connectivity = NodeServingStatus.SERVING
+        self.loading_peers: set[int] = set()  # according to their latest gossip
         self.unreached: tuple[int, ...] = ()  # peers with which gossip fails in either direction
 
     @property
@@ -112,6 +117,7 @@ class LeaderReachabilityTracker:
 
     def on_gossip(self, node: int, leads: LeaderGossip, now_s: float) -> None:
         self._gossip[node], self._heard_s[node] = leads, now_s
+        (self.loading_peers.add if leads.is_loading else self.loading_peers.discard)(node)
         self._recover(now_s)
 
     def on_response(self, node: int, now_s: float) -> None:
@@ -141,7 +147,7 @@ class LeaderReachabilityTracker:
     def own_gossip(self) -> LeaderGossip:
         replicas = self._replicas
         groups = [(group, replicas.term_of(group)) for group in self._led()]
-        return LeaderGossip(groups, replicas.leads(META_GROUP), self.missed_count, self._is_stale())
+        return LeaderGossip(groups, replicas.leads(META_GROUP), self.missed_count, self._is_stale(), self._is_loading())
 
     def update(self, now_s: float) -> None:
         """Recompute from the latest gossip which peers are unreachable, how many groups have no reachable leader, and `connectivity`."""
@@ -154,6 +160,7 @@ class LeaderReachabilityTracker:
         # Both directions count: a leader offers its jobs by calling the node at which the workers wait.
         reached = [node for node in peers if max(self.silent_s(node, now_s), now_s - self._responded_s.get(node, _NEVER)) < SILENT_AFTER_S]
         self.unreached = tuple(node for node in peers if node not in reached)
+        self.loading_peers = {node for node in self.loading_peers if self.silent_s(node, now_s) < SILENT_AFTER_S}
         missed = self._groups.difference(self._led(), *map(self.groups_led_by, reached))
         if self._replicas.leads(META_GROUP):
             missed -= {META_GROUP}

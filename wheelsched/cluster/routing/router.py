@@ -88,6 +88,7 @@ class LeaderRouter(RpcServer):
     `request(node, method, body, timeout_ms)`: sends an RPC to another node; see `Transport.request`.
     `peers()`: returns the ids of the other nodes.
     `gate`: is supplied with marks while `run` runs. A single node has none.
+    `is_loading()`: returns whether this node is loading a backlog, which its gossip tells the peers.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class LeaderRouter(RpcServer):
         peers: Callable[[], Sequence[int]],
         is_standby: Callable[[], bool] = bool,
         gate: MetaGate | None = None,
+        is_loading: Callable[[], bool] = bool,
     ) -> None:
         super().__init__()
         self._replicas = replicas
@@ -110,7 +112,9 @@ class LeaderRouter(RpcServer):
         self.own_id = replicas.node_id
         self.is_removed = False  # set when this node was removed from the cluster, so that no peer will respond
         self._gate = gate
-        self.reach = LeaderReachabilityTracker(replicas, group_count, led, peers, is_standby, lambda: gate is not None and gate.is_stale)
+        self.reach = LeaderReachabilityTracker(
+            replicas, group_count, led, peers, is_standby, lambda: gate is not None and gate.is_stale, is_loading
+        )
         self._gossiped: dict[int, tuple[int, int | None]] = {}  # group -> (term, node); None once that node is silent or gives the group up
         self._pending_rpcs: dict[asyncio.Timeout, int] = {}  # RPCs in flight, and the node that each was sent to
         self._deferred: dict[int, deque[AnyCommand]] = {}  # commands from `propose_later`, by group

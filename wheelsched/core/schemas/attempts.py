@@ -201,6 +201,9 @@ class ClaimedJobInfo(ResponseModel, kw_only=True):
 class Claimed(ResponseModel, kw_only=True):
     jobs: list[ClaimedJobInfo]
     results: list[CompletionResult] | UnsetType = UNSET
+    is_loading: Annotated[bool, Meta(description="True if there are no jobs yet, but a node is still loading due ones.")] | UnsetType = (
+        UNSET
+    )
 
 
 class HeartbeatInfo(ResponseModel, kw_only=True):

@@ -121,6 +121,9 @@ class Overview(ResponseModel, kw_only=True):
     history: HistoryInfo
     tenant_count: Annotated[int, Meta(description="With `all_tenants`, the number of tenants.")] | UnsetType = UNSET
     trouble_count: Annotated[int, Meta(description="With `all_tenants`, the number of problems, listed or not.")] | UnsetType = UNSET
+    is_loading: (
+        Annotated[bool, Meta(description="True while a node is still loading due jobs, which count as scheduled until then.")] | UnsetType
+    ) = UNSET
 
 
 class TenantActivity(ResponseModel, kw_only=True):

@@ -215,6 +215,9 @@ class Queue(ResponseModel, kw_only=True):
         Annotated[list[str], Meta(description="The settings that have no effect or an unintended one, and why. Omitted if there are none.")]
         | UnsetType
     ) = UNSET
+    is_loading: (
+        Annotated[bool, Meta(description="True while a node is still loading due jobs, which count as scheduled until then.")] | UnsetType
+    ) = UNSET
 
 
 class Demand(ResponseModel, kw_only=True):

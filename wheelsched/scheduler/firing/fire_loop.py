@@ -155,6 +155,16 @@ class FireLoop:
         start = TIMER_KEY.pack(state.fire_at_ms, state.serial, state.version)
         return any(start in batch.records for batch in self._pending.get(group, ()))
 
+    def has_unfired(self, due_by_ms: int) -> bool:
+        """Return whether timers that were due by `due_by_ms` are still in a timing wheel, or waiting for their `Fire`."""
+        if self._hold.is_on:
+            return False
+        if (deadline_ms := self._timers.next_deadline_ms()) is not None and deadline_ms <= due_by_ms:
+            return True
+        return any(
+            TIMER_KEY.unpack_from(batch.records)[0] <= due_by_ms for batches in self._pending.values() for batch in batches if batch.records
+        )
+
     def is_firing(self, group: int) -> bool:
         """Return whether held jobs of a group may have left the timing wheel without their `Fire` having been applied."""
         return group in self._unnamed or group in self._inflight

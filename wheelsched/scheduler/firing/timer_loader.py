@@ -169,6 +169,12 @@ class TimerLoader:
         """Whether any jobs are still being loaded, be they already due or coming up within the horizon."""
         return bool(self._behind or self._ahead)
 
+    def has_unread(self, due_by_ms: int) -> bool:
+        """Return whether any job that is running, or due by `due_by_ms`, may not have been loaded yet."""
+        return self.is_behind or any(
+            start < keys.job_range(group, lane, due_by_ms + 1) for (lane, group), (start, _) in self._ahead.items()
+        )
+
     def will_read(self, group: int, state: JobState) -> bool:
         """Return whether the loader is partway through loading a range of jobs that includes this one, and has not reached it yet.
 

@@ -120,7 +120,9 @@ class ClusterOverviewService:
         oldest_ms, from_ms = min(tenant.oldest_due_at_ms for tenant in tenants), (step - STEP_COUNT + 1) * STEP_MS
         worst_first = await paced_sorted(tenants, TenantDiagnosis.rank)
         return ClusterOverview(
-            TenantOverview(now_ms, oldest_ms, list(total.jobs), list(total.finished), list(total.lateness), [], from_ms, history),
+            TenantOverview(
+                now_ms, oldest_ms, list(total.jobs), list(total.finished), list(total.lateness), [], from_ms, history, total.is_loading
+            ),
             await _select_problems(of_cluster, worst_first),
             len(of_cluster) + sum(len(tenant.trouble) for tenant in tenants),
             {"trouble": worst_first, "load": await paced_sorted(tenants, lambda tenant: -tenant.load)},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final
@@ -11,7 +12,9 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.ready.queues import QueueState
+from wheelsched.services.backlog_loading import CHECK_INTERVAL_MS, CHECKS_MAX, still_loading
 from wheelsched.services.queues import QueueService
+from wheelsched.services.result_types import QueueView
 from wheelsched.services.tenants.usage import TenantUsageTracker
 
 # For one request, a node reads the keys of at most this many ready jobs. It assumes that the others can start.
@@ -31,8 +34,8 @@ class WorkerDemandCounter:
         leaders.serve(BLOCKED_JOBS, self._blocked_here)
 
     async def count(self, tenant: str, names: list[str]) -> tuple[int, int]:
-        """Return how many jobs of the named queues could start now, and how many are running."""
-        views = await self._queues.views(tenant, names)
+        """Return how many jobs of the named queues could start now, and how many are running. Raise `Unavailable` during a load."""
+        views = await self._loaded_views(tenant, names)
         due = 0
         if waiting := [view for view in views if view.startable]:
             leading = {node for node in map(self._leaders.leader_of, range(self._leaders.group_count)) if node is not None}
@@ -46,6 +49,14 @@ class WorkerDemandCounter:
             (usage,) = await self._usage.stocks([tenant])
             due = min(due, max(cap.max_concurrency - usage.running, 0))
         return due, sum(view.running for view in views)
+
+    async def _loaded_views(self, tenant: str, names: list[str]) -> list[QueueView]:
+        for _ in range(CHECKS_MAX):
+            views = await self._queues.views(tenant, names)
+            if not any(view.load.is_loading and not view.settings.paused for view in views):
+                return views
+            await asyncio.sleep(CHECK_INTERVAL_MS / 1000)
+        raise still_loading()
 
     async def _blocked_here(self, tenant: str, names: Sequence[str]) -> list[int]:
         queues = [self._dispatcher.queues.get(tenant, name) for name in names]

@@ -74,6 +74,7 @@ class TenantOverview:
     `lateness` has the quantiles of how late jobs started: first for precise jobs, then for flexible ones.
     `history` has one time series for each name in `queue_stats.SERIES`, with a value every 10 seconds. A value is None if no node was
     running yet.
+    `is_loading` means that some due jobs may still be counted as scheduled.
     """
 
     now_ms: int
@@ -84,6 +85,7 @@ class TenantOverview:
     trouble: list[DetectedProblem]
     history_from_ms: int
     history: list[list[int | None]]
+    is_loading: bool
 
 
 class OverviewService:
@@ -137,6 +139,7 @@ class OverviewService:
             sorted(trouble, key=DetectedProblem.rank)[:TROUBLE_MAX],
             (step - STEP_COUNT + 1) * STEP_MS,
             [sum_series(series) for series in zip(*(part.history for part in parts), strict=True)],
+            any(load.is_loading for part in parts for load in part.loads),
         )
 
     async def queue_history(self, tenant: str, queue: str) -> tuple[int, list[list[int | None]]] | None:

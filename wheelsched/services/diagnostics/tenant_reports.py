@@ -44,6 +44,7 @@ class TenantReport(msgspec.Struct, array_like=True, gc=False):
     failing_hosts: tuple[tuple[str, int], ...] = ()  # each with the number of its waiting jobs
     loads: tuple[QueueBacklogReport, ...] = ()
     at_ms: int = 0  # when the figures were read
+    is_loading: bool = False
 
     def add_counts(self, part: TenantReport) -> None:
         """Merge in the numbers of another report. The lateness quantiles become the worse of the two."""
@@ -54,6 +55,7 @@ class TenantReport(msgspec.Struct, array_like=True, gc=False):
         self.usage = TenantJobUsage(*map(add, self.usage, part.usage))
         self.created += part.created
         self.started += part.started
+        self.is_loading |= part.is_loading
 
 
 class NodeReport(msgspec.Struct, array_like=True):
@@ -144,6 +146,7 @@ class TenantReporter:
         async for queue in paced(list(self._dispatcher.queues.of_tenant(tenant))):
             report.jobs = tuple(map(add, report.jobs, queue.sums()))
             cells = list(map(add, cells, queue.cells))
+            report.is_loading |= self._dispatcher.is_loading(queue)
             if _has_activity(queue):
                 report.started += queue.activity.starts.read(now_ms)[0]
                 loads.append(await self._queues.load_here(queue, now_ms))

@@ -82,7 +82,8 @@ class EventFeedWatcher:
         reader = _WaitingReader(wanted, tuple(positions.values()))
         readers = self._readers.setdefault(tenant, {})
         readers[reader] = None
-        self._unread[tenant] = None  # an event may have been reported since the caller's own read
+        if any(positions[group][1] < count for group, count in self._event_counts.items()):
+            self._unread[tenant] = None  # events have been reported since the caller's own read
         self._has_readers.set()
         try:
             await reader.woken.wait()

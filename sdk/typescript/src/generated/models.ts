@@ -375,6 +375,8 @@ export interface ClaimRequest {
 export interface Claimed {
   jobs: Array<ClaimedJobInfo>;
   results?: Array<CompletionResult>;
+  /** True if there are no jobs yet, but a node is still loading due ones. */
+  isLoading?: boolean;
 }
 
 export interface ClaimedJobInfo {
@@ -1323,6 +1325,8 @@ export interface Overview {
   tenantCount?: number;
   /** With `allTenants`, the number of problems, listed or not. */
   troubleCount?: number;
+  /** True while a node is still loading due jobs, which count as scheduled until then. */
+  isLoading?: boolean;
 }
 
 /** Details of a pause. `by` is the token's name, or null if authentication is off. `until` is the end of a queue's timed pause. */
@@ -1423,6 +1427,8 @@ export interface Queue {
   settings: QueueSettingsInfo;
   /** The settings that have no effect or an unintended one, and why. Omitted if there are none. */
   warnings?: Array<string>;
+  /** True while a node is still loading due jobs, which count as scheduled until then. */
+  isLoading?: boolean;
 }
 
 export interface QueueDue {

@@ -149,11 +149,11 @@ function Tabs({ query }) {
 async function loadCounts(get, query) {
   if (UNCOUNTED.some((name) => query.get(name))) return null;
   if (query.get("queue")) {
-    const { depth } = await get(`queues/${encodeURIComponent(query.get("queue"))}`);
-    return TABS.map(({ statuses }) => sum(statuses.flatMap((status) => Object.values(depth[status] ?? {}))));
+    const { depth, is_loading } = await get(`queues/${encodeURIComponent(query.get("queue"))}`);
+    return is_loading ? null : TABS.map(({ statuses }) => sum(statuses.flatMap((status) => Object.values(depth[status] ?? {}))));
   }
-  const { jobs, finished } = await get("overview");
-  return TABS.map(({ total }) => jobs[total] ?? finished[total]);
+  const { jobs, finished, is_loading } = await get("overview");
+  return is_loading ? null : TABS.map(({ total }) => jobs[total] ?? finished[total]);
 }
 
 async function load(get, query, order) {

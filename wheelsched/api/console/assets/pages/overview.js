@@ -36,14 +36,15 @@ async function load(get) {
   return { ...overview, isNew: isIdle && !(await get("jobs", { limit: 1, view: "basic" })).jobs.length };
 }
 
-function verdict({ isNew, trouble, trouble_count }) {
+function verdict({ isNew, trouble, trouble_count, is_loading }) {
   if (isNew) return "No jobs yet";
+  if (is_loading && !trouble.length) return "Loading the backlog";
   return trouble.length ? count(trouble_count ?? trouble.length, "problem") : "All on time";
 }
 
-function note({ trouble, history, tenant_count }) {
+function note({ trouble, history, tenant_count, is_loading }) {
   const zone = `${tenant_count ? `The whole cluster, with ${count(tenant_count, "tenant")}. ` : ""}Times in ${viewerZone()}.`;
-  if (trouble.length || !history) return zone;
+  if (trouble.length || is_loading || !history) return zone;
   const steps = BACKLOG_S / history.step_s;
   const backlog = history.ready.findLastIndex((_, last) => last >= steps && history.ready.slice(last - steps, last + 1).every(Boolean));
   const death = history.dead.findLastIndex(Boolean);
@@ -64,7 +65,7 @@ function FirstJob() {
   `;
 }
 
-function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, lateness, oldest_ready_age_s, history }) {
+function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, lateness, oldest_ready_age_s, history, is_loading }) {
   const target = (...page) => (tenant_count > 1 ? href("tenants") : href(...page));
   const link = (status, value) => html`<a href=${target("jobs", { status })}>${number(value)}</a>`;
   // Without the last step, which is not over yet.
@@ -81,6 +82,7 @@ function Dashboard({ trouble, trouble_count, tenant_count, busiest, jobs, latene
   };
   return html`
     ${trouble.length > 0 && html`<${Troubles} all=${trouble} total=${trouble_count} />`}
+    ${is_loading && html`<p role="status">The backlog is still being loaded, so some due jobs count as scheduled.</p>`}
     <${Facts} look="figures" of=${figures} />
     ${tenant_count > 1 && busiest.length > 0 && html`<${Busiest} tenants=${busiest} />`}
     ${history && html`<${Charts} history=${history} />`}

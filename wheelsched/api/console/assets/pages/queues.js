@@ -11,15 +11,18 @@ import { isPresent, usage } from "./workers.js";
 
 /** What is told of a queue, here in columns and on its own page in large. */
 export const FIGURES = {
-  Queued: (queue) => jobsIn(queue, "QUEUED"),
+  Queued: (queue) => bound(queue, "≥", jobsIn(queue, "QUEUED")),
   "Longest wait": (queue) => duration(queue.oldest_ready_age_s),
   "99% start within": (queue) => duration(queue.lateness.p99_s),
   Running: ({ running, settings }) => number(running) + (settings.max_concurrency ? ` of ${number(settings.max_concurrency)}` : ""),
   "Starts/s": (queue) => number(queue.starts_per_s),
   "Empty in": (queue) => duration(queue.empty_in_s || null),
-  Scheduled: (queue) => jobsIn(queue, "SCHEDULED", "RETRYING"),
+  Scheduled: (queue) => bound(queue, "≤", jobsIn(queue, "SCHEDULED", "RETRYING")),
   Dead: (queue) => jobsIn(queue, "DEAD"),
 };
+
+/** Marks a count as a bound while the queue's backlog is being loaded. */
+const bound = ({ is_loading }, sign, jobs) => (is_loading ? html`${sign} ${jobs}` : jobs);
 
 function jobsIn({ name, depth }, ...status) {
   const jobs = sum(status.flatMap((one) => Object.values(depth[one] ?? {})));
@@ -41,8 +44,10 @@ export function workers({ name, waiting_workers, last_claim_at, trouble }, prese
   return html`${trouble.includes("no-worker") ? "none since" : "last polled"} <${Time} at=${last_claim_at} />`;
 }
 
-export function badges({ trouble, paused }) {
-  return [...new Set(paused ? ["paused", ...trouble] : trouble)].map((code) => html` <${Badge} tone=${problemTone(code)}>${spaced(code)}<//>`);
+export function badges({ trouble, paused, is_loading }) {
+  const codes = [...new Set(paused ? ["paused", ...trouble] : trouble)];
+  const shown = codes.map((code) => html` <${Badge} tone=${problemTone(code)}>${spaced(code)}<//>`);
+  return is_loading ? [...shown, html` <${Badge} tone="warn">loading backlog<//>`] : shown;
 }
 
 const title = (queue) =>
