@@ -1,6 +1,6 @@
-"""Fuzzes the compiled request parsers with libFuzzer. `make fuzz` builds them with AddressSanitizer and runs this.
+"""Fuzzes the compiled request parsers and the SDK's response reader. `make fuzz` builds the former with AddressSanitizer and runs this.
 
-An input's first byte chooses a parser, and the rest is a request. Besides a memory error, the run fails if a parser accepts something
+An input's first byte chooses a parser, and the rest is a message. Besides a memory error, the run fails if a parser accepts something
 that its plain equivalent reads differently. libFuzzer then saves the input in `build/fuzz/`.
 """
 
@@ -14,8 +14,10 @@ import atheris
 from tests.contract import test_native_heads as heads
 from tests.harness.isolation import isolate_network
 from tests.integration.jobs import test_batches as batches
+from tests.unit.client import test_http1 as responses
 from wheelsched.api.codec import create_requests
 from wheelsched.api.codec.idempotency import plain_canonical
+from wheelsched.client.http1 import ResponseReader
 
 NATIVE = batches.BATCHES
 BODY_BYTES_MAX = 100_000
@@ -55,12 +57,17 @@ def check_canonical_form(data):
         assert form == plain_canonical(data)
 
 
-CHECKS = (check_head, check_job, check_jobs, check_completions, check_canonical_form)
+def check_response(data):
+    responses.check_any_bytes(data[3:], data[:3])
+
+
+CHECKS = (check_response, check_head, check_job, check_jobs, check_completions, check_canonical_form)
 RUNNER = asyncio.Runner()
 
 
 def seeds():
     """Yield each check with valid and nearly valid requests, from the tables of the parsers' tests."""
+    yield from ((check_response, "\x05\x20\x40" + data.decode("latin-1")) for data in responses.RESPONSES)
     yield check_head, heads.HEAD.decode()
     for name, values in batches.JOB_VALUES.items():
         for value in values or batches.VALUES:
@@ -81,5 +88,7 @@ if __name__ == "__main__":
     isolate_network()
     for number, (check, request) in enumerate(seeds()):
         (Path(sys.argv[1]) / f"seed-{number}").write_bytes(bytes([CHECKS.index(check)]) + request.encode())
+    for method in (ResponseReader.feed, ResponseReader._parse, ResponseReader._end_stream, ResponseReader.on_headers_complete):
+        atheris.instrument_func(method)
     atheris.Setup([*sys.argv, "-max_len=8192", "-print_final_stats=1", "-verbosity=0"], fuzz_one)
     atheris.Fuzz()

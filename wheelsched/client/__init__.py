@@ -15,7 +15,7 @@ Guarantees:
   response raises `OutcomeUnknown`.
 
 Every method is written once, as `async def`. The blocking client runs the same methods over a transport that never waits for an event loop
-(`blocking_transport.py`). It therefore needs no thread, survives a fork, and avoids the slow import of aiohttp.
+(`blocking_transport.py`). It therefore needs no thread, survives a fork, and avoids the slow import of asyncio.
 
 Read `aio.py` first, then `jobs.py`. `creating.py` sends creates, and `auto_batch.py` combines concurrent ones. `transport.py` decides about
 retries, `access.py` handles authentication, and `sync.py` is the blocking client.

@@ -231,7 +231,7 @@ class AsyncClient:
     ) -> None:
         batcher_of: Callable[[Calls], AutoBatcher] | None = None
         if transport is None:
-            # Not before it is needed: a blocking client does without, and aiohttp takes longer to import than a call.
+            # Not before it is needed: a blocking client does without, and asyncio takes longer to import than a call.
             from wheelsched.client import auto_batch as batching
             from wheelsched.client.async_transport import PooledTransport
 

@@ -1,6 +1,7 @@
 """Sends a request, retries it, and fails over to other nodes. This is the only module that decides which requests are safe to resend.
 
-Subclasses do the I/O: `async_transport.py` uses aiohttp on an event loop, and `blocking_transport.py` uses blocking sockets.
+Subclasses do the I/O: `async_transport.py` on an event loop, and `blocking_transport.py` with blocking sockets. Both make a try with
+`connection_pool.py`, and speak HTTP through `http1.py`.
 
 A client with several addresses starts at a random one. It moves to the next when a node is unreachable, returns 503 or 504, or stops
 responding, and when a caller interrupts a request, because the caller's deadline may be shorter than any of the client's.
@@ -112,6 +113,9 @@ class Headers(Protocol):
     def get(self, name: str, /) -> str | None: ...
 
 
+Exchanged = tuple[int, Headers, bytes]  # a response's status, headers and body
+
+
 class Backoff(msgspec.Struct, frozen=True):
     """How long the client waits before retrying a request: a random time up to a limit that doubles with each try.
 
@@ -220,7 +224,7 @@ class Transport(ABC):
         return min(request.timeout_s, CONNECT_S_WITH_FALLBACK if self._has_fallback else CONNECT_S_MAX)
 
     @abstractmethod
-    async def exchange(self, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
+    async def exchange(self, address: NodeEndpoint, request: Request) -> Exchanged:
         """Send one request, and return the response's status, headers and body.
 
         Raise `Unreachable` if no connection could be made, and `OutcomeUnknown` if no response arrived.
@@ -269,8 +273,7 @@ class Transport(ABC):
             retries: Overrides the transport's number of retries.
         """
         target = path + ("?" + urlencode(query, quote_via=quote, errors="backslashreplace") if query else "")
-        # Bodies are small and the node is near: compressing them costs more than sending them.
-        sent = {"Accept": "application/json, application/problem+json", "Accept-Encoding": "identity", **(headers or {})}
+        sent = {**headers} if headers else {}
         if body is not None:
             sent.setdefault("Content-Type", "application/json")
         if parent := tracing.traceparent():
@@ -361,7 +364,7 @@ def reason_of(error: Exception, timeout_s: float) -> str:
     """Describe a network error. A timeout often has no message of its own."""
     if isinstance(error, TimeoutError) and not isinstance(error, Silent) and error.errno is None:
         return f"timed out after {timeout_s:.3g} s"
-    return str(error) or type(error).__name__
+    return getattr(error, "strerror", None) or str(error) or type(error).__name__
 
 
 def after_unknown(detail: str, error: object) -> OutcomeUnknown | None:

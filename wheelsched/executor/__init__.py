@@ -16,7 +16,7 @@ Guarantees:
 - The process exits within a second of its node.
 
 It is a separate process because 3,000 requests a second stretch an event loop iteration to 59 ms, which would delay all of the node's
-timers. It uses aiohttp's connections, and for most requests bypasses its session (`client/plain_requests.py`).
+timers. It uses aiohttp's connections, and for most requests bypasses its session (`plain_requests.py`).
 
 Read `runner.py` first (claim, send, report), then `sender.py` (one request) and `outcomes.py`. The messages exchanged with the node are in
 `core/schemas/executor.py`. Signatures are in `wheelsched/webhooks.py`, which receivers also import.

@@ -11,7 +11,6 @@ from typing import Any, Final
 import aiohttp
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from wheelsched.client.plain_requests import PLAIN_BODY_BYTES_MAX, PlainRequests
 from wheelsched.executor.blobs import BlobBody
 from wheelsched.executor.connections.connection_limits import HEADER_BYTES_MAX, BoundedResponseHandler, ConnectionLimitingHttpConnector
 from wheelsched.executor.connections.dialer import CallbackDialer
@@ -19,6 +18,7 @@ from wheelsched.executor.connections.progress import PROGRESS, HttpRequestProgre
 from wheelsched.executor.connections.proxy import OutboundProxy
 from wheelsched.executor.destinations import Destination
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure
+from wheelsched.executor.plain_requests import PLAIN_BODY_BYTES_MAX, PlainRequests
 
 # A tenant's long responses may take this share of the CPU to parse. Each one pauses whenever it has used `_PARSE_SLICE_S`.
 _PARSE_SHARE, _PARSE_SLICE_S = 0.1, 0.001

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
 from typing import Final
 
-import aiohttp
 import msgspec
 
 from wheelsched.client import AsyncClient, Backoff
 from wheelsched.client.access import Access
+from wheelsched.client.async_connection import AsyncConnection
 from wheelsched.client.async_transport import PooledTransport
 from wheelsched.client.calls import decoded
-from wheelsched.client.transport import Repeat
+from wheelsched.client.transport import Repeat, Request
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.executor import CallbackClaimRequest, CallbackForecast, CallbackForecastRequest, ClaimedCallback
+from wheelsched.core.urls import NodeEndpoint
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 
 # How long a claim long-polls. On shutdown the executor lets it finish, because cancelling it could strand jobs that were just claimed.
@@ -71,7 +74,10 @@ class ParentNodeHttpTransport(PooledTransport):
         super().__init__([url], access=access, timeout_s=10.0, retries=2, backoff=backoff, connections_max=CONNECTIONS_MAX)
         self._path = None if token else address
 
-    def _connector(self) -> aiohttp.BaseConnector:
+    async def _connect(self, address: NodeEndpoint, request: Request, began_s: float) -> AsyncConnection:
         if self._path is None:
-            return super()._connector()
-        return aiohttp.UnixConnector(self._path, limit=self._connections_max)
+            return await super()._connect(address, request, began_s)
+        loop = asyncio.get_running_loop()
+        async with asyncio.timeout(self._connect_s(request)):
+            _, connection = await loop.create_unix_connection(partial(AsyncConnection, loop), self._path)
+        return connection

@@ -43,7 +43,7 @@ def request_of(request: pytest.FixtureRequest) -> Any:
     def send(urls: Any, *arguments: Any, retries: int = 4, **options: Any) -> bytes:
         async def send_async() -> bytes:
             async with AsyncClient(urls, backoff=SOON, retries=retries) as client:
-                await client.clock()  # aiohttp resends only on a connection that was used before
+                await client.clock()  # so that the request goes on a connection that was used before
                 return await client.request(*arguments, **options)
 
         if request.param == "async":
@@ -108,7 +108,7 @@ def test_a_blocking_client_leaves_a_node_when_it_is_interrupted(server: FakeServ
         Client([f"http://127.0.0.1:{frozen.getsockname()[1]}", server.url], retries=0) as client,
     ):
         with monkeypatch.context() as patch:
-            patch.setattr(blocking_transport._WatchedSocket, "readinto", interrupt)
+            patch.setattr(blocking_transport._Connection, "_wait", interrupt)
             with pytest.raises(KeyboardInterrupt):
                 client.jobs.create("mail")
         client.jobs.create("mail")

@@ -2,8 +2,8 @@
 
 aiohttp's session builds request and response objects, and starts a task to write the body. None of that is needed for a request that
 fits in one write. Everything that guards a request stays aiohttp's: the connector resolves names, checks addresses and verifies TLS, and
-its own code writes the head and parses the response. The SDK's transport and the callback executor use this. The session is the
-specification, and their tests run with both.
+its own code writes the head and parses the response. This takes private names of aiohttp. The session is the
+specification, and the executor's tests run with both.
 """
 
 from __future__ import annotations
@@ -20,8 +20,6 @@ from aiohttp.http import HttpProcessingError, RawResponseMessage
 from multidict import CIMultiDict
 from yarl import URL
 
-# This module uses private names of aiohttp, and is tested with the series that the server requires. The light SDK allows others too.
-IS_SUPPORTED: Final = aiohttp.__version__.startswith("3.14.")
 # A larger body goes through the session, which waits for the receiver to read it.
 PLAIN_BODY_BYTES_MAX: Final = 16 * 1024
 _ORIGINS_CACHED_MAX: Final = 4_096
