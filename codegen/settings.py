@@ -118,8 +118,7 @@ def _record_type(setting: DeclaredField) -> str:
 
 def _put_tenant(settings: Settings) -> str:
     parameters = _fields(settings, lambda setting: "bool = False" if setting.kind is bool else f"{_option_type(setting)} = None")
-    # False is left out of the request, because an older node rejects a setting that it does not know.
-    arguments = ", ".join(f"{setting.name}={setting.name}{' or None' * (setting.kind is bool)}" for setting in settings)
+    arguments = ", ".join(f"{setting.name}={setting.name}" for setting in settings)
     body = f'''\
 """Create a tenant or replace its settings. A limit that you omit is removed.
 

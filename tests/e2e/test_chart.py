@@ -164,7 +164,7 @@ def test_a_workers_values_become_its_options_and_its_pod_outlasts_its_grace_peri
     assert container["livenessProbe"]["httpGet"] == {"path": "/livez", "port": "monitor"}
 
 
-def test_a_worker_without_a_monitor_gets_only_options_that_an_earlier_image_knows() -> None:
+def test_a_worker_without_a_monitor_has_no_probes() -> None:
     pod = worker_pod(monitor=False)
     (container,) = pod["containers"]
     assert container["command"] == ["wheelsched", "worker", "shop:app", "--log-format", "json"]

@@ -155,7 +155,7 @@ class Channel(virtual.Channel):
                     # A worker must be able to learn of a revocation by the time that it sees the cancellation.
                     revoked_keys += revocation.store(self._broker.client, part) if is_control(exchange) else ()
                     self._broker.client.broadcasts.publish(channel_of(exchange), messages.to_payload(part))
-                revocation.cancel_jobs(self._broker, revoked_keys, options.get("timeout"))
+                revocation.cancel_jobs(self._broker.client, revoked_keys)
                 return
             queues = self._route(message, exchange, routing_key)
             stored = [queue for queue in queues if not (exchange and self._is_subscriber(queue, exchange))]

@@ -18,9 +18,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Any, Final
@@ -46,9 +44,6 @@ _KEPT: Final = timedelta(days=7)
 _KEYS_PER_JOB: Final = 50
 # This many ids of the usual length fill about half a broadcast.
 _IDS_PER_BROADCAST: Final = 10_000
-_BATCH_S: Final = 10.0
-# Before format 6, the API cancels one job key in each request, but concurrent requests share an fsync.
-_CANCEL_THREADS_MAX: Final = 16
 # As many as Celery itself remembers.
 _KEYS_MAX: Final = 50_000
 # Each read overlaps the previous one by this much, because the nodes' clocks differ and a write takes time.
@@ -91,32 +86,10 @@ def split(command: Envelope) -> list[Envelope]:
     return parts
 
 
-def cancel_jobs(broker: Broker, job_keys: list[str], timeout_s: float | None) -> None:
-    """Cancel the jobs that have these keys. A batch is not retried, because an older cluster would never accept it."""
-    with suppress(WheelschedError), broker.briefly(timeout_s or broker.request_s or _BATCH_S):
-        while len(job_keys) > 1:
-            broker.client.jobs.change_many("cancel", job_keys=job_keys[:BATCH_ITEMS_MAX])
-            job_keys = job_keys[BATCH_ITEMS_MAX:]
-    _cancel_each(broker.client, job_keys)
-
-
-def _cancel_each(client: Client, job_keys: list[str]) -> None:
-    """Send a request for each key. Each keeps the caller's time limit."""
-    context = copy_context()
-
-    def cancel(job_key: str) -> None:
-        context.copy().run(lambda: client.jobs.change_many("cancel", job_key=job_key))
-
-    # No thread can be started while the interpreter exits.
-    if len(job_keys) < _CANCEL_THREADS_MAX or not threading.main_thread().is_alive():
-        for job_key in job_keys:
-            cancel(job_key)
-        return
-    threads = ThreadPoolExecutor(_CANCEL_THREADS_MAX, "wheelsched revocations")
-    try:
-        list(threads.map(cancel, job_keys))
-    finally:
-        threads.shutdown(wait=False, cancel_futures=True)
+def cancel_jobs(client: Client, job_keys: list[str]) -> None:
+    """Cancel the jobs that have these keys."""
+    for start in range(0, len(job_keys), BATCH_ITEMS_MAX):
+        client.jobs.change_many("cancel", job_keys=job_keys[start : start + BATCH_ITEMS_MAX])
 
 
 def store(client: Client, command: Envelope) -> list[str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -15,7 +14,7 @@ from wheelsched.client.calls import Calls, decoded
 from wheelsched.client.codec import Codec, sends_payload, unseal_or_keep
 from wheelsched.client.encoding import decode_json, encode_json, encode_object, path_segment
 from wheelsched.client.types import ClaimedJob, Job
-from wheelsched.core.errors import NotFound, PayloadTooLarge
+from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.core.limits import BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT, TARGET_HEADERS_BYTES_MAX, TARGET_HEADERS_MAX
 
 J = TypeVar("J", Job, ClaimedJob)
@@ -59,12 +58,9 @@ async def _move_to_blobs(calls: Calls, body: bytes, *, has_key: bool, inherits_b
     members = decoded(body, dict[str, Raw])
     is_moved = inherits_blob and "payload" not in members and "payload_ref" not in members
     if len(members.get("payload", b"")) > PAYLOAD_BYTES_DEFAULT and "payload_ref" not in members:
-        # A cluster without blobs may have a higher limit, and else says that it is too large.
-        with suppress(NotFound):
-            # By content, so that a create that is made once more with its key is still the same one.
-            members["payload_ref"] = Raw(encode_json(await upload(calls, bytes(members["payload"]), by_content=True)))
-            del members["payload"]
-            is_moved = True
+        # By content, so that a create that is made once more with its key is still the same one.
+        members["payload_ref"] = Raw(encode_json(await upload(calls, bytes(members.pop("payload")), by_content=True)))
+        is_moved = True
     if is_moved and _lacks_content_type(target := decode_json(members.get("target", b"null"))):
         headers = {**(target.get("headers") or {}), "Content-Type": "application/json"}
         if has_key or not _are_within_limits(headers):

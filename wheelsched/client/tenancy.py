@@ -198,7 +198,7 @@ class Tenants:
             max_pending=max_pending,
             max_stored_bytes=max_stored_bytes,
             max_due_per_minute=max_due_per_minute,
-            reject_credentials=reject_credentials or None,
+            reject_credentials=reject_credentials,
         )
         return await self._calls.ask("PUT", _path(name), Tenant, body=encode_object(body))
 

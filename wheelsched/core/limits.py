@@ -19,7 +19,7 @@ LABEL_VALUE_LENGTH_MAX = 255
 DELAY_S_MAX = 31_622_400  # 366 days
 WINDOW_S_MAX = 86_400
 TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.1, 604_800
-TIMEOUT_S_LONG = 43_200  # for work from systems that have no time limit; nodes of every release accept it
+TIMEOUT_S_LONG = 43_200  # for work from systems that have no time limit
 LEASE_S_MIN, LEASE_S_MAX = 1, 43_200
 WAIT_S_MAX = 60
 # Requests that wait for a job's result or a broadcast on one node. Each may be a call to a peer, which accepts 10,000 at once.

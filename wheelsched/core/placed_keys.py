@@ -6,7 +6,7 @@ response to a create names a *place* in the `Wheelsched-Place` header, and the c
     wheelsched-retry:<place> <random text>
 
 Jobs with the same place share log entries when they are created, claimed and completed. Clients treat the place as opaque, and an old one
-still works. Releases that would hash such a key, and so create a retried job twice, reject it because of the space.
+still works.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def new_key(place: str) -> str:
     """Return a random idempotency key for retrying one request. The server remembers such a key only briefly.
 
     `place` is the value of a `Wheelsched-Place` response header. It becomes part of the key, and tells the server in which partition to
-    store the job. If `place` is empty, return an ordinary key, which servers of every release accept.
+    store the job. If `place` is empty, return an ordinary key.
     """
     return f"{RETRY_KEY_PREFIX}{place} {os.urandom(_RANDOM_BYTES).hex()}" if place else RETRY_KEY_PREFIX + os.urandom(16).hex()
 

@@ -56,7 +56,7 @@ def judge_report(report: OutcomeReport, response: object, batch: Sequence[object
     if len(batch) > 1 and all(other is response for other in batch):
         report.is_alone = True  # The whole request was rejected, and only separate ones can show which report was the cause.
     elif report.completion.log:
-        report.completion = replace(report.completion, log=())  # An older node knows no logs, and a proxy may limit a request's size.
+        report.completion = replace(report.completion, log=())  # A proxy may limit a request's size.
     elif not report.is_reduced:
         report.completion = _without_details(report.completion, f"the server rejected the outcome: {response.detail}")
         report.is_alone = report.is_reduced = True

@@ -38,7 +38,7 @@ resources:
 # What to do if the nodes cannot be spread evenly over hosts: DoNotSchedule or ScheduleAnyway.
 whenHostsAreShort: ScheduleAnyway
 zones:
-  # Spread the pods over topology.kubernetes.io/zone, and tell each node its zone and host. Set false for an image with wheelsched 0.1.
+  # Spread the pods over topology.kubernetes.io/zone, and tell each node its zone and host.
   enabled: true
   # What to do if the pods cannot be spread evenly over zones: DoNotSchedule or ScheduleAnyway.
   whenShort: ScheduleAnyway
@@ -128,7 +128,7 @@ prometheusRule:
 #     queues: [mail, pdf]                    # serve only these of the app's queues
 #     slots: 20                              # overrides the app's slots
 #     graceSeconds: 300                      # overrides the app's grace_s; set it if that is above 30. The pod gets 30 s more.
-#     monitor: true                          # probes and metrics on port 8081; set false for an image with wheelsched 0.1
+#     monitor: true                          # probes and metrics on port 8081
 #     command: [python, -m, wheelsched.worker]   # for an image with only wheelsched-sdk
 #     args: [--schedules, skip]              # further options
 #     autoscaling:                           # needs KEDA, and replaces replicas

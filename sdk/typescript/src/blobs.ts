@@ -3,7 +3,7 @@
 import { warnOfUnsendable } from "./callback-warnings.js";
 import { decode, encode } from "./codec.js";
 import { sealBytes, sendsPayload, unsealBytes, type Work } from "./envelopes.js";
-import { NotFoundError, PayloadTooLargeError } from "./generated/errors.js";
+import { PayloadTooLargeError } from "./generated/errors.js";
 import { BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT, TARGET_HEADERS_BYTES_MAX, TARGET_HEADERS_MAX } from "./generated/limits.js";
 import type { BlobInfo } from "./generated/models.js";
 import { stringify } from "./json.js";
@@ -80,15 +80,10 @@ async function moveToBlobs(transport: Transport, part: Work): Promise<Work[]> {
   const tasks = Object.values(part.tasks ?? {});
   const payload = stringify(part.payload ?? null);
   if (Buffer.byteLength(payload) > PAYLOAD_BYTES_DEFAULT && part.payloadRef === undefined) {
-    try {
-      // By content, so that a create which is repeated with its idempotency key still counts as the same one.
-      part.payloadRef = await upload(transport, payload, { byContent: true });
-      part.payload = undefined;
-      moved.push(part, ...tasks.filter((task) => task && task.payload === undefined && task.payloadRef === undefined));
-    } catch (error) {
-      // A cluster without blobs may have a higher payload limit. If not, it will say that the payload is too large.
-      if (!(error instanceof NotFoundError)) throw error;
-    }
+    // By content, so that a create which is repeated with its idempotency key still counts as the same one.
+    part.payloadRef = await upload(transport, payload, { byContent: true });
+    part.payload = undefined;
+    moved.push(part, ...tasks.filter((task) => task && task.payload === undefined && task.payloadRef === undefined));
   }
   for (const inner of [part.jobTemplate, ...tasks]) {
     if (inner) moved.push(...(await moveToBlobs(transport, inner)));

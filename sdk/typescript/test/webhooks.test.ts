@@ -43,7 +43,7 @@ test("the payload and the unsigned headers are read from a Fetch API request", (
   );
 });
 
-test("the last attempt has no attempts left, and an older node does not say", () => {
+test("the last attempt has no attempts left, and the header is optional", () => {
   const headers = signCallback("", { idempotencyKey: "k", secrets: SECRET });
   assert.equal(verifyCallback("", { ...headers, "Wheelsched-Attempts-Left": "0" }, SECRET).attemptsLeft, 0);
   assert.equal(verifyCallback("", headers, SECRET).attemptsLeft, undefined);

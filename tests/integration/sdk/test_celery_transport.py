@@ -584,13 +584,11 @@ def test_kombu_works_by_itself(node, client):
     wait_for(lambda: sorted(job.status for job in client.jobs.list(queue="plain")) == ["DEAD", "QUEUED", "SUCCEEDED"])
 
 
-@pytest.mark.parametrize(("field", "request_count"), [(b"job_keys", 2), (b"unknown_to_an_old_node", 21)])
-def test_a_large_revocation_is_split_and_cancels_every_job(app, client, monkeypatch, field, request_count):
+def test_a_large_revocation_is_split_and_cancels_every_job(app, client, monkeypatch):
     cancellations, call = [], BlockingTransport.call
 
     def record(self, method, path, **options):
         if path == "/v1/jobs:cancel":
-            options["body"] = options["body"].replace(b"job_keys", field)
             cancellations.append(options["body"])
         return call(self, method, path, **options)
 
@@ -605,7 +603,7 @@ def test_a_large_revocation_is_split_and_cancels_every_job(app, client, monkeypa
     sent = [from_payload(each.payload_raw, None).decode()["arguments"]["task_id"] for each in broadcasts]
     assert sent == [task_ids[:8], task_ids[8:16], task_ids[16:]]
     assert [job.status for job in client.jobs.list(queue=app.conf.task_default_queue)] == ["CANCELLED"] * 20
-    assert len(cancellations) == request_count
+    assert len(cancellations) == 2
     assert {key for job in client.jobs.iterate(queue="celery.revocations") for key in job.payload["job_keys"]} >= set(task_ids)
 
 

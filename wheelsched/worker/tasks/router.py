@@ -16,8 +16,6 @@ from wheelsched.worker.tasks.arguments import FunctionTypes
 from wheelsched.worker.tasks.stray_jobs import NAME_SHOWN_MAX, UnknownTask, warn_of_stray_call
 from wheelsched.worker.tasks.task import DJANGO_LABEL, NAME_LABEL, Kind, Task
 
-__all__ = ["Router", "UnknownTask", "check_vacant", "joined", "members_of", "name_in_payload"]
-
 
 class _Named(msgspec.Struct):
     task: str

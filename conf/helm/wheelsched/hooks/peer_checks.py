@@ -43,7 +43,7 @@ def check_certificate(new: Configuration, running: Configuration) -> Iterator[st
     modes = {tls_mode(new), tls_mode(running)}
     if "off" in modes or modes == {"accept"}:
         return
-    from wheelsched.cluster.transport.setup import certificate_problem  # older images lack it
+    from wheelsched.cluster.transport.setup import certificate_problem
 
     contexts = replace(_tls_contexts(new), caller=_tls_contexts(running).caller)
     for pod in new.pods:

@@ -61,6 +61,8 @@ def check_listeners(new: Configuration, running: Configuration | None, probe: di
 
 def check_stored_data(new: Configuration, running: Configuration | None, cluster: dict[str, Any]) -> Iterator[str]:
     """Check what a node compares with its data directory at startup."""
+    from wheelsched.model.formats import NEWEST_FORMAT
+
     if new.data_location == "memory" or (running and running.data_location != new.data_location):
         raise CannotTell(f"the nodes will leave their present data, and use whatever is in {new.data_location}")
     if new["cluster.name"] != cluster["name"]:
@@ -70,16 +72,8 @@ def check_stored_data(new: Configuration, running: Configuration | None, cluster
         yield f"the data has {group_count} groups, which only a restore can change; set cluster.group_count to {group_count}"
     if cluster["id"] and not new.first_peer_address and int(new["cluster.processes"] or 1) == 1:
         yield "a single node cannot open a cluster's data; keep replicas and cluster.processes, or restore a backup into a new release"
-    stored_format = cluster.get("format", 1)
+    stored_format = cluster["format"]
     if 0 < int(new["cluster.format_max"] or 0) < stored_format:
         yield f"the data already has format {stored_format}; remove cluster.format_max, or raise it to {stored_format}"
-    if _newest_format() < stored_format:
+    if stored_format > NEWEST_FORMAT:
         yield f"the data has format {stored_format}, which this image cannot read; use a newer image, or restore an earlier backup"
-
-
-def _newest_format() -> int:
-    try:
-        from wheelsched.model.formats import NEWEST_FORMAT
-    except ImportError:  # release 0.1
-        return 1
-    return NEWEST_FORMAT
