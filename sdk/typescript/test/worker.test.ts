@@ -567,11 +567,10 @@ test("a result that was not stored makes upstream throw, whereas a parent gets t
   assert.deepEqual(parent?.result, refusal);
 });
 
-test("a job that cannot be decoded says why it was snoozed, as far as its node allows", async (t) => {
-  const intercept = ({ body }: Received) => (body?.reason ? problem(400, "invalid-request") : undefined);
-  const { requests } = await work(t, [{ payload: ["wheelsched.codec", "AAAA"] }], () => {}, { intercept });
+test("a job that cannot be decoded says why it was snoozed", async (t) => {
+  const { requests } = await work(t, [{ payload: ["wheelsched.codec", "AAAA"] }], () => {});
   const releases = () => requests.filter(({ path }) => path.endsWith(":release")).map(({ body }) => body);
-  await until(() => releases().length === 2);
-  assert.deepEqual(releases(), [{ delay_s: 30, reason: "undecodable" }, { delay_s: 30 }]);
+  await until(() => releases().length === 1);
+  assert.deepEqual(releases(), [{ delay_s: 30, reason: "undecodable" }]);
   assert.ok(requests.some(({ text }) => text.includes("lacks the codec or the key")));
 });

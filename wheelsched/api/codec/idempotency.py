@@ -149,6 +149,13 @@ class _ExistingJob(msgspec.Struct):
 _decode_existing = msgspec.json.Decoder(_ExistingJob).decode
 
 
+def key_of_job_error(job_id: bytes, detail: str) -> IdempotencyKeyReused:
+    """Return the error for a key that has created the job `job_id`. A client with a codec reads that job to compare the payloads."""
+    error = IdempotencyKeyReused(detail)
+    error.job_id = ids.format_job_id(job_id)
+    return error
+
+
 async def reused_key_error(request: Request, create: Create, labels: Mapping[str, str], detail: str) -> IdempotencyKeyReused:
     """Return the error for a create whose key has made another job. A client with a codec relies on its fields.
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from wheelsched.api.codec import content, fast_path, legacy_fingerprints, responses
 from wheelsched.api.codec.batch_items import error_result, results_json
 from wheelsched.api.codec.create_requests import ITEMS_AT_ONCE, parse_batch, parse_job, reject_items
-from wheelsched.api.codec.idempotency import job_exists, reused_key_error
+from wheelsched.api.codec.idempotency import job_exists, key_of_job_error, reused_key_error
 from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate, with_default_retry
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.retry_safety import after_change
@@ -332,7 +332,7 @@ async def replayed_job(request: Request, job_id: bytes) -> Response:
             response: Response = await request.shared.subrequest(request, "GET", f"/v1/jobs/{name}")
     except NotFound:
         # The job was purged or discarded between the reply and this read. From now on its key is either free or rejected.
-        raise IdempotencyKeyReused(f"{name} was created with this Idempotency-Key and has since been deleted; use a new key") from None
+        raise key_of_job_error(job_id, f"{name} was created with this Idempotency-Key and has since been deleted; use a new key") from None
     response.headers = (_location(name), *response.headers, b"Idempotent-Replayed: true\r\n")
     return response
 

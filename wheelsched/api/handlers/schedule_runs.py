@@ -7,7 +7,7 @@ from functools import partial
 from msgspec import UnsetType
 
 from wheelsched.api.codec import blob_ref_checks, credential_detection, cursors, job_spec, redaction, responses
-from wheelsched.api.codec.idempotency import fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
+from wheelsched.api.codec.idempotency import fingerprint, header_key, job_exists, key_of_job_error, lifetime_mark, unquoted_key
 from wheelsched.api.codec.legacy_fingerprints import format_0_fingerprint
 from wheelsched.api.codec.schedule_spec import parse_interval
 from wheelsched.api.context.request import Request, Response, ok
@@ -64,6 +64,8 @@ async def start_run(node: Node, request: Request) -> Response:
     reply = await start(fingerprint=fingerprint(request.body) + lifetime_mark(key) if key else b"")
     if reply.refusal == IdempotencyKeyReused.code:
         reply = await start(fingerprint=format_0_fingerprint(request.body))
+    if reply.refusal == IdempotencyKeyReused.code:
+        raise key_of_job_error(keyed_run_id(request.tenant, name, key), reply.detail)
     if reply.refusal == QuotaExceeded.code:
         raise node.quotas.minute_is_full(request.tenant, reply.detail)
     if reply.refusal:

@@ -164,9 +164,9 @@ export class UnsupportedMediaTypeError extends WheelschedError {
 }
 
 /**
- * The idempotency key was already used for a different request. Attributes: job_id: The job that the key has created, or None if
- * there is no such job. same_queue: Whether that job is in the request's queue, or None if the server did not say. same_task:
- * Whether it has the request's label `task`, or None if the server did not say.
+ * The idempotency key was already used for a different request. Attributes: job_id: The job that the key has created, or None if it
+ * has created none. same_queue: Whether that job is in the request's queue, or None if the server did not say. same_task: Whether it
+ * has the request's label `task`, or None if the server did not say.
  */
 export class IdempotencyKeyReusedError extends WheelschedError {
   override readonly name = "IdempotencyKeyReusedError";
