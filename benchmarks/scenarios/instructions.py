@@ -5,6 +5,8 @@
 Needs valgrind, and about a minute. A node on RocksDB is called through its whole API, without sockets. Its clocks stand still and it makes
 no fsyncs, because timers and the timing of batches would make the counts depend on the speed of the run. Counts underrate what waits for
 memory, RocksDB above all.
+
+`--loads [LOAD ...]` instead counts requests from their bytes to those of their responses, with fsyncs. `request_loads.py` has the loads.
 """
 
 from __future__ import annotations
@@ -88,6 +90,12 @@ def main(jobs: int = 4_000, groups: int = 32, *, own_keys: bool = False) -> None
     )
 
 
+def count_loads(loads: list[str]) -> None:
+    counts = count_phases("request_loads", repr(loads), stops_time=True)
+    cells = [(name, f"{count / 1_000:.1f}") for name, count in counts]
+    print_table("Requests on open connections", ("", "thousand instructions a job"), cells, right=(1,))
+
+
 async def run_phases(folder: str, jobs: int, groups: int, *, own_keys: bool) -> None:
     """Under valgrind, which writes a count at each `getppid`: before a phase and after it. Prints jobs and name of each."""
     setup_logs(level="error", format="text")
@@ -156,4 +164,9 @@ if __name__ == "__main__":
     parser.add_argument("jobs", type=int, nargs="?", default=4_000, help="a multiple of 100 (4,000)")
     parser.add_argument("groups", type=int, nargs="?", default=32, help="Raft groups (32)")
     parser.add_argument("--own-keys", action="store_true", help="send keys that the caller chose, which the server hashes")
-    main(**vars(parser.parse_args()))
+    parser.add_argument("--loads", nargs="*", metavar="LOAD", help="count these loads instead, such as single16+labels, or the usual ones")
+    options = parser.parse_args()
+    if options.loads is None:
+        main(options.jobs, options.groups, own_keys=options.own_keys)
+    else:
+        count_loads(options.loads)
