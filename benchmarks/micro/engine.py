@@ -243,6 +243,9 @@ class RecordingStore(RocksStore):
             self.recorded.calls.append(None)
         await super().sync()
 
+    def sync_if_quick(self) -> None:
+        return None  # so that `sync` records every fsync
+
 
 async def node_rows(n: int) -> list[Row]:
     """Creates, then claims with completions, of `n` jobs; the same writes again are the baseline, of as many jobs as were recorded."""

@@ -1,11 +1,34 @@
-"""A cluster whose disks all stall recovers under the systemd unit's restart rules."""
+"""A node whose disk stalls reports that and exits, and recovers under the systemd unit's restart rules."""
 
 import pytest
 from http_calls import wait_until
 
 from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.process import NodeProcess
 from tests.harness.units import is_restarted
 from wheelsched.client import Client
+from wheelsched.core.errors import WheelschedError
+
+# The disk counts as quick however slow it is, so the event loop runs every small fsync. The limit is lowered to save time.
+ALWAYS_QUICK = "from wheelsched.store import group_commit; group_commit.QUICK_MS, group_commit.BLOCKED_S_MAX = 10**6, 3"
+
+
+def test_a_node_reports_an_fsync_that_hangs_on_its_event_loop(tmp_path):
+    disk = tmp_path / "disk"
+    node = NodeProcess(tmp_path / "data", slow_disk=disk, environment={"FORKED_NODE_PATCH": ALWAYS_QUICK})
+    try:
+        with Client(node.start(), retries=0) as client:
+            job = client.jobs.create("mail")
+            disk.write_text("600000")
+            with pytest.raises(WheelschedError):
+                client.jobs.create("other")
+        assert is_restarted(node.exit_code())
+        assert "an fsync has not finished after 3 s" in node.log()
+        disk.unlink()
+        with Client(node.start()) as client:
+            assert client.jobs.get(job.job_id).queue == "mail"
+    finally:
+        node.kill()
 
 
 @pytest.mark.timeout(600)

@@ -14,15 +14,13 @@ import structlog
 
 from wheelsched.cluster.routing.reachability import NodeServingStatus
 from wheelsched.node.components import NodeComponents
-from wheelsched.store.fail_stop import exit_now
+from wheelsched.store.fail_stop import exit_stalled
 
 UPKEEP_INTERVAL_S: Final = 0.25
 # Scan bounds advanced per check, at about 2 ms each. A key prefix needs this after about 10,000 finished jobs.
 TRIM_PREFIXES: Final = 2
 # A node that responds but cannot write is worse than a dead one, because others would wait for it forever.
 SYNC_STALL_MS: Final = 30_000
-# Unlike a failed fsync, a stall may pass by itself, so it gets an exit code that a service manager restarts.
-EXIT_STALLED: Final = 1
 HEALTH_CHECK_INTERVAL_S: Final = 0.1
 SLOW_COOLDOWN_MS: Final = 10_000
 HAND_OVER_RETRY_S: Final = 2.0
@@ -91,11 +89,7 @@ async def watch_disk(node: NodeComponents, stop: Callable[[], None]) -> None:
     while True:
         node.store.check_disk()
         if node.store.sync_pending_ms() > SYNC_STALL_MS:
-            exit_now(
-                f"wheelsched: an fsync has not finished after {SYNC_STALL_MS // 1000} s; the node is stopping, and no acknowledged "
-                "data was lost",
-                EXIT_STALLED,
-            )
+            exit_stalled(SYNC_STALL_MS // 1000)
         ranges = node.heads.trim(TRIM_PREFIXES)
         if ranges:
             node.store.write({}, ranges)

@@ -137,6 +137,10 @@ class Store(Protocol):
         """Return when everything written before the call is durable. Concurrent calls share one fsync."""
         ...
 
+    def sync_if_quick(self) -> float | None:
+        """Do what `sync` does on the caller's thread if that will be quick, and return its milliseconds. Otherwise return None."""
+        ...
+
     async def prepare_view(self) -> None:
         """Do the slow part of opening a view off the event loop. Call `open_view` straight afterwards."""
         ...

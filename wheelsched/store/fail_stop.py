@@ -20,6 +20,8 @@ from wheelsched.store.errors import StoreFailed
 
 log = structlog.get_logger()
 EXIT_STORAGE_FAILED = 70  # EX_SOFTWARE of sysexits.h
+# Unlike a failed fsync, a stall may pass by itself, so it gets an exit code that a service manager restarts.
+EXIT_STALLED = 1
 
 
 class FaultHooks(Protocol):
@@ -44,6 +46,13 @@ def exit_now(message: str, code: int = EXIT_STORAGE_FAILED) -> NoReturn:
     """Print `message` to stderr and exit at once, from any thread. Cleanup is skipped, since it could write data or send responses."""
     print(message, file=sys.stderr, flush=True)
     os._exit(code)
+
+
+def exit_stalled(waited_s: int) -> NoReturn:
+    """Report that an fsync hangs, and exit at once."""
+    exit_now(
+        f"wheelsched: an fsync has not finished after {waited_s} s; the node is stopping, and no acknowledged data was lost", EXIT_STALLED
+    )
 
 
 class DiskErrorHandler:

@@ -1,4 +1,8 @@
-"""Group commit: a thread runs one fsync at a time, and all callers that arrive during an fsync share the next one."""
+"""Group commit: a thread runs one fsync at a time, and all callers that arrive during an fsync share the next one.
+
+On a quick disk, handing an fsync to the thread and back costs more than the fsync, so the event loop may run it instead. Each of the two
+watches the other for a hung disk: the thread in `_next_waiter`, and the event loop in `node/health_checks.py`.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +12,17 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 
 from wheelsched.store.errors import StoreFailed
-from wheelsched.store.fail_stop import DiskErrorHandler
+from wheelsched.store.fail_stop import DiskErrorHandler, exit_stalled
 
 SYNCS_REMEMBERED = 256
+# The disk counts as quick if its last fsync took at most this long.
+QUICK_MS = 0.5
+# The limit for an fsync that blocks the event loop. The node must report it before systemd's watchdog or a liveness probe kills the
+# silent process, which they do after 25 to 30 s.
+BLOCKED_S_MAX = 20
 
 
 class GroupCommitSyncer:
@@ -29,6 +38,7 @@ class GroupCommitSyncer:
         self._waiting: SimpleQueue[asyncio.Future[None] | None] = SimpleQueue()  # None stops the thread
         self._stopping = False
         self._started_at = 0.0  # when the current flush began, or 0
+        self._asked_count = self._served_count = 0  # calls of `sync`; the thread is idle if both are equal
         self.count = 0
         self.recent_ms: deque[float] = deque(maxlen=SYNCS_REMEMBERED)
         # The thread is a daemon so that it cannot keep alive a process that fails before it closes the store.
@@ -40,8 +50,17 @@ class GroupCommitSyncer:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         if self._stopping:
             raise StoreFailed("the store is closed")
+        self._asked_count += 1
         self._waiting.put(waiter)
         await waiter
+
+    def sync_if_quick(self) -> float | None:
+        """Run an fsync on the caller's thread and return its milliseconds. Do nothing and return None if the disk is slow or in use."""
+        if self._asked_count != self._served_count or self._stopping or not self.recent_ms or self.recent_ms[-1] > QUICK_MS:
+            return None
+        if (error := self._flush_once()) is not None:
+            raise error
+        return self.recent_ms[-1]
 
     def pending_ms(self) -> float:
         """Return how long the current flush has been running, or 0 if none is."""
@@ -55,14 +74,31 @@ class GroupCommitSyncer:
         self._thread.join()
 
     def _run(self) -> None:
-        while (first := self._waiting.get()) is not None:
+        while (first := self._next_waiter()) is not None:
             others = [self._waiting.get() for _ in range(self._waiting.qsize())]
             error = self._flush_once()
+            self._served_count += 1 + len(others)
             for waiter in (first, *others):
                 if waiter is None:
                     return
                 with suppress(RuntimeError):  # the waiter's event loop is closed
                     waiter.get_loop().call_soon_threadsafe(_settle, waiter, error)
+
+    def _next_waiter(self) -> asyncio.Future[None] | None:
+        """Wait for the next call of `sync` or `stop`. Meanwhile, exit the process if an fsync of `sync_if_quick` hangs.
+
+        The seconds are counted and not measured, so that the time for which a process was suspended is not blamed on its disk.
+        """
+        watched, blocked_s = 0.0, 0
+        while True:
+            try:
+                return self._waiting.get(timeout=1)
+            except Empty:
+                started_at = self._started_at
+                blocked_s = blocked_s + 1 if started_at and started_at == watched else 0
+                watched = started_at
+                if blocked_s >= BLOCKED_S_MAX:
+                    exit_stalled(BLOCKED_S_MAX)
 
     def _flush_once(self) -> BaseException | None:
         """Run one fsync. Return its error, or None if it succeeded."""

@@ -97,6 +97,9 @@ class MemoryStore(WriteBufferedStore):
         # The future is shared, so shield it: one cancelled caller must not cancel the others.
         await asyncio.shield(self._sync_pending)
 
+    def sync_if_quick(self) -> float | None:
+        return None
+
     def sync_pending_ms(self) -> float:
         return 0.0
 

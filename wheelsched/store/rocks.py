@@ -74,6 +74,8 @@ _FLUSH_AFTER_CHECKS = 12
 _HOLD_BACK_STEPS, _HOLD_BACK_STEP_S = 10, 0.05
 DEFAULT_IDENTITY = DirectoryIdentity()
 _CHECK_ROWS_PER_CLOCK_READ = 16
+# An fsync of more than this takes longer than the last one suggests, and the event loop has better things to do meanwhile.
+_QUICK_SYNC_BYTES_MAX = 32 * 1024
 _VIEW_WAL_BYTES = 16 * MIB  # about 0.1 s of replay
 
 
@@ -107,6 +109,7 @@ class RocksStore(WriteBufferedStore):
         self._read_ahead = ReadAheadPool()
         self.is_congested = False
         self._closed = False
+        self._unsynced_bytes = 0
         self._has_purged, self._purged_checks = False, 0
         self._blob_garbage = {family: BlobGarbageMonitor() for family in BLOB_BYTES_MIN}
         self._with_dropped_blobs: set[str] = set()  # the families among those that have had a range deleted
@@ -327,6 +330,7 @@ class RocksStore(WriteBufferedStore):
             return
         try:
             self._faults.on_write()
+            self._unsynced_bytes += batch.size_in_bytes()
             self._db.write(batch)
             for family, _, _ in ranges:
                 if self._range_counts[family] >= RANGES_PER_MEMTABLE:
@@ -366,6 +370,12 @@ class RocksStore(WriteBufferedStore):
                 break
             await asyncio.sleep(_HOLD_BACK_STEP_S)
         await self._syncer.sync()
+
+    def sync_if_quick(self) -> float | None:
+        """Do what `sync` does on the caller's thread if that will be quick, and return its milliseconds. Otherwise return None."""
+        if self._unsynced_bytes > _QUICK_SYNC_BYTES_MAX or self._disk.is_very_short:
+            return None
+        return self._syncer.sync_if_quick()
 
     def sync_pending_ms(self) -> float:
         """Return how long the current fsync has been running, or 0 if none is. A large value means a stalled disk."""
@@ -535,6 +545,7 @@ class RocksStore(WriteBufferedStore):
     def _flush_wal(self) -> None:
         # Read the sequence number first, because the fsync may not cover a write that happens while it runs.
         sequence = self._db.latest_sequence_number()
+        self._unsynced_bytes = 0
         self._faults.on_sync()
         self._db.flush_wal(True)
         self._mark.write(sequence)

@@ -7,6 +7,7 @@ The order for each batch of `Ready` objects is what makes an acknowledgement dur
 3. After an fsync that began after the write, tell the core (`Raft.persisted`) and send the `Ready.after` messages.
 
 Writes continue while an fsync runs. Each one gets a number, and an fsync covers the numbers that were given out before it began.
+A single node with a quick disk instead runs a small fsync at once, on the event loop.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ class RaftLogWriter:
     `review(replica)`: checks whether a leadership or leader lease began or ended.
     `on_replaced(group)`: called as soon as a snapshot has replaced the group's rows, which is before their fsync.
     `on_commit_ms(ms)`: called with the duration of each fsync.
+    `is_alone()`: returns whether no group has another voter, so that no peer waits for this node's event loop.
     """
 
     def __init__(
@@ -64,6 +66,7 @@ class RaftLogWriter:
         review: Callable[[Replica], None],
         on_replaced: Callable[[int], None],
         on_commit_ms: Callable[[float], None],
+        is_alone: Callable[[], bool],
     ) -> None:
         self._store = store
         self._log = raft_log
@@ -80,6 +83,7 @@ class RaftLogWriter:
         self._review = review
         self._on_replaced = on_replaced
         self._on_commit_ms = on_commit_ms
+        self._is_alone = is_alone
         self._directory_format = directory_format(store)
         self._sync_wanted = asyncio.Event()
         self._sync_started_ms: int | None = None
@@ -198,6 +202,12 @@ class RaftLogWriter:
         A `Ready` that needs no fsync is reported as durable at once, unless an earlier one of its group is still waiting.
         """
         if any(ready.must_sync for _, ready in written):
+            if self.written == self.synced and self._is_alone() and (took_ms := self._store.sync_if_quick()) is not None:
+                self.written = self.synced = self.written + 1
+                for replica, ready in written:
+                    self._persist(replica, ready)
+                self._on_commit_ms(took_ms)
+                return
             self.request_sync()
         for replica, ready in written:
             if ready.must_sync or replica.pending:

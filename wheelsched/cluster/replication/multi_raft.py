@@ -202,6 +202,7 @@ class MultiRaft:
             review=self._review,
             on_replaced=on_replaced,
             on_commit_ms=on_commit_ms,
+            is_alone=lambda: self._is_alone,
         )
         self.sealed: PromotionSealedReplicas | None = None  # set on a node that takes part, or has taken part, in a forced promotion
         self._standby_guard = StandbyLagGuard()
@@ -684,7 +685,10 @@ class MultiRaft:
                 if replica.reads:
                     self._leaderships.ask_reads(replica)
             self._cut_entries()
+            synced = self._writer.synced
             self._writer.collect()
+            if self._inboxes.busy and self._writer.synced != synced:
+                self._wake.set()  # the fsync is over already, so its end will not wake the loop for the commands that are left
             if self._snapshots.installing:
                 self._writer.copy_snapshots()
         if self._committed.entries:
