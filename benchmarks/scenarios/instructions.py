@@ -6,7 +6,8 @@ Needs valgrind, and about a minute. A node on RocksDB is called through its whol
 no fsyncs, because timers and the timing of batches would make the counts depend on the speed of the run. Counts underrate what waits for
 memory, RocksDB above all.
 
-`--loads [LOAD ...]` instead counts requests from their bytes to those of their responses, with fsyncs. `request_loads.py` has the loads.
+`--loads [LOAD ...]` instead counts requests from their bytes to those of their responses, with fsyncs.
+`benchmarks/harness/request_loads.py` describes the loads.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class UnsyncedStore(RocksStore):
         await asyncio.sleep(0)
 
 
-def count_phases(module: str, arguments: str, *, stops_time: bool = False) -> list[tuple[str, float]]:
+def count_phases(module: str, arguments: str, *, stops_time: bool = False, package: str = "scenarios") -> list[tuple[str, float]]:
     """Run a scenario's `run_phases(folder, arguments)` under valgrind. Return the name and the instructions per job of each phase."""
     if shutil.which("valgrind") is None:
         sys.exit("this needs valgrind; on Debian: apt-get install valgrind")
@@ -67,7 +68,7 @@ def count_phases(module: str, arguments: str, *, stops_time: bool = False) -> li
             f"--callgrind-out-file={folder}/count",
         ]
         loop = _STOPPED_LOOP if stops_time else "import uvloop as loop"
-        code = f"{loop}; import benchmarks.scenarios.{module} as it; loop.run(it.run_phases({str(folder)!r}, {arguments}))"
+        code = f"{loop}; import benchmarks.{package}.{module} as it; loop.run(it.run_phases({str(folder)!r}, {arguments}))"
         told = subprocess.check_output(
             [*valgrind, sys.executable, "-c", code], cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "1"}, text=True
         )
@@ -91,7 +92,7 @@ def main(jobs: int = 4_000, groups: int = 32, *, own_keys: bool = False) -> None
 
 
 def count_loads(loads: list[str]) -> None:
-    counts = count_phases("request_loads", repr(loads), stops_time=True)
+    counts = count_phases("request_loads", repr(loads), stops_time=True, package="harness")
     cells = [(name, f"{count / 1_000:.1f}") for name, count in counts]
     print_table("Requests on open connections", ("", "thousand instructions a job"), cells, right=(1,))
 

@@ -130,6 +130,7 @@ RUNS = [
         measured("kill to the last group's, max", "lateness in a rolling restart, max") | {"exit codes that are not 0": 0},
         soak=True,
     ),
+    Run("instructions --loads single16+token drain100", measured("single16+token", "drain100"), soak=True, need=need_program("valgrind")),
     Run(
         "instructions 200 2",
         measured(*(f"{phase}, {way}" for phase in ("create", "claim and complete") for way in ("batches of 100", "one by one"))),

@@ -35,12 +35,11 @@ async def node_on_disk(path):
     settings, syncs = make_settings({"cluster": {"group_count": 1}}), SyncRecorder()
     store = RocksStore(path, settings.store, faults=syncs, disk=lambda _: (1 << 40, 0))
     node = await open_alone(settings, store=store, clock=VirtualClock(1_800_000_000_000))
-    running = asyncio.create_task(node.run())
+    running = asyncio.create_task(node.run(settles=False))
     open_api(node)
     try:
         async with asyncio.timeout(30):
             await call(node, "POST", "/v1/jobs", LATER)
-            await node.time_travel.settle()
             await node.replicas.wait_idle()
             syncs.on_loop.clear()
             yield node, syncs
