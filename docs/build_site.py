@@ -23,8 +23,6 @@ from wheelsched import __version__
 ROOT = Path(__file__).resolve().parents[1]
 BUILD = ROOT / "build"
 SOURCE = BUILD / "pages"
-# These only keep a released path working, so the navigation omits them.
-REDIRECTS = ("docs/importing.md", "docs/reference/node.md", "docs/running-workers.md")
 SETTINGS = {
     "project": "wheelsched",
     "version": __version__,
@@ -69,8 +67,6 @@ def gather() -> None:
     for name, text in (generated | added).items():
         with (SOURCE / f"{name}.md").open("a", encoding="utf-8") as page:
             page.write(text)
-    for name in REDIRECTS:
-        (SOURCE / name).write_text("---\norphan: true\n---\n" + (ROOT / name).read_text(encoding="utf-8"), encoding="utf-8")
     (SOURCE / "conf.py").write_text("".join(f"{name} = {value!r}\n" for name, value in SETTINGS.items()))
 
 

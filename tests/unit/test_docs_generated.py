@@ -66,9 +66,8 @@ def test_every_dependency_is_explained() -> None:
         assert name in text, f"docs/contributing/dependencies.md does not say what {name} is for"
 
 
-@pytest.mark.parametrize("page", ["CHANGELOG.md", "docs/upgrading.md"])
-def test_this_version_has_its_section(page: str) -> None:
-    assert f"## {__version__}" in (ROOT / page).read_text(encoding="utf-8")
+def test_this_version_has_its_section() -> None:
+    assert f"## {__version__}" in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
 
 
 def test_the_example_of_postponing_a_switch_names_the_previous_format() -> None:

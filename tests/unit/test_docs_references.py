@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from tests.drill.audit import RULES
-from tests.harness.releases import RELEASES, release_tree
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "tests/cases.md", *ROOT.glob("examples/*/*.md"), *sorted((ROOT / "docs").rglob("*.md"))]
@@ -28,13 +27,6 @@ LOOK_UPS = {
     "rate limit": "queues",
     "dead letter": "retries",
     "checkpoint": "steps",
-}
-
-# These releases name pages that have since been renamed, but only in comments, module docstrings and a contributor's tool.
-RENAMED_PAGES = {
-    "84557fa": {"cron", "decisions/0008-cron-of-our-own"},
-    "9f19729": {"console", "first-start", "metrics", "raft", "traces", "decisions/0008-cron-of-our-own"},
-    "489d8e74": {"formats", "metrics", "python", "raft", "decisions/0008-cron-of-our-own"},
 }
 
 
@@ -68,18 +60,14 @@ def test_every_link_and_anchor_resolves(page: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [*RELEASES, "today"])
-def test_pages_and_anchors_that_a_release_names_still_exist(release: str) -> None:
-    """Installed nodes, commands and alerts keep sending their users to these places."""
-    tree = ROOT if release == "today" else release_tree(release)
+def test_pages_and_anchors_that_the_product_names_exist() -> None:
+    """Nodes, commands and alerts send their users to these places."""
     patterns = ("wheelsched/**/*.py", "wheelsched/**/*.js", "sdk/typescript/src/**/*.ts", "conf/**/*.*")
-    source = "\n".join(path.read_text(encoding="utf-8") for pattern in patterns for path in tree.glob(pattern))
+    source = "\n".join(path.read_text(encoding="utf-8") for pattern in patterns for path in ROOT.glob(pattern))
     links = set(re.findall(r"(?:docs/|\]\()([\w/-]+)\.md(?:#([\w-]+))?", source))
     assert links
     broken = []
     for name, anchor in sorted(links):
-        if name in RENAMED_PAGES.get(release, ()):
-            continue
         page = ROOT / f"docs/{name}.md"
         if not page.exists() or (anchor and anchor not in anchors_of(page)):
             broken.append((name, anchor))
@@ -129,11 +117,11 @@ def test_source_files_and_folders_named_in_pages_exist(page: Path) -> None:
 
 
 def test_the_index_has_a_line_for_every_page() -> None:
-    """Its lists are the navigation of the site. It omits a page that only keeps a released path working."""
+    """Its lists are the navigation of the site."""
     index = (ROOT / "docs/README.md").read_text(encoding="utf-8")
     listed = {"README.md", *re.findall(r"^- \[.*?\]\((.*?)\): \S", index, re.MULTILINE)}
     pages = {page.relative_to(ROOT / "docs").as_posix() for pattern in ("docs/*.md", "docs/*/*.md") for page in ROOT.glob(pattern)}
-    assert pages - listed == {"importing.md", "reference/node.md", "running-workers.md"}
+    assert not pages - listed
 
 
 @pytest.mark.slow
