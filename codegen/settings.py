@@ -193,4 +193,4 @@ def _format_table() -> str:
             text = "the whole endpoint" if format_version == route.since else ", ".join(fields)
             endpoints.setdefault((format_version, text), {})[f"`{route.method} {route.path}`"] = None
     rows = ((str(format_version), ", ".join(routes), text) for (format_version, text), routes in sorted(endpoints.items()))
-    return _table(("format", "endpoint", "what needs the format"), rows)
+    return _table(("format", "endpoint", "what needs the format"), rows) if endpoints else ""

@@ -15,8 +15,6 @@ import pytest
 from wheelsched.model.formats import OLDEST_SERVED
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-# `make test-previous` runs tests in a tree without a history, whose package is a link into the checkout.
-CHECKOUT: Final = (ROOT / "wheelsched").resolve().parent
 # The commit of each release, and the newest format that it writes.
 FORMAT_OF_RELEASE: Final = {
     "84557fa": 0,
@@ -42,7 +40,7 @@ def release_tree(commit: str) -> Path:
     """
     if shutil.which("git") is None:
         pytest.skip(f"git is needed to unpack release {commit}")
-    git = ["git", "-C", str(CHECKOUT)]
+    git = ["git", "-C", str(ROOT)]
     found = subprocess.run([*git, "rev-parse", "--verify", f"{commit}^{{commit}}"], capture_output=True, text=True, check=False)
     if found.returncode:
         pytest.skip(f"release {commit} is not in this checkout's history; use a full clone, or run `git fetch --unshallow`")

@@ -93,7 +93,7 @@ check:
   secret: "" # a Secret whose key `token` holds a cluster token with the scope read, and whose key `urls` has one Apprise URL on each line
   schedule: "*/5 * * * *"
   args: [--all-tenants]
-  overdue: 1h # report work that is this late; "" turns that off. An image before 0.8.0 ignores it.
+  overdue: 1h # report work that is this late; "" turns that off
   storage: {size: 1Gi, className: ""} # for the state file; the class defaults to the nodes'
   resources:
     requests: {cpu: 100m, memory: 128Mi}
