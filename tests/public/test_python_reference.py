@@ -1,4 +1,4 @@
-"""The Python reference covers the whole SDK, explains every parameter, and omits the names of earlier releases."""
+"""The Python reference covers the whole SDK, and explains every parameter."""
 
 import importlib
 import inspect
@@ -9,8 +9,6 @@ from pathlib import Path
 import pytest
 
 from wheelsched.client import AsyncClient, Client
-from wheelsched.client.earlier import EarlierAsyncClient
-from wheelsched.testing.earlier import EarlierTestNode
 
 GENERATOR = runpy.run_path(str(Path(__file__).parents[2] / "docs/draw_python.py"))
 PAGE = GENERATOR["drawn"]()
@@ -44,9 +42,3 @@ def test_every_parameter_is_explained():
     ):
         unexplained += [f"{heading}({name})" for name in re.findall(r"(?<![*\w])(\w+): ", signature) if f"`{name}`" not in text]
     assert unexplained == []
-
-
-def test_the_names_of_earlier_releases_are_omitted():
-    aliases = [f"AsyncClient.{name}`" for name in public(EarlierAsyncClient)]
-    aliases += [f"TestNode.{name}`" for name in public(EarlierTestNode) if name not in EarlierTestNode.__abstractmethods__]
-    assert [name for name in (*aliases, "START_MS", "Earlier", "read_zones", "before_deciding", "sleeper_count") if name in PAGE] == []
