@@ -14,7 +14,7 @@ SOAK = f"{IN_FULL} {PYTEST} -m 'soak and not alone'"
 SIM = f"{PYTHON} -m tests.sim"
 
 CELERY = "tests/e2e/test_celery*.py"
-RELEASES = "tests/e2e/test_{last_release,recorded_data,systemd_procedures,upgrade}.py"
+RELEASES = "tests/e2e/test_{last_release,old_clusters,recorded_data,systemd_procedures,upgrade}.py"
 FAULTS = "tests/e2e/test_{continuous_backup_chaos,crash,failover,flow_kills,long_poll}.py"
 CLIENTS = "tests/e2e/test_generated_clients.py"
 CALLBACKS = "tests/e2e/test_{apache,callback_credentials,callback_rewrites}.py"

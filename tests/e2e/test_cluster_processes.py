@@ -122,17 +122,18 @@ def test_a_new_cluster_accepts_large_payloads_and_job_keys_in_its_first_requests
 
 
 @pytest.mark.parametrize("format_max", [0, OLDEST_SERVED])
-def test_a_cluster_that_is_founded_without_a_node_has_its_format_from_the_first_request(tmp_path, format_max):
+def test_a_cluster_that_is_founded_without_a_node_has_the_newest_format_that_it_allows(tmp_path, format_max):
     new = ClusterProcesses(tmp_path, 3, group_count=2, settings={"cluster.format_max": format_max})
     try:
         for name in ("n1", "n2"):
             new.nodes[name].arguments = [*new.nodes[name].arguments, "--without", "n3"]
             new.nodes[name].spawn()
-        with Http(new.nodes["n1"].wait_ready()) as http:
-            assert http.get("/v1/cluster")["format"] == (format_max or NEWEST_FORMAT)
-            new.wait_ready(["n1", "n2"])
+        new.wait_ready(["n1", "n2"])
+        with Http(new.nodes["n1"].url) as http:
             assert http.create(job_key="a")["job_key"] == "a"
-            assert {group["format"] for group in http.get("/v1/cluster")["groups"]} == {format_max or NEWEST_FORMAT}
+        new.wait("the members are recorded", lambda: new.ask("n1", "/v1/cluster"))
+        found = new.ask("n1", "/v1/cluster", 30)
+        assert {found["format"], *(group["format"] for group in found["groups"])} == {format_max or NEWEST_FORMAT}
         new.nodes["n3"].start()
         new.wait_ready()
     finally:

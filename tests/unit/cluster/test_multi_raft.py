@@ -28,6 +28,7 @@ from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Un
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.model.commands import Claim, Fire
+from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import (
     AnyMessage,
@@ -1043,3 +1044,25 @@ async def test_a_node_alone_on_rocksdb_and_the_real_clock_keeps_what_it_answered
         replicas.stop()
         await running
         store.close()
+
+
+# ---- formats
+
+
+async def test_a_leader_accepts_no_command_before_its_group_has_a_served_format() -> None:
+    cluster = ReplicaCluster(3)
+    cluster._open()
+    try:
+        rejected = 0
+        while not any(node.replicas.leads(GROUP) for node in cluster.nodes.values()):
+            for node in cluster.nodes.values():
+                if node.member(GROUP).raft.leadership is not None and node.member(GROUP).state.format < OLDEST_SERVED:
+                    with pytest.raises(NotLeader):
+                        node.replicas.propose(GROUP, a_create(1))
+                    rejected += 1
+            await cluster.advance(1)
+        assert rejected and cluster.replicas.group_state(GROUP).format >= OLDEST_SERVED
+        await cluster.create(2)
+        assert jobs_of(cluster.leader) == {2}
+    finally:
+        await cluster._close()

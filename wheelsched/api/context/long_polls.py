@@ -16,7 +16,7 @@ from wheelsched.services.tenants.auth import AccessControl
 
 # The event loop may wake a timer this much too early.
 TIMER_SLACK_S: Final = 0.002
-# The pause before reading again if the leader could not wait, because it was lost or runs an older release.
+# The pause before reading again if the leader could not wait, because it was lost.
 _WAIT_RETRY_S: Final = 0.25
 
 

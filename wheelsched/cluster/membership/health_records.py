@@ -20,7 +20,7 @@ log = structlog.get_logger(__name__)
 
 
 class HealthRecordCache:
-    """The latest records that this node has received. They expire, because a leader of an older release would never replace them."""
+    """The latest records that this node has received. They expire, because a leader that is cut off would never replace them."""
 
     def __init__(self, own_id: int, clock: Clock) -> None:
         self._own_id = own_id

@@ -73,7 +73,7 @@ def judge_health(
 ) -> dict[int, HealthRecord]:
     """Return the records of `nodes`, which are those that could lead, `elapsed_ms` after `records`. At most a minority is degraded.
 
-    A node that is missing from `vitals`, because it is down or runs an older release, has no symptoms. The `drained` nodes are not
+    A node that is missing from `vitals`, because it is down, has no symptoms. The `drained` nodes are not
     judged, but still count as peers. Otherwise draining one of three nodes would leave no minority, and give its groups to a sick node.
     """
     peers = (*nodes, *drained)

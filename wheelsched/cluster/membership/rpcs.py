@@ -114,12 +114,12 @@ class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `reasons`: why the node is not ready; empty if it is ready.
     `unreached`: the peers that it has no connection to.
     `damage`: what its background check found wrong with its stored data, or empty.
-    `vitals`: what it is compared with its peers by, or None from an older release.
+    `vitals`: what it is compared with its peers by.
     `is_finishing_calls`: it has callbacks in flight, and gave up a leadership less than a shutdown's grace period ago.
     `risks`: those that only the node itself can see.
     `recent_fsync_ms`: how long its fsyncs took when it last wrote.
     `backup_age_ms`: the age of the last backup that it took, or None if it has taken none or backs up continuously.
-    `last_backup`: the latest backup of any node that it knows of, or None from an older release.
+    `last_backup`: the latest backup of any node that it knows of.
     `last_backup_age_ms`: like `backup_age_ms`, for that backup.
     """
 
@@ -144,10 +144,10 @@ class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `led`: the groups that the node leads.
     `offsets`: pairs of a peer and how far its clock is ahead, or None if unknown.
     `faults`: pairs of a group and the error that blocks its membership change. Only the meta group's leader has any.
-    `http`, `peer`: the node's addresses according to its own settings. Older releases leave them empty.
+    `http`, `peer`: the node's addresses according to its own settings.
     `zone`, `machine`: where the node runs according to its own settings, or empty.
-    `replication_factor`: the value in its own settings, or 0 from an older release.
-    `round_trips_ms`: the round trip to each connected peer, or None from an older release.
+    `replication_factor`: the value in its own settings.
+    `round_trips_ms`: the round trip to each connected peer.
     """
 
     node: int
@@ -162,7 +162,7 @@ class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     http: str = ""
     peer: str = ""
     health: NodeHealthReport | None = None
-    format_max: int = 1  # the newest format that the node offers; a format 1 release does not report it
+    format_max: int = 1  # the newest format that the node offers
     zone: str = ""
     machine: str = ""
     replication_factor: int = 0

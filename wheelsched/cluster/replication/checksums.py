@@ -8,7 +8,7 @@ that saved a different checksum stops.
 A replica skips a window that it did not see from the start, for example because it ran a release without checksums. No checksum is computed
 while a group has only one member. That is decided by the configuration, which all replicas apply at the same entry.
 
-A note is an entry without commands. Older releases ignore it, so it needs no new log format.
+A note is an entry without commands. It changes no row, so it belongs to no format.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 **Finding out.** A removed node may never see its removal, because the leader stops sending to it once the change is applied. So any node
 that has applied a configuration without it answers its pre-vote requests with a *removal notice*. A voter that hears from no leader sends
 such requests all the time, and a learner sends one now and then. The notice is an `InstallSnapshot` without data, and means "as of this
-applied, and therefore committed, index you are not a member". Older releases drop it.
+applied, and therefore committed, index you are not a member".
 
 **Deleting.** The notice proves that nobody depends on the replica if its log has nothing after that index that could still be committed.
 That is so if the log ends by that index, or has a different entry there. Everything that it usefully acknowledged is then committed without

@@ -64,7 +64,7 @@ class ReadyJobsSummary(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `ready`: how many jobs may be claimed now.
     `lane`, `fire_at_ms`: the lane (precise or flexible) and due time of the first of those jobs, or -1 if there is none. They are also
         set if jobs wait only for the node's budget for flexible jobs.
-    `is_empty`: the node has no ready job at all, not even one that a limit holds back. Older releases do not send this field.
+    `is_empty`: the node has no ready job at all, not even one that a limit holds back.
     `key_count`: under `fair_keys`, how many keys are waiting for a turn in that lane.
     """
 
@@ -142,15 +142,15 @@ class _Bookings:
     grants: dict[tuple[int, int], list[tuple[QueueState, OfferAcceptance]]] = field(default_factory=dict)
 
 
-# Takes (tenant, queue, number of jobs). Older releases reject it, and get ordinary offers once the jobs are due.
+# Takes (tenant, queue, number of jobs).
 BOOK: Final[Rpc[BookingResponse]] = Rpc("book", tuple[list[tuple[str, str, int]]], BookingResponse)
 CLAIM_NOW: Final[Rpc[list[ClaimedJob]]] = Rpc("claim_now", tuple[str, list[str], int, int | None, str], list[ClaimedJob])
 DEMAND: Final[Rpc[list[ReadyJobsSummary]]] = Rpc("demand", tuple[list[tuple[str, str, int]]], list[ReadyJobsSummary], is_safe=True)
-# Takes the digest of each bucket, and returns the buckets in which the receiver has other queues. Older releases reject it.
+# Takes the digest of each bucket, and returns the buckets in which the receiver has other queues.
 DEMAND_DIGEST: Final[Rpc[list[int]]] = Rpc("demand_digest", tuple[list[int]], list[int], is_safe=True)
 OFFER: Final[Rpc[JobOfferResponse]] = Rpc("offer", tuple[JobOffer], JobOfferResponse)
 WITHDRAW: Final[Rpc[None]] = Rpc("withdraw", tuple[int], None, is_safe=True)
-# Announces that the sender is starting a burst of precise jobs. Older releases reject it.
+# Announces that the sender is starting a burst of precise jobs.
 BURST: Final[Rpc[None]] = Rpc("precise_burst", tuple[()], None, is_safe=True)
 # Returns the promises whose waiter has gone, or None if the receiver has restarted since it made them.
 DELIVER: Final[Rpc[list[int] | None]] = Rpc("deliver", tuple[int, list[LeasedJobsMessage]], list[int] | None, is_safe=True)

@@ -109,7 +109,7 @@ class ClusterOverviewService:
         fetched = dict(zip(nodes, await asyncio.gather(*map(self._fetch, nodes)), strict=True))
         reports, now_ms = [report for report in fetched.values() if report is not None], self._clock.wall_ms()
         if silent := [self._name_of(node) for node, report in fetched.items() if report is None]:
-            detail = f"the jobs and workers on {', '.join(silent)} are not counted, because of overload or an older release"
+            detail = f"the jobs and workers on {', '.join(silent)} are not counted, because they did not respond in time"
             of_cluster.append(DetectedProblem("incomplete", "", len(silent), now_ms, detail))
 
         total, tenants = TenantReport(), await self._diagnose_all(reports)

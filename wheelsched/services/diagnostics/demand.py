@@ -39,7 +39,7 @@ class WorkerDemandCounter:
         due = 0
         if waiting := [view for view in views if view.startable]:
             leading = {node for node in map(self._leaders.leader_of, range(self._leaders.group_count)) if node is not None}
-            # A node of an older release does not respond, so all its jobs count.
+            # If a node does not respond, all its jobs count.
             blocked = await self._leaders.ask_everyone(
                 BLOCKED_JOBS, tenant, [view.name for view in waiting], nodes=sorted(leading), timeout_ms=CALL_MS
             )

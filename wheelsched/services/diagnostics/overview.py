@@ -48,7 +48,7 @@ class _NodeOverview(msgspec.Struct, array_like=True, frozen=True):
     lateness: list[Quantiles | None]
     history: list[list[int]]
     loads: list[QueueBacklogReport]
-    finished: tuple[int, int, int] = (0, 0, 0)  # succeeded, cancelled and skipped jobs; an older release does not report them
+    finished: tuple[int, int, int] = (0, 0, 0)  # succeeded, cancelled and skipped jobs
 
 
 class _NodeHealth(msgspec.Struct, array_like=True, frozen=True):
