@@ -4,7 +4,7 @@ The real node code runs in the simulator, in three zones, so every figure is a c
 worker with the same rates at both sizes (`tests/sim/scale_sim.py`). The run fails if an acknowledged job is lost. The parts are:
 
 `load`     An idle second, single jobs, batches, a burst of jobs that are due at one instant, and then the loss of a zone.
-`upgrade`  Under load, every node in turn is restarted without `cluster.format_max: 1`, and the cluster then switches to the newest format.
+`upgrade`  Under load, every node in turn is restarted without its `cluster.format_max`, and the cluster then switches to the newest format.
 `tenants`  Only with `--only tenants`. `--queues` tenants have one queue each, with a worker or callbacks, and some with limits. An idle
            second, single jobs, and three jobs for each tenant at one instant. Three nodes get their proportional share of the tenants.
 """

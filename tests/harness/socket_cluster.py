@@ -132,10 +132,9 @@ async def cluster_of(
     auth: AuthSettings | None = None,
     canary_interval_s: float = 0,
     places: Mapping[str, tuple[str, str]] | None = None,
-    format_max: int = 0,
 ) -> AsyncIterator[SocketCluster]:
     cluster = SocketCluster((*names, *spare), auth, canary_interval_s)
-    cluster.places, cluster.format_max = dict(places or {}), format_max
+    cluster.places = dict(places or {})
     try:
         await asyncio.gather(*(cluster.start(name, names) for name in names))
         await cluster.wait(

@@ -66,7 +66,7 @@ class Traffic:
 
 
 class VirtualZones(VirtualRegions):
-    """See `open_zones`. The nodes in `held_back` start with `cluster.format_max: 1`, as they would before an upgrade."""
+    """See `open_zones`. The nodes in `held_back` offer only the previous data format, as they would before an upgrade."""
 
     def __init__(self, patch: pytest.MonkeyPatch, node_count: int, group_count: int, seed: int) -> None:
         self.names = [f"n{number:02}" for number in range(1, node_count + 1)]
@@ -84,7 +84,8 @@ class VirtualZones(VirtualRegions):
 
     def settings(self, name: str) -> Settings:
         settings = super().settings(name)
-        cluster = replace(settings.cluster, format_max=1 if name in self.held_back else 0, replace_after_s=self.replace_after_s)
+        format_max = NEWEST_FORMAT - 1 if name in self.held_back else 0
+        cluster = replace(settings.cluster, format_max=format_max, replace_after_s=self.replace_after_s)
         return replace(settings, cluster=cluster, node=replace(settings.node, zone=self.zone_of(name)))
 
     def _delay_s(self, sender: int, receiver: int) -> float:
@@ -142,9 +143,7 @@ class VirtualZones(VirtualRegions):
 
     async def wait_settled(self) -> None:
         """Wait until all groups have leaders and the format that the nodes allow, and no replica is left to move to another zone."""
-        await self.until(lambda: self.formats() == {1 if self.held_back else NEWEST_FORMAT}, "groups_are_led")
-        if self.held_back:
-            return  # format 1 does not record zones
+        await self.until(lambda: self.formats() == {NEWEST_FORMAT - 1 if self.held_back else NEWEST_FORMAT}, "groups_are_led")
         cluster = await self.settle(self.names[0], lambda info: all(node["zone"] for node in info["nodes"]))
         zone_of = {node["id"]: node["zone"] for node in cluster["nodes"]}
         for group in cluster["groups"]:
@@ -156,7 +155,7 @@ class VirtualZones(VirtualRegions):
 async def open_zones(
     node_count: int, group_count: int, *, seed: int = 0, held_back: bool = False, replace_after_s: int = 0
 ) -> AsyncIterator[VirtualZones]:
-    """Run a settled cluster of the nodes n01, n02… in the zones a, b, c, a… With `held_back`, it stays at data format 1."""
+    """Run a settled cluster of the nodes n01, n02… in the zones a, b, c, a… With `held_back`, it stays at the previous data format."""
     with pytest.MonkeyPatch.context() as patch:
         cluster = VirtualZones(patch, node_count, group_count, seed)
         cluster.replace_after_s = replace_after_s

@@ -17,8 +17,6 @@ from tests.harness.virtual_loop import VirtualLoop
 from tests.sim.cluster_sim import GROUPS, SeedFailed, SimNode, Simulation
 from tests.sim.seed_options import add_seed_options, seeds_of
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.model.commands import RaiseFormat
-from wheelsched.model.formats import NEWEST_FORMAT
 
 
 class CopySimulation(Simulation):
@@ -28,13 +26,6 @@ class CopySimulation(Simulation):
         row_bytes = rng.choice((200, 1_000, 20_000))
         settings = replace(profile.settings, compact_entries=4, keep_entries=8, file_snapshot_bytes_min=0, file_row_bytes=row_bytes)
         self.profile = replace(profile, settings=settings, crashes=max(profile.crashes, 0.4), loss=min(profile.loss, 0.02))
-
-    async def create_many(self) -> None:
-        for node in self._running():
-            for group in GROUPS:
-                if node.replicas is not None and node.replicas.leads(group) and node.member(group).state.format < NEWEST_FORMAT:
-                    self._follow_up(node.replicas.propose(group, RaiseFormat(NEWEST_FORMAT)), lambda _reply: None, lambda _how: None)
-        await super().create_many()
 
     def _restart(self, node: SimNode) -> None:
         if node.store.files.held:

@@ -20,6 +20,7 @@ from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.ids import parse_job_id
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import BackupSettings
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.keys import META_GROUP
 from wheelsched.services.backup.continuous import group_writer, layout, pruning, service
 from wheelsched.services.backup.continuous.verification import verify
@@ -351,22 +352,21 @@ async def test_verify_does_not_report_what_the_cluster_prunes_meanwhile(open_sce
 
 async def test_a_log_is_replayed_in_the_formats_in_which_it_was_written(open_scene, monkeypatch):
     monkeypatch.setattr(group_writer, "BASE_AFTER_BYTES_MIN", 1 << 40)
-    async with open_scene(format_max=1) as scene:
+    async with open_scene(format_max=NEWEST_FORMAT - 1) as scene:
         await scene.wait_current()
-        times = []
-        for version in (2, 3):
-            await asyncio.sleep(3)
-            times.append(scene.cluster.true_ms())
-            scene.cluster.settings = replace(scene.cluster.settings, cluster=replace(scene.cluster.settings.cluster, format_max=version))
-            for node in scene.cluster.nodes:
-                await scene.restart(node)
-                await scene.wait_led()
-            await scene.cluster.wait_for_format(version)
+        await asyncio.sleep(3)
+        before_ms = scene.cluster.true_ms()
+        scene.cluster.settings = replace(scene.cluster.settings, cluster=replace(scene.cluster.settings.cluster, format_max=0))
+        for node in scene.cluster.nodes:
+            await scene.restart(node)
+            await scene.wait_led()
+        await scene.cluster.wait_for_format(NEWEST_FORMAT)
         await asyncio.sleep(3)
         timeline = await scene.wait_current()
         assert all(len(head.chains[0].bases) == 1 for head in timeline.heads.values())
         reader = await scene.bucket.frozen()
-        assert [(await rebuild_all(reader, scene.folder, at_ms)).manifest.format for at_ms in (*times, None)] == [1, 2, 3]
+        formats = [(await rebuild_all(reader, scene.folder, at_ms)).manifest.format for at_ms in (before_ms, None)]
+        assert formats == [NEWEST_FORMAT - 1, NEWEST_FORMAT]
         await scene.check(restores=6)
 
 

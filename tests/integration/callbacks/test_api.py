@@ -16,10 +16,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.harness.callers import open_callers
-from tests.harness.node import open_test_node
 from tests.harness.serving import Serving, serving
 from wheelsched.api.server import serve_executor
-from wheelsched.core.errors import Unavailable
 from wheelsched.core.schemas.callbacks import StoredCallbackTarget, decode_target
 from wheelsched.model.commands import ExpireAttempt
 from wheelsched.model.keys import META_GROUP
@@ -329,21 +327,6 @@ async def test_a_queue_s_retry_on_applies_to_jobs_that_are_already_waiting() -> 
         assert "retry_on" not in (await api.call("PUT", "/v1/queues/hooks", {"retry_on": []})).json["settings"]
         for statuses in ([500], [404] * 21, 404):
             assert (await api.call("PUT", "/v1/queues/hooks", {"retry_on": statuses})).status == 400
-
-
-async def test_a_queue_s_retry_on_needs_format_4() -> None:
-    async with open_test_node(settings={"cluster": {"format_max": 3}}) as node:
-        await node.client.queues.set("q", retry_on=[])
-        with pytest.raises(Unavailable, match="retry_on needs data format 4"):
-            await node.client.queues.set("q", retry_on=[404])
-
-
-@pytest.mark.parametrize("name", ["count_every_response", "connect_when_due"])
-async def test_a_queue_s_callback_switches_need_format_5(name: str) -> None:
-    async with open_test_node(settings={"cluster": {"format_max": 4}}) as node:
-        await node.client.queues.set("q", **{name: False})
-        with pytest.raises(Unavailable, match=f"{name} needs data format 5"):
-            await node.client.queues.set("q", **{name: True})
 
 
 @pytest.mark.parametrize(

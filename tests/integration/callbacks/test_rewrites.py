@@ -13,7 +13,6 @@ from tests.harness.node import open_test_node
 from tests.harness.serving import serving
 from tests.integration.callbacks.test_api import create, executor
 from wheelsched.api.executor_api import ExecutorRequestHandler
-from wheelsched.core.errors import Unavailable
 from wheelsched.core.limits import ERROR_BYTES_MAX
 from wheelsched.core.schemas.callback_rewrites import rewrite_target
 from wheelsched.core.schemas.callbacks import StoredCallbackTarget
@@ -85,13 +84,6 @@ async def test_invalid_rules_are_rejected_with_their_place():
         ):
             response = await api.call("PUT", "/v1/queues/q", {"callback_rewrites": rules})
             assert (response.status, [fault["pointer"] for fault in response.json["errors"]]) == (400, [f"/callback_rewrites{place}"])
-
-
-async def test_rules_need_format_6():
-    async with open_test_node(settings={"cluster": {"format_max": 5}}) as node:
-        await node.client.queues.set("q", callback_rewrites=[])
-        with pytest.raises(Unavailable, match="callback_rewrites needs data format 6"):
-            await node.client.queues.set("q", callback_rewrites=[RULE])
 
 
 @pytest.mark.parametrize("private", [False, True])

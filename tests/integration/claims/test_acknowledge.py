@@ -6,7 +6,7 @@ import pytest
 
 from wheelsched.client import Completion
 from wheelsched.client.acknowledging import acknowledge_and_complete
-from wheelsched.core.errors import PayloadTooLarge, StaleLease, Unavailable
+from wheelsched.core.errors import PayloadTooLarge, StaleLease
 from wheelsched.core.ids import parse_token
 from wheelsched.model.commands import Acknowledge, ReleaseLease
 from wheelsched.testing import open_test_node
@@ -135,13 +135,6 @@ async def test_a_claim_is_redelivered_only_if_a_worker_has_had_the_job(how):
         assert (await node.client.claim("q"))[0].redelivered
 
 
-async def test_format_2_rejects_an_acknowledgement():
-    async with open_test_node(settings={"cluster": {"format_max": 2}}) as node:
-        claimed = await start(node)
-        with pytest.raises(Unavailable, match="format 3"):
-            await node.client.request("POST", f"/v1/attempts/{claimed.lease_token}:acknowledge")
-
-
 async def lose(node, **options):
     claimed = await start(node, **options)
     await node.client.acknowledge(claimed.lease_token)
@@ -184,10 +177,3 @@ async def test_a_late_success_is_rejected_after_a_redrive_and_without_an_acknowl
         for claimed in (unacknowledged, redriven):
             with pytest.raises(StaleLease):
                 await node.client.complete(claimed.lease_token)
-
-
-async def test_a_late_success_is_rejected_before_format_4():
-    async with open_test_node(settings={"cluster": {"format_max": 3}}) as node:
-        claimed = await lose(node)
-        with pytest.raises(StaleLease):
-            await node.client.complete(claimed.lease_token)

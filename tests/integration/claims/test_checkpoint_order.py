@@ -43,14 +43,6 @@ async def test_a_late_checkpoint_changes_nothing_and_each_attempt_has_its_own_nu
         assert await save(api, await claim(api), "next attempt", 1) == "next attempt"
 
 
-async def test_a_cluster_at_format_3_stores_a_numbered_checkpoint():
-    async with open_direct_node(settings={"cluster": {"format_max": 3}}) as node:
-        api = Callers(node)
-        await api.ok("POST", "/v1/jobs", {"queue": "q"})
-        claimed = await claim(api)
-        assert [await save(api, claimed, number, number) for number in (2, 1)] == [2, 1]
-
-
 @pytest.mark.parametrize("number", ["0", "-1", "1.5", "", "²", str(2**53), "9" * 5_000], ids=lambda text: text[:20])
 async def test_an_invalid_number_is_rejected(number):
     async with open_direct_node() as node:

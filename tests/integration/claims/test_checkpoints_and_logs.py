@@ -9,12 +9,12 @@ import pytest
 from tests.harness import node as direct
 from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_rows
+from tests.harness.upgraded_node import upgraded_node
 from tests.support.backups import back_up, restored_node
 from wheelsched.client import Completion, Heartbeat, LogLine
-from wheelsched.core.errors import InvalidRequest, NotFound, PayloadTooLarge, StaleLease, Unavailable
+from wheelsched.core.errors import InvalidRequest, NotFound, PayloadTooLarge, StaleLease
 from wheelsched.engine import Transaction
 from wheelsched.model import keys
-from wheelsched.model.commands import RaiseFormat
 from wheelsched.model.job_logs import LOG_LETTER
 from wheelsched.model.rows import decode_counts
 from wheelsched.services.backup import verify
@@ -199,15 +199,6 @@ async def test_input_beyond_a_limit_is_rejected_and_nothing_is_stored(verb, fiel
         assert (job.status, job.checkpoint, await messages(node, job)) == ("RUNNING", None, [])
 
 
-async def test_format_2_rejects_a_checkpoint_but_takes_an_outcome_that_has_a_log():
-    async with open_test_node(settings={"cluster": {"format_max": 2}}) as node:
-        claimed = await start(node)
-        with pytest.raises(Unavailable, match="format 3"):
-            await node.client.request("POST", f"/v1/attempts/{claimed.lease_token}:checkpoint", {"state": 1})
-        assert (await node.client.complete(claimed.lease_token, "fatal_failure", log=[LogLine("ignored")])).status == "DEAD"
-        assert log_row_count(node) == 0
-
-
 async def leave_data(callers, **options):
     """Claim a new job, and give it a checkpoint, a log and an acknowledgement. Return the paths of the job and of the attempt."""
     await callers.ok("POST", "/v1/jobs", {"queue": "q"}, **options)
@@ -306,18 +297,21 @@ async def test_adding_a_line_to_a_full_log_writes_little(monkeypatch):
         assert (log_row_count(node), stored_bytes(node)) == (0, 0)
 
 
-async def test_a_log_from_format_3_goes_on_after_the_switch():
-    async with direct.open_test_node(settings={"cluster": {"format_max": 3}}) as node:
+async def start_logging(node, lines):
+    job = await node.client.jobs.create("q")
+    (claimed,) = await node.client.claim("q")
+    await node.client.request("POST", path := f"/v1/attempts/{claimed.lease_token}:heartbeat", {"log": lines})
+    return job.job_id, path
+
+
+@pytest.mark.slow
+async def test_a_log_from_format_3_goes_on_after_the_upgrade():
+    lines = [{"message": f"{number:<900}"} for number in range(40)]
+    async with upgraded_node(3, start_logging, lines[:39]) as (node, (job_id, path)):
         api = Callers(node)
-        job = await api.ok("POST", "/v1/jobs", {"queue": "q"})
-        (claimed,) = (await api.ok("POST", "/v1/queues/q:claim"))["jobs"]
-        path, lines = f"/v1/attempts/{claimed['lease_token']}:heartbeat", [{"message": f"{number:<900}"} for number in range(40)]
-        await api.ok("POST", path, {"log": lines[:39]})
         assert log_row_count(node) == 1
-        for group in range(node.node.group_count):
-            await node.while_running(node.node.leaders.propose_led(group, RaiseFormat(4)))
         await api.ok("POST", path, {"log": lines[39:]})
-        (log,) = (await api.ok("GET", f"/v1/jobs/{job['job_id']}/logs"))["attempts"]
+        (log,) = (await api.ok("GET", f"/v1/jobs/{job_id}/logs"))["attempts"]
         assert [int(line["message"]) for line in log["lines"]] == [*range(40)]
         assert log_row_count(node) > 1
         check_rows(node.store, node.node.group_count)

@@ -13,7 +13,7 @@ from tests.harness.checks import check_audit, check_depth
 from tests.harness.cluster import open_test_cluster
 from tests.harness.node import DirectNode, open_test_node
 from wheelsched.core.ids import format_job_id, job_id_for_key, key_digest
-from wheelsched.model.commands import ClaimJobsOnCreate, CreateWithKey
+from wheelsched.model.commands import CreateWithKey
 from wheelsched.model.rows import ClaimedJob
 
 pytestmark = pytest.mark.virtual_time
@@ -107,33 +107,19 @@ async def test_the_job_of_a_worker_that_hangs_up_goes_back_without_an_attempt(no
     assert job.state.attempt == 1
 
 
-async def test_format_1_keeps_the_claim_in_an_entry_of_its_own() -> None:
-    async with open_test_node(settings={"cluster": {"format_max": 1}}) as node:
-        waiting = await poll(node)
-        before = node.node.replicas.entry_count
-        await node.create()
-        assert (len(await waiting), node.node.replicas.entry_count) == (1, before + 2)
-
-
 def keyed(node: DirectNode) -> CreateWithKey:
     plain = node.command()
     job_id = job_id_for_key(key_digest(plain.tenant, plain.queue, "k"), "", plain.job_id)
     return replace(CreateWithKey(*astuple(plain)), job_id=job_id, job_key="k")
 
 
-@pytest.mark.parametrize(("format_max", "entry_count"), [(4, 2), (5, 1)])
-async def test_a_job_with_a_job_key_is_claimed_in_its_own_entry_from_format_5(format_max: int, entry_count: int) -> None:
-    async with open_test_node(settings={"cluster": {"format_max": format_max, "group_count": 1}}) as node:
+async def test_a_job_with_a_job_key_is_claimed_in_its_own_entry() -> None:
+    async with open_test_node() as node:
         waiting = await poll(node)
         before = node.node.replicas.entry_count
         await node.propose(keyed(node))
-        assert ([job.state.job_key for job in await waiting], node.node.replicas.entry_count) == (["k"], before + entry_count)
+        assert ([job.state.job_key for job in await waiting], node.node.replicas.entry_count) == (["k"], before + 1)
         await check_audit(node)
-        # The rule has the same gate, whatever a leader proposes.
-        create, replicas = keyed(node), node.node.replicas
-        commands = create, ClaimJobsOnCreate([create.job_id], create.tenant, create.queue, 45_000, "w")
-        _, (reply,) = await asyncio.gather(*(replicas.propose(0, command).future for command in commands))
-        assert (reply.states[0] is not None) == (format_max == 5)
 
 
 @pytest.mark.parametrize("limit", [{"max_concurrency_per_key": 1}, {"rate_per_key_per_s": 1}], ids=str)

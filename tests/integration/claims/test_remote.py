@@ -663,14 +663,12 @@ async def test_idle_long_polls_cost_one_digest_a_second_and_still_get_jobs(world
     assert len(polls[7].result()) == 1
 
 
-@pytest.mark.parametrize("trouble", ["long outage", "older release", "queue deleted", "offer lost"])
+@pytest.mark.parametrize("trouble", ["long outage", "queue deleted", "offer lost"])
 async def test_an_idle_long_poll_gets_its_job_although_a_peer_cannot_use_the_digest(world: World, trouble: str) -> None:
     polls = await idle_polls(world, 10)
     peer = world.nodes[2]
     if trouble == "long outage":
         world.fault = lambda _sender, _node, _method: "refuse"
-    elif trouble == "older release":
-        del peer.node.leaders._handlers["demand_digest"]
     elif trouble == "queue deleted":
         peer.node.dispatcher.drop_queue("default", "q7")
     await world.advance(ms=2 * DEMAND_MS)
@@ -681,16 +679,13 @@ async def test_an_idle_long_poll_gets_its_job_although_a_peer_cannot_use_the_dig
     assert len(polls[7].result()) == 1
 
 
-@pytest.mark.parametrize("is_older_release", [False, True])
-async def test_the_jobs_of_many_queues_reach_a_peer_in_a_few_requests(world: World, is_older_release: bool) -> None:
+async def test_the_jobs_of_many_queues_reach_a_peer_in_a_few_requests(world: World) -> None:
     polls = await idle_polls(world, 100)
-    if is_older_release:
-        del world.nodes[1].node.leaders._handlers["claim_batch"]
     await world.nodes[2].create_many([{"queue": f"q{number}"} for number in range(100)])
     await world.settle()
     assert [[job.state.queue for job in poll.result()] for poll in polls] == [[f"q{number}"] for number in range(100)]
     sent = world.count("offer") + world.count("deliver") + world.count("claim_batch")
-    assert sent == 201 if is_older_release else sent <= 6
+    assert sent <= 6
 
 
 async def test_peers_forget_the_demand_of_idle_long_polls_that_were_cancelled(world: World) -> None:

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from wheelsched.core.errors import InvalidRequest, StaleLease, Unavailable
+from wheelsched.core.errors import InvalidRequest, StaleLease
 from wheelsched.core.ids import parse_token
 from wheelsched.model import keys
 from wheelsched.model.commands import ReleaseLease
@@ -85,13 +85,3 @@ async def test_an_invalid_delay_leaves_the_job_running(body):
         with pytest.raises(InvalidRequest, match=next(iter(body))):
             await node.client.request("POST", f"/v1/attempts/{claimed.lease_token}:release", body)
         assert (await node.client.jobs.get(job.job_id)).status == "RUNNING"
-
-
-async def test_format_1_rejects_a_snooze_but_not_a_plain_release():
-    async with open_test_node(settings={"cluster": {"format_max": 1}}) as node:
-        job = await node.client.jobs.create("q")
-        (claimed,) = await node.client.claim("q")
-        with pytest.raises(Unavailable, match="format 2"):
-            await node.client.release(claimed.lease_token, delay_s=60)
-        await node.client.request("POST", f"/v1/attempts/{claimed.lease_token}:release", {"delay_s": 0})
-        assert (await node.client.jobs.get(job.job_id)).status == "QUEUED"

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from tests.harness.cluster import open_test_cluster
 from tests.harness.socket_cluster import SocketCluster, all_there, create, in_memory, is_settled, member
 from tests.support.builders import EngineGroup
-from wheelsched.cluster.transport.handshake import HandshakeIdentity, find_refusal, make_hello
 from wheelsched.model import keys
 from wheelsched.model.commands import ChangeMembers, RaiseFormat
 from wheelsched.model.formats import NEWEST_FORMAT
@@ -19,6 +18,7 @@ from wheelsched.node.format_upgrade import OFFERED
 from wheelsched.store.format import directory_format
 
 pytestmark = pytest.mark.virtual_time
+PREVIOUS = NEWEST_FORMAT - 1
 
 
 def formats_of(node):
@@ -37,7 +37,7 @@ def without_cap(settings):
 
 @pytest.mark.slow
 async def test_a_new_cluster_and_a_cluster_with_a_cap():
-    for format_max, expected in ((0, NEWEST_FORMAT), (1, 1)):
+    for format_max, expected in ((0, NEWEST_FORMAT), (PREVIOUS, PREVIOUS)):
         async with open_test_cluster(cluster={"group_count": 4, "format_max": format_max}) as cluster:
             await asyncio.sleep(5)
             assert [formats_of(cluster.face(node)) for node in cluster.nodes] == [{expected}] * 3
@@ -45,7 +45,7 @@ async def test_a_new_cluster_and_a_cluster_with_a_cap():
 
 async def switch_with_a_crash(step, role):
     """Crash a node after the logs have changed `step` times during the switch. Return whether the switch took that long."""
-    async with open_test_cluster(cluster={"group_count": 4, "format_max": 1}) as cluster:
+    async with open_test_cluster(cluster={"group_count": 4, "format_max": PREVIOUS}) as cluster:
         await cluster.call(1, "POST", "/v1/jobs:batch", {"jobs": [{"queue": "q", "delay_s": 9_000}] * 8})
         await asyncio.sleep(1)
 
@@ -95,7 +95,7 @@ async def test_a_member_that_is_down_holds_the_switch_and_late_nodes_catch_up(mo
     disks, names = in_memory(monkeypatch), ("n1", "n2", "n3")
     disks.kept = dict.fromkeys(names)
     cluster = SocketCluster((*names, "n4"))
-    cluster.format_max = 1
+    cluster.format_max = PREVIOUS
     try:
         await asyncio.gather(*(cluster.start(name, names) for name in names))
         await cluster.wait(is_settled)
@@ -107,7 +107,7 @@ async def test_a_member_that_is_down_holds_the_switch_and_late_nodes_catch_up(mo
             await cluster.start(name, names)
         await cluster.wait(is_settled)
         await asyncio.sleep(10)
-        assert formats_of(cluster.nodes["n1"]) == {1} and directory_format(cluster.nodes["n1"].store) == 1
+        assert formats_of(cluster.nodes["n1"]) == {PREVIOUS} and directory_format(cluster.nodes["n1"].store) == PREVIOUS
 
         # n3 offers the new format and dies before it hears of the switch, so it later catches up by the log.
         third, has_offered = await cluster.start("n3", names), asyncio.Event()
@@ -118,10 +118,10 @@ async def test_a_member_that_is_down_holds_the_switch_and_late_nodes_catch_up(mo
             return NEWEST_FORMAT
 
         third.leaders.serve(OFFERED, offer)
-        third.upgrade._offered = 1
+        third.upgrade._offered = PREVIOUS
         await asyncio.wait_for(has_offered.wait(), 60)
         await until(lambda: formats_of(cluster.nodes["n1"]) == {NEWEST_FORMAT})
-        assert directory_format(third.store) == 1
+        assert directory_format(third.store) == PREVIOUS
         await cluster.kill("n3")
         third = await cluster.start("n3", names)
         await until(lambda: formats_of(third) == {NEWEST_FORMAT})
@@ -146,13 +146,3 @@ async def test_the_switch_is_rejected_if_the_members_changed_after_they_were_ask
     assert (meta.do(RaiseFormat(2, if_version=0)).refusal, meta.state.format) == ("version-mismatch", 1)
     assert (meta.do(RaiseFormat(2, if_version=1)).refusal, meta.state.format) == ("", 2)
     assert (meta.do(RaiseFormat(1)).replayed, meta.state.format) == (True, 2)
-
-
-async def test_a_peer_of_the_first_release_is_rejected_although_it_claims_format_1():
-    def hello(number, release, settings):
-        identity = HandshakeIdentity("c", f"n{number}", number, b"i" * 16, 4, 1_024, release=release, settings=settings)
-        return make_hello(identity, expects=3 - number, nonce=b"n" * 16, bulk=False)
-
-    mine = hello(1, "0.2.0", {"feed.keep_s": "1"})
-    assert find_refusal(mine, hello(2, "0.1.0", {"feed.keep_s": "1"})) is None
-    assert "stop all nodes" in find_refusal(mine, hello(2, "0.1.0", {"cluster.name": "c"})).reason

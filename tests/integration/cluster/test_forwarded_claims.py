@@ -105,7 +105,7 @@ async def test_a_stale_token_fails_only_its_own_item():
         assert len(answer["jobs"]) == 3
 
 
-async def test_a_peer_of_an_earlier_release_is_served_with_the_separate_rpcs():
+async def test_the_separate_rpcs_are_used_if_the_peer_rejects_the_combined_one():
     async with busy_worker() as (worker, held):
         del worker.cluster.face(worker.leader).leaders._handlers[COMPLETE_AND_CLAIM.name]
         answer = await worker.claim(3, held)

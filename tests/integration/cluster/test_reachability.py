@@ -6,35 +6,18 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import msgspec
 import pytest
 
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.cluster_process import key_in_group
 from tests.harness.virtual_loop import running_loop
-from wheelsched.cluster.routing.reachability import CUT_OFF_AFTER_S, SILENT_AFTER_S, LeaderGossip
-from wheelsched.cluster.routing.router import LEADS
+from wheelsched.cluster.routing.reachability import CUT_OFF_AFTER_S, SILENT_AFTER_S
 from wheelsched.core.errors import Unavailable
-from wheelsched.node import Node
 from wheelsched.raft import make_configuration
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 NOTICED_S = SILENT_AFTER_S + CUT_OFF_AFTER_S + 1
-
-
-class OldLeads(msgspec.Struct, array_like=True):
-    """The gossip of release 0.1."""
-
-    groups: list[tuple[int, int]]
-
-
-def make_old(node: Node) -> None:
-    """Let a node gossip as release 0.1 does, and never find itself cut off."""
-    reach = node.leaders.reach
-    gossip = reach.own_gossip
-    reach.own_gossip = lambda: OldLeads(gossip().groups)
-    reach._set_connectivity = lambda _standing: None
 
 
 def ready(cluster: TestCluster) -> list[int]:
@@ -62,11 +45,6 @@ async def five_nodes() -> AsyncIterator[TestCluster]:
         await cluster.close()
 
 
-def test_releases_read_each_others_gossip() -> None:
-    assert msgspec.msgpack.decode(LEADS.encode((LeaderGossip([(1, 2)], True, 3),)), type=tuple[OldLeads]) == (OldLeads([(1, 2)]),)
-    assert LEADS.decode(msgspec.msgpack.encode((OldLeads([(1, 2)]),))) == (LeaderGossip([(1, 2)], False, None),)
-
-
 async def test_an_isolated_node_ends_its_long_polls_with_503_until_it_is_back() -> None:
     async with open_test_cluster() as cluster:
         poll = asyncio.create_task(cluster.call(1, "POST", "/v1/queues/q:claim", {"wait_s": 60}))
@@ -81,12 +59,9 @@ async def test_an_isolated_node_ends_its_long_polls_with_503_until_it_is_back() 
         assert await cluster.call(1, "POST", "/v1/queues/q:claim", {}) == {"jobs": []}
 
 
-@pytest.mark.parametrize("old", [(), (2,)])
-async def test_a_group_without_a_majority_makes_no_node_unready(old: tuple[int, ...]) -> None:
+async def test_a_group_without_a_majority_makes_no_node_unready() -> None:
     async with five_nodes() as cluster:
         await lead(cluster, {0: 4})
-        for node_id in old:
-            make_old(cluster.face(node_id))
         for node_id in (4, 5):
             await cluster.nodes[node_id].crash()
         for _ in range(40):
@@ -111,20 +86,6 @@ async def test_a_minority_hands_out_the_jobs_of_the_groups_that_it_can_lead() ->
         assert len((await cluster.call(4, "POST", "/v1/queues/q:claim", {"wait_s": 20}))["jobs"]) == 1
         with pytest.raises(Unavailable, match="claim at another node"):
             await cluster.call(4, "POST", "/v1/queues/q:claim", {"wait_s": 20})
-
-
-async def test_a_node_beside_older_peers_notices_a_broken_link_and_hands_over() -> None:
-    async with open_test_cluster() as cluster:
-        await lead(cluster, {0: 1, 1: 2})
-        make_old(cluster.face(2))
-        make_old(cluster.face(3))
-        await asyncio.sleep(NOTICED_S)
-        assert ready(cluster) == [1, 2, 3]
-        cluster.network.cut_all([(1, 2), (2, 1)])
-        await asyncio.sleep(NOTICED_S)
-        assert ready(cluster) == [2, 3] and cluster.leader_of(0) == 3
-        with pytest.raises(Unavailable, match="another node reaches more"):
-            await cluster.call(1, "POST", "/v1/queues/q:claim", {})
 
 
 async def test_a_request_forwarded_to_a_frozen_leader_goes_to_its_successor() -> None:

@@ -152,11 +152,7 @@ async def test_standby_clocks_cannot_outvote_the_active_ones_but_prevent_a_promo
 
 
 @pytest.mark.slow
-async def test_a_standby_node_needs_format_2_and_keeps_its_side(monkeypatch: pytest.MonkeyPatch) -> None:
-    in_memory(monkeypatch)
-    async with cluster_of(*ACTIVE, spare=STANDBY, format_max=1) as cluster:
-        with pytest.raises(Unavailable, match="a standby node needs data format 2"):
-            await cluster.add("s1", standby=True)
+async def test_a_standby_node_keeps_its_side(monkeypatch: pytest.MonkeyPatch) -> None:
     async with two_regions(monkeypatch, ("s1",)) as cluster:
         first, address = cluster.nodes["n1"], f"127.0.0.1:{cluster.ports['s1']}"
         with pytest.raises(NameTaken, match="already a standby node"):

@@ -77,16 +77,14 @@ async def test_a_cluster_that_grows_out_of_one_zone_warns_until_it_is_spread(mon
 
 
 @pytest.mark.slow
-async def test_format_1_data_is_spread_once_the_cluster_has_switched_formats(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_data_is_spread_once_the_nodes_are_restarted_with_zones(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch).kept = dict.fromkeys(NAMES)
-    async with cluster_of(*NAMES, format_max=1) as cluster:
+    async with cluster_of(*NAMES) as cluster:
         cluster.poll_s = 0.5
         jobs = await create(cluster.nodes["n1"], 20)
-        before = await cluster.wait(lambda view: view.is_settled)
-        cluster.places, cluster.format_max = PLACES, 0
+        await cluster.wait(lambda view: view.is_settled)
+        cluster.places = PLACES
         for name in NAMES:
-            if name == NAMES[-1]:
-                assert (await cluster.view()).version == before.version, "format 1 cannot store zones, so nothing is proposed"
             await cluster.stop(name)
             await cluster.start(name, NAMES)
         await cluster.wait(is_spread)

@@ -24,7 +24,6 @@ async def test_demand_counts_only_the_jobs_that_can_start(monkeypatch, case):
     in_memory(monkeypatch)
     async with cluster_of("n1", "n2", "n3") as cluster:
         node = cluster.nodes["n1"]
-        await cluster.wait(lambda _: all(each.upgrade.format >= 3 for each in cluster.nodes.values()))
         await call(node, "PUT", f"/v1/{path}", settings)
         await call(node, "POST", "/v1/jobs:batch", {"jobs": [{"queue": "q"} | ({"job_key": key} if key else {}) for key in keys]})
         await asyncio.sleep(1)

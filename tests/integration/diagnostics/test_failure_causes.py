@@ -4,7 +4,6 @@ import pytest
 
 from tests.harness.cluster import open_test_cluster
 from wheelsched.model.formats import NEWEST_FORMAT
-from wheelsched.services.error_summary import error_group
 from wheelsched.testing import open_test_node
 
 pytestmark = pytest.mark.slow
@@ -29,7 +28,7 @@ async def test_more_than_twenty_messages_of_a_type_form_one_group(node_count):
             assert result["changed"] == group["jobs"]
 
 
-async def test_work_without_a_task_is_told_apart_and_released_ids_select_as_before():
+async def test_work_without_a_task_is_told_apart():
     async with open_test_node() as node:
         client = node.client
         for name in ("backup", "cleanup"):
@@ -46,8 +45,6 @@ async def test_work_without_a_task_is_told_apart_and_released_ids_select_as_befo
         assert sorted(group.task or group.source or "" for group in groups) == ["", "", *named]
         for group in groups:
             assert [job.job_id for job in await client.jobs.list(error_group=group.error_group)] == [group.job_id]
-        released_id = error_group("q", "", "exited with status #")
-        assert (await client.jobs.change_many("discard", error_group=released_id, dry_run=True)).matched == 6
 
 
 async def test_rows_show_the_worker_and_a_celery_retry_and_tasks_count_the_retry():

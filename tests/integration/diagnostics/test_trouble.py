@@ -16,7 +16,7 @@ from tests.harness.http import call
 from tests.harness.socket_cluster import cluster_of, in_memory
 from wheelsched.api.context.response_cache import HttpResponseTtlCache
 from wheelsched.core.instants import format_instant
-from wheelsched.services.error_summary import error_pattern, error_summary
+from wheelsched.services.error_summary import cause_pattern, error_summary
 
 
 @pytest.fixture
@@ -166,7 +166,7 @@ async def test_queues_by_trouble_are_errors_first_then_the_oldest(api: Callers) 
     ],
 )
 def test_an_error_in_one_line(error: bytes, summary: str, pattern: str) -> None:
-    assert (error_summary(error), error_pattern(error)) == (summary, pattern)
+    assert (error_summary(error), cause_pattern(error)) == (summary, pattern)
 
 
 @pytest.mark.virtual_time

@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.callers import open_callers
 from tests.harness.checks import all_rows
-from tests.integration.fan_out.conftest import FanOutApi, open_api
+from tests.integration.fan_out.conftest import FanOutApi
 from wheelsched.core import limits
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import parse_instant
@@ -233,20 +233,6 @@ async def test_bad_input_is_rejected_with_its_cause_and_stores_nothing(api, monk
     assert await api.outcome("POST", f"/v1/jobs/{plain}:close") == "parent-not-waiting"
     assert await api.outcome("POST", f"/v1/jobs/{UNKNOWN}:close") == "not-found"
     assert all_rows(api.node.store)[keys.STATE] == before
-
-
-async def test_fan_out_waits_for_format_3():
-    async with open_api(cluster={"group_count": 2, "format_max": 2}) as api:
-        for method, path, body in (
-            ("POST", "/v1/jobs", {"queue": "q", "wait_for_children": True}),
-            ("POST", "/v1/jobs", {"queue": "q", "parent": UNKNOWN}),
-            ("POST", f"/v1/jobs/{UNKNOWN}:close", None),
-            ("POST", "/v1/jobs:cancel", {"filter": {"parent": UNKNOWN}}),
-            ("GET", f"/v1/jobs?parent={UNKNOWN}", None),
-        ):
-            response = await api.call(method, path, body)
-            assert response.status == 503 and "needs data format 3" in response.json["detail"], response
-        assert await api.outcome("POST", "/v1/jobs", {"queue": "q", "wait_for_children": False}) == "QUEUED"
 
 
 async def test_tenants_scopes_queues_and_quotas_apply(tmp_path):

@@ -287,13 +287,6 @@ async def test_keys_survive_a_backup(tmp_path):
         check_rows(node.store, node.node.group_count)
 
 
-async def test_keys_are_unavailable_until_the_cluster_uses_format_2():
-    async with scheduling(settings={"cluster": {"format_max": 1}}) as api:
-        assert (await api.refused("POST", "/v1/jobs", JOB))[0] == 503
-        assert (await api.refused("POST", "/v1/jobs:cancel", {"filter": JOB}))[0] == 503
-        assert (await api.refused("PUT", "/v1/queues/q", {"max_concurrency_per_key": 1}))[0] == 503
-
-
 async def test_the_client_creates_lists_and_cancels_by_key(api):
     async with AsyncClient(f"http://127.0.0.1:{api.http.server.port}") as client:
         first = await client.jobs.create("q", 1, job_key="a b")

@@ -5,7 +5,7 @@ import pytest
 from tests.harness.callers import ADMIN
 from tests.harness.cluster import open_test_cluster
 from wheelsched.client import AsyncClient, NewJob
-from wheelsched.core.errors import Forbidden, InvalidRequest, Unavailable
+from wheelsched.core.errors import Forbidden, InvalidRequest
 from wheelsched.testing import open_test_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
@@ -39,9 +39,3 @@ async def test_a_producer_cancels_only_by_keys_and_in_its_own_queues(tmp_path):
         for verb, keys in [("cancel", []), ("cancel", [""]), ("cancel", ["a\0"]), ("cancel", ["a"] * 1_001), ("discard", ["a"])]:
             with pytest.raises(InvalidRequest, match="job_key"):
                 await admin.jobs.change_many(verb, job_keys=keys)
-
-
-async def test_it_is_rejected_while_a_node_might_ignore_the_keys():
-    async with open_test_node(settings={"cluster": {"format_max": 5}}) as node:
-        with pytest.raises(Unavailable, match="format 6"):
-            await node.client.jobs.change_many("cancel", job_keys=["a"])

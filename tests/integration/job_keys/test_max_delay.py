@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.checks import check_audit, check_depth, check_rows
 from tests.harness.node import open_test_node
-from wheelsched.core.errors import InvalidRequest, Unavailable
+from wheelsched.core.errors import InvalidRequest
 
 pytestmark = pytest.mark.slow
 
@@ -101,9 +101,3 @@ async def test_an_invalid_bound_replaces_nothing(node, options, text):
     with pytest.raises(InvalidRequest, match=text):
         await debounce(node, **options)
     assert [(job.job_id, job.status) for job in (await node.client.jobs.list()).items] == [(first.job_id, "SCHEDULED")]
-
-
-async def test_it_needs_format_3():
-    async with open_test_node(settings={"cluster": {"format_max": 2}}) as node:
-        with pytest.raises(Unavailable, match="max_delay_s needs data format 3"):
-            await debounce(node)

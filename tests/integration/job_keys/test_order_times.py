@@ -1,11 +1,13 @@
 """Under `ordered_keys`, only the caller's times reorder a key's jobs. `tests/sim/call_order` checks the same under random faults."""
 
+import json
 from datetime import timedelta
 
 import pytest
 
 from tests.harness.callers import Callers
-from tests.harness.node import make_settings, open_test_node
+from tests.harness.node import START_MS, open_test_node
+from tests.harness.upgraded_node import upgraded_node
 from wheelsched.client import NewJob
 from wheelsched.core.instants import format_instant
 
@@ -206,30 +208,38 @@ async def test_dead_letters_stay_in_order_if_the_clock_went_back_between_them(no
     assert [job.payload for job in await node.client.jobs.list(queue="q", status="DEAD")] == [0, 1]
 
 
-async def history(formats, *, is_ordered):
-    """Create jobs with every kind of time in the first format, repeat that in the second, and return what handlers saw."""
-    settings = [make_settings({"cluster": {"group_count": 1, "format_max": number}}) for number in formats]
-    async with open_test_node(settings=settings[0]) as node:
-        await node.client.queues.set("q", ordered_keys=is_ordered, max_concurrency_per_key=1)
-        for _ in range(2):
-            for number in range(3):
-                await create(node, [number], spread_s=20, idempotency_key=f"spread-{number}")
-                await create(node, [10 + number], window_s=20, idempotency_key=f"window-{number}")
-            late = {"queue": "q", "payload": 20, "job_key": "k", "idempotency_key": "late", "start_deadline_s": 600}
-            await post(node, "/v1/jobs:batch", {"jobs": [late | {"requested_at": format_instant(node.now_ms - 5_000)}]})
-            node.settings = settings[1]
-            await node.graceful_restart()
-        await node.advance(s=30)
-        assert node.node.upgrade.format == formats[1]
-        await create(node, [30], idempotency_key="last")
-        seen = await run_due(node, shown=lambda job: (job["payload"], job["fire_at"], job["idempotency_key"]))
-        assert len(seen) == 8
-        return seen
+async def create_with_every_kind_of_time(node, is_ordered, requested_at):
+    """Create the same jobs however often it is called, and return their payloads, times and idempotency keys."""
+    await node.client.queues.set("q", ordered_keys=is_ordered, max_concurrency_per_key=1)
+    job = {"queue": "q", "job_key": "k"}
+    batches = []
+    for number in range(3):
+        batches.append({"jobs": [job | {"payload": number, "idempotency_key": f"spread-{number}"}], "spread_s": 20})
+        batches.append({"jobs": [job | {"payload": 10 + number, "idempotency_key": f"window-{number}", "window_s": 20}]})
+    batches.append({"jobs": [job | {"payload": 20, "idempotency_key": "late", "start_deadline_s": 600, "requested_at": requested_at}]})
+    for batch in batches:
+        await node.client.request("POST", "/v1/jobs:batch", batch)
+    listed = json.loads(await node.client.request("GET", "/v1/jobs", query={"queue": "q", "view": "full"}))["jobs"]
+    return [(job["payload"], job["fire_at"], job["idempotency_key"]) for job in listed]
+
+
+ONE_GROUP = {"cluster": {"group_count": 1}}
+REQUESTED_AT = format_instant(START_MS - 5_000)
 
 
 async def test_jobs_of_format_5_keep_their_order_times_and_idempotency_keys_through_the_upgrade():
-    assert await history((5, 6), is_ordered=True) == await history((5, 5), is_ordered=True) != await history((6, 6), is_ordered=True)
+    async with open_test_node(settings=ONE_GROUP) as node:
+        today = await create_with_every_kind_of_time(node, True, REQUESTED_AT)
+    async with upgraded_node(5, create_with_every_kind_of_time, True, REQUESTED_AT, settings=ONE_GROUP) as (node, before):
+        assert await create_with_every_kind_of_time(node, True, REQUESTED_AT) == before != today
+        await node.advance(s=30)
+        await create(node, [30], idempotency_key="last")
+        *seen, last = await run_due(node, shown=lambda job: (job["payload"], job["fire_at"], job["idempotency_key"]))
+        assert (seen, len(seen), last[0]) == (before, 7, 30)
 
 
 async def test_other_queues_keep_their_times():
-    assert await history((6, 6), is_ordered=False) == await history((5, 5), is_ordered=False)
+    async with open_test_node(settings=ONE_GROUP) as node:
+        today = await create_with_every_kind_of_time(node, False, REQUESTED_AT)
+    async with upgraded_node(5, create_with_every_kind_of_time, False, REQUESTED_AT, settings=ONE_GROUP) as (_, before):
+        assert today == before

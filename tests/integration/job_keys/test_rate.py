@@ -13,7 +13,7 @@ from tests.harness.http import call, open_api
 from tests.harness.key_checks import KEY_LETTERS
 from tests.harness.node import open_test_node
 from wheelsched.client import NewJob
-from wheelsched.core.errors import InvalidRequest, Unavailable
+from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import parse_instant
 from wheelsched.model import keys
 from wheelsched.model.rows import QueueSettings
@@ -149,12 +149,6 @@ async def test_the_error_names_the_limit(node, rate, text):
     with pytest.raises(InvalidRequest, match=text):
         await node.client.queues.set("q", rate_per_key_per_s=rate)
     assert (await node.client.queues.get("q")).settings.rate_per_key_per_s == 0.1
-
-
-async def test_it_needs_format_3():
-    async with open_test_node(settings={"cluster": {"format_max": 2}}) as node:
-        with pytest.raises(Unavailable, match="rate_per_key_per_s needs data format 3"):
-            await node.client.queues.set("q", rate_per_key_per_s=1)
 
 
 def test_callbacks_keep_their_keys_pace():

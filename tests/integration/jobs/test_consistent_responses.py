@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.harness.cluster import GROUP_COUNT, open_test_cluster
+from tests.harness.cluster import open_test_cluster
 from tests.harness.http import call_with_headers
 from tests.support.scheduling import scheduling
-from wheelsched.core.errors import InvalidRequest
 
 pytestmark = pytest.mark.slow
 
@@ -81,14 +80,3 @@ async def test_callbacks_whose_bodies_grow_sixfold_when_escaped_are_replicated_a
         while cursor := pages[-1]["next_cursor"]:
             pages.append(await cluster.call(3, "GET", f"/v1/jobs?cursor={cursor}"))
         assert sum(len(page["jobs"]) for page in pages) == 40
-
-
-@pytest.mark.virtual_time
-@pytest.mark.parametrize("method", ["PUT", "PATCH"])
-async def test_a_lone_surrogate_does_not_turn_a_forwarded_rejection_into_a_500_before_the_format_switch(method: str) -> None:
-    async with open_test_cluster(cluster={"group_count": GROUP_COUNT, "format_max": 2}) as cluster:
-        body = {"every_s": 60, "job_template": {"queue": "q", "payload": "\ud83d"}}
-        await cluster.call(1, "PUT", "/v1/schedules/s", body)
-        for node in cluster.nodes:
-            with pytest.raises(InvalidRequest):
-                await cluster.call(node, method, "/v1/schedules/s", body | {"start_at": "tomorrow"})

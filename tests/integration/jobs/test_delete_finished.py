@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from wheelsched.core.errors import InvalidRequest, JobFinished, NotFound, Unavailable
+from wheelsched.core.errors import InvalidRequest, JobFinished, NotFound
 from wheelsched.model import keys
 from wheelsched.testing import open_test_node
 
@@ -114,15 +114,6 @@ async def test_a_schedule_goes_on_without_its_deleted_runs():
             await client.jobs.discard(await succeed(client), finished=True)
             assert [job.status for job in (await client.jobs.list(schedule="s")).items] == ["SCHEDULED"]
             assert len(json.loads(await client.request("GET", "/v1/schedules/s/runs"))["jobs"]) == 1
-
-
-async def test_format_1_rejects_it():
-    async with open_test_node(settings={"cluster": {"format_max": 1}}) as node:
-        succeeded, *_ = await one_of_each(node)
-        with pytest.raises(Unavailable, match="format 2"):
-            await node.client.jobs.discard(succeeded, finished=True)
-        with pytest.raises(Unavailable, match="format 2"):
-            await node.client.jobs.change_many("discard", queue="q", finished=True)
 
 
 def test_the_command_passes_the_flag_on(call, fake):

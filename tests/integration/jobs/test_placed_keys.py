@@ -67,10 +67,7 @@ async def test_a_place_lasts_for_one_full_entry() -> None:
         assert [places.count(place) for place in dict.fromkeys(places)] == [ENTRY_COMMANDS_MAX] * 2
 
 
-async def test_no_place_is_offered_in_format_1_or_under_a_limit_per_minute() -> None:
-    async with open_test_node(settings={"cluster": {"format_max": 1}}) as test_node:
-        open_api(test_node.node)
-        assert await place_after(test_node.node, "/v1/jobs", JOB) is None
+async def test_no_place_is_offered_under_a_limit_per_minute() -> None:
     async with open_test_node() as test_node:
         open_api(node := test_node.node)
         await call(node, "PUT", "/v1/tenants/default", {"max_due_per_minute": 20_000})
@@ -148,6 +145,5 @@ async def test_a_node_offers_each_of_its_own_groups_in_turn() -> None:
 async def test_a_node_offers_all_groups_if_some_nodes_do_not_store_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch)
     async with cluster_of("n1", "n2", "n3", "n4") as cluster:
-        await cluster.wait(lambda _: all(node.upgrade.format >= 2 for node in cluster.nodes.values()))
         node = next(node for node in cluster.nodes.values() if 0 < len(node.dispatcher.led) < 4)
         assert set(await offered_groups(node, 4)) == set(range(4))

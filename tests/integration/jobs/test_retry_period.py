@@ -9,7 +9,7 @@ import pytest
 from tests.harness.checks import check_rows
 from tests.harness.node import open_test_node
 from wheelsched.client import NewJob, RetryPolicy
-from wheelsched.core.errors import InvalidRequest, Unavailable
+from wheelsched.core.errors import InvalidRequest
 from wheelsched.worker import App
 
 pytestmark = pytest.mark.slow
@@ -139,10 +139,3 @@ async def test_an_invalid_policy_stores_nothing(node, retry, text):
     assert not (await client.queues.list()).items
     with pytest.raises(ValueError, match=text):
         App().task("q", retry=retry)
-
-
-async def test_it_needs_format_3():
-    async with open_test_node(settings={"cluster": {"format_max": 2}}) as node:
-        for request in (node.client.jobs.create("q", retry={"for_s": 7}), node.client.queues.put("q", retry={"for_s": 7})):
-            with pytest.raises(Unavailable, match=r"retry\.for_s needs data format 3"):
-                await request

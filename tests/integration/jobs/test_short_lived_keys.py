@@ -6,11 +6,11 @@ import json
 
 import pytest
 
+from tests.harness.callers import Callers
+from tests.harness.upgraded_node import upgraded_node
 from wheelsched.core.errors import IdempotencyKeyReused
 from wheelsched.engine import fast_path
-from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.testing import open_test_node
-from wheelsched.testing.node import settings_of
 
 KEY = "wheelsched-retry:1"
 
@@ -64,16 +64,20 @@ async def test_a_longer_retention_still_holds_and_the_key_replays():
             await client.jobs.create("q", "b", idempotency_key=KEY)
 
 
-async def test_format_1_keeps_the_job_for_a_day_and_a_retry_after_the_switch_replays():
-    async with open_test_node(settings={"cluster": {"format_max": 1}}) as node:
-        client, batch = node.client, {"jobs": [{"queue": "q", "payload": "b", "idempotency_key": KEY + "b"}]}
-        await client.queues.put("q", retention_s=60)
-        first = await client.jobs.create("q", "a", idempotency_key=KEY)
-        await client.request("POST", "/v1/jobs:batch", batch)
-        await finish_all(client)
-        await node.advance(s=3600)
-        node.settings = settings_of()
-        await node.graceful_restart()
-        assert node.node.upgrade.format == NEWEST_FORMAT
-        assert (await client.jobs.create("q", "a", idempotency_key=KEY)).job_id == first.job_id
-        assert json.loads(await client.request("POST", "/v1/jobs:batch", batch))["results"][0]["status"] == 200
+async def finish_an_hour_ago(node, key, batch):
+    await node.client.request("PUT", "/v1/queues/q", {"retention_s": 60})
+    first = json.loads(await node.client.request("POST", "/v1/jobs", {"queue": "q", "payload": "a"}, headers={"Idempotency-Key": key}))
+    await node.client.request("POST", "/v1/jobs:batch", batch)
+    for claimed in await node.client.claim("q", jobs_max=100):
+        await node.client.complete(claimed.lease_token)
+    await node.advance(s=3600)
+    return first["job_id"]
+
+
+@pytest.mark.slow
+async def test_a_generated_key_that_format_1_stored_still_replays():
+    batch = {"jobs": [{"queue": "q", "payload": "b", "idempotency_key": KEY + "b"}]}
+    async with upgraded_node(1, finish_an_hour_ago, KEY, batch) as (node, job_id):
+        again = await Callers(node).call("POST", "/v1/jobs", {"queue": "q", "payload": "a"}, Idempotency_Key=KEY)
+        assert (again.status, again.json["job_id"]) == (200, job_id)
+        assert json.loads(await node.client.request("POST", "/v1/jobs:batch", batch))["results"][0]["status"] == 200

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from wheelsched.client import NewJob, RetryPolicy
-from wheelsched.core.errors import InvalidRequest, Unavailable
+from wheelsched.core.errors import InvalidRequest
 from wheelsched.testing import open_test_node
 
 USUAL = {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 600}
@@ -54,12 +54,6 @@ async def test_changing_the_default_affects_neither_existing_jobs_nor_their_idem
 async def test_an_invalid_default_is_rejected(node):
     with pytest.raises(InvalidRequest, match="max_attempts"):
         await node.client.queues.set("mail", retry={"max_attempts": 0})
-
-
-async def test_a_cluster_in_format_1_rejects_a_default():
-    async with open_test_node(settings={"cluster": {"format_max": 1}}) as node:
-        with pytest.raises(Unavailable, match="default retry policy"):
-            await node.client.queues.set("mail", retry={"max_attempts": 2})
 
 
 @pytest.mark.parametrize(

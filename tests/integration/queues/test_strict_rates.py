@@ -12,7 +12,7 @@ import pytest
 from tests.harness.cluster import open_test_cluster
 from tests.harness.http import call as http
 from tests.harness.virtual_cluster import Down, Gone
-from wheelsched.core.errors import InvalidRequest, Unavailable, WheelschedError
+from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.model import keys
 from wheelsched.model.rate_limit_rows import last_starts_prefix
 from wheelsched.model.rows import decode_state
@@ -65,15 +65,6 @@ async def test_invalid_settings_are_rejected(settings):
             await node.client.queues.put("q", **settings)
 
 
-async def test_format_1_rejects_what_it_cannot_store():
-    async with open_test_node(settings={"cluster": {"format_max": 1}}) as node:
-        for settings in ({"rate_per_s": 5, "rate_burst": 1}, {"rate_per_s": 0.0001}):
-            with pytest.raises(Unavailable, match="format 2"):
-                await node.client.queues.put("q", **settings)
-        await node.client.queues.put("q", rate_per_s=0.5)
-        assert node.node.dispatcher.queues.get("default", "q").settings.rate_burst == -1
-
-
 def test_the_command_takes_a_rate_per_day(call, fake):
     fake.answers["PUT", "/v1/queues/q"] = 200, {"name": "q", "settings": {}}
     call("queues", "set", "q", "--rate", "1/d", "--burst", "2", "--reset", "--url", fake.url)
@@ -84,8 +75,6 @@ def test_the_command_takes_a_rate_per_day(call, fake):
 
 
 async def prepare(cluster, job_count, **settings):
-    while cluster.face(1).upgrade.format < 2:  # noqa: ASYNC110
-        await asyncio.sleep(0.05)
     await cluster.call(1, "PUT", "/v1/queues/q", settings)
     await asyncio.sleep(0.5)
     await cluster.call(1, "POST", "/v1/jobs:batch", {"jobs": [{"queue": "q"}] * job_count})

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from tests.harness.node import open_test_node
-from wheelsched.core.errors import InvalidRequest, Unavailable
+from wheelsched.core.errors import InvalidRequest
 
 
 @pytest.fixture
@@ -67,10 +67,3 @@ async def test_the_error_names_the_limit(node, for_s, text):
     with pytest.raises(InvalidRequest, match=text):
         await node.client.queues.pause("q", for_s=for_s)
     assert not (await node.client.queues.list()).items
-
-
-async def test_it_needs_format_3():
-    async with open_test_node(settings={"cluster": {"format_max": 2}}) as node:
-        with pytest.raises(Unavailable, match="for_s needs data format 3"):
-            await node.client.queues.pause("q", for_s=1)
-        assert (await node.client.queues.pause("q")).paused

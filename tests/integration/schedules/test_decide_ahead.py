@@ -18,9 +18,9 @@ from tests.support.backups import back_up, restored_node
 from wheelsched.core.ids import occurrence_id
 from wheelsched.core.instants import format_instant
 from wheelsched.model import keys
-from wheelsched.model.commands import CreateOccurrenceJobEarly, WipeTenant
+from wheelsched.model.commands import WipeTenant
 from wheelsched.model.rows import decode_state
-from wheelsched.model.schedules import NextOccurrence, ScheduleRunPhase
+from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import Status
 from wheelsched.runtime.pacer import Share, pacing
 from wheelsched.scheduler.schedules import early_occurrence_decisions
@@ -290,17 +290,6 @@ async def test_the_test_node_decides_nothing_ahead_by_itself() -> None:
             await asyncio.sleep(0)
         assert count_ahead(story.node) == 0
         assert (await story.node.depth("q"))["SCHEDULED"] == (0, 1, 0)
-
-
-@pytest.mark.parametrize("format_max", [1, 2])
-async def test_only_format_2_decides_ahead(format_max: int) -> None:
-    async with open_test_node(settings={"cluster": {"format_max": format_max, "group_count": 1}}) as node:
-        due_ms = node.now_ms + 20_000
-        await node.put_schedule("s", every_s=3_600, anchor_ms=due_ms)
-        reply = await node.node.leaders.propose_led(
-            0, CreateOccurrenceJobEarly(node.tenant, "s", 1, due_ms, NextOccurrence(due_ms + HOUR_MS))
-        )
-        assert (reply.refusal, count_ahead(node)) == (("outdated", 0) if format_max == 1 else ("", 1))
 
 
 async def test_a_restored_backup_runs_each_run_decided_ahead_once_unless_its_schedule_is_paused(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import yaml
 
 from tests.formats.fixtures import extract
 from tests.harness.backups import rebuild_all
-from tests.harness.node import START_MS, DirectNode, open_test_node
+from tests.harness.node import START_MS, open_test_node
 from tests.harness.objects import mock_bucket, names_in, s3_error
 from tests.support.backups import backed_up, wait_current, wait_for
 from wheelsched.core.errors import Unavailable
@@ -30,7 +30,7 @@ from wheelsched.store.raftlog import stored_groups
 from wheelsched.store.rocks import RocksStore
 
 DAY_S = 86_400
-# Written by `record`, in layout version 1 and data format 2. Every later release must restore it.
+# Written by `record` of an earlier release, in layout version 1 and data format 2. Every later release must restore it.
 RECORDED = Path(__file__).parents[2] / "formats/continuous-layout-1.tar.xz"
 
 
@@ -41,7 +41,7 @@ def short_intervals(monkeypatch):
 
 async def record(folder):
     """Back up a node that creates ten jobs at each of the seconds 10, 20 and 30, and a blob with the last ten."""
-    async with backed_up(folder.as_uri(), cluster={"group_count": 2, "format_max": 2}) as node:
+    async with backed_up(folder.as_uri(), cluster={"group_count": 2}) as node:
         for second in (10, 20, 30):
             await node.advance(to=START_MS + second * 1_000)
             for number in range(10):
@@ -217,31 +217,6 @@ def test_this_release_writes_what_it_restores(tmp_path, restore):
     asyncio.run(record(tmp_path / "backup"))
     assert restore(tmp_path / "backup")[0] == 0
     assert len(restored_rows(tmp_path)) == 30 and len(list(tmp_path.glob("data/blobs/*/*/*"))) == 1
-
-
-@pytest.mark.slow
-async def test_a_node_that_was_rolled_back_to_a_copy_of_its_data_writes_nothing_before_format_4(tmp_path):
-    async with backed_up(tmp_path.as_uri(), cluster={"group_count": 2, "format_max": 3}) as node:
-        await node.close()
-        copy = DirectNode(settings=node.settings, seed=5, start_ms=node.now_ms)
-        node.store = node.store.crash(1.0)
-        copy.store.write({family: dict(node.store.scan(family, b"", b"", 10_000)) for family in keys.FAMILIES})
-        await node.open()
-        await node.create("q")
-        await wait_current(node)
-
-    def written():  # the stopped node's last head may still be arriving, so heads are compared by their writers
-        return {name.split("-")[-1].partition(".")[0] if "/heads/" in name else name for name in names_in(tmp_path.as_uri())}
-
-    files = written()
-    await copy.open()
-    try:
-        await copy.graceful_restart()  # its term is now higher than the original's, and its log is as long
-        await copy.create_many([{"queue": "q"}] * 20)
-        await wait_for(copy, lambda reports: all("give it a new backups.url" in report.error for report in reports))
-    finally:
-        await copy.close()
-    assert written() == files
 
 
 @pytest.mark.slow

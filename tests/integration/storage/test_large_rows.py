@@ -61,13 +61,9 @@ def test_no_row_of_the_newest_golden_log_is_too_large():
 
 
 class LargeCluster(SocketCluster):
-    def __init__(self, format_max):
-        super().__init__(("n1", "n2"))
-        self.format_max = format_max
-
     def settings(self, name, names):
         settings = super().settings(name, names)
-        cluster = replace(settings.cluster, group_count=1, format_max=self.format_max)
+        cluster = replace(settings.cluster, group_count=1)
         return replace(settings, cluster=cluster, limits=LimitSettings(payload_bytes=limits.PAYLOAD_BYTES_MAX))
 
 
@@ -97,16 +93,16 @@ async def claim_in_a_burst(node):
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("format_max", [1, 0])
-async def test_a_group_with_the_largest_rows_is_copied_and_backed_up(format_max, monkeypatch, tmp_path):
+@pytest.mark.parametrize("has_format_1_row", [True, False])
+async def test_a_group_with_the_largest_rows_is_copied_and_backed_up(has_format_1_row, monkeypatch, tmp_path):
     in_memory(monkeypatch)
-    cluster = LargeCluster(format_max)
+    cluster = LargeCluster(("n1", "n2"))
     try:
         first = await cluster.start("n1", ("n1",))
-        await cluster.wait(lambda view: is_settled(view) and {group.format for group in view.groups} == {format_max or NEWEST_FORMAT})
+        await cluster.wait(lambda view: is_settled(view) and {group.format for group in view.groups} == {NEWEST_FORMAT})
         await store_the_largest_inputs(first)
         await claim_in_a_burst(first)
-        if format_max:  # what a format 1 release left after a larger burst
+        if has_format_1_row:  # what a format 1 release left after a larger burst
             key = feed.key_of(0, feed.EVENTS, "default") + feed.POSITION.pack(first.clock.wall_ms(), 0)
             states = feed.decode(event_rows(first.store.scan(keys.META, b"", b"", 1_000))[-1][1]).states[:1]
             first.store.write({keys.META: {key: feed.encode(feed.EventFeedRow(states * 15_000, {}))}})
@@ -121,9 +117,9 @@ async def test_a_group_with_the_largest_rows_is_copied_and_backed_up(format_max,
         async with asyncio.timeout(600):
             await first.backups.take(str(tmp_path / "backup"))
         largest = max(len(row) for _, row in event_rows(second.store.scan(keys.META, b"", b"", 1_000)))
-        assert largest > SLICE_BYTES if format_max else largest <= feed.ROW_BYTES_MAX
+        assert largest > SLICE_BYTES if has_format_1_row else largest <= feed.ROW_BYTES_MAX
         manifest, faults = verify(tmp_path / "backup")
-        assert (manifest.format, faults) == (format_max or NEWEST_FORMAT, [])
+        assert (manifest.format, faults) == (NEWEST_FORMAT, [])
     finally:
         for name in list(cluster.running):
             await cluster.kill(name)

@@ -9,7 +9,7 @@ from tests.harness.cluster import open_test_cluster
 from tests.harness.virtual_regions import open_regions
 from tests.sim.promotion_sim import promote
 from tests.support.backups import restored_node
-from wheelsched.core.errors import InvalidRequest, NotFound, PayloadTooLarge, QuotaExceeded
+from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, QuotaExceeded
 from wheelsched.core.instants import INSTANT_MS_MAX
 from wheelsched.core.limits import REPLICATED_BLOB_BYTES_MAX
 from wheelsched.model.blobs import make_ref
@@ -24,8 +24,7 @@ def text(size):
     return random.Random(size).randbytes(size).hex()[: size - 2]
 
 
-async def without_object_store(cluster, format_version=4):
-    await cluster.wait_for_format(format_version)
+def without_object_store(cluster):
     for node in cluster.nodes:
         cluster.face(node).blobs.objects = None  # The harness gives each node the settings of a single one.
 
@@ -40,7 +39,7 @@ async def stored_bytes(node):
 
 async def test_blobs_up_to_the_limit_outlive_the_node_that_received_them():
     async with open_test_cluster() as cluster:
-        await without_object_store(cluster)
+        without_object_store(cluster)
         refs = {size: await upload(cluster, size) for size in (2, PIECE_BYTES, PIECE_BYTES + 1, REPLICATED_BLOB_BYTES_MAX)}
         with pytest.raises(PayloadTooLarge, match=r"blobs\.url"):
             await upload(cluster, REPLICATED_BLOB_BYTES_MAX + 1)
@@ -54,7 +53,7 @@ async def test_blobs_up_to_the_limit_outlive_the_node_that_received_them():
 
 async def test_a_replica_reads_a_blob_without_its_leader():
     async with open_test_cluster() as cluster:
-        await without_object_store(cluster)
+        without_object_store(cluster)
         ref = await upload(cluster, 3 * PIECE_BYTES)
         await asyncio.sleep(1)
         cluster.isolate(2)
@@ -65,7 +64,7 @@ async def test_a_replica_reads_a_blob_without_its_leader():
 
 async def test_blobs_count_as_stored_bytes_until_the_unused_ones_are_swept():
     async with open_test_cluster() as cluster:
-        await without_object_store(cluster)
+        without_object_store(cluster)
         node = cluster.face(2)
         used, unused, partial = await upload(cluster, 200_000), await upload(cluster, 300_000), make_ref(1, bytes(10))
         piece = PutBlobPiece("default", partial, 400_000, 0, bytes(PIECE_BYTES))
@@ -89,7 +88,7 @@ async def test_blobs_count_as_stored_bytes_until_the_unused_ones_are_swept():
 
 async def test_a_backup_restores_blobs_into_more_groups_and_beside_an_object_store(tmp_path):
     async with open_test_cluster() as cluster:
-        await without_object_store(cluster)
+        without_object_store(cluster)
         refs = {size: await upload(cluster, size) for size in range(150_000, 150_012)}
         record = await cluster.face(3).backups.take(str(tmp_path / "b"))
     async with restored_node(tmp_path / "b", now_ms=record.ended_at_ms, settings={"cluster": {"group_count": 32}}) as restored:
@@ -110,10 +109,3 @@ async def test_a_promoted_standby_has_the_blobs():
         await promote(regions, "s1")
         await regions.settle("s1")
         assert await regions.call("s1", "GET", f"/v1/blobs/{ref}") == text(500_000)
-
-
-async def test_an_earlier_format_has_no_replicated_blobs():
-    async with open_test_cluster(cluster={"group_count": 4, "format_max": 3}) as cluster:
-        await without_object_store(cluster, 3)
-        with pytest.raises(NotFound, match=r"format 4, or blobs\.url"):
-            await upload(cluster, 10)

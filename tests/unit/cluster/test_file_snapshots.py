@@ -15,7 +15,6 @@ from tests.harness.replica_cluster import GROUP, SMALL, ReplicaCluster, jobs_of
 from wheelsched.cluster.replication import file_snapshot_sources, file_snapshots, snapshot_transfer
 from wheelsched.cluster.replication.file_snapshots import CHUNKS_IN_TRANSIT_MAX, is_large
 from wheelsched.cluster.transport.snapshot_stream import WINDOW
-from wheelsched.model.commands import RaiseFormat
 from wheelsched.model.keys import COUNTS, RAFT_META, counts_key, group_prefix
 from wheelsched.model.rows import QueueCounts, encode_row
 from wheelsched.node.peer_handler import CHUNKS_MAX
@@ -31,11 +30,10 @@ JOBS = set(range(40))
 
 
 @asynccontextmanager
-async def behind(*, format=3, settings=FILES, change=lambda chunk: chunk):
+async def behind(*, settings=FILES, change=lambda chunk: chunk):
     """Yield a cluster, and a stopped node that has old rows and needs a snapshot. `cluster.attempts` lists each attempt's chunks."""
     quiet_logs()
     async with ReplicaCluster(3, settings=settings) as cluster:
-        cluster.replicas.propose(GROUP, RaiseFormat(format))
         await cluster.create_many(range(10))
         await cluster.advance(200)
         away = cluster.others(cluster.leader)[0]
@@ -102,9 +100,8 @@ async def test_a_group_travels_as_files_and_its_progress_is_reported():
         assert cluster.replicas.status(GROUP).peers[away.node_id].copy is None
 
 
-@pytest.mark.parametrize("options", [{"format": 2}, {"settings": replace(SMALL, keep_entries=8)}], ids=["earlier format", "small group"])
-async def test_other_groups_travel_as_rows(options):
-    async with behind(**options) as (cluster, away):
+async def test_a_small_group_travels_as_rows():
+    async with behind(settings=replace(SMALL, keep_entries=8)) as (cluster, away):
         cluster._restart(away)
         await catch_up(cluster, away)
         assert [tags(attempt)[0] for attempt in cluster.attempts] == ["h"]

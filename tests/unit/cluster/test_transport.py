@@ -57,7 +57,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, OutcomeUnknown, PayloadTooLarge, Unavailable, WheelschedError
 from wheelsched.core.invariants import InvariantBroken, invariant
 from wheelsched.core.settings import NodeAddress, PeerTlsSettings, Settings, raft_id_of
-from wheelsched.model.formats import NEWEST_FORMAT
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.raft import AnyMessage, Append, Entry, EntryKind, Heartbeat, make_entry
 from wheelsched.runtime.clock import RealClock, VirtualClock
 from wheelsched.runtime.file_watcher import FileWatcher
@@ -470,7 +470,7 @@ def hello_of(number: int = 1, *, expects: int = 2, **identity: Any) -> Handshake
         ({"partition_count": 512}, "partition count is 512 at n1 and 1024 at n2"),
         (
             {"versions": (98, 99)},
-            rf"n1 speaks protocol 98 to 99 \(release 0.1\), n2 1 to {NEWEST_FORMAT} \(release 0.1\); upgrade the older node",
+            rf"n1 speaks protocol 98 to 99 \(release 0.1\), n2 {OLDEST_SERVED} to {NEWEST_FORMAT} \(release 0.1\); upgrade the older node",
         ),
         ({"name": "n2"}, "n2 and n2 have the same identity"),
         ({"raft_id": 2}, "n1 and n2 have the same identity"),
@@ -578,16 +578,6 @@ async def test_both_sides_prove_the_secret() -> None:
     one, two = Node(1, secret=b"s" * 16), Node(2, secret=b"s" * 16)
     async with running(one, two):
         assert await one.transport.request(2, "echo", b"x", 5_000) == b"x"
-
-
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
-async def test_a_byte_order_mark_is_part_of_the_secret_only_for_the_earlier_release(release: str) -> None:
-    secret, marked = b"s" * 16, b"\xef\xbb\xbf" + b"s" * 16
-    one = Node(1, release="0.2.0", secret=secret, earlier_secret=marked)
-    two = Node(2, release=release, secret=marked if release == "0.1.0" else secret)
-    async with running(one, two):
-        assert await one.transport.request(2, "echo", b"x", 5_000) == b"x"
-        assert await two.transport.request(1, "echo", b"x", 5_000) == b"x"
 
 
 @pytest.mark.parametrize(("here", "there"), [(b"a" * 16, b"b" * 16), (b"", b"b" * 16), (b"a" * 16, b"")])
