@@ -35,6 +35,16 @@ def offered_format(settings: Settings) -> int:
     return min(settings.cluster.format_max or NEWEST_FORMAT, NEWEST_FORMAT)
 
 
+def format_max_problem(settings: Settings) -> str:
+    """Return why no node can serve with this `cluster.format_max`, or an empty string."""
+    if offered_format(settings) >= OLDEST_SERVED:
+        return ""
+    return (
+        f"cluster.format_max is {settings.cluster.format_max}, but this release serves data format {OLDEST_SERVED} and later; remove the "
+        f"setting or set it to {OLDEST_SERVED}, and restart all nodes together"
+    )
+
+
 def format_unavailable(feature: str, needed: int, current: int) -> Unavailable:
     """Return the error for a feature that the cluster's current data format cannot store."""
     error = Unavailable(

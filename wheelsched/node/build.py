@@ -35,7 +35,7 @@ from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.settings import Settings
 from wheelsched.cron import ZoneData
 from wheelsched.model import keys
-from wheelsched.model.formats import OLDEST_SERVED, offered_format
+from wheelsched.model.formats import OLDEST_SERVED, format_max_problem, offered_format
 from wheelsched.node.canaries import CanaryRunner
 from wheelsched.node.clock_skew_check import ClockSkewMonitor
 from wheelsched.node.components import ArchiveLine, NodeComponents, PeerNetworkHooks
@@ -356,6 +356,8 @@ def _served_format(store: Store) -> int:
 
 
 def _check_format(store: Store, settings: Settings) -> None:
+    if problem := format_max_problem(settings):  # the settings of a test node have not been through `load_settings`
+        raise ValueError(problem)
     if (found := directory_format(store)) > offered_format(settings):
         raise DataDirectoryUnusable(
             f"the data of {settings.node.id} already has format {found}, but cluster.format_max is {settings.cluster.format_max}; "

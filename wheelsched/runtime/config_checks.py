@@ -11,7 +11,7 @@ from wheelsched.core.settings import AuthSettings, Settings, peer_listener, raft
 from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, read_bytes
 from wheelsched.core.tokens import tokens_of
 from wheelsched.core.urls import check_store_url
-from wheelsched.model.formats import OLDEST_SERVED
+from wheelsched.model.formats import format_max_problem
 from wheelsched.runtime.tls import client_port_context
 
 
@@ -161,12 +161,8 @@ def _cluster_contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
             "cluster.standby_lag_max_s",
             f"cluster.standby_lag_max_s {cluster.standby_lag_max_s} is shorter than an ordinary delay; use 5 to 3,600, or 0 for no limit",
         )
-    if 0 < cluster.format_max < OLDEST_SERVED:
-        yield (
-            "cluster.format_max",
-            f"cluster.format_max is {cluster.format_max}, but this release serves data format {OLDEST_SERVED} and later; remove the "
-            f"setting or set it to {OLDEST_SERVED}, and restart all nodes together",
-        )
+    if problem := format_max_problem(settings):
+        yield "cluster.format_max", problem
     if not cluster.nodes:
         return
     ids = [node.id for node in cluster.nodes]

@@ -11,11 +11,14 @@ from msgspec.structs import replace
 from tests.harness.cluster import open_test_cluster
 from tests.harness.socket_cluster import SocketCluster, all_there, create, in_memory, is_settled, member
 from tests.support.builders import EngineGroup
+from wheelsched.core.settings import SettingsError
 from wheelsched.model import keys
 from wheelsched.model.commands import ChangeMembers, RaiseFormat
-from wheelsched.model.formats import NEWEST_FORMAT
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.node.format_upgrade import OFFERED
+from wheelsched.runtime.config import load_settings
 from wheelsched.store.format import directory_format
+from wheelsched.testing import TestNode
 
 pytestmark = pytest.mark.virtual_time
 PREVIOUS = NEWEST_FORMAT - 1
@@ -41,6 +44,14 @@ async def test_a_new_cluster_and_a_cluster_with_a_cap():
         async with open_test_cluster(cluster={"group_count": 4, "format_max": format_max}) as cluster:
             await asyncio.sleep(5)
             assert [formats_of(cluster.face(node)) for node in cluster.nodes] == [{expected}] * 3
+
+
+async def test_a_format_max_that_is_not_served_is_rejected_in_a_file_and_by_a_test_node():
+    remedy = f"remove the setting or set it to {OLDEST_SERVED}"
+    with pytest.raises(SettingsError, match=remedy):
+        load_settings(None, overrides={"cluster.format_max": OLDEST_SERVED - 1})
+    with pytest.raises(ValueError, match=remedy):
+        await TestNode(settings={"cluster": {"format_max": OLDEST_SERVED - 1}}).open()
 
 
 async def switch_with_a_crash(step, role):
