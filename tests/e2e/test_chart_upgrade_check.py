@@ -15,7 +15,7 @@ from tests.harness.charts import rendered, the
 from tests.harness.releases import ROLLING_RELEASES, release_tree
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.tokens import new_token
-from wheelsched.model.formats import NEWEST_FORMAT
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 
 BAD_BACKUPS = {"backups": {"url": "file:///backups", "keepSeconds": "30d"}}
 PODS = ("wheelsched-0", "wheelsched-1", "wheelsched-2")
@@ -141,7 +141,7 @@ def test_a_cluster_that_does_not_respond_is_a_warning(problems, capsys):
     [
         ({}, setting("cluster.name", "other"), "set cluster.name to wheelsched"),
         ({}, {"env": [{"name": "WHEELSCHED_CLUSTER__GROUP_COUNT", "value": "8"}]}, "set cluster.group_count to 32"),
-        ({}, setting("cluster.format_max", 1), "remove cluster.format_max"),
+        ({}, setting("cluster.format_max", NEWEST_FORMAT - 1), "remove cluster.format_max"),
         ({}, setting("node.data_dir", "/tmp"), "keep node.data_dir"),
         ({}, setting("store.kind", "memory"), "and store.kind"),
         ({}, setting("http.port", 9000), "this http.port"),
@@ -218,6 +218,8 @@ def test_a_single_node_may_turn_on_tls_and_switch_to_restored_data(problems):
         ({"replicas": 1}, status(0), "a single node cannot open a cluster's data"),
         ({}, status(0, 1, 2, "1-p2"), "stop the members wheelsched-1-p2"),
         ({}, status(format=NEWEST_FORMAT + 1), "use a newer image"),
+        ({}, status(format=OLDEST_SERVED - 1), "first upgrade to release 0.9.0 without cluster.format_max, or stop all nodes"),
+        (setting("cluster.format_max", 6), status(format=6), f"remove cluster.format_max, or raise it to {OLDEST_SERVED}"),
         ({}, status(down=[1]), "these members are down: wheelsched-1"),
         ({}, status(0, 1, 2, "2/1", down=[2, "2/1"]), "these members are down"),
         ({}, status(down=[0, 2], leader=None), "these members are down"),
@@ -225,6 +227,18 @@ def test_a_single_node_may_turn_on_tls_and_switch_to_restored_data(problems):
 )
 def test_an_upgrade_that_endangers_the_present_members_is_rejected(problems, values, cluster, reason):
     assert reason in problems(values, cluster=cluster)
+
+
+def test_the_oldest_served_format_can_roll_and_one_pod_may_have_any_older_format(problems, capsys):
+    assert not problems(setting("cluster.format_max", OLDEST_SERVED), running={}, cluster=status(format=OLDEST_SERVED))
+    assert not problems({"replicas": 1}, cluster=status(0, id="", format=1))
+    assert not problems({"replicas": 1} | setting("cluster.processes", 2), cluster=status(0, "0-p2", format=1))
+    assert capsys.readouterr().out == ""
+
+
+def test_a_format_max_that_is_not_served_is_rejected_even_if_the_cluster_does_not_respond(problems):
+    found = problems(setting("cluster.format_max", OLDEST_SERVED - 1), cluster=Unavailable("the node is starting"), config_check=True)
+    assert "no node would start" in found and "cluster.format_max" in found
 
 
 def test_removed_and_joining_members_need_no_pod(problems):

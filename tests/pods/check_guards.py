@@ -2,6 +2,7 @@
 
 import json
 
+from tests.harness.releases import FORMAT_OF_RELEASE, RELEASES
 from tests.pods.installation import BAD_SETTING, VALUES, guide, wait_until
 from tests.pods.ledger import under_load
 
@@ -26,14 +27,16 @@ def test_adding_tls_is_rejected_and_works_with_a_restart(pods):
 def test_other_values_that_no_rollout_can_reach_are_rejected(pods):
     pods.kubectl("create secret generic groups --from-literal=count=8")
     variable = {"name": "WHEELSCHED_CLUSTER__GROUP_COUNT", "valueFrom": {"secretKeyRef": {"name": "groups", "key": "count"}}}
-    pods.install(settings={}, env=[variable])
+    # The last step goes back to the previous image, which must be able to read the data.
+    pods.install(settings={"cluster": {"format_max": FORMAT_OF_RELEASE[RELEASES[-1]]}}, env=[variable])
     pods.kubectl("create secret generic other --from-file=admin-token --from-literal=cluster-secret=$(wheelsched tokens new)")
     reasons = pods.rejection(
         "-f values.yaml --set secret=other,clusterDomain=wrong.local,settings.node.data_dir=/tmp,settings.http.port=9000"
     )
     assert all(value in reasons for value in ("cluster-secret;", "correct clusterDomain", "node.data_dir", "http.port")), reasons
-    reasons = pods.rejection("-f values.yaml --set-json env=[] --set settings.cluster.name=other,settings.cluster.format_max=1")
-    assert all(setting in reasons for setting in ("cluster.name", "cluster.group_count", "cluster.format_max")), reasons
+    reasons = pods.rejection("-f values.yaml --set-json env=[] --set settings.cluster.name=other")
+    assert all(setting in reasons for setting in ("cluster.name", "cluster.group_count")), reasons
+    assert "cluster.format_max" in pods.rejection("-f values.yaml --set settings.cluster.format_max=1")
     assert "warning:" not in pods.upgrade("-f values.yaml --set image.tag=previous 2>&1")
 
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from .configuration import Configuration
 from .member_checks import check_members_stay, rollout_blockers
 from .peer_checks import check_certificate, check_cluster_secret, check_data_location, check_domain, check_tls_mode
-from .startup_checks import check_listeners, check_settings, check_stored_data
+from .startup_checks import check_format, check_listeners, check_settings, check_stored_data
 
 # An election or a burst of writes should not fail the upgrade.
 CHECK_COUNT: Final = 4
@@ -53,6 +53,7 @@ def check_cluster(new: Configuration, running: Configuration | None, ready_count
     cluster = fetch_cluster()
     yield from run_check("the members' pods", check_members_stay(new, cluster))
     yield from run_check("the stored data", check_stored_data(new, running, cluster))
+    yield from run_check("the data format", check_format(new, cluster))
     if ready_count == 0 and not any(group["leader"] for group in cluster["groups"]):
         return  # the cluster is down already, and this upgrade may be the repair
     for _ in range(CHECK_COUNT - 1):

@@ -61,7 +61,6 @@ def check_listeners(new: Configuration, running: Configuration | None, probe: di
 
 def check_stored_data(new: Configuration, running: Configuration | None, cluster: dict[str, Any]) -> Iterator[str]:
     """Check what a node compares with its data directory at startup."""
-    from wheelsched.model.formats import NEWEST_FORMAT
 
     if new.data_location == "memory" or (running and running.data_location != new.data_location):
         raise CannotTell(f"the nodes will leave their present data, and use whatever is in {new.data_location}")
@@ -72,8 +71,20 @@ def check_stored_data(new: Configuration, running: Configuration | None, cluster
         yield f"the data has {group_count} groups, which only a restore can change; set cluster.group_count to {group_count}"
     if cluster["id"] and not new.first_peer_address and int(new["cluster.processes"] or 1) == 1:
         yield "a single node cannot open a cluster's data; keep replicas and cluster.processes, or restore a backup into a new release"
-    stored_format = cluster["format"]
-    if 0 < int(new["cluster.format_max"] or 0) < stored_format:
-        yield f"the data already has format {stored_format}; remove cluster.format_max, or raise it to {stored_format}"
+
+
+def check_format(new: Configuration, cluster: dict[str, Any]) -> Iterator[str]:
+    """Check that the new nodes can serve the data's format, and can run beside the present ones."""
+    from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+
+    stored_format = cluster.get("format", 1)  # release 0.1 does not report it
+    needed = max(stored_format, OLDEST_SERVED)
+    if 0 < int(new["cluster.format_max"] or 0) < needed:
+        yield f"the nodes need format {needed} to serve this data; remove cluster.format_max, or raise it to {needed}"
     if stored_format > NEWEST_FORMAT:
         yield f"the data has format {stored_format}, which this image cannot read; use a newer image, or restore an earlier backup"
+    if stored_format < OLDEST_SERVED and new.replicas > 1 and cluster["id"]:
+        yield (
+            f"the cluster uses format {stored_format}, but a rollout to this image needs format {OLDEST_SERVED}; first upgrade to release "
+            "0.9.0 without cluster.format_max, or stop all nodes together: upgrade with --no-hooks, and then delete all pods at once"
+        )
