@@ -29,7 +29,7 @@ from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, percentile,
 from benchmarks.harness.served import built_tree
 from benchmarks.scenarios.consoles import send
 from tests.harness.process import NodeProcess
-from tests.harness.releases import FORMAT_OF_RELEASE, release_tree
+from tests.harness.releases import release_tree
 
 RELEASE = "66ac82d8"
 QUEUE_COUNT, TASK_COUNT, BATCH_JOBS = 5, 20, 100
@@ -42,8 +42,8 @@ _SETTINGS["store.block_cache_mib"] = 16
 
 
 @contextmanager
-def serving(data: Path, tree: Path, **settings: object) -> Iterator[NodeProcess]:
-    node = NodeProcess(data, settings=_SETTINGS | settings)
+def serving(data: Path, tree: Path) -> Iterator[NodeProcess]:
+    node = NodeProcess(data, settings=_SETTINGS)
     node.release = tree
     try:
         node.start(300)
@@ -120,14 +120,14 @@ async def fill(node: NodeProcess, job_count: int) -> str:
     return since
 
 
-def filled(folder: Path, job_count: int) -> str:
-    """Fill `folder/data` in the release's format unless that has been done, and return when its last day begins."""
+def filled(folder: Path, job_count: int, release: Path) -> str:
+    """Let the release fill `folder/data` unless that has been done, and return when its last day begins."""
     marker = folder / f"last-day-of-{job_count}"
     if not marker.exists():
         if (folder / "data").exists():
             raise BenchmarkFailed(f"{folder} has data of another size or of an interrupted run; delete it, or choose another folder")
         folder.mkdir(parents=True, exist_ok=True)
-        with serving(folder / "data", ROOT, **{"cluster.format_max": FORMAT_OF_RELEASE[RELEASE]}) as node:
+        with serving(folder / "data", release) as node:
             since = run_loop(fill(node, job_count))
             wait_until_quiet(node)
             node.terminate(300)
@@ -201,10 +201,10 @@ async def beside_searches(node: NodeProcess, seconds: float) -> list[Figure]:
     ]
 
 
-def measure(data: Path, scratch: Path, since: str, seconds: float) -> list[Figure]:
+def measure(data: Path, scratch: Path, release: Path, since: str, seconds: float) -> list[Figure]:
     day, task = {"queue": "q0", "from": since}, {"label": "task:shop.task_0"}
     with serving(copy_of(data, scratch / "new"), ROOT) as new:
-        with serving(copy_of(data, scratch / "old"), compiled_release(scratch / "release")) as old:
+        with serving(copy_of(data, scratch / "old"), release) as old:
             wait_until_quiet(new)
             wait_until_quiet(old)
             label_ms, search_ms = run_loop(cpu_ms([(old, day | {"label": f"customer:{CUSTOMER}"}), (new, day | {"payload": CUSTOMER})], 1))
@@ -230,10 +230,11 @@ def main() -> int:
     given = parser.parse_args()
     with temporary_directory() as scratch:
         folder = (given.data or scratch).resolve()
-        since = filled(folder, given.jobs)
+        release = compiled_release(scratch / "release")
+        since = filled(folder, given.jobs, release)
         if given.fill_only:
             return 0
-        figures = measure(folder / "data", scratch, since, given.seconds)
+        figures = measure(folder / "data", scratch, release, since, given.seconds)
     return report(f"searching {given.jobs:,} finished jobs", figures, check=given.check)
 
 

@@ -1,8 +1,5 @@
 """Real nodes follow a receiver that has moved."""
 
-import os
-import subprocess
-import sys
 import time
 from collections import defaultdict
 
@@ -11,7 +8,6 @@ from http_calls import Http, wait_until
 
 from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
-from tests.harness.releases import release_tree
 from tests.support.receivers import answer
 from tests.support.threaded_servers import https_server
 from wheelsched.client import Client, NewJob
@@ -92,42 +88,3 @@ def test_one_update_moves_all_waiting_jobs_in_key_order(cluster, tmp_path, count
                 client.jobs.create_many([NewJob(queue="q", **options) for _ in range(crowd)])
                 wait_until(lambda: len(new.received) >= crowd, timeout_s=90, every_s=0.2)
                 assert not idle.connections
-
-
-@pytest.mark.soak
-def test_a_mixed_cluster_rejects_rules(cluster):
-    cluster.nodes["n3"].release = release_tree("0e3c9c55")
-    cluster.start()
-    for name, statuses in (("n1", {503}), ("n2", {503}), ("n3", {400, 503})):
-        with Http(cluster.nodes[name].url) as http:
-            assert http.call("PUT", "/v1/queues/q", {"callback_rewrites": RULES}).status in statuses
-            assert http.call("PUT", "/v1/queues/q", {"lease_s": 9}).status == 200
-
-
-EARLIER_PROGRAM = """
-import sys, threading, wheelsched
-from wheelsched.cli import main
-from wheelsched.worker import App
-
-assert wheelsched.__version__ == "0.5.0"
-app = App(sys.argv[-1])
-
-@app.function("q", max_concurrency_per_key=2)
-def work() -> None:
-    pass
-
-(worker := threading.Thread(target=app.run, daemon=True)).start()
-work.wait_blocking(work.delay(), timeout_s=60)
-app.stop()
-worker.join()
-main()
-"""
-
-
-def test_the_previous_release_s_worker_and_command_line_keep_the_rules(node, tmp_path):
-    with Client(node.url) as client:
-        client.queues.set("q", callback_rewrites=RULES)
-        command = [sys.executable, "-c", EARLIER_PROGRAM, "queues", "set", "q", "--lease", "9", "--url", node.url]
-        subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(release_tree("0e3c9c55"))}, check=True, timeout=120)
-        settings = client.queues.get("q").settings
-    assert (settings.max_concurrency_per_key, settings.lease_s, list(settings.callback_rewrites)) == (2, 9, RULES)

@@ -9,6 +9,7 @@ from sdk.conformance.proxy import Effect
 from tests.harness.celery_proxy import running_proxy
 from tests.harness.celery_workers import WAIT_S, Shop, broker_url, frozen, get, jobs_of, wait_for, wait_for_job
 from tests.harness.process import NodeProcess
+from tests.harness.releases import RELEASES
 from wheelsched.client import Client
 from wheelsched.core.names import valid_name
 
@@ -200,9 +201,9 @@ def test_a_cold_shutdown_of_the_solo_pool_returns_an_acks_late_task(shop, client
     assert wait_for(lambda: {job.status for job in jobs_of(client, second)} - {"RUNNING", "RETRYING"}) == {"QUEUED"}
 
 
-def test_a_worker_of_an_earlier_release_runs_each_task_once(make_node, tmp_path):
+def test_a_worker_of_the_last_release_runs_each_task_once(make_node, tmp_path):
     node = make_node()
-    with Shop(broker_url(node.start()), tmp_path, release="7d1717f1") as shop, Client(node.url) as client:
+    with Shop(broker_url(node.start()), tmp_path, release=RELEASES[-1]) as shop, Client(node.url) as client:
         names = [f"t{number}" for number in range(30)]
         group([shop.app.tasks["mark"].s(name) for name in names], app=shop.app).delay()
         shop.start_worker()

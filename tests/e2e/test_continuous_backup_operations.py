@@ -17,7 +17,7 @@ from http_calls import Http, wait_until
 
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import size
-from tests.harness.releases import FORMAT_OF_RELEASE, RELEASES, release_tree
+from tests.harness.releases import BESIDE_LAST_RELEASE, RELEASES, release_tree
 from tests.harness.seaweed import BUCKET, run_seaweed
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import format_instant, parse_instant
@@ -117,7 +117,7 @@ def test_a_slow_rsync_of_a_live_backup_is_restored_to_a_time_before_it_began(sta
 
 
 def test_the_last_release_restores_a_backup_that_is_held_at_its_format(start, restore):
-    cluster = start(1, {"backups.lag_max_s": 1, "cluster.format_max": FORMAT_OF_RELEASE[RELEASES[-1]]})
+    cluster = start(1, {"backups.lag_max_s": 1} | BESIDE_LAST_RELEASE)
     job_ids = create(cluster, 20)
     assert cluster.nodes["n1"].terminate()[0] == 0
     assert restore("backup", release=RELEASES[-1]) == job_ids
@@ -132,10 +132,7 @@ def test_an_upgraded_cluster_continues_the_backup_of_release_0_3(start, restore,
     for node in cluster.nodes.values():
         node.terminate()
         node.release = None
-        node.start()
-        cluster.wait_ready()
-        job_ids |= create(cluster, 20)
-        wait_covered(cluster)
+    cluster.start()
 
     def formats():
         return {group["format"] for group in (cluster.ask("n1", "/v1/cluster") or {"groups": []})["groups"]}

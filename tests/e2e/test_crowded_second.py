@@ -15,7 +15,7 @@ from http_calls import Http, wait_until
 
 from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
-from tests.harness.releases import release_tree
+from tests.harness.releases import BESIDE_LAST_RELEASE, RELEASES, release_tree
 from wheelsched.core.instants import format_instant
 
 
@@ -59,9 +59,9 @@ def running(folder, size, older=()):
     (secrets := folder / "secrets" / "default" / "127.0.0.1").mkdir(parents=True)
     shutil.copy(authority.ca_file, secrets)
     settings = {"executor.allow_networks": '["127.0.0.0/8"]', "executor.secrets_dir": folder / "secrets"}
-    cluster = ClusterProcesses(folder, size, group_count=4, settings=settings)
+    cluster = ClusterProcesses(folder, size, group_count=4, settings=settings | (BESIDE_LAST_RELEASE if older else {}))
     for name in older:
-        cluster.nodes[name].release = release_tree("7d1717f1")
+        cluster.nodes[name].release = release_tree(RELEASES[-1])
     with Receiver(authority.issue("receiver", "IP:127.0.0.1")) as receiver:
         Thread(target=receiver.serve_forever, args=(0.01,), daemon=True).start()
         try:

@@ -14,7 +14,7 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.machines import Machines
 from tests.harness.objects import out_of_reach
 from tests.harness.process import NodeProcess
-from tests.harness.releases import release_tree
+from tests.harness.releases import FORMAT_OF_RELEASE, release_tree
 from tests.support.markers import files_with, new_marker
 from wheelsched.client import Client, NewJob
 
@@ -144,7 +144,7 @@ def restored_from(bucket, folder):
 
 
 def test_a_deleted_tenant_leaves_every_file_of_three_nodes_despite_a_kill_and_the_previous_release_opens_them(tmp_path):
-    with running(ClusterProcesses(tmp_path, group_count=4)) as cluster:
+    with running(ClusterProcesses(tmp_path, group_count=4, settings={"cluster.format_max": FORMAT_OF_RELEASE[RELEASE]})) as cluster:
         url, folders = cluster.nodes["n1"].url, [node.data_dir for node in cluster.nodes.values()]
         add_customer(url)
         assert compact(url) == {}  # moves the rows to compressed files, where the markers must still be found

@@ -13,20 +13,18 @@ import pytest
 
 from tests.formats.story import Caller
 from tests.harness.cluster_process import ClusterProcesses
-from tests.harness.releases import release_tree
+from tests.harness.releases import BESIDE_LAST_RELEASE, RELEASES, release_tree
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
-from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.store.rocks import RocksStore
 from wheelsched.store.sorted_loader import SortedLoader
 
 # Short logs and small files. `KILL_AT=method:n` kills the node just before the nth call of that method.
 PATCH = """
-import dataclasses, functools, itertools, os
+import functools, itertools, os
 from wheelsched.node import build
 wanted = dict(compact_entries=8, keep_entries=8, file_snapshot_bytes_min=0, file_row_bytes=30_000)
-known = {field.name for field in dataclasses.fields(build.RaftReplicaSettings)}
-build.RaftReplicaSettings = functools.partial(build.RaftReplicaSettings, **{key: wanted[key] for key in known & wanted.keys()})
+build.RaftReplicaSettings = functools.partial(build.RaftReplicaSettings, **wanted)
 if point := os.environ.get("KILL_AT"):
     from wheelsched.store.raftlog import RaftLog
     from wheelsched.store.rocks_files import RocksFileArea
@@ -98,7 +96,6 @@ def run_until_killed(node, point):
 
 def test_a_copy_survives_kills_of_the_receiver_and_the_sender_at_each_stage(cluster):
     cluster.start()
-    cluster.wait("the format has switched", lambda: {group["format"] for group in view(cluster, "n1")["groups"]} == {NEWEST_FORMAT})
     create_jobs(cluster, "n1", range(200))
     wait_caught_up(cluster, "n1")
     receiver = cluster.nodes["n3"]
@@ -126,8 +123,10 @@ def test_a_copy_survives_kills_of_the_receiver_and_the_sender_at_each_stage(clus
 def test_groups_are_copied_between_releases(cluster, old_nodes, tmp_path):
     (tmp_path / "site").mkdir()
     (tmp_path / "site/sitecustomize.py").write_text(SITE)
+    for node in cluster.nodes.values():
+        node.settings |= BESIDE_LAST_RELEASE
     for name in old_nodes:
-        cluster.nodes[name].release = release_tree("489d8e74")
+        cluster.nodes[name].release = release_tree(RELEASES[-1])
         cluster.nodes[name].environment = {"PYTHONPATH": str(tmp_path / "site")}
     cluster.start()
     cluster.nodes["n3"].kill()
@@ -162,7 +161,7 @@ def test_the_previous_release_reads_blob_files_and_ingested_tables(tmp_path):
         store.write({}, [(keys.RAFT_LOG, b"", keys.log_key(0, 500))])
     assert list(tmp_path.glob("db/*.blob"))
 
-    environment = os.environ | {"PYTHONPATH": str(release_tree("489d8e74"))}
+    environment = os.environ | {"PYTHONPATH": str(release_tree(RELEASES[-1]))}
     printed = subprocess.check_output([sys.executable, "-P", "-c", READ_ALL, tmp_path], env=environment)
     expected = list(rows.items())
     assert int(printed) == zlib.crc32(repr([expected[500:], expected, expected, expected]).encode())

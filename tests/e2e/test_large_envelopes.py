@@ -11,7 +11,7 @@ import yaml
 from tests.formats.story import Caller
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import NodeProcess
-from tests.harness.releases import ROOT, release_tree
+from tests.harness.releases import BESIDE_LAST_RELEASE, RELEASES, ROOT, release_tree
 from tests.harness.serving import ServedNode, serving
 from wheelsched.client import Client
 from wheelsched.core.limits import CLAIM_JOBS_MAX, PAYLOAD_BYTES_DEFAULT, PAYLOAD_BYTES_MAX
@@ -38,9 +38,9 @@ async def test_only_an_envelope_gets_the_higher_limit(limit, most):
 
 @pytest.mark.blocking_allowed
 @pytest.mark.timeout(600)
-def test_a_full_claim_of_the_largest_envelopes_is_served_and_restored_beside_a_node_of_0_6(tmp_path):
-    old, value = release_tree("66ac82d8"), envelope(2 * PAYLOAD_BYTES_DEFAULT)
-    settings = {"cluster.format_max": 6, "backups.url": (tmp_path / "continuous").as_uri(), "scheduler.loop_lag_max_ms": 60_000}
+def test_a_full_claim_of_the_largest_envelopes_is_served_and_restored_beside_the_last_release(tmp_path):
+    old, value = release_tree(RELEASES[-1]), envelope(2 * PAYLOAD_BYTES_DEFAULT)
+    settings = BESIDE_LAST_RELEASE | {"backups.url": (tmp_path / "continuous").as_uri(), "scheduler.loop_lag_max_ms": 60_000}
     cluster = ClusterProcesses(tmp_path / "cluster", 3, group_count=1, settings=settings)
 
     def check_results(url):
@@ -55,7 +55,7 @@ def test_a_full_claim_of_the_largest_envelopes_is_served_and_restored_beside_a_n
         for job in new.claim("q", CLAIM_JOBS_MAX):
             new.ok("POST", f"/v1/attempts/{job['lease_token']}:checkpoint", {"state": value})
             new.end(job, "retryable_failure", retry_after_s=0)
-        # Only a new node accepts such values, so n3 goes back to the old release now, as in a rollback.
+        # n3 goes back to the last release, as in a rollback.
         cluster.nodes["n3"].terminate()
         cluster.nodes["n3"].release = old
         jobs = Caller(cluster.nodes["n3"].start()).claim("q", CLAIM_JOBS_MAX)

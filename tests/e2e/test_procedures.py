@@ -14,7 +14,7 @@ from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.links import free_ports
 from tests.harness.machines import Machines
-from tests.harness.releases import release_tree
+from tests.harness.releases import BESIDE_LAST_RELEASE, RELEASES, release_tree
 from tests.harness.risks import placement_risks
 from tests.support import operations
 from tests.support.operations import restart, voter_counts, wait_settled
@@ -187,12 +187,12 @@ def test_the_secret_is_rotated_and_tls_is_turned_on(make_cluster, tmp_path):
 def test_nodes_in_different_steps_of_a_rotation_and_of_the_previous_release_connect(make_cluster, tmp_path):
     (tmp_path / "old").write_text("the old secret of the cluster")
     (tmp_path / "new").write_text("the new secret of the cluster")
-    cluster = make_cluster(3, settings={"cluster.secret_file": tmp_path / "old"})
+    cluster = make_cluster(3, settings={"cluster.secret_file": tmp_path / "old"} | BESIDE_LAST_RELEASE)
     authority = Authority(tmp_path)
     for name in ("n1", "n2"):
         cluster.nodes[name].settings |= operations.tls_settings(authority, name)
         cluster.nodes[name].settings |= {"cluster.tls.mode": "accept", "cluster.extra_secret_file": tmp_path / "new"}
-    cluster.nodes["n3"].release = release_tree("489d8e74")
+    cluster.nodes["n3"].release = release_tree(RELEASES[-1])
     cluster.start()
     wait_settled(cluster, "n3")
     cluster.nodes["n3"].kill()

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.harness.cluster_process import ClusterProcesses
-from tests.harness.releases import ROOT, release_tree
+from tests.harness.releases import FORMAT_OF_RELEASE, ROOT, release_tree
 from wheelsched.client import Client, NewJob
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
@@ -27,7 +27,9 @@ def charge(job):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    cluster = ClusterProcesses(tmp_path_factory.mktemp("cluster"), group_count=4)
+    cluster = ClusterProcesses(
+        tmp_path_factory.mktemp("cluster"), group_count=4, settings={"cluster.format_max": FORMAT_OF_RELEASE[RELEASE]}
+    )
     cluster.nodes["n3"].release = release_tree(RELEASE)
     try:
         cluster.start()

@@ -1,4 +1,4 @@
-"""A real node with a frozen callback process, in a cluster that also has a node of a release that knows nothing of health."""
+"""A real node with a frozen callback process, in a cluster that also has a node of the last release."""
 
 import os
 import signal
@@ -8,14 +8,14 @@ import pytest
 
 from tests.formats.story import Caller
 from tests.harness.cluster_process import ClusterProcesses
-from tests.harness.releases import release_tree
+from tests.harness.releases import BESIDE_LAST_RELEASE, RELEASES, release_tree
 from wheelsched.worker.host.system import children
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    cluster = ClusterProcesses(tmp_path, group_count=1)
-    cluster.nodes["n1"].release = release_tree("7bbb9fb4")
+    cluster = ClusterProcesses(tmp_path, group_count=1, settings=BESIDE_LAST_RELEASE)
+    cluster.nodes["n1"].release = release_tree(RELEASES[-1])
     try:
         cluster.start()
         yield cluster

@@ -31,6 +31,8 @@ FORMAT_OF_RELEASE: Final = {
 RELEASES: Final = tuple(FORMAT_OF_RELEASE)
 # These can run beside today's code in one cluster.
 ROLLING_RELEASES: Final = tuple(commit for commit, version in FORMAT_OF_RELEASE.items() if version >= OLDEST_SERVED)
+# The nodes that found a cluster must offer the same format, so today's nodes need these settings beside those of the last release.
+BESIDE_LAST_RELEASE: Final = {"cluster.format_max": FORMAT_OF_RELEASE[RELEASES[-1]]}
 
 
 def release_tree(commit: str) -> Path:

@@ -7,7 +7,7 @@ import pytest
 
 from tests.harness.callers import Callers
 from tests.harness.node import START_MS, open_test_node
-from tests.harness.upgraded_node import upgraded_node
+from tests.harness.upgraded_node import run_on_release, upgraded_node
 from wheelsched.client import NewJob
 from wheelsched.core.instants import format_instant
 
@@ -40,11 +40,11 @@ async def create_late(node, number, ago_s, **fields):
     return await post(node, "/v1/jobs", job | fields)
 
 
-async def run_due(node, outcome="succeeded", shown=lambda job: job["payload"]):
+async def run_due(node, outcome="succeeded"):
     """Run jobs until none can be claimed, and return their payloads."""
     ran = []
     while jobs := (await post(node, "/v1/queues/q:claim", {}))["jobs"]:
-        ran.append(shown(jobs[0]))
+        ran.append(jobs[0]["payload"])
         await post(node, f"/v1/attempts/{jobs[0]['lease_token']}:complete", {"outcome": outcome})
     return ran
 
@@ -208,38 +208,38 @@ async def test_dead_letters_stay_in_order_if_the_clock_went_back_between_them(no
     assert [job.payload for job in await node.client.jobs.list(queue="q", status="DEAD")] == [0, 1]
 
 
-async def create_with_every_kind_of_time(node, is_ordered, requested_at):
-    """Create the same jobs however often it is called, and return their payloads, times and idempotency keys."""
+async def history(node, is_ordered, requested_at, is_run=True):
+    """Create jobs with every kind of time, unless they exist. With `is_run`, run them and a later one, and return what handlers saw."""
     await node.client.queues.set("q", ordered_keys=is_ordered, max_concurrency_per_key=1)
     job = {"queue": "q", "job_key": "k"}
-    batches = []
     for number in range(3):
-        batches.append({"jobs": [job | {"payload": number, "idempotency_key": f"spread-{number}"}], "spread_s": 20})
-        batches.append({"jobs": [job | {"payload": 10 + number, "idempotency_key": f"window-{number}", "window_s": 20}]})
-    batches.append({"jobs": [job | {"payload": 20, "idempotency_key": "late", "start_deadline_s": 600, "requested_at": requested_at}]})
-    for batch in batches:
-        await node.client.request("POST", "/v1/jobs:batch", batch)
-    listed = json.loads(await node.client.request("GET", "/v1/jobs", query={"queue": "q", "view": "full"}))["jobs"]
-    return [(job["payload"], job["fire_at"], job["idempotency_key"]) for job in listed]
+        spread = job | {"payload": number, "idempotency_key": f"spread-{number}"}
+        await node.client.request("POST", "/v1/jobs:batch", {"jobs": [spread], "spread_s": 20})
+        await node.client.jobs.create("q", 10 + number, job_key="k", window_s=20, idempotency_key=f"window-{number}")
+    late = job | {"payload": 20, "idempotency_key": "late", "start_deadline_s": 600, "requested_at": requested_at}
+    await node.client.request("POST", "/v1/jobs:batch", {"jobs": [late]})
+    if not is_run:
+        return None
+    await node.advance(s=30)
+    await node.client.jobs.create("q", 30, job_key="k", idempotency_key="last")
+    seen = []
+    while jobs := json.loads(await node.client.request("POST", "/v1/queues/q:claim", {}))["jobs"]:
+        seen.append((jobs[0]["payload"], jobs[0]["fire_at"], jobs[0]["idempotency_key"]))
+        await node.client.complete(jobs[0]["lease_token"])
+    assert len(seen) == 8, seen
+    return seen
 
 
 ONE_GROUP = {"cluster": {"group_count": 1}}
 REQUESTED_AT = format_instant(START_MS - 5_000)
 
 
-async def test_jobs_of_format_5_keep_their_order_times_and_idempotency_keys_through_the_upgrade():
-    async with open_test_node(settings=ONE_GROUP) as node:
-        today = await create_with_every_kind_of_time(node, True, REQUESTED_AT)
-    async with upgraded_node(5, create_with_every_kind_of_time, True, REQUESTED_AT, settings=ONE_GROUP) as (node, before):
-        assert await create_with_every_kind_of_time(node, True, REQUESTED_AT) == before != today
-        await node.advance(s=30)
-        await create(node, [30], idempotency_key="last")
-        *seen, last = await run_due(node, shown=lambda job: (job["payload"], job["fire_at"], job["idempotency_key"]))
-        assert (seen, len(seen), last[0]) == (before, 7, 30)
+async def test_jobs_of_format_5_keep_their_order_times_and_idempotency_keys_through_the_upgrade(node):
+    *_, in_format_5 = await run_on_release(5, history, True, REQUESTED_AT, settings=ONE_GROUP)
+    async with upgraded_node(5, history, True, REQUESTED_AT, False, settings=ONE_GROUP) as (upgraded, _):
+        assert await history(upgraded, True, REQUESTED_AT) == in_format_5 != await history(node, True, REQUESTED_AT)
 
 
-async def test_other_queues_keep_their_times():
-    async with open_test_node(settings=ONE_GROUP) as node:
-        today = await create_with_every_kind_of_time(node, False, REQUESTED_AT)
-    async with upgraded_node(5, create_with_every_kind_of_time, False, REQUESTED_AT, settings=ONE_GROUP) as (_, before):
-        assert today == before
+async def test_other_queues_keep_their_times(node):
+    *_, in_format_5 = await run_on_release(5, history, False, REQUESTED_AT, settings=ONE_GROUP)
+    assert await history(node, False, REQUESTED_AT) == in_format_5

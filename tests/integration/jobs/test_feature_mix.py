@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 
 import pytest
 
+from tests.harness.releases import ROOT, release_tree
 from tests.sim.feature_mix.__main__ import run_seed
 from wheelsched.core.schemas.jobs import JobCreate
 
@@ -64,7 +66,9 @@ def test_the_compiled_and_the_python_code_tell_the_same_story(node_count: int) -
 
 @pytest.mark.soak
 @pytest.mark.slow
-def test_the_model_finds_the_faults_of_format_2() -> None:
+def test_the_model_finds_the_faults_of_format_2(tmp_path) -> None:
+    shutil.copytree(ROOT / "tests", tmp_path / "tests")
+    (tmp_path / "wheelsched").symlink_to(release_tree("eba6943a") / "wheelsched")  # the last release that serves format 2
     left = {
         "a job gets the whole of its start deadline",
         "a throttle respects the backoff",
@@ -74,6 +78,9 @@ def test_the_model_finds_the_faults_of_format_2() -> None:
         "a running flow keeps its results",
     }
     for seed in range(20):  # a new feature changes every script, so do not depend on one seed
-        if not (left := left - run_seed(seed, format_max=2).broken.keys()):
+        command = [sys.executable, "-m", "tests.sim.feature_mix", f"--seed={seed}", "--seeds=1", "--nodes=1", "--format-max=2"]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+        assert "1 seeds, " in done.stderr, done.stderr
+        if not (left := {promise for promise in left if f"seed {seed}: {promise}: " not in done.stdout}):
             break
     assert left == set()

@@ -14,8 +14,10 @@ from typing import Any
 import pytest
 
 from tests.harness.node import START_MS, DirectNode, make_settings, open_test_node
+from tests.harness.upgraded_node import run_on_release
 from tests.support.backups import back_up, restored_node, state_rows
 from wheelsched.core.errors import InvalidRequest, NotLeader, StaleLease, Unavailable
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.keys import META_GROUP, STATE_FAMILIES
 from wheelsched.model.states import Outcome
 from wheelsched.model.tenants import Scope, TenantRow
@@ -494,17 +496,24 @@ async def test_a_tenant_deleted_during_a_backup_is_wiped_after_a_restore(
             assert (await node.node.schedules.read(node.tenant, "schedule") is not None) == count
 
 
+async def back_up_one_job(node, folder):
+    await node.client.request("POST", "/v1/jobs", {"queue": "default"})
+    await node.while_running(node.node.backups.take(folder))
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("format_max", [2, 3])
-async def test_every_restore_mints_higher_tokens_than_all_earlier_ones(tmp_path: Path, format_max: int, monkeypatch) -> None:
-    monkeypatch.setattr("wheelsched.node.components.offered_format", lambda _settings: format_max)
-    async with open_test_node() as node:
-        await node.create()
-        await back_up(node, tmp_path / "older")
+@pytest.mark.parametrize("older_format", [2, 3, NEWEST_FORMAT])
+async def test_every_restore_mints_higher_tokens_than_all_earlier_ones(tmp_path: Path, older_format: int) -> None:
+    if older_format == NEWEST_FORMAT:
+        async with open_test_node() as node:
+            await back_up_one_job(node, str(tmp_path / "older"))
+    else:
+        await run_on_release(older_format, back_up_one_job, str(tmp_path / "older"))
+    assert verify(tmp_path / "older")[0].format == older_format
     async with restored_node(tmp_path / "older", now_ms=START_MS + 60_000) as restored:
         for _ in range(20):
             await restored.create("other")
-        assert (await back_up(restored, tmp_path / "newer")).format == format_max
+        await back_up(restored, tmp_path / "newer")
         leases = [*await restored.claim()]
     for minute, backup in enumerate(("newer", "newer", "older"), 2):
         async with restored_node(tmp_path / backup, now_ms=START_MS + minute * 60_000) as again:

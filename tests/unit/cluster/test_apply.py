@@ -71,14 +71,15 @@ async def test_what_arrives_during_a_sync_is_the_next_entry() -> None:
     group = await Group.open(store, VirtualClock(START_MS))
     running = asyncio.ensure_future(group.replicas.run())
     await group.replicas.propose(0, a_create(0)).future
+    before = group.replicas.entry_count
     store.gate.clear()
     batches = [group.replicas.propose(0, a_create(1))]
-    while group.replicas.entry_count < 2:  # noqa: ASYNC110  # each turn of the loop goes on
+    while group.replicas.entry_count == before:  # noqa: ASYNC110  # each turn of the loop goes on
         await asyncio.sleep(0)
     batches += [group.replicas.propose(0, a_create(number)) for number in range(2, 60)]
     store.gate.set()
     await asyncio.gather(*(batch.future for batch in batches))
-    assert group.replicas.entry_count == 3
+    assert group.replicas.entry_count == before + 2
     assert group.created == [a_create(number).job_id for number in range(60)]
     group.replicas.stop()
     await running
@@ -88,10 +89,10 @@ async def test_a_large_batch_is_cut_into_entries_and_answered_in_order() -> None
     store = MemoryStore()
     group = await Group.open(store, VirtualClock(START_MS))
     running = asyncio.ensure_future(group.replicas.run())
-    count = 3 * ENTRY_COMMANDS_MAX + 1
+    before, count = group.replicas.entry_count, 3 * ENTRY_COMMANDS_MAX + 1
     replies = await group.replicas.propose_many([(0, a_create(number)) for number in range(count)]).future
     assert [reply.state.job_id for reply in replies if reply.state] == [a_create(number).job_id for number in range(count)]
-    assert group.replicas.entry_count == 4
+    assert group.replicas.entry_count == before + 4
     group.replicas.stop()
     await running
 

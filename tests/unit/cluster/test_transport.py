@@ -531,9 +531,9 @@ async def test_the_node_may_refuse_a_peer_of_another_incarnation() -> None:
 
 
 async def test_the_highest_common_version_is_spoken() -> None:
-    one, two = Node(1, versions=(1, 3)), Node(2, versions=(2, 4))
+    one, two = Node(1, versions=(11, 13)), Node(2, versions=(12, 14))
     async with running(one, two):
-        assert {wire.version for wire in one.transport._links} == {3}
+        assert {wire.version for wire in one.transport._links} == {13}
         one.transport.send(2, beats(1, 2, 0))
         assert await two.batches.get() == (1, beats(1, 2, 0))
 
@@ -766,8 +766,8 @@ async def test_who_says_nothing_is_sent_away_and_keeps_nobody_out() -> None:
 
 
 async def greet_by_hand(two: Node, number: int = 1, **identity: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, FrameReader]:
-    """A connection to a node, past the greeting, as a format 1 release would make it: from the wire format alone."""
-    identity = {"versions": (1, 1)} | identity
+    """A connection to a node, past the greeting, as the oldest supported release would make it: from the wire format alone."""
+    identity = {"versions": (OLDEST_SERVED, OLDEST_SERVED)} | identity
     reader, writer = await asyncio.open_connection("127.0.0.1", two.transport.port)
     frames = FrameReader()
     writer.write(encode_frame(FrameKind.HELLO, encode_body(hello_of(number, expects=two.number, **identity)), 1))
@@ -791,8 +791,8 @@ async def test_unknown_kinds_are_passed_over_and_counted() -> None:
         two.peers[1] = PeerAddress("n1", "127.0.0.1", 1)
         two.transport.set_peers(two.peers)
         _, writer, _ = await greet_by_hand(two)
-        writer.write(encode_frame(200, b"from the next release", 1))
-        writer.write(encode_frame(FrameKind.RAFT, encode_raft_batch(beats(1, 2, 0)), 1))
+        writer.write(encode_frame(200, b"from the next release", OLDEST_SERVED))
+        writer.write(encode_frame(FrameKind.RAFT, encode_raft_batch(beats(1, 2, 0)), OLDEST_SERVED))
         assert await two.batches.get() == (1, beats(1, 2, 0))
         assert two.transport.statistics().frames_unknown == 1
         writer.close()
@@ -805,7 +805,7 @@ async def test_another_version_than_agreed_ends_the_connection() -> None:
         two.peers[1] = PeerAddress("n1", "127.0.0.1", 1)
         two.transport.set_peers(two.peers)
         reader, writer, _ = await greet_by_hand(two)
-        writer.write(encode_frame(FrameKind.RAFT, encode_raft_batch(beats(1, 2, 0)), 2))
+        writer.write(encode_frame(FrameKind.RAFT, encode_raft_batch(beats(1, 2, 0)), OLDEST_SERVED + 1))
         with contextlib.suppress(OSError):
             assert await reader.read() == b""
         writer.close()
@@ -820,7 +820,9 @@ async def test_state_from_a_node_that_is_no_member_yet_is_not_taken(kind: FrameK
         two.transport.set_peers(two.peers)
         reader, writer, _ = await greet_by_hand(two, cluster_id=b"")
         writer.write(
-            encode_frame(kind, encode_raft_batch(beats(1, 2, 0)) if kind is FrameKind.RAFT else encode_body(AbortSnapshotFrame(1, 1)), 1)
+            encode_frame(
+                kind, encode_raft_batch(beats(1, 2, 0)) if kind is FrameKind.RAFT else encode_body(AbortSnapshotFrame(1, 1)), OLDEST_SERVED
+            )
         )
         with contextlib.suppress(OSError):
             assert await reader.read() == b""
@@ -838,7 +840,7 @@ async def test_a_connection_made_anew_takes_the_place_of_its_predecessor() -> No
         _, second_writer, _ = await greet_by_hand(two)
         with contextlib.suppress(OSError):
             assert await first.read() == b""
-        second_writer.write(encode_frame(FrameKind.RAFT, encode_raft_batch(beats(1, 2, 0)), 1))
+        second_writer.write(encode_frame(FrameKind.RAFT, encode_raft_batch(beats(1, 2, 0)), OLDEST_SERVED))
         assert await two.batches.get() == (1, beats(1, 2, 0))
         first_writer.close()
         second_writer.close()
@@ -1030,7 +1032,7 @@ async def test_a_handler_is_cancelled_when_its_time_is_over_even_if_the_caller_s
         two.peers[1] = PeerAddress("n1", "127.0.0.1", 1)
         two.transport.set_peers(two.peers)
         _, writer, _ = await greet_by_hand(two)
-        writer.write(encode_frame(FrameKind.REQUEST, encode_body(RequestFrame(1, "claim", 900, b"")), 1))
+        writer.write(encode_frame(FrameKind.REQUEST, encode_body(RequestFrame(1, "claim", 900, b"")), OLDEST_SERVED))
         await arrived.wait()
         clock.advance(ms=1_100)
         await cancelled.wait()
@@ -1070,9 +1072,9 @@ async def test_a_request_that_is_cancelled_before_it_began_leaves_its_place_free
         two.transport.set_peers(two.peers)
         reader, writer, frames = await greet_by_hand(two)
         together = (FrameKind.REQUEST, RequestFrame(1, "claim", 900, b"")), (FrameKind.CANCEL, CancelFrame(1)), (FrameKind.PING, Ping(1, 0))
-        writer.write(b"".join(encode_frame(kind, encode_body(body), 1) for kind, body in together))
+        writer.write(b"".join(encode_frame(kind, encode_body(body), OLDEST_SERVED) for kind, body in together))
         assert (await read_frame(reader, frames))[0] == FrameKind.PONG
-        writer.write(encode_frame(FrameKind.REQUEST, encode_body(RequestFrame(2, "claim", 900, b"yes")), 1))
+        writer.write(encode_frame(FrameKind.REQUEST, encode_body(RequestFrame(2, "claim", 900, b"yes")), OLDEST_SERVED))
         kind, response = await read_frame(reader, frames)
         assert (kind, decode_body(FrameKind.RESPONSE, response, ResponseFrame)) == (
             FrameKind.RESPONSE,
