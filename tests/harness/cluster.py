@@ -83,7 +83,7 @@ class TestCluster(VirtualCluster):
         ]
         return max(led)[1] if led else None
 
-    async def wait_for_format(self, version: int) -> None:
+    async def wait_for_format(self, version: int = NEWEST_FORMAT) -> None:
         """Wait until every replica on every running node has switched to this data format."""
         async with asyncio.timeout(30):
             while any(node.face_now.replicas.group_state(group).format < version for node in self.up() for group in self.groups):  # noqa: ASYNC110

@@ -30,7 +30,7 @@ def jobs_in_all_groups() -> None:
 @pytest.fixture
 async def cluster() -> AsyncIterator[TestCluster]:
     async with open_test_cluster(latency_ms=1, cluster={"group_count": 32}) as cluster:
-        await cluster.wait_for_format(2)
+        await cluster.wait_for_format()
         yield cluster
 
 

@@ -133,7 +133,7 @@ async def test_a_limit_for_each_key_still_holds(node: DirectNode, limit: dict[st
 @pytest.mark.slow
 async def test_a_worker_on_another_node_is_not_starved() -> None:
     async with open_test_cluster(cluster={"group_count": 4}) as cluster:
-        await cluster.wait_for_format(2)
+        await cluster.wait_for_format()
         here = cluster.leader_of(0)
         assert here is not None
         claim = {"wait_s": 60}
@@ -149,7 +149,7 @@ async def test_a_worker_on_another_node_is_not_starved() -> None:
 
 async def test_a_worker_waits_on_if_the_leader_is_cut_off_during_the_entry() -> None:
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(2)
+        await cluster.wait_for_format()
         here = cluster.leader_of(0)
         assert here is not None
         waiting = asyncio.ensure_future(cluster.face(here).claim("default", ["q"], jobs_max=1, lease_ms=None, wait_ms=60_000, worker="w"))

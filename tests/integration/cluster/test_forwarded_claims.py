@@ -63,7 +63,7 @@ def claim_body(count, done, outcome="succeeded"):
 async def busy_worker(count=10):
     """Yield a worker and the three jobs that it holds, out of `count` on another node."""
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(2)
+        await cluster.wait_for_format()
         worker = Worker(cluster)
         await worker.create(count, labels={"a": "b"})
         held = (await worker.claim(3))["jobs"]
@@ -179,7 +179,7 @@ async def test_jobs_of_a_response_that_was_not_delivered_can_be_released():
 
 async def test_an_old_bulk_backlog_on_one_node_does_not_starve_critical_jobs_on_another():
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(2)
+        await cluster.wait_for_format()
         worker = Worker(cluster)
         await worker.create(50, priority="bulk")
         held = (await worker.claim(1))["jobs"]

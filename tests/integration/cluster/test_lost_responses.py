@@ -220,7 +220,7 @@ SINK = {"url": "http://127.0.0.1:9/"}
 )
 async def test_a_resent_change_of_settings_does_not_undo_a_later_one(path: str, body: Any, first: Any, second: Any) -> None:
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(3)
+        await cluster.wait_for_format()
         await cluster.call(1, "PUT", path, body)
         group = cluster.face(1).dispatcher.group_of_schedule(TENANT, "s") if "schedules" in path else META_GROUP
         face = cluster.face(cluster.others(cluster.face(1).leaders.leader_of(group))[0])

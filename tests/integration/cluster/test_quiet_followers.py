@@ -25,7 +25,7 @@ async def create_in(cluster: TestCluster, group: int, tail: str, **fields: Any) 
 @pytest.mark.slow
 async def test_only_the_meta_group_announces_commits_and_all_followers_apply(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(2)
+        await cluster.wait_for_format()
         await asyncio.sleep(1)
         messages: list[AnyMessage] = []
         monkeypatch.setattr(cluster, "on_message", messages.append)

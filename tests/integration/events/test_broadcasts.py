@@ -124,7 +124,7 @@ async def test_a_poll_names_its_limits():
 @virtual
 async def test_a_message_from_any_node_wakes_the_polls_on_every_node():
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(3)
+        await cluster.wait_for_format()
         for publisher in cluster.nodes:
             path = "/v1/broadcasts?channel=a&channel=b&from=now&wait_s=60"
             polls = [asyncio.create_task(cluster.call(node, "GET", path)) for node in cluster.nodes]
@@ -140,7 +140,7 @@ async def test_a_message_from_any_node_wakes_the_polls_on_every_node():
 @virtual
 async def test_a_failover_is_reported_and_later_messages_arrive():
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(3)
+        await cluster.wait_for_format()
         leader = cluster.leader_of(cluster.face(1).broadcasts.group_of("default"))
         subscriber, publisher = cluster.others(leader)
         cursor = (await cluster.call(subscriber, "GET", "/v1/broadcasts?channel=a"))["next_cursor"]
@@ -158,7 +158,7 @@ async def test_a_failover_is_reported_and_later_messages_arrive():
 @virtual
 async def test_a_publish_whose_response_is_lost_takes_effect_once(monkeypatch):
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(3)
+        await cluster.wait_for_format()
         node = cluster.others(cluster.leader_of(cluster.face(1).broadcasts.group_of("default")))[0]
         handle, lost = cluster.network._handle, []
 

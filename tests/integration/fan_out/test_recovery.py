@@ -51,7 +51,7 @@ async def test_open_closed_and_cancelled_parents_continue_after_a_restore(api, t
 @pytest.mark.virtual_time
 async def test_a_new_leader_finishes_a_cancellation_and_keeps_the_close_deadline(monkeypatch):
     async with open_test_cluster(3) as cluster:
-        await cluster.wait_for_format(3)
+        await cluster.wait_for_format()
         parent = {"queue": "parents", "wait_for_children": True, "close_within_s": 60}
         opened = (await cluster.call(1, "POST", "/v1/jobs", parent))["job_id"]
         cancelled = (await cluster.call(2, "POST", "/v1/jobs", parent | {"parent": opened}))["job_id"]

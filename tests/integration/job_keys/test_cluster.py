@@ -97,7 +97,7 @@ def test_the_callbacks_of_a_key_are_made_one_after_another():
 @pytest.mark.parametrize("order", ["asc", "desc"])
 async def test_a_listing_of_a_key_has_a_job_while_that_job_is_being_replaced(order):
     async with open_test_cluster(1) as cluster:
-        await cluster.wait_for_format(2)
+        await cluster.wait_for_format()
 
         async def replace() -> None:
             await cluster.call(1, "POST", "/v1/jobs", JOB | {"on_conflict": "replace", "delay_s": 60})
@@ -116,7 +116,7 @@ async def test_a_listing_of_a_key_has_a_job_while_that_job_is_being_replaced(ord
 @pytest.mark.parametrize("on_conflict", ["allow", "replace"])
 async def test_a_search_for_a_key_with_large_jobs_says_that_it_left_some_out(on_conflict):
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(2)
+        await cluster.wait_for_format()
         tasks = {name: {"payload": "x" * 60_000} for name in "abcd"}
         for _ in range(36):
             await cluster.call(1, "POST", "/v1/jobs", JOB | {"on_conflict": on_conflict, "delay_s": 600, "tasks": tasks})

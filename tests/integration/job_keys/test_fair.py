@@ -146,7 +146,7 @@ SETTINGS = {"plain": {}, "ordered": {"ordered_keys": True}, "rate": {"rate_per_s
 async def test_a_hundred_keys_each_get_about_an_equal_share_while_they_have_work(node_count, settings):
     backlogs = {f"key-{number}": 3 + 120 // (number + 1) for number in range(100)}
     async with open_test_cluster(node_count) as cluster:
-        await cluster.wait_for_format(5)
+        await cluster.wait_for_format()
         node = next(iter(cluster.nodes))
         await cluster.call(node, "PUT", "/v1/queues/q", FAIR | SETTINGS[settings])
         for key, count in backlogs.items():
@@ -173,7 +173,7 @@ async def test_a_hundred_keys_each_get_about_an_equal_share_while_they_have_work
 @pytest.mark.parametrize("settings", SETTINGS)
 async def test_a_new_key_on_any_node_starts_within_a_second(settings):
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(5)
+        await cluster.wait_for_format()
         node, started = cluster.leader_of(group_of_key("large")), {}
         await cluster.call(node, "PUT", "/v1/queues/q", FAIR | SETTINGS[settings])
         await cluster.call(node, "POST", "/v1/jobs:batch", {"jobs": jobs_of("large", 500)})
@@ -201,7 +201,7 @@ async def test_a_new_key_on_any_node_starts_within_a_second(settings):
 async def test_a_new_leader_finds_a_key_before_it_has_loaded_the_backlog_in_front(settings):
     small = next(key for key in map(str, range(999)) if group_of_key(key) == group_of_key("large"))
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(5)
+        await cluster.wait_for_format()
         leader = cluster.leader_of(group_of_key("large"))
         node = cluster.others(leader)[0]
         await cluster.call(node, "PUT", "/v1/queues/q", FAIR | SETTINGS[settings])

@@ -30,7 +30,7 @@ async def fail_the_first_of_two(call, wait_s):
 @pytest.mark.virtual_time
 async def test_a_retrying_job_keeps_its_key_through_failovers():
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(5)
+        await cluster.wait_for_format()
         first = await fail_the_first_of_two(call := partial(cluster.call, 1), 5)
         for node_id, node in cluster.nodes.items():
             await node.crash()

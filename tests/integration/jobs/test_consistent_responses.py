@@ -71,7 +71,7 @@ async def test_the_response_to_a_patch_shows_that_patch(node_count: int) -> None
 @pytest.mark.virtual_time
 async def test_callbacks_whose_bodies_grow_sixfold_when_escaped_are_replicated_and_listed() -> None:
     async with open_test_cluster(limits={"payload_bytes": 256 * 1024}) as cluster:
-        await cluster.wait_for_format(2)
+        await cluster.wait_for_format()
         job = {"queue": "q", "delay_s": 600, "target": {"type": "http", "url": "http://127.0.0.1:9/", "body": "\x01" * 170_000}}
         batch = await cluster.call(1, "POST", "/v1/jobs:batch", {"jobs": [job] * 20})
         assert [result["status"] for result in batch["results"]] == [201] * 20

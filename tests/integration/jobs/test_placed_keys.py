@@ -119,7 +119,7 @@ async def test_a_malformed_placed_key_is_rejected_with_the_right_form(bad: str) 
 
 async def test_a_retry_makes_one_job_at_any_node_and_after_a_change_of_leader() -> None:
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(2)
+        await cluster.wait_for_format()
         first = cluster.leader_of(0)
         assert first is not None
         place = await place_after(cluster.face(first), "/v1/jobs", {"queue": "other"})
@@ -136,7 +136,7 @@ async def test_a_retry_makes_one_job_at_any_node_and_after_a_change_of_leader() 
 @pytest.mark.slow
 async def test_a_node_offers_each_of_its_own_groups_in_turn() -> None:
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(2)
+        await cluster.wait_for_format()
         for node in map(cluster.face, cluster.nodes):
             assert set(await offered_groups(node, 4)) == set(node.dispatcher.led or range(4))
 

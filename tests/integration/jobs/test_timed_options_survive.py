@@ -55,7 +55,7 @@ async def continue_halfway(send, wait_s):
 @pytest.mark.parametrize("lost", [1, 2, 3, "all"])
 async def test_on_three_nodes_through_a_failover(lost):
     async with open_test_cluster() as cluster:
-        await cluster.wait_for_format(3)
+        await cluster.wait_for_format()
         send = partial(cluster.call, 2 if lost == 1 else 1)
         began_ms = await start_a_minute_of_each(send, 5)
         for node in cluster.nodes.values() if lost == "all" else [cluster.nodes[lost]]:

@@ -184,7 +184,7 @@ async def test_a_deleted_queue_frees_its_metric_label(tmp_path: Path, path: str)
 @pytest.mark.parametrize("node_count", [1, 3])
 async def test_a_new_queue_does_not_inherit_the_strict_rate_of_a_deleted_one(node_count: int) -> None:
     async with open_test_cluster(node_count) as cluster:
-        await cluster.wait_for_format(2)
+        await cluster.wait_for_format()
         for _ in range(2):
             await cluster.call(1, "PUT", "/v1/queues/q", {"rate_per_s": 1 / 86_400})
             await cluster.call(1, "POST", "/v1/jobs", {"queue": "q"})

@@ -163,7 +163,7 @@ async def test_a_fault_in_the_middle_of_a_drain_neither_skips_nor_repeats_a_job(
     monkeypatch.setattr("tests.harness.cluster.make_settings", lambda given: make_settings(given, ready_queue_max=24))
     count, key_count = 480, 40
     async with open_test_cluster(node_count) as cluster:
-        await cluster.wait_for_format(5)
+        await cluster.wait_for_format()
         victim = cluster.leader_of(0)
         entry = next(iter(cluster.others(victim)), victim)
         await cluster.call(entry, "PUT", "/v1/queues/q", {"ordered_keys": True})

@@ -183,7 +183,6 @@ async def test_a_tenant_goes_from_all_groups_whoever_leads_them(auth: AuthSettin
 
 async def test_only_a_token_from_the_admin_file_can_force_a_promotion_at_a_node_that_is_cut_off(auth: AuthSettings) -> None:
     async with cluster_of(*NAMES, spare=["s1"], auth=auth) as cluster:
-        await cluster.wait(lambda view: all(group.format >= 2 for group in view.groups))
         address = f"127.0.0.1:{cluster.ports['s1']}"
         await ask(cluster, "n1", "POST", "/v1/cluster/nodes", {"id": "s1", "http": address, "peer": address, "standby": True})
         await cluster.start("s1", [*NAMES, "s1"])

@@ -34,7 +34,6 @@ def test_a_command_needs_exactly_one_rule(monkeypatch):
 @pytest.mark.parametrize(("group_format", "refusal"), [(8, "unavailable"), (9, "")])
 def test_a_rule_is_not_called_before_the_format_of_its_command(monkeypatch, group_format, refusal):
     monkeypatch.setitem(TRAITS, RunNow, replace(TRAITS[RunNow], since=9))
-    monkeypatch.setattr(rules, "FORMAT_GATED", {RunNow})
     monkeypatch.setattr(rules, "RULES", {})
     rules.rule(RunNow)(lambda context, command: Reply())
     context = SimpleNamespace(group_state=SimpleNamespace(format=group_format))
