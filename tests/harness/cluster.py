@@ -19,6 +19,7 @@ from tests.harness.world import Weather
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.transport.inbound_rpc import check_response
 from wheelsched.cron import ZoneData
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.node.node import Node
 from wheelsched.raft import RaftConfig
 
