@@ -50,7 +50,7 @@ class CrontabMachine:
         if text is not None:
             self.path.write_text(text)
         code = crontab_code(self.release)
-        code.keeper.time = code.app.time = SimpleNamespace(monotonic=lambda: self.node.now_ms / 1000)
+        code.keeper.time = code.app.time = SimpleNamespace(monotonic=lambda: self.node.clock.wall_ms() / 1000)
         code.schedules._SWAP_MARGIN_S = 0
         file = code.file.CrontabFile(path=self.path, queue="cron", zone="UTC", **self.options)
         self.app = code.app.crontab_app(file, file.parse(file.read()), lease_s=45)

@@ -90,7 +90,7 @@ async def wait_for(node, holds):
 async def wait_current(node):
     """Let a second pass, and wait until the backup has reached the present."""
     await node.advance(s=1)
-    await wait_for(node, lambda reports: all(report.until_ms == node.now_ms for report in reports))
+    await wait_for(node, lambda reports: all(report.until_ms == node.clock.wall_ms() for report in reports))
 
 
 def upload_without_threads(monkeypatch):
