@@ -1,43 +1,37 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 """Converts whole batches between JSON and commands in one pass. `wheelsched/api/` does the same item by item in Python.
 
-The scanner reads a bytes object, which always ends in a NUL. Valid JSON has no raw NUL, so every loop that stops at an unexpected byte
-stops there at the latest, and no bounds checks are needed. The scanner accepts a subset of what the decoder accepts. When in doubt it
-returns NULL or None, and the decoder then reads the same bytes.
+msgspec's typed decoder reads each item of a request. This module checks the decoded values and builds the commands, and leaves anything
+unusual to Python. The only JSON that it reads itself is for the canonical form. That JSON is always part of a bytes object, which ends in
+a NUL. Valid JSON has no raw NUL, so every loop that stops at an unexpected byte stops there at the latest, and needs no bounds checks.
 """
 
 cimport cython
+from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.mem cimport PyMem_Free, PyMem_Malloc, PyMem_Realloc
-from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeASCII
-from libc.math cimport ceil, fmax
+from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libc.stdlib cimport qsort
-from libc.string cimport memcmp, memcpy, strlen, strncmp, strstr
+from libc.string cimport memchr, memcmp, memcpy, strcspn, strlen, strncmp, strstr
 
 from fields cimport field
-
-cdef extern from "Python.h":
-    double PyOS_string_to_double(const char* text, char** end, void* overflow) except? -1.0
 
 ctypedef const unsigned char* Text
 
 cdef enum:
-    ITEMS_MAX = 1000
     NAME_LENGTH_MAX = 128
     KEY_LENGTH_MAX = 255
     JOB_KEY_LENGTH_MAX = 255
     PLACE_AT = 17  # where the place starts and ends in a placed key
     PLACE_END = 33
     PLACED_TAIL_MAX = 128
-    SPEC_SPANS_MAX = 6
     SPEC_KEY_BYTES_MAX = 512
     DEPTH_MAX = 126  # for one item, which is nested two levels deep in the body
-    SPREAD_MS_MAX = 86400000
+    SHORT_RUN_BYTES = 16
     ZERO = 48  # the digit
 
 cdef const char* RETRY_KEY_PREFIX = "wheelsched-retry:"
-cdef int64_t DELAY_MS_MAX = 31622400000
 cdef int64_t INSTANT_S_MAX = 253402300799
 
 cdef unsigned char[256] IN_STRING  # 1 for a byte that needs no special handling in a string
@@ -70,35 +64,22 @@ cdef inline Text skip_space(Text at) noexcept nogil:
 
 cdef inline Text skip_letters(Text at) noexcept nogil:
     """Skip the bytes of a string that need no special handling."""
-    while IN_STRING[at[0]] and IN_STRING[at[1]] and IN_STRING[at[2]] and IN_STRING[at[3]]:
-        at += 4
+    cdef Text start = at
+    cdef size_t place, size
+    cdef unsigned char lowest = 255
+    while IN_STRING[at[0]] and at - start < SHORT_RUN_BYTES:
+        at += 1
+    if not IN_STRING[at[0]]:
+        return at
+    # The C library and the compiler use vector instructions for these two steps.
+    size = strcspn(<const char*>at, '"\\')
+    for place in range(size):
+        lowest = min(lowest, at[place])
+    if lowest >= 32:
+        return at + size
     while IN_STRING[at[0]]:
         at += 1
     return at
-
-
-cdef Text skip_string(Text at) noexcept nogil:
-    """Skip from after a string's opening quote to after its closing quote. Return NULL if it is invalid or has a surrogate escape."""
-    while True:
-        at = skip_letters(at)
-        if at[0] == b'"':
-            return at + 1
-        if at[0] != b"\\":
-            return NULL
-        at += 1
-        if at[0] == b"u":
-            if not (IS_HEX[at[1]] and IS_HEX[at[2]] and IS_HEX[at[3]] and IS_HEX[at[4]]):
-                return NULL
-            if (at[1] == b"d" or at[1] == b"D") and at[2] >= b"8":
-                return NULL
-            at += 5
-        elif (
-            at[0] == b'"' or at[0] == b"\\" or at[0] == b"/" or at[0] == b"n" or at[0] == b"t" or at[0] == b"r"
-            or at[0] == b"b" or at[0] == b"f"
-        ):
-            at += 1
-        else:
-            return NULL
 
 
 cdef inline bint is_digit(unsigned char byte) noexcept nogil:
@@ -142,103 +123,16 @@ cdef Text skip_word(Text at, const char* word) noexcept nogil:
     return at
 
 
-cdef Text skip_value(Text at, int depth) noexcept nogil:
-    """Skip one JSON value. Return NULL if it is invalid or nested deeper than `depth`."""
-    cdef unsigned char first = at[0]
-    if first == b'"':
-        return skip_string(at + 1)
-    if first == b"{":
-        if not depth:
-            return NULL
-        at = skip_space(at + 1)
-        if at[0] == b"}":
-            return at + 1
-        while True:
-            if at[0] != b'"':
-                return NULL
-            at = skip_string(at + 1)
-            if at == NULL:
-                return NULL
-            at = skip_space(at)
-            if at[0] != b":":
-                return NULL
-            at = skip_value(skip_space(at + 1), depth - 1)
-            if at == NULL:
-                return NULL
-            at = skip_space(at)
-            if at[0] == b"}":
-                return at + 1
-            if at[0] != b",":
-                return NULL
-            at = skip_space(at + 1)
-    if first == b"[":
-        if not depth:
-            return NULL
-        at = skip_space(at + 1)
-        if at[0] == b"]":
-            return at + 1
-        while True:
-            at = skip_value(at, depth - 1)
-            if at == NULL:
-                return NULL
-            at = skip_space(at)
-            if at[0] == b"]":
-                return at + 1
-            if at[0] != b",":
-                return NULL
-            at = skip_space(at + 1)
-    if first == b"t":
+cdef Text skip_scalar(Text at) noexcept nogil:
+    """Skip a number, `true`, `false` or `null`. Return NULL for anything else."""
+    if at[0] == b"t":
         return skip_word(at, "true")
-    if first == b"f":
+    if at[0] == b"f":
         return skip_word(at, "false")
-    if first == b"n":
-        return skip_word(at, "null")
-    return skip_number(at)
+    return skip_word(at, "null") if at[0] == b"n" else skip_number(at)
 
 
-# --- typed values -----------------------------------------------------------------------------------------------------------------
-
-
-cdef Text read_ms(Text at, int64_t* ms) except? NULL:
-    """Read seconds into `ms`, rounding up as `times.to_ms` does. Return NULL if the number is not in plain decimal notation."""
-    cdef Text start = at
-    cdef char* end
-    cdef int64_t whole = 0, part = 0
-    cdef int digits = 0
-    cdef double exact
-    if at[0] == b"0" and is_digit(at[1]):
-        return NULL
-    while is_digit(at[0]):
-        whole = whole * 10 + (at[0] - ZERO)
-        at += 1
-        digits += 1
-        if digits > 9:
-            return NULL
-    if not digits:
-        return NULL
-    digits = 0
-    if at[0] == b".":
-        at += 1
-        while is_digit(at[0]):
-            if digits < 3:
-                part = part * 10 + (at[0] - ZERO)
-            at += 1
-            digits += 1
-        if not digits:
-            return NULL
-    if at[0] == b"e" or at[0] == b"E":
-        return NULL
-    if digits > 3:
-        exact = PyOS_string_to_double(<const char*>start, &end, NULL) * 1000
-        ms[0] = <int64_t>ceil(exact - fmax(1e-6, exact * 2.0**-51))
-        if ms[0] < exact:
-            return NULL  # after rounding, the milliseconds could satisfy a bound that the number exceeds
-        return at
-    while digits < 3:
-        part *= 10
-        digits += 1
-    ms[0] = whole * 1000 + part
-    return at
+# --- timestamps -------------------------------------------------------------------------------------------------------------------
 
 
 cdef inline int two(Text at) noexcept nogil:
@@ -267,7 +161,7 @@ cdef int days_in(int year, int month) noexcept nogil:
 cdef Text read_instant(Text at, int64_t* ms) noexcept nogil:
     """Read a timestamp such as `2026-11-05T03:34:12[.123]Z`, or one with an offset such as `+01:00`.
 
-    `at` points after the opening quote. Return the position after the closing quote, or NULL for any other format.
+    Return the position after it, or NULL for any other format.
     """
     cdef int century, year, month, day, hour, minute, second, offset_hour, offset_minute, digits = 0, fraction = 0, sign
     if two(at) < 0 or two(at + 2) < 0 or at[4] != b"-":
@@ -320,11 +214,7 @@ cdef Text read_instant(Text at, int64_t* ms) noexcept nogil:
         at += 6
     else:
         return NULL
-    return at + 1 if at[0] == b'"' else NULL
-
-
-cdef inline bint is_word(Text at, Text end, const char* word, Py_ssize_t size) noexcept nogil:
-    return end - at == size and memcmp(at, word, size) == 0
+    return at
 
 
 # --- output buffer ----------------------------------------------------------------------------------------------------------------
@@ -539,7 +429,7 @@ cdef Text put_value(Out out, Text at, int depth) except? NULL:
     if at[0] == b"{":
         return put_object(out, at, depth, False)
     if at[0] != b"[":
-        at = skip_value(at, 0)
+        at = skip_scalar(at)
         if at != NULL:
             out.add(<const char*>start, at - start)
         return at
@@ -644,58 +534,76 @@ def canonical(bytes body not None):
     return PyBytes_FromStringAndSize(out.data, out.size)
 
 
+# --- decoded items ---------------------------------------------------------------------------------------------------------------
+
+
+cdef struct Span:
+    Text start
+    Py_ssize_t size
+
+
+cdef Span span_of(text) except *:
+    """Return where the bytes of a `bytes` or a `msgspec.Raw` are. They stay there for as long as the object lives."""
+    cdef Py_buffer view
+    PyObject_GetBuffer(text, &view, PyBUF_SIMPLE)
+    cdef Span span = Span(<Text>view.buf, view.len)
+    PyBuffer_Release(&view)
+    return span
+
+
+cdef inline bytes bytes_of(Span span):
+    return PyBytes_FromStringAndSize(<const char*>span.start, span.size)
+
+
+cdef Py_ssize_t count_of(Text at, Text end, int byte) noexcept nogil:
+    cdef Py_ssize_t count = 0
+    while True:
+        at = <Text>memchr(at, byte, end - at)
+        if at == NULL:
+            return count
+        at, count = at + 1, count + 1
+
+
+cdef inline Py_ssize_t quotes_in(Span span) noexcept nogil:
+    return count_of(span.start, span.start + span.size, b'"')
+
+
+cdef Py_ssize_t quotes_around(Span item, Span value) noexcept nogil:
+    """Count the quotes of an item outside one of its values, which may be large or absent.
+
+    The decoder accepts a name that is given twice, and keeps the last value. An item has no such name if the decoded fields explain all its
+    quotes. An escaped quote is not explained either, which only sends a valid item to Python.
+    """
+    cdef Text end = item.start + item.size
+    if value.start < item.start or value.start + value.size > end:
+        return quotes_in(item) - (quotes_in(value) if value.size else 0)
+    return count_of(item.start, value.start, b'"') + count_of(value.start + value.size, end, b'"')
+
+
+cdef bint is_shallow(Span value) except -1:
+    """Return whether an item with this valid JSON value is within the limit on nesting, which the decoder does not enforce."""
+    cdef Text end = value.start + value.size
+    if value.size < 2 * DEPTH_MAX or count_of(value.start, end, b"[") + count_of(value.start, end, b"{") < DEPTH_MAX:
+        return True
+    return put_value(Out(value.size), value.start, DEPTH_MAX - 1) != NULL
+
+
+cdef int64_t ms_of(seconds, to_ms) except -1:
+    """Return `to_ms(seconds)`, without calling it for whole seconds. The decoder has checked the bounds."""
+    cdef double exact = seconds
+    return <int64_t>exact * 1000 if exact == <int64_t>exact else to_ms(seconds)
+
+
 # --- jobs to create -------------------------------------------------------------------------------------------------------------
 
-cdef enum:
-    QUEUE = 1
-    RUN_AT = 2
-    DELAY = 4
-    PRIORITY = 8
-    PAYLOAD = 16
-    TIMING = 32
-    TARGET = 64
-    RETRY = 128
-    TIMEOUT = 256
-    DEADLINE = 512
-    LABELS = 1024
-    KEY = 2048
-    JOB_KEY = 4096
 
-cdef int member_of(Text at, Text end) noexcept nogil:
-    cdef Py_ssize_t size = end - at
-    if size == 5:
-        if memcmp(at, "queue", 5) == 0:
-            return QUEUE
-        return RETRY if memcmp(at, "retry", 5) == 0 else 0
-    if size == 7:
-        if memcmp(at, "payload", 7) == 0:
-            return PAYLOAD
-        if memcmp(at, "job_key", 7) == 0:
-            return JOB_KEY
-        return DELAY if memcmp(at, "delay_s", 7) == 0 else 0
-    if size == 6:
-        if memcmp(at, "run_at", 6) == 0:
-            return RUN_AT
-        if memcmp(at, "timing", 6) == 0:
-            return TIMING
-        if memcmp(at, "target", 6) == 0:
-            return TARGET
-        return LABELS if memcmp(at, "labels", 6) == 0 else 0
-    if size == 8:
-        return PRIORITY if memcmp(at, "priority", 8) == 0 else 0
-    if size == 9:
-        return TIMEOUT if memcmp(at, "timeout_s", 9) == 0 else 0
-    if size == 15:
-        return KEY if memcmp(at, "idempotency_key", 15) == 0 else 0
-    return DEADLINE if size == 16 and memcmp(at, "start_deadline_s", 16) == 0 else 0
-
-
-cdef inline int priority_of(Text at, Text end) noexcept nogil:
-    if is_word(at, end, "default", 7):
-        return 1
-    if is_word(at, end, "bulk", 4):
-        return 2
-    return 0 if is_word(at, end, "critical", 8) else -1
+cdef bint is_name(str name) except -1:
+    cdef Py_ssize_t size
+    cdef Text start = <Text>PyUnicode_AsUTF8AndSize(name, &size)
+    cdef Text at = start
+    while IN_NAME[at[0]]:
+        at += 1
+    return IN_NAME[start[0]] == 2 and at - start == size <= NAME_LENGTH_MAX
 
 
 cdef Text skip_placed_key(Text key) noexcept nogil:
@@ -713,228 +621,18 @@ cdef Text skip_placed_key(Text key) noexcept nogil:
     return at if 1 <= at - key - PLACE_END - 1 <= PLACED_TAIL_MAX else key
 
 
-cdef class _Jobs:
-    """The state that is shared while the items of one request body are scanned."""
-
-    cdef dict specs
-    cdef int64_t payload_max
-    cdef int64_t run_at_max_ms
-    cdef str queue  # the previous job's queue; most batches use only one
-    cdef Text queue_at
-    cdef Py_ssize_t queue_size
-    cdef bint reads_job_key
-    cdef object item
-    cdef Out out
-
-
-cdef Text read_job(_Jobs jobs, Text start) except? NULL:
-    """Scan one job into `jobs.item`. Return the position after it, or NULL if the decoder should read the whole body."""
-    cdef Text at, key, key_end, value, after
-    cdef Text queue = NULL, payload = NULL, idempotency_key = NULL, job_key = NULL
-    cdef Py_ssize_t queue_size = 0, payload_size = 0, key_size = 0, job_key_size = 0
-    cdef Text[SPEC_SPANS_MAX] span_at
-    cdef Text[SPEC_SPANS_MAX] span_end
-    cdef int spans = 0, seen = 0, priority = 1, member
-    cdef int64_t run_at_ms = -1, delay_ms = 0
-    cdef bint plain = True
-    if start[0] != b"{":
-        at = skip_value(start, DEPTH_MAX)
-        if at != NULL:
-            jobs.item = (PyBytes_FromStringAndSize(<const char*>start, at - start), b"")
-        return at
-    at = skip_space(start + 1)
-    if at[0] == b"}":
-        jobs.item = (b"{}", b"") if at == start + 1 else (PyBytes_FromStringAndSize(<const char*>start, at + 1 - start), b"")
-        return at + 1
-    while True:
-        if at[0] != b'"':
-            return NULL
-        key = at + 1
-        at = skip_string(key)
-        if at == NULL:
-            return NULL
-        key_end = at - 1
-        at = skip_space(at)
-        if at[0] != b":":
-            return NULL
-        value = skip_space(at + 1)
-        member = member_of(key, key_end)
-        if member == 0 or seen & member:
-            plain = False
-        seen |= member
-        after = NULL
-        if member == QUEUE:
-            if value[0] == b'"' and IN_NAME[value[1]] == 2:
-                queue = after = value + 1
-                while IN_NAME[after[0]]:
-                    after += 1
-                queue_size = after - queue
-                after = after + 1 if after[0] == b'"' and queue_size <= NAME_LENGTH_MAX else NULL
-        elif member == PAYLOAD:
-            after = skip_value(value, DEPTH_MAX - 1)
-            if after == NULL:
-                return NULL
-            payload, payload_size = value, after - value
-            plain = plain and payload_size <= jobs.payload_max
-        elif member == DELAY:
-            after = read_ms(value, &delay_ms)
-            plain = plain and delay_ms <= DELAY_MS_MAX
-        elif member == RUN_AT:
-            if value[0] == b'"':
-                after = read_instant(value + 1, &run_at_ms)
-                plain = plain and 0 <= run_at_ms <= jobs.run_at_max_ms
-        elif member == KEY:
-            if value[0] == b'"':
-                idempotency_key = after = value + 1
-                while b"!" <= after[0] <= b"~" and IN_STRING[after[0]]:
-                    after += 1
-                if after[0] == b" ":
-                    after = skip_placed_key(idempotency_key)
-                key_size = after - idempotency_key
-                after = after + 1 if after[0] == b'"' and 1 <= key_size <= KEY_LENGTH_MAX else NULL
-        elif member == JOB_KEY:
-            if value[0] == b'"' and jobs.reads_job_key:
-                job_key = after = value + 1
-                while b" " <= after[0] <= b"~" and IN_STRING[after[0]]:
-                    after += 1
-                job_key_size = after - job_key
-                after = after + 1 if after[0] == b'"' and 1 <= job_key_size <= JOB_KEY_LENGTH_MAX else NULL
-        elif member == PRIORITY:
-            after = skip_value(value, 0)
-            if after != NULL:
-                priority = priority_of(value + 1, after - 1) if value[0] == b'"' else -1
-                plain = plain and priority >= 0
-        elif member:
-            after = skip_value(value, DEPTH_MAX - 1)
-            if after == NULL:
-                return NULL
-            if spans < SPEC_SPANS_MAX:
-                span_at[spans], span_end[spans] = key - 1, after
-                spans += 1
-        if after == NULL:
-            plain = False
-            after = skip_value(value, DEPTH_MAX - 1)
-            if after == NULL:
-                return NULL
-        at = skip_space(after)
-        if at[0] == b"}":
-            break
-        if at[0] != b",":
-            return NULL
-        at = skip_space(at + 1)
-    at += 1
-    if not plain or not seen & QUEUE or seen & (RUN_AT | DELAY) == RUN_AT | DELAY:
-        jobs.item = (PyBytes_FromStringAndSize(<const char*>start, at - start), b"")
-        return at
-    spec_key = b"" if not spans else spec_key_of(span_at, span_end, spans)
-    spec = jobs.specs.get(spec_key)
-    if spec is None:
-        jobs.item = (PyBytes_FromStringAndSize(<const char*>start, at - start), spec_key if len(spec_key) <= SPEC_KEY_BYTES_MAX else b"")
-        return at
-    if queue_size != jobs.queue_size or memcmp(queue, jobs.queue_at, queue_size) != 0:
-        jobs.queue = PyUnicode_DecodeASCII(<const char*>queue, queue_size, NULL)
-        jobs.queue_at, jobs.queue_size = queue, queue_size
-    content = PyBytes_FromStringAndSize(<const char*>payload, payload_size) if payload != NULL else b"null"
-    if idempotency_key == NULL:
-        jobs.item = (jobs.queue, priority, run_at_ms, delay_ms, content, spec)
-        if job_key != NULL:
-            jobs.item += (PyUnicode_DecodeASCII(<const char*>job_key, job_key_size, NULL),)
-    else:
-        jobs.out.size = 0
-        if put_object(jobs.out, start, DEPTH_MAX, True) == NULL:
-            return NULL
-        key_text = PyUnicode_DecodeASCII(<const char*>idempotency_key, key_size, NULL)
-        form = PyBytes_FromStringAndSize(jobs.out.data, jobs.out.size)
-        jobs.item = (jobs.queue, priority, run_at_ms, delay_ms, content, spec, key_text, form)
-    return at
-
-
-cdef bytes spec_key_of(Text* span_at, Text* span_end, int spans):
-    cdef int place
-    if spans == 1:
-        return PyBytes_FromStringAndSize(<const char*>span_at[0], span_end[0] - span_at[0])
-    return b",".join([PyBytes_FromStringAndSize(<const char*>span_at[place], span_end[place] - span_at[place]) for place in range(spans)])
-
-
-def scan_job(bytes body not None, int64_t payload_max, int64_t run_at_max_ms, dict specs not None):
-    """Scan a body with a single job. Return an item as `scan_jobs` does, or None if the decoder must read the body.
-
-    If the job has a job key, that is the item's seventh element.
-    """
-    cdef _Jobs jobs = _Jobs.__new__(_Jobs)
-    cdef Text start = <Text>PyBytes_AS_STRING(body)
-    jobs.specs, jobs.payload_max, jobs.run_at_max_ms, jobs.out = specs, payload_max, run_at_max_ms, Out(64)
-    jobs.reads_job_key = True
-    cdef Text at = read_job(jobs, skip_space(start))
-    return jobs.item if at != NULL and skip_space(at) == start + PyBytes_GET_SIZE(body) else None
-
-
-def scan_jobs(bytes body not None, int64_t payload_max, int64_t run_at_max_ms, dict specs not None):
-    """Scan a UTF-8 batch of jobs. Return its items and its spread in ms, or None if the decoder must read the body.
-
-    An item is (queue, priority, run_at ms or -1, delay ms, payload, spec), followed by the idempotency key and the body's canonical form if
-    it has a key. An item that the decoder must read is (its bytes, key) instead. `specs` caches specs by the bytes of the fields that they
-    come from, and a non-empty `key` is the cache key of a spec that was missing.
-    """
-    cdef _Jobs jobs = _Jobs.__new__(_Jobs)
-    cdef Text at = <Text>PyBytes_AS_STRING(body)
-    cdef Text end = at + PyBytes_GET_SIZE(body)
-    cdef Text key
-    cdef int64_t spread_ms = 0
-    cdef list items = None
-    cdef bint is_spread = False
-    jobs.specs, jobs.payload_max, jobs.run_at_max_ms, jobs.out = specs, payload_max, run_at_max_ms, Out(1024)
-    at = skip_space(at)
-    if at[0] != b"{":
-        return None
-    at = skip_space(at + 1)
-    while True:
-        if at[0] != b'"':
-            return None
-        key = at + 1
-        at = skip_string(key)
-        if at == NULL:
-            return None
-        if is_word(key, at - 1, "jobs", 4) and items is None:
-            at = skip_space(at)
-            if at[0] != b":":
-                return None
-            at = skip_space(at + 1)
-            if at[0] != b"[":
-                return None
-            at = skip_space(at + 1)
-            items = []
-            while True:
-                at = read_job(jobs, at)
-                if at == NULL:
-                    return None
-                items.append(jobs.item)
-                at = skip_space(at)
-                if at[0] == b"]":
-                    break
-                if at[0] != b"," or len(items) >= ITEMS_MAX:
-                    return None
-                at = skip_space(at + 1)
-            at += 1
-        elif is_word(key, at - 1, "spread_s", 8) and not is_spread:
-            at = skip_space(at)
-            if at[0] != b":":
-                return None
-            at = read_ms(skip_space(at + 1), &spread_ms)
-            if at == NULL or spread_ms > SPREAD_MS_MAX:
-                return None
-            is_spread = True
-        else:
-            return None
-        at = skip_space(at)
-        if at[0] == b"}":
-            break
-        if at[0] != b",":
-            return None
-        at = skip_space(at + 1)
-    if items is None or skip_space(at + 1) != end:
-        return None
-    return items, spread_ms
+cdef bint is_key(str key) except -1:
+    """Return whether `key` is a valid idempotency key without quotes, which a header may have around it."""
+    cdef Py_ssize_t size
+    if not key.isascii():
+        return False
+    cdef Text start = <Text>PyUnicode_AsUTF8AndSize(key, &size)
+    cdef Text at = start
+    while b"!" <= at[0] <= b"~" and at[0] != b'"':
+        at += 1
+    if at[0] == b" ":
+        at = skip_placed_key(start)
+    return at - start == size and 1 <= size <= KEY_LENGTH_MAX
 
 
 cdef inline int hex_value(unsigned char digit) noexcept nogil:
@@ -966,40 +664,117 @@ cdef bytes fingerprint_of(bytes form, sha256, digest):
     return (<bytes?>sha256(form).digest())[:16]
 
 
-def draft_many(
-    list items not None, list ids not None, str tenant not None, int64_t spread_ms, int64_t order, create, draft,
-    tenant_hash, sha256, digest, bytes mark not None,
-):
-    """Turn each item from `scan_jobs` into `draft(create(...), spec)`, taking job ids from `ids` in order.
+@cython.final
+cdef class JobReader:
+    """Builds the create commands of usual jobs. `api/codec/fast_path.py` supplies the constructor's arguments, and documents `read`."""
 
-    An item with an idempotency key gets the id that follows from its key, and the fingerprint `digest(canonical form)`, followed by `mark`
-    if the key is short-lived. `order` is the creation order of the first item, and the others follow it.
-    """
-    cdef Py_ssize_t key_size
-    cdef const char* key
-    cdef Py_ssize_t place, used = 0
-    cdef tuple item, spec
-    spread = spread_ms
-    for place in range(len(items)):
-        if type(items[place]) is not tuple:
-            continue
-        item = <tuple>items[place]
-        spec = tuple_of(item[5])
-        if len(item) == 8:
-            key = PyUnicode_AsUTF8AndSize(<str?>item[6], &key_size)
-            job_id, fingerprint = keyed_job_id(tenant_hash, <Text>key, key_size), fingerprint_of(<bytes?>item[7], sha256, digest)
-            if strncmp(key, RETRY_KEY_PREFIX, PLACE_AT) == 0:
-                fingerprint += mark
-        else:
-            assert used < len(ids)
-            job_id, fingerprint = ids[used], b""
-            used += 1
-        items[place] = draft(
-            create(
-                job_id, tenant, item[0], item[1], item[2], item[3], spec[0], spread, spec[1], item[4], fingerprint, order + place
-            ),
-            spec,
-        )
+    cdef object decode, decode_error, unset, create_kind, draft_kind, to_ms, sha256, digest
+    cdef dict specs, priorities
+    cdef bytes mark
+
+    def __cinit__(self, *, decoding, kinds, calls, dict specs not None, dict priorities not None, bytes mark not None):
+        self.decode, self.decode_error, self.unset = decoding
+        self.create_kind, self.draft_kind = kinds
+        self.to_ms, self.sha256, self.digest = calls
+        self.specs, self.priorities, self.mark = specs, priorities, mark
+
+    def read(
+        self, list bodies not None, list header_keys, str tenant not None, tenant_hash, spread_ms, int64_t order, int64_t payload_max,
+        int64_t run_at_max_ms, new_ids, with_job_key,
+    ):
+        cdef list drafts = [b""] * len(bodies), ids = None
+        cdef Out form = Out(1024), options = Out(256)
+        cdef Py_ssize_t place, size, quote_count, ids_used = 0
+        cdef Span body, payload
+        cdef Text text
+        cdef int64_t run_at_ms
+        cdef tuple spec
+        cdef str queue = None
+        unset = self.unset
+        if header_keys is not None and len(header_keys) != len(bodies):
+            raise ValueError(f"there are {len(header_keys)} keys for {len(bodies)} bodies")
+        for place in range(len(bodies)):
+            try:
+                if header_keys is not None and not (<bytes?>bodies[place]).isascii():
+                    (<bytes>bodies[place]).decode()
+                job = self.decode(bodies[place])
+            except (self.decode_error, UnicodeDecodeError, RecursionError):
+                continue
+            if field(job, "queue") != queue:
+                if not is_name(<str?>field(job, "queue")):
+                    continue
+                queue = field(job, "queue")
+            quote_count, priority, run_at_ms, delay_ms, payload = 4, 1, -1, 0, Span(NULL, 0)
+            if field(job, "priority") is not unset:
+                quote_count, priority = quote_count + 4, self.priorities[field(job, "priority")]
+            if field(job, "delay_s") is not unset:
+                quote_count, delay_ms = quote_count + 2, ms_of(field(job, "delay_s"), self.to_ms)
+            if field(job, "run_at") is not unset:
+                quote_count += 4
+                text = <Text>PyUnicode_AsUTF8AndSize(<str?>field(job, "run_at"), &size)
+                if read_instant(text, &run_at_ms) != text + size or run_at_ms > run_at_max_ms or field(job, "delay_s") is not unset:
+                    continue
+            if field(job, "payload") is not unset:
+                quote_count, payload = quote_count + 2, span_of(field(job, "payload"))
+            key = field(job, "idempotency_key")
+            if key is not unset:
+                if header_keys is not None:
+                    continue
+                quote_count += 4
+            else:
+                key = None if header_keys is None else header_keys[place]
+            job_key = field(job, "job_key")
+            if job_key is not unset:
+                quote_count += 4
+                if not 1 <= len(<str?>job_key) <= JOB_KEY_LENGTH_MAX or not job_key.isprintable():
+                    continue
+            options.size = 0
+            quote_count += (
+                self.add_option(options, b"c", field(job, "timing")) + self.add_option(options, b"t", field(job, "target"))
+                + self.add_option(options, b"r", field(job, "retry")) + self.add_option(options, b"o", field(job, "timeout_s"))
+                + self.add_option(options, b"d", field(job, "start_deadline_s")) + self.add_option(options, b"l", field(job, "labels"))
+            )
+            body = span_of(bodies[place])
+            if quotes_around(body, payload) != quote_count or payload.size > payload_max or options.size > SPEC_KEY_BYTES_MAX:
+                continue
+            spec_key = PyBytes_FromStringAndSize(options.data, options.size)
+            cached = self.specs.get(spec_key)
+            if cached is None:
+                drafts[place] = spec_key
+                continue
+            if key is None:
+                if not is_shallow(payload):
+                    continue
+                if ids is None:
+                    ids = new_ids(len(bodies) - place)
+                assert ids_used < len(ids)
+                job_id, fingerprint, ids_used = ids[ids_used], b"", ids_used + 1
+            else:
+                form.size = 0
+                if not is_key(<str?>key) or put_object(form, skip_space(body.start), DEPTH_MAX, True) == NULL:
+                    continue
+                text = <Text>PyUnicode_AsUTF8AndSize(key, &size)
+                job_id = keyed_job_id(tenant_hash, text, size)
+                fingerprint = fingerprint_of(PyBytes_FromStringAndSize(form.data, form.size), self.sha256, self.digest)
+                if strncmp(<const char*>text, RETRY_KEY_PREFIX, PLACE_AT) == 0:
+                    fingerprint += self.mark
+            spec = tuple_of(cached)
+            command = self.create_kind(
+                job_id, tenant, queue, priority, run_at_ms, delay_ms, spec[0], spread_ms, spec[1],
+                bytes_of(payload) if payload.size else b"null", fingerprint, order + place,
+            )
+            drafts[place] = self.draft_kind(command if job_key is unset else with_job_key(command, job_key, key or ""), cached)
+        return drafts
+
+    cdef Py_ssize_t add_option(self, Out options, char tag, value) except -1:
+        """Append an option's JSON to the key of the cache of specs. Return the number of quotes that the option explains."""
+        if value is self.unset:
+            return 0
+        cdef Span span = span_of(value)
+        options.add(&tag, 1)
+        options.add(<const char*>span.start, span.size)
+        options.add("\0", 1)
+        return 2 + quotes_in(span)
 
 
 cdef inline tuple tuple_of(object spec):
@@ -1023,37 +798,31 @@ cdef inline void put_two(char* at, int value) noexcept nogil:
 cdef tuple PRIORITIES = (b'"critical"', b'"default"', b'"bulk"')
 
 
-def created_json(list drafts not None, list replies not None, list others):
-    """Render the response to a batch of creates. An item comes from `others` if it is there, and otherwise from its reply and draft.
-
-    Without `others`, return None unless every reply is for a newly created job.
-    """
-    cdef Out out = Out(1024 + 1024 * len(drafts))
-    cdef Py_ssize_t place, used = 0
+def created_jobs(list drafts not None, list replies not None, create_kind, keyed_kind, encode):
+    """Return the JSON of each job that was created, or None for an item that Python must render. An item without a reply has an error."""
+    cdef Out out = Out(2048)
+    cdef list jobs = [None] * len(drafts)
+    cdef Py_ssize_t place
     cdef bytes job_id
     cdef tuple spec
     cdef int64_t fire_at_ms, run_at_ms, created_at_ms, updated_at_ms
-    out.add('{"results":[', 12)
+    if len(replies) != len(drafts):
+        raise ValueError(f"there are {len(replies)} replies for {len(drafts)} jobs")
     for place in range(len(drafts)):
-        if place:
-            out.add(",", 1)
-        draft = drafts[place]
-        other = None if others is None else others[place]
-        if other is not None:
-            out.add_bytes(<bytes?>other)
+        draft, reply = drafts[place], replies[place]
+        if reply is None or field(reply, "refusal") or field(reply, "replayed"):
             continue
-        reply = replies[place]
-        if others is None and (reply is None or field(reply, "refusal") or field(reply, "replayed")):
-            return None
-        state = field(reply, "state")
-        command = field(draft, "command")
+        state, command = field(reply, "state"), field(draft, "command")
         if not field(command, "payload"):
-            return None  # the job references a blob
+            continue  # the job references a blob
+        if type(command) is not create_kind and (type(command) is not keyed_kind or command.on_conflict or draft.spec.spec.graph):
+            continue
+        out.size = 0
         spec = tuple_of(field(draft, "spec"))
         fire_at_ms, run_at_ms, created_at_ms = field(state, "fire_at_ms"), field(state, "run_at_ms"), field(state, "created_at_ms")
         updated_at_ms = field(state, "updated_at_ms")
         job_id = <bytes?>field(state, "job_id")
-        out.add('{"status":201,"job":{"job_id":"job_', 35)
+        out.add('{"job_id":"job_', 15)
         out.add_hex(PyBytes_AS_STRING(job_id), PyBytes_GET_SIZE(job_id))
         out.add('","queue":"', 11)
         out.add_text(<str?>field(state, "queue"))
@@ -1081,38 +850,19 @@ def created_json(list drafts not None, list replies not None, list others):
         out.add_instant(created_at_ms)
         out.add('","updated_at":"', 16)
         out.add_instant(updated_at_ms)
-        out.add('"}}', 3)
-    out.add("]}", 2)
-    return PyBytes_FromStringAndSize(out.data, out.size)
+        out.add('"', 1)
+        if type(command) is not create_kind:
+            out.add(',"job_key":', 11)
+            out.add_bytes(<bytes?>encode(command.job_key))
+        out.add("}", 1)
+        jobs[place] = PyBytes_FromStringAndSize(out.data, out.size)
+    return jobs
 
 
 # --- completions ------------------------------------------------------------------------------------------------------------------
 
 cdef enum:
-    TOKEN_HEX = 56
     TOKEN_BYTES = 28
-
-cdef enum:
-    TOKEN = 1
-    OUTCOME = 2
-    ERROR = 4
-    RESULT = 8
-    RETRY_AFTER = 16
-
-cdef int64_t BACKOFF_MS_MAX = 31622400000
-
-
-cdef int end_member_of(Text at, Text end) noexcept nogil:
-    cdef Py_ssize_t size = end - at
-    if size == 5:
-        if memcmp(at, "token", 5) == 0:
-            return TOKEN
-        return ERROR if memcmp(at, "error", 5) == 0 else 0
-    if size == 7:
-        return OUTCOME if memcmp(at, "outcome", 7) == 0 else 0
-    if size == 6:
-        return RESULT if memcmp(at, "result", 6) == 0 else 0
-    return RETRY_AFTER if size == 13 and memcmp(at, "retry_after_s", 13) == 0 else 0
 
 
 cdef inline int nibble(unsigned char byte) noexcept nogil:
@@ -1122,7 +872,7 @@ cdef inline int nibble(unsigned char byte) noexcept nogil:
 
 
 cdef Text read_token(Text at, unsigned char* raw) noexcept nogil:
-    """Read a lease token from after its opening quote. Return the position after the closing quote, or NULL if it is invalid."""
+    """Read a lease token. Return the position after it, or NULL if it is invalid."""
     cdef int place, high, low
     if at[0] != b"a" or at[1] != b"t" or at[2] != b"t" or at[3] != b"_":
         return NULL
@@ -1136,158 +886,51 @@ cdef Text read_token(Text at, unsigned char* raw) noexcept nogil:
             return NULL
         raw[place] = <unsigned char>(high << 4 | low)
         at += 2
-    return at + 1 if at[0] == b'"' else NULL
-
-
-cdef int outcome_of(Text at, Text end, tuple outcomes) except -2:
-    """Return the number of a named outcome. `outcomes` has the numbers of succeeded, retryable_failure, fatal_failure and cancelled."""
-    if is_word(at, end, "succeeded", 9):
-        return outcomes[0]
-    if is_word(at, end, "retryable_failure", 17):
-        return outcomes[1]
-    if is_word(at, end, "fatal_failure", 13):
-        return outcomes[2]
-    if is_word(at, end, "cancelled", 9):
-        return outcomes[3]
-    return -1
-
-
-cdef Text read_end(Text start, int64_t result_max, int64_t error_max, tuple outcomes, list items) except? NULL:
-    cdef Text at, key, key_end, value, after
-    cdef Text error = NULL, result = NULL
-    cdef Py_ssize_t error_size = 0, result_size = 0
-    cdef int seen = 0, member, outcome = -1, place
-    cdef int64_t retry_after_ms = -1
-    cdef unsigned char[TOKEN_BYTES] raw
-    cdef uint64_t fencing = 0
-    cdef uint32_t attempt = 0
-    cdef bint plain = True
-    if start[0] != b"{":
-        at = skip_value(start, DEPTH_MAX)
-        if at != NULL:
-            items.append(PyBytes_FromStringAndSize(<const char*>start, at - start))
-        return at
-    at = skip_space(start + 1)
-    if at[0] == b"}":
-        items.append(PyBytes_FromStringAndSize(<const char*>start, at + 1 - start))
-        return at + 1
-    while True:
-        if at[0] != b'"':
-            return NULL
-        key = at + 1
-        at = skip_string(key)
-        if at == NULL:
-            return NULL
-        key_end = at - 1
-        at = skip_space(at)
-        if at[0] != b":":
-            return NULL
-        value = skip_space(at + 1)
-        member = end_member_of(key, key_end)
-        if member == 0 or seen & member:
-            plain = False
-        seen |= member
-        after = NULL
-        if member == TOKEN:
-            if value[0] == b'"':
-                after = read_token(value + 1, raw)
-        elif member == RETRY_AFTER:
-            after = read_ms(value, &retry_after_ms)
-            plain = plain and retry_after_ms <= BACKOFF_MS_MAX
-        elif member:
-            after = skip_value(value, DEPTH_MAX - 1)
-            if after == NULL:
-                return NULL
-            if member == OUTCOME:
-                outcome = outcome_of(value + 1, after - 1, outcomes) if value[0] == b'"' else -1
-                plain = plain and outcome >= 0
-            elif member == ERROR:
-                error, error_size = value, after - value
-                plain = plain and error_size <= error_max and (value[0] == b'"' or value[0] == b"{")
-            else:
-                result, result_size = value, after - value
-                plain = plain and result_size <= result_max
-        if after == NULL:
-            plain = False
-            after = skip_value(value, DEPTH_MAX - 1)
-            if after == NULL:
-                return NULL
-        at = skip_space(after)
-        if at[0] == b"}":
-            break
-        if at[0] != b",":
-            return NULL
-        at = skip_space(at + 1)
-    at += 1
-    if not plain or seen & (TOKEN | OUTCOME) != TOKEN | OUTCOME:
-        items.append(PyBytes_FromStringAndSize(<const char*>start, at - start))
-        return at
-    for place in range(16, 20):
-        attempt = attempt << 8 | raw[place]
-    for place in range(20, 28):
-        fencing = fencing << 8 | raw[place]
-    items.append((
-        PyBytes_FromStringAndSize(<const char*>raw, 16), attempt, fencing, outcome,
-        PyBytes_FromStringAndSize(<const char*>error, error_size) if error != NULL else b"",
-        PyBytes_FromStringAndSize(<const char*>result, result_size) if result != NULL else b"", retry_after_ms,
-    ))
     return at
 
 
-def scan_completions(bytes body not None, int64_t result_max, int64_t error_max, tuple outcomes not None):
-    """Scan a body's `completions`. Return (items, the rest of the body), where the rest is empty if there is no other field.
-
-    Return None if the body has no completions or the decoder must read all of it. An item is (job id, attempt, fencing, outcome, error,
-    result, retry_after ms), or its bytes if the decoder must read it. `outcomes` is as for `outcome_of`.
-    """
-    cdef Text start = <Text>PyBytes_AS_STRING(body)
-    cdef Text at = skip_space(start)
-    cdef Text key, first = NULL, last = NULL
-    cdef bint is_wanted, has_others = False
-    cdef list items = []
-    if at[0] != b"{":
-        return None
-    while True:
-        at = skip_space(at + 1)
-        if at[0] != b'"':
-            return None
-        key = at + 1
-        at = skip_string(key)
-        if at == NULL:
-            return None
-        is_wanted = first == NULL and is_word(key, at - 1, "completions", 11)
-        at = skip_space(at)
-        if at[0] != b":":
-            return None
-        at = skip_space(at + 1)
-        if is_wanted:
-            first = at
-            at = last = read_ends(at, result_max, error_max, outcomes, items)
-        else:
-            at, has_others = skip_value(at, DEPTH_MAX), True
-        if at == NULL:
-            return None
-        at = skip_space(at)
-        if at[0] != b",":
-            break
-    if first == NULL or at[0] != b"}" or skip_space(at + 1) != start + PyBytes_GET_SIZE(body):
-        return None
-    return items, body[: first - start] + b"[]" + body[last - start :] if has_others else b""
-
-
-cdef Text read_ends(Text at, int64_t result_max, int64_t error_max, tuple outcomes, list items) except? NULL:
-    """Scan the array of completions into `items`, and return the position after its closing bracket."""
-    if at[0] != b"[":
-        return NULL
-    while True:
-        at = read_end(skip_space(at + 1), result_max, error_max, outcomes, items)
-        if at == NULL:
-            return NULL
-        at = skip_space(at)
-        if at[0] == b"]":
-            return at + 1
-        if at[0] != b"," or len(items) >= ITEMS_MAX:
-            return NULL
+def read_completions(list bodies not None, decoding, dict outcomes not None, to_ms, int64_t result_max, int64_t error_max):
+    """Return each completion as (job id, attempt, fencing, outcome, error, result, retry_after ms), or unchanged if it is unusual."""
+    cdef list items = bodies[:]
+    cdef Py_ssize_t place, size, quote_count
+    cdef Span error, result
+    cdef Text text
+    cdef unsigned char[TOKEN_BYTES] raw
+    cdef uint64_t fencing
+    cdef uint32_t attempt
+    cdef int index
+    decode, decode_error, unset = decoding
+    for place in range(len(items)):
+        try:
+            end = decode(items[place])
+        except (decode_error, UnicodeDecodeError, RecursionError):
+            continue
+        text = <Text>PyUnicode_AsUTF8AndSize(<str?>field(end, "token"), &size)
+        if read_token(text, raw) != text + size:
+            continue
+        quote_count, retry_after_ms, error, result = 8, -1, Span(NULL, 0), Span(NULL, 0)
+        if field(end, "retry_after_s") is not unset:
+            quote_count, retry_after_ms = quote_count + 2, ms_of(field(end, "retry_after_s"), to_ms)
+        if field(end, "error") is not unset:
+            error = span_of(field(end, "error"))
+            quote_count += 2 + quotes_in(error)
+            if error.size > error_max or (error.start[0] != b'"' and error.start[0] != b"{") or not is_shallow(error):
+                continue
+        if field(end, "result") is not unset:
+            quote_count, result = quote_count + 2, span_of(field(end, "result"))
+            if result.size > result_max or not is_shallow(result):
+                continue
+        if quotes_around(span_of(items[place]), result) != quote_count:
+            continue
+        attempt = fencing = 0
+        for index in range(16, 20):
+            attempt = attempt << 8 | raw[index]
+        for index in range(20, 28):
+            fencing = fencing << 8 | raw[index]
+        items[place] = (
+            bytes_of(Span(&raw[0], 16)), attempt, fencing, outcomes[field(end, "outcome")], bytes_of(error), bytes_of(result), retry_after_ms
+        )
+    return items
 
 
 def ended_json(list replies not None, other, tuple status_names not None, int retrying):

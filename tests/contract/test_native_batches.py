@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Callable
-from hashlib import sha256
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,18 +18,19 @@ from tests.harness.process import share
 from tests.harness.skips import compiled_or_skip
 from wheelsched.api.codec import responses
 from wheelsched.api.codec.batch_items import results_json
-from wheelsched.api.codec.fast_path import claimed_json
-from wheelsched.api.codec.idempotency import digest, plain_canonical
-from wheelsched.api.codec.job_spec import ValidatedJobCreate, parsed_spec
+from wheelsched.api.codec.fast_path import UsualJobReader, claimed_json, created_jobs
+from wheelsched.api.codec.idempotency import digest, lifetime_mark, plain_canonical
+from wheelsched.api.codec.job_spec import PLAIN, ValidatedJobCreate, parsed_spec
 from wheelsched.api.handlers import attempts, create_jobs
-from wheelsched.core.ids import keyed_job_id, tenant_key_hash
-from wheelsched.core.limits import RETRY_KEY_PREFIX
-from wheelsched.core.placed_keys import PLACED_KEY_PATTERN
+from wheelsched.core.ids import keyed_job_id
+from wheelsched.core.placed_keys import KEY_PATTERN, PLACED_KEY_PATTERN
 from wheelsched.core.schemas.strict_json import encode
+from wheelsched.core.settings import Settings
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.rows import ClaimedJob, JobSpec, JobState
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import Status
+from wheelsched.runtime.clock import VirtualClock
 
 pytestmark = pytest.mark.slow
 
@@ -89,12 +91,9 @@ def test_answers_to_creates(made: list[JobState], data: st.DataObject) -> None:
     ]
     replies = [Reply(state=state) for state in made]
     one_by_one = asyncio.run(written_one_by_one(drafts, replies))
-    assert native.created_json(drafts, replies, None) == results_json(one_by_one)
-    others = [data.draw(st.sampled_from([None, b'{"status":400}'])) for _ in made]
-    told = [other or own for other, own in zip(others, one_by_one, strict=True)]
-    assert native.created_json(drafts, replies, others) == results_json(told)
-    if made:
-        assert native.created_json(drafts, [*replies[1:], Reply(state=made[0], replayed=True)], None) is None
+    assert [b'{"status":201,"job":%b}' % job for job in created_jobs(drafts, replies)] == one_by_one
+    for unusual in (None, Reply("not-found"), Reply(replayed=True)):
+        assert created_jobs(drafts, [unusual] * len(drafts)) == [None] * len(drafts)
 
 
 @SETTINGS
@@ -116,23 +115,29 @@ def test_answers_to_completions(made: list[JobState], data: st.DataObject) -> No
     assert native.ended_json(replies, lambda _: b"other", responses.STATUS_NAMES, int(Status.RETRYING)) == results_json(told)
 
 
-def test_drafts_with_keys_and_without() -> None:
-    """`test_api_batches.py` compares them with those of the decoder; this tells which gets which id and place."""
-    spec = parsed_spec(JobSpec())
-    items: list[Any] = [
-        ("mail", 1, -1, 0, b"1", spec),
-        ("mail", 0, 5, 0, b"2", spec, "key", b"{}"),
-        "an error",
-        ("x", 2, -1, 9, b"3", spec),
-    ]
-    native.draft_many(
-        items, [b"a" * 16, b"b" * 16], "acme", 60_000, 7, Create, ValidatedJobCreate, tenant_key_hash("acme"), sha256, digest, b"r"
+def read(tenant: str, bodies: list[bytes], keys: list[str | None]) -> list[Any]:
+    node: Any = SimpleNamespace(
+        settings=Settings(), clock=VirtualClock(NOW_MS), new_job_ids=lambda _, count: [bytes([97 + n]) * 16 for n in range(count)]
     )
-    assert items == [
-        ValidatedJobCreate(Create(b"a" * 16, "acme", "mail", 1, -1, 0, 0, 60_000, spec.row, b"1", b"", 7), spec),
-        ValidatedJobCreate(Create(keyed_job_id("acme", "key"), "acme", "mail", 0, 5, 0, 0, 60_000, spec.row, b"2", digest(b"{}"), 8), spec),
-        "an error",
-        ValidatedJobCreate(Create(b"b" * 16, "acme", "x", 2, -1, 9, 0, 60_000, spec.row, b"3", b"", 10), spec),
+    return UsualJobReader({b"": PLAIN}, digest).read(node, tenant, bodies, keys, 60_000, 7, lambda command, *_: command)
+
+
+def test_drafts_with_keys_and_without() -> None:
+    """`test_batches.py` compares them with those of Python; this tells which gets which id and place."""
+    bodies = [
+        b'{"queue":"mail","payload":1}',
+        b'{"queue":"mail"}',
+        b"{",
+        b'{"queue":"\xff"}',
+        b'{"queue":"x","priority":"bulk","delay_s":9}',
+    ]
+    keyed = Create(keyed_job_id("acme", "key"), "acme", "mail", 1, -1, 0, 0, 60_000, PLAIN.row, b"null", digest(bodies[1]), 8)
+    assert read("acme", bodies, [None, "key", None, None, None]) == [
+        ValidatedJobCreate(Create(b"a" * 16, "acme", "mail", 1, -1, 0, 0, 60_000, PLAIN.row, b"1", b"", 7), PLAIN),
+        ValidatedJobCreate(keyed, PLAIN),
+        b"",
+        b"",
+        ValidatedJobCreate(Create(b"b" * 16, "acme", "x", 2, -1, 9_000, 0, 60_000, PLAIN.row, b"null", b"", 11), PLAIN),
     ]
 
 
@@ -140,13 +145,16 @@ def test_drafts_with_keys_and_without() -> None:
 @given(
     tenant=st.sampled_from(["a", "t" * 128]),
     key=st.from_regex(PLACED_KEY_PATTERN, fullmatch=True) | st.from_regex("(wheelsched-retry:)?[0-9a-g]{0,17} ?[ -~]{1,3}", fullmatch=True),
-    form=st.sampled_from([b"{}", b'{"payload_ref":"blob_0123456789abcd"}', b'{"a":"\0","payload_ref":"blob_0123456789abcd"}']),
+    payload=st.sampled_from([b"{}", b'{"payload_ref":"blob_0123456789abcd"}', b'{"a":"\\u0000","payload_ref":"blob_0123456789abcd"}']),
 )
-def test_ids_and_fingerprints_of_keyed_items(tenant: str, key: str, form: bytes) -> None:
-    items: list[Any] = [("mail", 0, 5, 0, b"2", parsed_spec(JobSpec()), key, form)]
-    native.draft_many(items, [], tenant, 0, 7, Create, ValidatedJobCreate, tenant_key_hash(tenant), sha256, digest, b"r")
-    assert items[0].command.job_id == keyed_job_id(tenant, key)
-    assert items[0].command.fingerprint == digest(form) + b"r" * key.startswith(RETRY_KEY_PREFIX)
+def test_ids_and_fingerprints_of_keyed_items(tenant: str, key: str, payload: bytes) -> None:
+    body = b'{"queue":"mail","payload":%b}' % payload
+    (draft,) = read(tenant, [body], [key])
+    if '"' in key or re.fullmatch(KEY_PATTERN, key) is None:
+        assert draft == b""
+    else:
+        assert draft.command.job_id == keyed_job_id(tenant, key)
+        assert draft.command.fingerprint == digest(plain_canonical(body)) + lifetime_mark(key)
 
 
 def written(value: Any, draw: Callable[[st.SearchStrategy[Any]], Any]) -> str:
@@ -160,7 +168,9 @@ def written(value: Any, draw: Callable[[st.SearchStrategy[Any]], Any]) -> str:
     return space + json.dumps(value, ensure_ascii=draw(st.booleans())) + space
 
 
-LETTERS = st.text(st.characters() | st.sampled_from('"\\/\n\x00\x7f!\u20ac\ud800\udc00\U0001f600'), max_size=6)
+LETTERS = st.text(st.characters() | st.sampled_from('"\\/\n\x00\x7f!\u20ac\ud800\udc00\U0001f600'), max_size=6).flatmap(
+    lambda text: st.sampled_from([text, text, "x" * 40 + text + "y" * 40])
+)
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | LETTERS,
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(LETTERS | st.just("idempotency_key"), inner, max_size=4),
@@ -179,7 +189,22 @@ def test_the_canonical_form_of_a_body(value: Any, data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize(
-    "body", [b"", b"{", b'{"a"}', b'{"a":1,}', b"[1,]", b'"\\x"', b'"\\u12"', b'"a', b"01", b"{} {}", b'{"a":tru}', b"[" * 200]
+    "body",
+    [
+        b"",
+        b"{",
+        b'{"a"}',
+        b'{"a":1,}',
+        b"[1,]",
+        b'"\\x"',
+        b'"\\u12"',
+        b'"a',
+        b"01",
+        b"{} {}",
+        b'{"a":tru}',
+        b"[" * 200,
+        b'"%b\n"' % (b"x" * 99),
+    ],
 )
 def test_what_is_no_json_has_no_canonical_form(body: bytes) -> None:
     for canonical in (native.canonical, plain_canonical):

@@ -9,9 +9,9 @@ from multidict import CIMultiDict
 
 from tests.harness.http import Body
 from tests.harness.node import open_test_node
-from tests.integration.jobs.test_batches import BATCHES, VALUES
+from tests.integration.jobs.test_batches import VALUES
 from wheelsched.api import Api
-from wheelsched.api.codec import create_requests, fast_path
+from wheelsched.api.codec import fast_path
 from wheelsched.core.limits import JOB_KEY_LENGTH_MAX
 
 KEYS = ["a", "order 7/~", "", 'a"b', "a\\b", "é", "\x7f", "\n", "x" * JOB_KEY_LENGTH_MAX, "x" * (JOB_KEY_LENGTH_MAX + 1)]
@@ -40,7 +40,3 @@ async def test_responses_are_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     compiled = await responses()
     monkeypatch.setattr(fast_path, "BATCHES", None)
     assert compiled == await responses()
-
-
-def test_the_scanner_reads_a_plain_job_key() -> None:
-    assert BATCHES.scan_job(b'{"queue":"q","job_key":"order 7"}', 100, 2**52, create_requests._specs)[6] == "order 7"

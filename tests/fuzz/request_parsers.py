@@ -15,7 +15,6 @@ from tests.contract import test_native_heads as heads
 from tests.harness.isolation import isolate_network
 from tests.integration.jobs import test_batches as batches
 from tests.unit.client import test_http1 as responses
-from wheelsched.api.codec import create_requests
 from wheelsched.api.codec.idempotency import plain_canonical
 from wheelsched.client.http1 import ResponseReader
 
@@ -32,19 +31,15 @@ def check_head(data):
 
 
 def check_job(data):
-    item = NATIVE.scan_job(data, 65_536, 2**52, create_requests._specs)
-    if item is not None:
-        batches.check(batches.lone_scanned, batches.uncompiled(batches.lone_scanned), "/v1/jobs", data)
+    batches.check(batches.lone_scanned, batches.uncompiled(batches.lone_scanned), "/v1/jobs", data)
 
 
 def check_jobs(data):
-    if NATIVE.scan_jobs(data, 65_536, 2**52, create_requests._specs) is not None:
-        batches.check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", data)
+    batches.check(batches.batch_scanned, batches.uncompiled(batches.batch_scanned), "/v1/jobs:batch", data)
 
 
 def check_completions(data):
-    if NATIVE.scan_completions(data, 65_536, 4_096, (2, 3, 4, 5)) is not None:
-        batches.check(batches.ends_scanned, batches.uncompiled(batches.ends_scanned), "/v1/attempts:complete", data)
+    batches.check(batches.ends_scanned, batches.uncompiled(batches.ends_scanned), "/v1/attempts:complete", data)
 
 
 def check_canonical_form(data):

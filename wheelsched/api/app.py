@@ -24,8 +24,9 @@ from wheelsched.api.context.metrics import RequestMetrics
 from wheelsched.api.context.request import PROBLEM, Request, Response
 from wheelsched.api.context.shared_state import SharedHttpHandlerState
 from wheelsched.api.forwarding import RequestForwarder
-from wheelsched.api.handlers import admin, attempts, blobs
+from wheelsched.api.handlers import admin, attempts, blobs, create_jobs
 from wheelsched.api.handlers.audit import author_of
+from wheelsched.api.handlers.create_jobs import SingleCreate
 from wheelsched.api.origin_policy import OriginPolicy
 from wheelsched.api.routes import ROUTES, Route, find
 from wheelsched.cluster.routing.meta_gate import MetaGate
@@ -45,6 +46,7 @@ from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import decode, encode, shown
 from wheelsched.core.tracebacks import without_frames
 from wheelsched.node import Node
+from wheelsched.services.tenants.auth import Principal
 
 log = structlog.get_logger(__name__)
 
@@ -65,10 +67,17 @@ _PREFIX: Final = re.compile(r"(?:/[A-Za-z0-9._~-]{1,64}){1,8}/?")
 _ID: Final = re.compile(r"[!-~]{1,128}\Z")
 # The paths, by prefix, that a standby node serves. Its `/readyz` responds with 503 and the reason "standby".
 _SERVED_BY_STANDBY: Final = ("/livez", "/readyz", "/status", "/metrics", "/v1/cluster")
+_CREATE_INDEX, _CREATE_ROUTE = next((index, route) for index, route in enumerate(ROUTES) if route.handler is create_jobs.create)
 _STANDBY: Final = "standby: this node serves no requests until it is promoted; use an active node"
 
 
-class RequestBodySource(Protocol):
+class RouteListener(Protocol):
+    def on_route(self, route: Route) -> None:
+        """Note which route the request matched. This is called before the body is read."""
+        ...
+
+
+class RequestBodySource(RouteListener, Protocol):
     """The source of a request's body: a network connection, or an in-process caller."""
 
     async def read(self, bytes_max: int, tenant: str = "") -> bytes:
@@ -79,9 +88,17 @@ class RequestBodySource(Protocol):
         """Yield the body in chunks as it arrives. Raise the same errors as `read`."""
         ...
 
-    def on_route(self, route: Route) -> None:
-        """Note which route the request matched. This is called before the body is read."""
+
+class CreateGroup(RouteListener, Protocol):
+    """Single creates that arrived together, and the `headers` that they share. `gathering.py` forms such groups."""
+
+    headers: MultiMapping[str]
+
+    def waiting(self) -> list[SingleCreate]:
+        """Return the requests that have no response yet, and whose clients are still there."""
         ...
+
+    def respond(self, single: SingleCreate, response: Response) -> None: ...
 
 
 class Api:
@@ -111,24 +128,14 @@ class Api:
     async def handle(self, method: str, target: str, headers: MultiMapping[str], body: RequestBodySource) -> tuple[Response, str]:
         """Handle one request, and return the response and the request id. Errors become responses, so only cancellation is raised."""
         began_s = time.perf_counter()
-        request_id = self._request_id(headers)
+        request_id = self.request_id(headers.get("X-Request-Id"))
         route_index = -1
         end_span = None
         try:
             path, _, query = target.partition("?")
             route_index, route, name = _route(method, path)
-            body.on_route(route)
-            if _is_harmful_when_late(route) and self.node.lag.lag_ms > _FROZEN_MS:
-                await _cancel_if_abandoned(route, body)
-            self._origins.check(method, target, headers)
-            if self.node.roster.is_standby and not route.path.startswith(_SERVED_BY_STANDBY):
-                raise Unavailable(_STANDBY, retry_after_s=1)
-            if route.tag == "clock":
-                admin.require_virtual_clock(self.node)
+            caller, tenant = await self._admit(route, method, target, headers, body)
             gate = self.node.meta_gate
-            if gate is not None and not gate.is_open():
-                await self._wait_at_gate(gate, route, headers)
-            caller, tenant = await self.node.access.admit(route, headers)
             request = self._request(method, path, query, name, headers, request_id, route)
             request.caller, request.tenant = caller, tenant
             if request.traceparent:
@@ -143,9 +150,7 @@ class Api:
                 # A JSON parser may ignore a byte order mark (RFC 8259, 8.1), and Windows tools write one.
                 request.body = (await body.read(route.body_bytes_max, tenant)).removeprefix(b"\xef\xbb\xbf")
                 if time.perf_counter() - began_s > _ARRIVED_SOON_S:
-                    if gate is not None and not gate.is_open():
-                        await self._wait_at_gate(gate, route, headers)
-                    self.node.access.check_valid(caller, tenant)
+                    await self._check_again(route, request, headers)
                 if request.body:
                     _check_media_type(headers)
                     if route.body_optional and is_null_body(route.body, request.body):
@@ -193,6 +198,73 @@ class Api:
         response.headers += self._origins.headers(headers)
         self.counters.of(route_index).add(response.status, time.perf_counter() - began_s)
         return response, request_id
+
+    async def handle_creates(self, group: CreateGroup) -> None:
+        """Handle the simultaneous single creates of one caller, with the steps that `handle` takes for each of them alone.
+
+        Every request that still waits gets its own response, through `group.respond`. Only cancellation is raised.
+        """
+        began_s, headers, route = time.perf_counter(), group.headers, _CREATE_ROUTE
+        counter, prefix, origin_lines = self.counters.of(_CREATE_INDEX), headers.get(_FORWARDED_PREFIX), self._origins.headers(headers)
+
+        def respond(single: SingleCreate, response: Response | WheelschedError) -> None:
+            if type(response) is not Response:
+                assert isinstance(response, WheelschedError)
+                self.shared.rejections.note(response, single.request_id, route.operation_id)
+                response = self.error_response(response, single.request_id)
+            if prefix is not None:
+                response.headers = _with_prefix(response.headers, prefix)
+            response.headers += origin_lines
+            counter.add(response.status, time.perf_counter() - began_s)
+            group.respond(single, response)
+
+        try:
+            caller, tenant = await self._admit(route, "POST", route.path, headers, group)
+            if not (singles := group.waiting()):
+                return
+            request = self._request("POST", route.path, "", "", headers, singles[0].request_id, route)
+            request.caller, request.tenant, request.body = caller, tenant, b"".join([single.body for single in singles])
+            if time.perf_counter() - began_s > _ARRIVED_SOON_S:
+                await self._check_again(route, request, headers)
+            _check_media_type(headers)
+            self.node.check_admission(new_jobs=True)
+            queue, size = self.shared.work_queue, max(len(singles), len(request.body) // BYTES_PER_ITEM)
+            slot = queue.try_take(tenant, size)
+            with slot or await queue.take(tenant, size):
+                if slot is None:
+                    self.node.access.check_valid(caller, tenant)  # the token may have been revoked during the wait
+                    singles = group.waiting()
+                await create_jobs.create_singles(self.node, request, singles, respond)
+        except WheelschedError as error:
+            for single in group.waiting():
+                respond(single, error)
+        except Exception:
+            for single in group.waiting():
+                log.exception("request_failed", request_id=single.request_id, method="POST", path=route.path)
+                respond(single, _internal(single.request_id))
+
+    async def _admit(
+        self, route: Route, method: str, target: str, headers: MultiMapping[str], source: RouteListener
+    ) -> tuple[Principal, str]:
+        """Check that this node may serve the request and that its caller may make it. Return the caller and the tenant."""
+        node = self.node
+        source.on_route(route)
+        if node.lag.lag_ms > _FROZEN_MS and _is_harmful_when_late(route):
+            await _cancel_if_abandoned(route, source)
+        self._origins.check(method, target, headers)
+        if node.roster.is_standby and not route.path.startswith(_SERVED_BY_STANDBY):
+            raise Unavailable(_STANDBY, retry_after_s=1)
+        if route.tag == "clock":
+            admin.require_virtual_clock(node)
+        if (gate := node.meta_gate) is not None and not gate.is_open():
+            await self._wait_at_gate(gate, route, headers)
+        return await node.access.admit(route, headers)
+
+    async def _check_again(self, route: Route, request: Request, headers: Mapping[str, str]) -> None:
+        """Check that the token of a request that was admitted a while ago is still valid."""
+        if (gate := self.node.meta_gate) is not None and not gate.is_open():
+            await self._wait_at_gate(gate, route, headers)
+        self.node.access.check_valid(request.caller, request.tenant)
 
     async def _wait_at_gate(self, gate: MetaGate, route: Route, headers: Mapping[str, str]) -> None:
         """Wait until this node has recent tokens and settings, or raise `Unavailable`, unless the request depends on neither.
@@ -251,8 +323,8 @@ class Api:
         """Return the problem+json response for an error."""
         return Response(error.status, encode(problem.problem_of(without_frames(error), request_id)), PROBLEM, problem.headers(error))
 
-    def _request_id(self, headers: Mapping[str, str]) -> str:
-        given = headers.get("X-Request-Id")
+    def request_id(self, given: str | None) -> str:
+        """Return the value of a request's `X-Request-Id` header if it is valid, and otherwise a new id."""
         return given if given is not None and _ID.match(given) is not None else next(self._request_ids)
 
     def _request(self, method: str, path: str, query: str, name: str, headers: MultiMapping[str], request_id: str, route: Route) -> Request:
@@ -265,13 +337,8 @@ class Api:
                 request.query = _query(query, route)
         elif query and route.query:
             request.query = parse_qs(query)
-        traceparent = headers.get("traceparent")
-        if traceparent is not None and _TRACEPARENT.match(traceparent) is not None:
-            # An invalid traceparent is neither stored nor echoed (W3C Trace Context, 4.3).
-            if not traceparent.startswith("00"):
-                request.traceparent = "00" + traceparent[2:_TRACEPARENT_LENGTH]
-            elif len(traceparent) == _TRACEPARENT_LENGTH:
-                request.traceparent = traceparent
+        if (traceparent := headers.get("traceparent")) is not None:
+            request.traceparent = valid_traceparent(traceparent)
         return request
 
     def _check_accept(self, accept: str) -> None:
@@ -284,18 +351,27 @@ class Api:
             raise NotAcceptable(f"Accept {shown(accept)} excludes application/json, the only supported type; omit the header")
 
 
+def valid_traceparent(header: str) -> str:
+    """Return a `traceparent` header as version 00. An invalid one is neither stored nor echoed (W3C Trace Context, 4.3), so return ""."""
+    if _TRACEPARENT.match(header) is None:
+        return ""
+    if not header.startswith("00"):
+        return "00" + header[2:_TRACEPARENT_LENGTH]
+    return header if len(header) == _TRACEPARENT_LENGTH else ""
+
+
 def _is_harmful_when_late(route: Route) -> bool:
     return route.method != "GET" if route.lane is RequestCategory.WORK else route.handler in _ACKNOWLEDGEMENTS
 
 
-async def _cancel_if_abandoned(route: Route, body: RequestBodySource) -> None:
+async def _cancel_if_abandoned(route: Route, source: RouteListener) -> None:
     """Let the client's end of file cancel this request, as it does a poll, and allow time to read one that has already arrived.
 
     The request may have waited while the node was frozen. If its client has given up and moved to another node, it would now undo the
     client's later changes, for example by pausing a queue that has been resumed. An acknowledgement would make a job DEAD, although its
     worker never got the response, and so never began the work.
     """
-    body.on_route(replace(route, is_poll=True))
+    source.on_route(replace(route, is_poll=True))
     for _ in range(3):  # a busy loop may run a timer before it reads its sockets again
         await sleep(0.005)
 

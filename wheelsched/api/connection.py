@@ -8,6 +8,8 @@ creates account for most of its 100 us per request.
 A plain POST that arrives in one piece on an idle connection bypasses the parser (`native/heads.pyx`). This requires knowing where a
 request begins, which the parser does not report. So once a connection has carried anything other than plain POSTs, one at a time, all
 its later input goes to the parser.
+
+A single create joins a group of them (`gathering.py`), which writes its response. The connection's own task sleeps meanwhile.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from email.utils import formatdate
 from http import HTTPStatus
 from itertools import chain
@@ -39,6 +41,7 @@ from wheelsched.core.schemas.strict_json import shown
 from wheelsched.model.rows import ClaimedJob
 
 if TYPE_CHECKING:
+    from wheelsched.api.gathering import CreateGatherer, GatheredCreates
     from wheelsched.api.routes import Route
 
 log = structlog.get_logger(__name__)
@@ -65,6 +68,8 @@ BODIES_BYTES_MAX: Final = 512 * 1024 * 1024
 _READ_BUFFER_BYTES: Final = 256 * 1024
 # A streamed body gets another `http.arrive_s` for each such amount received, so 1 Mbit/s is fast enough.
 _PACE_BYTES: Final = 4 * 1024 * 1024
+_CREATE_PATH: Final = "/v1/jobs"
+_GATHERED_BYTES_MAX: Final = 64 * 1024
 _PIPELINED_MAX: Final = 32
 _HEADERS_MAX: Final = 200
 # Slightly more than the 16 KiB header limit, which a single line may use up. `_fault_of_headers` enforces the exact limit.
@@ -170,6 +175,7 @@ class HttpServerInterface(Protocol):
     draining: bool
     is_behind_proxy: bool
     body_bytes: Counter[str]
+    creates: CreateGatherer | None
 
     @property
     def api(self) -> HttpRequestHandler: ...
@@ -204,6 +210,7 @@ class HttpConnection(BaseProtocol):
         "_ended",
         "_error_queued",
         "_gone",
+        "_group",
         "_has_keepalive",
         "_is_poll",
         "_is_tls",
@@ -239,6 +246,7 @@ class HttpConnection(BaseProtocol):
         self._message: _ReceivedRequest | None = None
         self._payload: StreamReader = EMPTY_PAYLOAD
         self._waiter: asyncio.Future[None] | None = None
+        self._group: GatheredCreates | None = None  # the group that has the current request, if it is a gathered create
         self._gone: asyncio.Future[None] | None = None
         self._unconfirmed = UnconfirmedClaims(server)
         self._closing = False  # the current request is the last one
@@ -300,7 +308,7 @@ class HttpConnection(BaseProtocol):
             self._wake()
             if not self._buffer_paused and len(self._messages) >= _PIPELINED_MAX:
                 self._pause_reading_for_buffer()
-        elif self._waiter is not None and data:
+        elif self.is_idle and data:
             # A request has begun, so start the time limit for receiving it.
             self.deadline_s = min(self.deadline_s, self._loop.time() + self._server.arrive_s)
 
@@ -326,15 +334,43 @@ class HttpConnection(BaseProtocol):
 
         `data` must start at the beginning of a request. The fast path applies only if it holds exactly one whole request.
         """
-        if _HEADS is None or self._messages or self._message is not None or (found := _HEADS.read_post(data)) is None:
+        is_busy = self._messages or self._message is not None or self._group is not None
+        if _HEADS is None or is_busy or (found := _HEADS.read_post(data)) is None:
             return False
         path, headers, start, end = found
         if end != len(data) or end > _READ_BUFFER_BYTES:
             self._rest_bytes = end
             return False
-        self._messages.append(_ReceivedRequest("POST", path, CIMultiDict(headers), data[start:]))
-        self._wake()
+        body = data[start:]
+        if not (path == _CREATE_PATH and self._waiter is not None and self._gather(headers, body)):
+            self._messages.append(_ReceivedRequest("POST", path, CIMultiDict(headers), body))
+            self._wake()
         return True
+
+    def _gather(self, headers: Iterable[tuple[str, str]], body: bytes) -> bool:
+        """Offer a whole single create to the server's groups, unless this connection needs special care. Return whether one took it."""
+        creates = self._server.creates
+        if creates is None or len(body) > _GATHERED_BYTES_MAX or self._paused or self.refusal is not None or self.is_over_limit:
+            return False
+        self._group = creates.add(self, headers, body)
+        if self._group is None:
+            return False
+        self.deadline_s = 0.0
+        return True
+
+    def respond_to_gathered(self, response: Response, request_id: str) -> None:
+        """Write the response to a gathered create, and let the connection go on."""
+        self._group, self._is_poll = None, False
+        if (transport := self.transport) is None or transport.is_closing():
+            return
+        is_last = self._server.draining or (self.should_reconnect and not self._messages)
+        transport.write(self._head(response, request_id, len(response.body), is_last) + response.body)
+        self.deadline_s = self._loop.time() + self._server.idle_s
+        if is_last:
+            self._discarding = True
+            self._messages.clear()
+        if is_last or self._ended or self._messages:
+            self._wake()
 
     def eof_received(self) -> bool | None:
         """Handle the client's end of file. Return True to keep the connection open for writing."""
@@ -349,7 +385,7 @@ class HttpConnection(BaseProtocol):
             # It is not yet known whether the client read the claim response. See case 4 in `undelivered_claims.py`.
             self._loop.call_later(JUDGE_AFTER_S, self._judge)
             return True
-        if self._waiter is not None or self._is_poll:
+        if self.is_idle or self._is_poll:
             return None
         # The client half-closed the connection. Still respond to the requests that it sent.
         return not self._discarding
@@ -370,6 +406,9 @@ class HttpConnection(BaseProtocol):
         self._fail_bodies("the connection was lost")
         if self.task is not None:
             self.task.cancel()
+        if self._group is not None:
+            self._group.abandon(self)
+            self._group = None
         self._server.on_lost(self)
 
     def resume_reading(self, resume_parser: bool = True) -> None:
@@ -381,7 +420,7 @@ class HttpConnection(BaseProtocol):
 
     @property
     def is_idle(self) -> bool:
-        return self._waiter is not None
+        return self._waiter is not None and self._group is None
 
     def expire(self) -> None:
         """Close the connection because its deadline has passed."""
@@ -417,7 +456,7 @@ class HttpConnection(BaseProtocol):
 
     async def _next(self) -> bool:
         """Handle one request, and return whether another may follow."""
-        if not self._messages and not await self._wait():
+        if (not self._messages or self._group is not None) and not await self._wait():
             return False
         item = self._messages.popleft()
         if isinstance(item, WheelschedError):
@@ -441,6 +480,9 @@ class HttpConnection(BaseProtocol):
         if refusal is not None:
             self._closing = True
             response, request_id = self._api.unreadable(refusal)
+        elif item.target == _CREATE_PATH and self._gather_received(item):
+            self._message, self._payload = None, EMPTY_PAYLOAD
+            return True
         else:
             try:
                 response, request_id = await self._api.handle(item.method, item.target, item.headers, self)
@@ -464,9 +506,19 @@ class HttpConnection(BaseProtocol):
         self.deadline_s = self._loop.time() + self._server.idle_s
         return True
 
+    def _gather_received(self, item: _ReceivedRequest) -> bool:
+        """Offer a request for `/v1/jobs` that this connection's task has taken up to the server's groups, if it is an ordinary create."""
+        if item.method != "POST" or self._closing or (item.parsed is not None and (item.parsed.upgrade or _is_http_1_0(item.parsed))):
+            return False
+        if (payload := item.payload) is not EMPTY_PAYLOAD:
+            if not payload.is_eof() or payload.exception() is not None or payload.total_bytes > _GATHERED_BYTES_MAX:
+                return False
+            item.body, self._payload = payload.read_nowait(-1), EMPTY_PAYLOAD
+        return self._gather(item.headers.items(), item.body)
+
     async def _wait(self) -> bool:
-        """Wait for a request. Return False if none will come."""
-        if self._ended or self._error_queued or self._server.draining:
+        """Wait for a request, and first for the response to a gathered create, if there is one. Return False if no request will come."""
+        if self._group is None and (self._ended or self._error_queued or self._server.draining):
             return False
         self._waiter = self._loop.create_future()
         try:
@@ -477,7 +529,7 @@ class HttpConnection(BaseProtocol):
 
     def _wake(self) -> None:
         waiter = self._waiter
-        if waiter is not None and not waiter.done():
+        if waiter is not None and self._group is None and not waiter.done():
             waiter.set_result(None)
 
     def _take_parsed(self, message: RawRequestMessage) -> None:
@@ -613,29 +665,7 @@ class HttpConnection(BaseProtocol):
         message = self._message
         body = response.body
         size, pieces = response.download or (len(body), None)
-        if is_last:
-            ending = b"Connection: close\r\n\r\n"
-        else:
-            is_old = message is not None and _is_http_1_0(message.parsed)
-            ending = b"Connection: keep-alive\r\n\r\n" if is_old else b"\r\n"
-        common = _COMMON_OF_FILES if response.may_be_stored else _COMMON
-        if response.status in _WITHOUT_CONTENT:
-            # These responses have no Content-Type or Content-Length (RFC 9110, 8.6), so the line break after those headers goes too.
-            content, common = b"", common.removeprefix(b"\r\n")
-        else:
-            content = b"Content-Type: %b\r\nContent-Length: %d" % (response.content_type, size)
-        head = b"".join(
-            (
-                _STATUS_LINES[response.status],
-                content,
-                common,
-                request_id.encode(),
-                b"\r\n",
-                self._server.date_line(),
-                *response.headers,
-                ending,
-            )
-        )
+        head = self._head(response, request_id, size, is_last)
         if message is not None and message.method == "HEAD":
             body, pieces = b"", None
         if jobs:
@@ -647,6 +677,33 @@ class HttpConnection(BaseProtocol):
             self._unconfirmed.arrived()  # see case 6 in `undelivered_claims.py`
         if pieces is not None:
             await self._write_pieces(transport, pieces)
+
+    def _head(self, response: Response, request_id: str, size: int, is_last: bool) -> bytes:
+        """Return the status line and headers of a response whose body has `size` bytes."""
+        message = self._message
+        if is_last:
+            ending = b"Connection: close\r\n\r\n"
+        else:
+            is_old = message is not None and _is_http_1_0(message.parsed)
+            ending = b"Connection: keep-alive\r\n\r\n" if is_old else b"\r\n"
+        common = _COMMON_OF_FILES if response.may_be_stored else _COMMON
+        if response.status in _WITHOUT_CONTENT:
+            # These responses have no Content-Type or Content-Length (RFC 9110, 8.6), so the line break after those headers goes too.
+            content, common = b"", common.removeprefix(b"\r\n")
+        else:
+            content = b"Content-Type: %b\r\nContent-Length: %d" % (response.content_type, size)
+        return b"".join(
+            (
+                _STATUS_LINES[response.status],
+                content,
+                common,
+                request_id.encode(),
+                b"\r\n",
+                self._server.date_line(),
+                *response.headers,
+                ending,
+            )
+        )
 
     async def _write_pieces(self, transport: asyncio.Transport, pieces: AsyncIterator[bytes]) -> None:
         try:

@@ -19,6 +19,7 @@ from wheelsched.api.connection import IDLE_BEHIND_PROXY_S, IDLE_S, LINGER_S, REF
 from wheelsched.api.context.metrics import HttpServerCounters
 from wheelsched.api.context.request import OWN_PORT_INSTEAD
 from wheelsched.api.executor_api import ExecutorRequestHandler
+from wheelsched.api.gathering import CreateGatherer
 from wheelsched.api.undelivered_claims import UndeliveredJobReleaser, came_through_proxy, within_give_back_limit
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.model.rows import ClaimedJob
@@ -106,6 +107,7 @@ class HttpServer:
         self.body_bytes: Counter[str] = Counter()  # memory held by large bodies, per tenant; updated by the connections
         self.host, self.port = "", 0
         self._loop = asyncio.get_running_loop()
+        self.creates = CreateGatherer(api, self._loop) if isinstance(api, Api) else None
         self._listeners: list[asyncio.Server] = []
         self._tls_acceptor: TlsAcceptor | None = None
         self._connections: set[HttpConnection] = set()

@@ -248,7 +248,7 @@ async def test_fifty_parallel_creates_with_one_key_make_one_job() -> None:
 
     async def hold(commands: object) -> None:
         nonlocal count
-        count += 1
+        count += len(commands)
         if count == 50:
             all_in.set()
         await all_in.wait()

@@ -23,12 +23,14 @@ from tests.harness.serving import NOW_MS
 from tests.harness.skips import compiled_or_skip
 from wheelsched.api.app import Api
 from wheelsched.api.codec import create_requests, fast_path
+from wheelsched.api.codec.idempotency import digest
 from wheelsched.api.codec.job_spec import ValidatedJobCreate
 from wheelsched.api.context.request import Request
 from wheelsched.api.handlers import attempts
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.ids import format_token
 from wheelsched.core.schemas.attempts import CompletionBatch
+from wheelsched.core.schemas.jobs import JobBatch
 from wheelsched.node import Node
 
 BATCHES = compiled_or_skip("batches")
@@ -162,6 +164,7 @@ JOB_VALUES: dict[str, list[str]] = {
     "target": ['{"type":"task"}', '{"type":"http"}'],
     "labels": ['{"a":"b"}', '{"a":"b","a":"c"}', '{"a":1}', '{"":"b"}', '{"é":"\\u00e9"}'],
     "idempotency_key": ['"k1"', '"k 1"', '""', '"' + "~" * 255 + '"', '"' + "~" * 256 + '"', '"a\\"b"', '"\\u0041"', '"é"', *PLACED_KEYS],
+    "job_key": ['"order 7"', '"é"', '"a\\"b"', '"\\u007f"', '"\\u00a0"', '"' + "é" * 255 + '"', '"' + "x" * 256 + '"'],
     "payload_ref": ['"x"'],
     "que\\u0075e": ['"mail"'],
     "unknown": ["1"],
@@ -240,7 +243,7 @@ def outcome(way: Way, path: str, body: bytes, traceparent: str) -> Any:
         items = runner.run(way(node, Request(Api(node).shared, "POST", path, {}, body, "req_1", traceparent=traceparent)))
     except WheelschedError as error:
         return told(error)
-    return None if items is None else [told(item) for item in items]
+    return [told(item) for item in items]
 
 
 def told(item: Any) -> Any:
@@ -257,7 +260,17 @@ async def ends_scanned(node: Any, request: Request) -> Any:
 
 
 async def lone_scanned(node: Any, request: Request) -> Any:
-    return [await create_requests.parse_job(node, request)]
+    return await create_requests.parse_jobs(node, request, create_requests.JobGroup([request.body], [None], [request.traceparent]))
+
+
+async def batch_scanned(node: Any, request: Request) -> Any:
+    return await create_requests.parse_jobs(node, request, await create_requests.open_batch(request))
+
+
+def read_usual(body: bytes) -> list[Any]:
+    """Return what the compiled code alone makes of the jobs of a batch."""
+    jobs = msgspec.json.decode(body, type=JobBatch).jobs
+    return create_requests._usual_jobs.read(a_node()[1], "default", jobs, None, 0, 1, lambda command, job_key, _: (command, job_key))
 
 
 def uncompiled(way: Way) -> Way:
@@ -270,15 +283,14 @@ def uncompiled(way: Way) -> Way:
 
 
 def check(scanned: Way, decoded: Way, path: str, body: bytes, traceparent: str = "") -> bool:
-    """Both ways agree; whether the first read the body at all. The bytes were found to be UTF-8 before either sees them."""
+    """Check that both ways agree, and return True. Return False for a body that is not UTF-8."""
     try:
         body.decode()
     except UnicodeDecodeError:
         return False
-    found = outcome(scanned, path, body, traceparent)
-    if found is None:
-        return False
-    assert found == outcome(decoded, path, body, traceparent)
+    expected = outcome(decoded, path, body, traceparent)
+    for _ in range(2):  # The first time may only cache the job's options.
+        assert outcome(scanned, path, body, traceparent) == expected
     return True
 
 
@@ -287,7 +299,7 @@ def check(scanned: Way, decoded: Way, path: str, body: bytes, traceparent: str =
 @given(body=bodies("jobs", JOB), traceparent=st.sampled_from(["", "", TRACEPARENT]))
 @example(body=b'{"jobs":[{"queue":"a","payload":' + deep(125).encode() + b'}],"spread_s":1}', traceparent="")
 def test_jobs_read_in_one_pass_are_those_read_item_by_item(body: bytes, traceparent: str) -> None:
-    check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", body, traceparent)
+    check(batch_scanned, uncompiled(batch_scanned), "/v1/jobs:batch", body, traceparent)
 
 
 @pytest.mark.slow
@@ -304,12 +316,7 @@ def test_a_job_with_one_member_more(name: str) -> None:
     queue = "" if name == "queue" else '"queue":"mail",'
     for value in [*JOB_VALUES[name], *VALUES]:
         for extra in ("", f',"{name}":{value}'):
-            check(
-                create_requests._scan_batch,
-                create_requests._decode_batch,
-                "/v1/jobs:batch",
-                f'{{"jobs":[{{{queue}"{name}":{value}{extra}}}]}}'.encode(),
-            )
+            check(batch_scanned, uncompiled(batch_scanned), "/v1/jobs:batch", f'{{"jobs":[{{{queue}"{name}":{value}{extra}}}]}}'.encode())
             check(lone_scanned, uncompiled(lone_scanned), "/v1/jobs", f'{{{queue}"{name}":{value}{extra}}}'.encode())
 
 
@@ -338,8 +345,8 @@ def test_any_payload_is_kept_byte_for_byte(payload: Any, ascii_only: bool, inden
     if "\\ud" in text or not ascii_only:
         text = text.encode("utf-8", "ignore").decode()
     body = f'{{"jobs":[{{"queue":"mail","payload":{text}}}]}}'.encode()
-    if check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", body):
-        ((command, _),) = outcome(create_requests._scan_batch, "/v1/jobs:batch", body, "")
+    if check(batch_scanned, uncompiled(batch_scanned), "/v1/jobs:batch", body):
+        ((command, _),) = outcome(batch_scanned, "/v1/jobs:batch", body, "")
         assert command.payload == text.encode()
 
 
@@ -349,11 +356,10 @@ def test_what_is_usual_is_read_in_one_pass() -> None:
         b'{"queue":"mail","run_at":"2027-01-15T08:00:00+01:00","priority":"bulk","labels":{"first":"seen"},"payload":{"a":[1,"\xc3\xa9"]}}'
     )
     body = b'{"jobs":[' + usual + b"," + usual + b'],"spread_s":60}'
-    assert check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", body)
-    items, spread_ms = BATCHES.scan_jobs(body, 65_536, 2**52, create_requests._specs)
-    assert spread_ms == 60_000 and all(len(item) == 6 for item in items)
+    assert check(batch_scanned, uncompiled(batch_scanned), "/v1/jobs:batch", body)
+    assert [type(item) for item in read_usual(body)] == [ValidatedJobCreate] * 2
     end = f'{{"token":"{TOKEN}","outcome":"fatal_failure","error":{{"code":"x"}},"retry_after_s":1.5}}'
-    (item,), _ = BATCHES.scan_completions(f'{{"completions":[{end}]}}'.encode(), 100, 100, (2, 3, 4, 5))
+    (item,) = fast_path.usual_completions([msgspec.Raw(end.encode())], {"fatal_failure": 4}, 100)
     assert item == (bytes(range(16)), 3, 77, 4, b'{"code":"x"}', b"", 1_500)
 
 
@@ -361,15 +367,15 @@ def test_a_spec_is_known_by_its_bytes_alone_once_it_was_found_right() -> None:
     """A wrong one is refused each time, and is not remembered."""
     wrong = b'{"jobs":[{"queue":"mail","labels":{"never":"right","never":"right"}}]}'
     for _ in range(2):
-        assert check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", wrong)
-    assert b'"labels":{"never":"right","never":"right"}' not in create_requests._specs
+        assert check(batch_scanned, uncompiled(batch_scanned), "/v1/jobs:batch", wrong)
+    assert not any(b"never" in key for key in create_requests._specs)
 
 
 def test_specs_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(create_requests, "_SPECS_MAX", 3)
     for number in range(10):
         body = b'{"jobs":[{"queue":"mail","labels":{"bound":"%d"}},{"queue":"mail"}]}' % number
-        assert check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", body)
+        assert check(batch_scanned, uncompiled(batch_scanned), "/v1/jobs:batch", body)
         assert len(create_requests._specs) <= 4_099
     assert b"" in create_requests._specs
 
@@ -377,11 +383,21 @@ def test_specs_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) 
 def test_a_job_with_a_key_is_read_in_one_pass() -> None:
     """As the SDK sends all of them."""
     body = b'{"jobs":[{"queue":"mail","payload":{"to":"ada"},"idempotency_key":"8b5d"}]}'
-    assert check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", body)
-    (item,), _ = BATCHES.scan_jobs(body, 65_536, 2**52, create_requests._specs)
-    assert item[6:] == ("8b5d", b'{"payload":{"to":"ada"},"queue":"mail"}')
+    assert check(batch_scanned, uncompiled(batch_scanned), "/v1/jobs:batch", body)
+    (item,) = read_usual(body)
+    assert item.command.fingerprint == digest(b'{"payload":{"to":"ada"},"queue":"mail"}')
 
 
 def test_a_delay_as_a_program_computes_it_is_read_in_one_pass() -> None:
-    items, _ = BATCHES.scan_jobs(b'{"jobs":[{"queue":"mail","delay_s":50004.97147703216}]}', 65_536, 2**52, create_requests._specs)
-    assert items[0][3] == 50_004_972
+    (item,) = read_usual(b'{"jobs":[{"queue":"mail", "delay_s": 50004.97147703216}]}')
+    assert item.command.delay_ms == 50_004_972
+
+
+def test_a_job_key_is_read_in_one_pass() -> None:
+    (item,) = read_usual(b'{"jobs":[{"queue":"mail","job_key":"order 7"}]}')
+    assert item.command[1] == "order 7"
+
+
+def test_a_batch_of_several_megabytes_is_read_in_runs_with_the_same_result() -> None:
+    jobs = [{"queue": "mail", "payload": "x" * 60_000, "idempotency_key": f"k{number}"} for number in range(40)]
+    assert check(batch_scanned, uncompiled(batch_scanned), "/v1/jobs:batch", json.dumps({"jobs": jobs}).encode())

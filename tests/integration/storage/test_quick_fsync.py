@@ -41,7 +41,7 @@ async def node_on_disk(path):
         async with asyncio.timeout(30):
             await call(node, "POST", "/v1/jobs", LATER)
             await node.replicas.wait_idle()
-            await store.sync()  # the virtual clock is saved at start-up, with an fsync of its own
+            await store.sync()  # start-up may have left an fsync running
             syncs.on_loop.clear()
             yield node, syncs
     finally:

@@ -14,7 +14,8 @@ SERVER = ("api", "node", "services", "scheduler", "cluster")
 YIELD_S_MAX = 0.01
 EXCEPTIONS = {
     "The fair queue has admitted this request, which may create or complete precise jobs.": """
-        api/codec/batch_items api/codec/create_requests api/codec/credential_detection api/handlers/create_jobs api/handlers/schedules
+        api/codec/batch_items api/codec/create_requests api/codec/credential_detection api/handlers/attempts
+        api/handlers/create_jobs api/handlers/schedules
     """,
     "Due jobs are waiting for this loop.": """
         cluster/replication/multi_raft scheduler/claims/broker scheduler/firing/fire_loop scheduler/firing/timer_loader

@@ -15,6 +15,7 @@ from wheelsched.core.schemas.strict_json import decode_batch, decode_part
 from wheelsched.core.tracebacks import without_frames
 
 T = TypeVar("T", bound=Struct)
+Item = TypeVar("Item", bound=bytes | Raw)
 R = TypeVar("R", bound=BatchItemResponse)
 
 # Even if it holds nothing but empty items, a body of this size is decoded whole in a few milliseconds.
@@ -30,6 +31,21 @@ async def decode_envelope(kind: type[T], body: bytes, opaque: frozenset[str]) ->
     if len(body) <= _LARGE_BYTES:
         return decode_batch(kind, body, opaque)
     return await asyncio.to_thread(decode_batch, kind, body, opaque)
+
+
+def slices(items: list[Item], body_bytes: int) -> list[list[Item]]:
+    """Split the items of a body into runs that the compiled code reads in a few milliseconds each. Most bodies are one run."""
+    if body_bytes <= _LARGE_BYTES:
+        return [items]
+    runs: list[list[Item]] = []
+    size = _LARGE_BYTES
+    for item in items:
+        size += len(item)
+        if size > _LARGE_BYTES:
+            runs.append([])
+            size = len(item)
+        runs[-1].append(item)
+    return runs
 
 
 async def enumerate_yielding(items: Sequence[Raw], at_once: int) -> AsyncIterator[tuple[int, bytes]]:

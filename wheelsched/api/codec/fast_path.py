@@ -1,40 +1,76 @@
 """Chooses between the compiled JSON codec (`native/batches.pyx`) and plain Python. Its callers work the same with either.
 
 The Python code in `create_requests.py`, `responses.py` and `handlers/attempts.py` is the specification: the compiled code must produce the
-same commands and the same bytes. It handles a whole batch in one pass, and leaves anything unusual to Python, such as an error, an escaped
-name or a number with an exponent. If a function here returns None, the caller takes the item-by-item path.
+same commands and the same bytes. It handles a whole batch in one pass, and leaves anything unusual to Python, such as an error, a flow or
+options that it has not seen before. Without the compiled code, every item counts as unusual.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from functools import partial
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched._native import compiled
 from wheelsched.api.codec import responses
 from wheelsched.api.codec.batch_items import results_json
-from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate
-from wheelsched.core import ids
+from wheelsched.api.codec.job_spec import DELAY_MS_MAX, PRIORITIES, ParsedJobSpec, ValidatedJobCreate
+from wheelsched.core import ids, instants, limits
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.enums import OutcomeName, PriorityName
 from wheelsched.model.commands import Create, CreateWithKey, Reply
+from wheelsched.model.idempotency import SHORT_LIVED_MARK
 from wheelsched.model.rows import ClaimedJob, JobSpec
 from wheelsched.model.states import Status
+from wheelsched.node import Node
 
 # The compiled module, or None if it is not available.
 BATCHES: Final = compiled("batches")
 
-# A scan cannot yield to the event loop, and takes about a millisecond at this size. Larger bodies are decoded item by item.
-_SCAN_BYTES_MAX: Final = 1024 * 1024
-# The position of the job within the response to a batch of one.
-_ONLY_JOB: Final = slice(len('{"results":[{"status":201,"job":'), -len("}]}"))
 _RETRYING: Final = int(Status.RETRYING)
-
-_Creates = Sequence[ValidatedJobCreate | WheelschedError]
 
 
 # --- requests -------------------------------------------------------------------------------------------------------------------
+
+
+class _UsualJob(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """The fields of `BatchJob` that most jobs keep to. The options stay JSON, because their parsed form is cached."""
+
+    queue: str
+    payload: Raw | UnsetType = UNSET
+    idempotency_key: str | UnsetType = UNSET
+    labels: Raw | UnsetType = UNSET
+    delay_s: Annotated[float, Meta(ge=0, le=limits.DELAY_S_MAX)] | UnsetType = UNSET
+    run_at: str | UnsetType = UNSET
+    priority: PriorityName | UnsetType = UNSET
+    job_key: str | UnsetType = UNSET
+    timing: Raw | UnsetType = UNSET
+    target: Raw | UnsetType = UNSET
+    retry: Raw | UnsetType = UNSET
+    timeout_s: Raw | UnsetType = UNSET
+    start_deadline_s: Raw | UnsetType = UNSET
+
+
+class _UsualCompletion(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """The fields of `BatchCompletion` that most completions keep to."""
+
+    token: str
+    outcome: OutcomeName
+    result: Raw | UnsetType = UNSET
+    error: Raw | UnsetType = UNSET
+    retry_after_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)] | UnsetType = UNSET
+
+
+def _decoding(kind: type[msgspec.Struct]) -> tuple[object, ...]:
+    return msgspec.json.Decoder(kind).decode, msgspec.DecodeError, UNSET
+
+
+_COMPLETION_DECODING: Final = _decoding(_UsualCompletion)
 
 
 def choose_canonical(plain: Callable[[bytes], bytes]) -> Callable[[bytes], bytes]:
@@ -42,112 +78,73 @@ def choose_canonical(plain: Callable[[bytes], bytes]) -> Callable[[bytes], bytes
     return plain if BATCHES is None else BATCHES.canonical
 
 
-def scan_job(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dict[bytes, ParsedJobSpec]) -> Any:
-    """Parse the body of a request that creates one job, in compiled code. Return None if the caller must decode it in Python instead.
+class UsualJobReader:
+    """Builds the create commands of usual jobs in compiled code.
 
-    Otherwise return a tuple of the job's fields, such as its queue, priority and payload. `scan_jobs` documents the tuple's layout. `specs`
-    is a cache of job options that were parsed earlier. A job key, if there is one, is the seventh element.
+    `specs` is a cache of parsed job options, which the caller fills. `digest` turns a job's canonical JSON into its fingerprint.
     """
+
+    def __init__(self, specs: dict[bytes, ParsedJobSpec], digest: Callable[[bytes], bytes]) -> None:
+        if BATCHES is not None:
+            self._read = BATCHES.JobReader(
+                decoding=_decoding(_UsualJob),
+                kinds=(Create, ValidatedJobCreate),
+                calls=(instants.to_ms, hashlib.sha256, digest),
+                specs=specs,
+                priorities=PRIORITIES,
+                mark=SHORT_LIVED_MARK,
+            ).read
+
+    def read(
+        self,
+        node: Node,
+        tenant: str,
+        bodies: Sequence[bytes | Raw],
+        header_keys: list[str | None] | None,
+        spread_ms: int,
+        order: int,
+        with_job_key: Callable[[Create, str, str], Create],
+    ) -> list[Any]:
+        """Return a `ValidatedJobCreate` for each usual job, and bytes for each job that the caller must parse.
+
+        Those bytes are the key under which the job's options may then be cached in `specs`, or empty if they may not.
+
+        Args:
+            bodies: The JSON of each job, as a list. The caller has checked that the items of a batch are UTF-8.
+            header_keys: The `Idempotency-Key` header of each single create, or None for a batch.
+            spread_ms: The length of the window over which a batch's jobs are spread.
+            order: The creation sequence number of the first job.
+            with_job_key: Extends a command, given its valid job key and its idempotency key.
+        """
+        if BATCHES is None:
+            return [b""] * len(bodies)
+        limit_bytes, run_at_ms_max = node.settings.limits.payload_bytes, node.clock.wall_ms() + DELAY_MS_MAX
+        tenant_hash, new_ids = ids.tenant_key_hash(tenant), partial(node.new_job_ids, tenant)
+        drafts: list[Any] = self._read(
+            bodies, header_keys, tenant, tenant_hash, spread_ms, order, limit_bytes, run_at_ms_max, new_ids, with_job_key
+        )
+        return drafts
+
+
+def usual_completions(bodies: list[Raw], outcomes: dict[str, int], result_bytes_max: int) -> list[Any]:
+    """Parse the usual items of a batch of completions in compiled code. Return a tuple for each of them, and the others unchanged."""
     if BATCHES is None:
-        return None
-    strict_json.check_utf8(body)
-    return BATCHES.scan_job(body, payload_bytes_max, run_at_ms_max, specs)
-
-
-def scan_jobs(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dict[bytes, ParsedJobSpec]) -> tuple[list[Any], int] | None:
-    """Parse the body of a batch create in compiled code. Return None if the caller must decode the body in Python instead.
-
-    Otherwise return the items, and the batch's `spread_s` in milliseconds. Each item is a tuple whose length tells its kind:
-
-    - 6: queue, priority, run_at in ms, delay in ms, payload and spec.
-    - 8: those fields, the idempotency key and the item's canonical JSON, from which its fingerprint is computed.
-    - 2: the JSON of an item that Python must decode, and the key under which its parsed options may then be cached in `specs`.
-    """
-    if BATCHES is None or len(body) > _SCAN_BYTES_MAX:
-        return None
-    scanned: tuple[list[Any], int] | None = BATCHES.scan_jobs(body, payload_bytes_max, run_at_ms_max, specs)
-    return scanned
-
-
-def build_creates(
-    items: list[Any], new_ids: Sequence[bytes], tenant: str, spread_ms: int, order: int, digest: Callable[[bytes], bytes], mark: bytes
-) -> None:
-    """Build the create commands for a batch, in compiled code. Each tuple in `items` is replaced, in place, with a `ValidatedJobCreate`.
-
-    Args:
-        items: The batch's jobs, as parsed by `scan_jobs`. An item that is not a tuple is left unchanged.
-        new_ids: The job ids for the items that have no idempotency key.
-        spread_ms: The length of the window over which the batch's jobs are spread.
-        order: The creation sequence number of the first item.
-        digest: Hashes an item's canonical JSON. An item with an idempotency key stores this hash as its fingerprint.
-        mark: The suffix to append to the fingerprint if the idempotency key is short-lived, that is, only covers a client's retries.
-    """
-    assert BATCHES is not None
-    BATCHES.draft_many(
-        items, new_ids, tenant, spread_ms, order, Create, ValidatedJobCreate, ids.tenant_key_hash(tenant), hashlib.sha256, digest, mark
+        return [*bodies]
+    items: list[Any] = BATCHES.read_completions(
+        bodies, _COMPLETION_DECODING, outcomes, instants.to_ms, result_bytes_max, limits.ERROR_BYTES_MAX
     )
-
-
-def scan_completions(body: bytes, result_bytes_max: int, error_bytes_max: int, outcomes: tuple[int, ...]) -> Any:
-    """Parse the `completions` of a request body in compiled code. Return None if the caller must decode the body in Python instead.
-
-    Otherwise return the items, and the JSON of the body's other fields. An item is a tuple if it was parsed, or its JSON if Python must
-    decode it.
-    """
-    if BATCHES is None or len(body) > _SCAN_BYTES_MAX:
-        return None
-    return BATCHES.scan_completions(body, result_bytes_max, error_bytes_max, outcomes)
+    return items
 
 
 # --- responses ------------------------------------------------------------------------------------------------------------------
 
 
-def created_job_json(create: ValidatedJobCreate, replies: Sequence[Reply]) -> bytes | None:
-    """Render the response body for a single create in compiled code. Return None if the caller must render it in Python instead.
-
-    The compiled code handles only an ordinary new job, and not, for example, a rejection or a repeated idempotency key.
-    """
-    command = create.command
-    if type(command) is not Create and (type(command) is not CreateWithKey or command.on_conflict or create.spec.spec.graph):
-        return None
-    body: bytes | None = None if BATCHES is None else BATCHES.created_json([create], replies, None)
-    if body is None or type(command) is not CreateWithKey:
-        return body and body[_ONLY_JOB]
-    return b'%b,"job_key":%b}' % (body[_ONLY_JOB][:-1], strict_json.encode(command.job_key))
-
-
-def created_batch_json(creates: _Creates, replies: Sequence[Reply]) -> bytes | None:
-    """Render the response body for a batch create in compiled code. Return None if the caller must render it in Python instead.
-
-    The compiled code handles only a batch in which every item created an ordinary new job.
-    """
-    return None if BATCHES is None else BATCHES.created_json(creates, replies, None)
-
-
-def deferred_results(creates: _Creates, replies: Sequence[Reply | None]) -> list[bool]:
-    """Return, for each item of a batch create, whether the compiled code can render its result.
-
-    The caller renders the other items in Python, and passes them to `mixed_batch_json`.
-    """
+def created_jobs(drafts: Sequence[ValidatedJobCreate | WheelschedError], replies: Sequence[Reply | None]) -> list[bytes | None]:
+    """Render each ordinary new job in compiled code. The result has None for the rest, such as an error or a repeated idempotency key."""
     if BATCHES is None:
-        return [False] * len(creates)
-    return [
-        reply is not None
-        and not reply.refusal
-        and not reply.replayed
-        and type(create) is ValidatedJobCreate
-        and create.command.payload != b""
-        for create, reply in zip(creates, replies, strict=True)
-    ]
-
-
-def mixed_batch_json(creates: _Creates, replies: Sequence[Reply | None], results: list[bytes | None]) -> bytes:
-    """Return the response body for a batch create whose results are rendered partly in Python and partly in compiled code.
-
-    `results` has one element per item. It is the item's JSON if the caller has already rendered that, or None to have it rendered here.
-    Pass None only for the items for which `deferred_results` returned True.
-    """
-    return results_json(results) if BATCHES is None else BATCHES.created_json(creates, replies, results)
+        return [None] * len(drafts)
+    jobs: list[bytes | None] = BATCHES.created_jobs(drafts, replies, Create, CreateWithKey, strict_json.encode)
+    return jobs
 
 
 def claimed_json(jobs: Sequence[ClaimedJob]) -> bytes:

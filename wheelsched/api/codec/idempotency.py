@@ -33,7 +33,11 @@ _UPLOADED_AT: Final = re.compile(rb'(?<="payload_ref":"blob_)[0-9a-f]{12}')
 
 def header_key(request: Request) -> str:
     """Return the validated `Idempotency-Key` header, or an empty string if there is none."""
-    key = request.headers.get("Idempotency-Key")
+    return checked_header_key(request.headers.get("Idempotency-Key"))
+
+
+def checked_header_key(key: str | None) -> str:
+    """Validate the value of an `Idempotency-Key` header and return it, or an empty string for None."""
     if key is None:
         return ""
     if key.startswith('"') and key.endswith('"') and is_placed(key[1:-1]):

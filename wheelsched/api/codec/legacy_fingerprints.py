@@ -16,16 +16,11 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from wheelsched.api.codec.idempotency import fingerprint
 from wheelsched.core.errors import IdempotencyKeyReused, WheelschedError
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.idempotency import is_short_lived
 
 _refusal_of: Final = attrgetter("refusal")
-
-
-class _BatchJobsField(msgspec.Struct):
-    jobs: list[msgspec.Raw] = []
 
 
 def format_0_fingerprint(body: bytes) -> bytes:
@@ -49,25 +44,26 @@ def has_reused_key(replies: Sequence[Reply]) -> bool:
 
 
 async def replay_creates(
-    body: bytes, creates: Sequence[Create], replies: Sequence[Reply], propose: Callable[[list[Create]], Awaitable[list[Reply]]]
+    bodies: Sequence[bytes | msgspec.Raw],
+    creates: Sequence[Create],
+    replies: Sequence[Reply],
+    propose: Callable[[list[Create]], Awaitable[list[Reply]]],
 ) -> list[Reply]:
     """Retry the creates that were rejected with `IdempotencyKeyReused`, in case an old release stored their keys.
 
     A key is stored with a hash of the request body. The release that used data format 0 hashed differently, so a true retry of one of its
     requests looks like a different request. Each rejected create is therefore proposed again with the old hash.
 
-    Return `replies` with the new replies in place of the rejections. If the old hash matches, the new reply refers to the existing job.
+    `bodies` has the JSON of each create. Return `replies` with the new replies in place of the rejections. If the old
+    hash matches, the new reply refers to the existing job.
     """
     rejected = [index for index, reply in enumerate(replies) if reply.refusal == IdempotencyKeyReused.code]
     rejected = [index for index in rejected if not is_short_lived(creates[index].fingerprint)]  # format 0 had no such keys
     if not rejected:
         return list(replies)
-    wanted = {creates[index].fingerprint for index in rejected}
     try:
-        items = [bytes(item) for item in msgspec.json.decode(body, type=_BatchJobsField).jobs] or [body]
-        old = {new: format_0_fingerprint(item) for item in items if (new := fingerprint(item)) in wanted}
-        again = [replace(creates[index], fingerprint=old[creates[index].fingerprint]) for index in rejected]
-    except (ValueError, KeyError, RecursionError):  # a body that the format 0 release could not have read either
+        again = [replace(creates[index], fingerprint=format_0_fingerprint(bytes(bodies[index]))) for index in rejected]
+    except (ValueError, RecursionError):  # a body that the format 0 release could not have read either
         return list(replies)
     try:
         replayed = dict(zip(rejected, await propose(again), strict=True))

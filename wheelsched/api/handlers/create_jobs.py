@@ -1,12 +1,13 @@
-"""Handlers that create jobs, singly or in batches: they check quotas, propose the commands and render the results.
+"""Creates jobs: checks quotas, proposes the commands and renders the results. `codec/create_requests.py` parses the jobs.
 
-`codec/create_requests.py` parses the request bodies.
+Every create takes one path, `parse_jobs` and then `_store`, as part of a group. A batch is a group in one request. Single creates that
+one caller sends at the same time are a group too (`api/gathering.py`), and a lone create is a group of one. Only the envelopes differ.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, Final, cast
 
@@ -15,10 +16,10 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import content, fast_path, legacy_fingerprints, responses
 from wheelsched.api.codec.batch_items import error_result, results_json
-from wheelsched.api.codec.create_requests import ITEMS_AT_ONCE, parse_batch, parse_job, reject_items
+from wheelsched.api.codec.create_requests import ITEMS_AT_ONCE, Draft, JobGroup, check_linked_jobs, open_batch, parse_jobs, reject_items
 from wheelsched.api.codec.idempotency import job_exists, key_of_job_error, reused_key_error
 from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate, with_default_retry
-from wheelsched.api.context.request import Request, Response
+from wheelsched.api.context.request import JSON, Request, Response
 from wheelsched.api.context.retry_safety import after_change
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.cluster.routing.list_order import ListProposer
@@ -50,62 +51,172 @@ _ARE_PLAIN: Final = frozenset({Create})
 # A batch reads this many existing jobs concurrently. Even the largest ones then fit in the buffer of a connection between nodes.
 _READS_AT_ONCE: Final = 16
 _queue_of: Final = attrgetter("queue")
+_body_of: Final = attrgetter("body")
+_key_of: Final = attrgetter("key")
+_traceparent_of: Final = attrgetter("traceparent")
+_FIRST_ETAG: Final = responses.etag(1)
+# A job's JSON begins with its id.
+_ID_IN_JOB: Final = slice(len('{"job_id":"'), len('{"job_id":"job_') + 2 * ids.ID_BYTES)
 _decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class SingleCreate(msgspec.Struct, eq=False):
+    """What one `POST /v1/jobs` does not share with the other requests of its group. `key` is its `Idempotency-Key` header."""
+
+    body: bytes
+    key: str | None
+    request_id: str
+    traceparent: str
+
+
+# Receives the response or the error of a single create.
+Respond = Callable[[SingleCreate, Response | WheelschedError], None]
 
 
 async def create(node: Node, request: Request) -> Response:
     """Create one job, or return the job that its idempotency key or job key already refers to."""
-    (draft,) = drafts = [await parse_job(node, request)]
-    if node.queues.settings(request.tenant, draft.command.queue).retry is not None:
-        _apply_default_retries(node, request.tenant, drafts, [draft.command])
-    command = draft.command
-    task_count = _task_count([command]) if draft.spec.spec.graph else 0
-    await admit(node, request, [command.job_id if command.fingerprint else None], task_count)
-    replies = await _propose(node, request, [command])
-    if (body := fast_path.created_job_json(draft, replies)) is not None:
-        place = node.place_headers(request.tenant, 1)
-        return Response(201, body, headers=(*place, _location(ids.format_job_id(command.job_id)), responses.etag(1)))
-    response = await _created(node, request, draft, replies[0])
-    response.headers = (*node.place_headers(request.tenant, 1 + task_count), *response.headers)
-    return response
+    single = SingleCreate(request.body, request.headers.get("Idempotency-Key"), request.request_id, request.traceparent)
+    outcomes: list[Response | WheelschedError] = []
+    await create_singles(node, request, [single], lambda _, outcome: outcomes.append(outcome))
+    if isinstance(outcomes[0], Response):
+        return outcomes[0]
+    raise cast(WheelschedError, outcomes.pop())  # without a local name, which would keep the error's traceback in a cycle
+
+
+async def create_singles(node: Node, request: Request, singles: list[SingleCreate], respond: Respond) -> None:
+    """Create the jobs of one caller's simultaneous requests, and call `respond` for each as soon as its own outcome is known."""
+    bodies = [*map(_body_of, singles)]
+    drafts = await parse_jobs(node, request, JobGroup(bodies, [*map(_key_of, singles)], [*map(_traceparent_of, singles)]))
+    if len(singles) == 1 or len(parts := _independent_parts(node, request, drafts)) == 1:
+        await _finish_singles(node, request, singles, drafts, respond)
+    else:
+        await _run_all([_finish_singles(node, request, [singles[i] for i in part], [drafts[i] for i in part], respond) for part in parts])
+
+
+def _independent_parts(node: Node, request: Request, drafts: list[Draft]) -> list[list[int]]:
+    """Split a group of single creates so that none waits for something that it would not wait for alone. Return each part's indexes.
+
+    In a cluster, each Raft group is a part, because one may lack a leader. A flow, which is large, is a part of its own. So is a job whose
+    checks need another job's leader.
+    """
+    group_count = 1 if node.replicas.groups_share_fate else node.group_count
+    parts: dict[int | None, list[int]] = {}
+    for index, draft in enumerate(drafts):
+        if type(draft) is not ValidatedJobCreate:
+            part = None
+        elif type(draft.command) is not Create and (draft.spec.spec.graph or _has_links_to_check(request, draft.command)):
+            part = -1 - index
+        else:
+            part = ids.group_of(draft.command.job_id, group_count) if group_count > 1 else 0
+        parts.setdefault(part, []).append(index)
+    return [*parts.values()]
+
+
+def _has_links_to_check(request: Request, command: Create) -> bool:
+    return request.caller.queues is not None and (type(command) is not CreateWithKey or command.on_conflict >= OnConflict.REPLACE)
+
+
+async def _run_all(calls: list[Awaitable[None]]) -> None:
+    """Run the calls concurrently, each to its end. Then raise the first error, if there is one."""
+    for error in await asyncio.gather(*calls, return_exceptions=True):
+        if error is not None:
+            raise error
+
+
+async def _finish_singles(node: Node, request: Request, singles: list[SingleCreate], drafts: list[Draft], respond: Respond) -> None:
+    """Store the parsed jobs of single creates, and respond to each."""
+    try:
+        replies, place = await _store(node, request, [*map(_body_of, singles)], drafts, admits_each=len(drafts) > 1)
+    except WheelschedError as error:
+        for single in singles:
+            respond(single, without_frames(error))
+        return
+
+    async def render(single: SingleCreate, draft: ValidatedJobCreate, reply: Reply) -> None:
+        own = replace(request, body=single.body, request_id=single.request_id, traceparent=single.traceparent)
+        try:
+            response = await _created(node, own, draft, reply)
+        except WheelschedError as error:
+            respond(single, without_frames(error))
+        else:
+            response.headers = (*place, *response.headers)
+            respond(single, response)
+
+    reads: list[Awaitable[None]] = []
+    for single, draft, reply, job in zip(singles, drafts, replies, fast_path.created_jobs(drafts, replies), strict=True):
+        if job is not None:
+            respond(single, Response(201, job, JSON, (*place, b"Location: /v1/jobs/%b\r\n" % job[_ID_IN_JOB], _FIRST_ETAG)))
+        elif isinstance(draft, WheelschedError):
+            respond(single, draft)
+        elif reply is not None and len(singles) > 1 and _refers_to_existing(reply):
+            reads.append(render(single, draft, reply))  # each waits for a read at its job's leader
+        else:
+            assert reply is not None
+            await render(single, draft, reply)
+    if reads:
+        await _run_all(reads)
 
 
 async def create_batch(node: Node, request: Request) -> Response:
     """Create a batch of jobs. Each item succeeds or fails on its own."""
     if "Idempotency-Key" in request.headers:
         raise InvalidRequest("the Idempotency-Key header does not apply to a batch; give each job its own idempotency_key")
-    strict_json.check_utf8(request.body)
-    admits_each = _admits_each(node, request)
-    drafts = await parse_batch(node, request)
-    if admits_each:
+    admits_each = _admits_each(request)
+    group = await open_batch(request)
+    drafts = await parse_jobs(node, request, group)
+    replies, place = await _store(node, request, group.bodies, drafts, admits_each=admits_each, is_batch=True)
+    jobs = fast_path.created_jobs(drafts, replies)
+    if all(jobs):
+        return Response(200, b'{"results":[{"status":201,"job":%b}]}' % b'},{"status":201,"job":'.join(cast(Any, jobs)), headers=place)
+    results, existing = [], await _read_existing(node, request, drafts, replies)
+    for index, (draft, reply, job) in enumerate(zip(drafts, replies, jobs, strict=True)):
+        if job is not None:
+            results.append(b'{"status":201,"job":%b}' % job)
+            continue
+        results.append(existing.get(index) or encode(await _result(node, request, draft, reply)))
+        # Only flows and replaced jobs are slow to render. On a busy node, yielding after every child would take longer than running it.
+        if len(results) % ITEMS_AT_ONCE == 0 or (reply is not None and index not in existing and (reply.states or reply.others)):
+            await asyncio.sleep(0)
+    return Response(200, results_json(results), headers=place)
+
+
+async def _store(
+    node: Node, request: Request, bodies: Sequence[bytes | msgspec.Raw], drafts: list[Draft], *, admits_each: bool, is_batch: bool = False
+) -> tuple[Sequence[Reply | None], tuple[bytes, ...]]:
+    """Run the checks that need stored state, and propose the jobs that pass. Return each job's reply, and the `Wheelsched-Place` header.
+
+    A job that fails a check is replaced with its error in `drafts`, and has None for a reply. An error that is raised concerns all jobs.
+    With `admits_each`, each job is checked against the tenant's quotas separately, instead of accepting all or none.
+    """
+    tenant = request.tenant
+    if request.caller.queues is not None:
+        await check_linked_jobs(node, request, drafts)
+    if admits_each := admits_each and node.quotas.has_limits(tenant):
         # Concurrent checks share their calls to the node that counts the tenant's rate.
         checked = await asyncio.gather(*[_admitted(node, request, draft) for draft in drafts])
         reject_items(drafts, {index: result for index, result in enumerate(checked) if isinstance(result, QuotaExceeded)})
-    good = [draft.command for draft in drafts if type(draft) is ValidatedJobCreate]
-    if _apply_default_retries(node, request.tenant, drafts, good):
-        good = [draft.command for draft in drafts if type(draft) is ValidatedJobCreate]
-    if good and not admits_each:
-        await _admit_creates(node, request, good)
-    if not _ARE_PLAIN.issuperset(map(type, good)):
-        return await _create_in_chunks(node, request, drafts, good)
-    replied = await _propose(node, request, good) if good else []
-    if len(replied) == len(drafts) and (body := fast_path.created_batch_json(drafts, replied)) is not None:
-        return Response(200, body, headers=node.place_headers(request.tenant, len(good)))
-    given = iter(replied)
-    replies = [next(given) if type(draft) is ValidatedJobCreate else None for draft in drafts]
-    results: list[bytes | None] = []
-    existing = await _read_existing(node, request, drafts, replies)
-    for index, (draft, reply, is_deferred) in enumerate(zip(drafts, replies, fast_path.deferred_results(drafts, replies), strict=True)):
-        if is_deferred:
-            results.append(None)
-            continue
-        if index % ITEMS_AT_ONCE == ITEMS_AT_ONCE - 1:
-            await asyncio.sleep(0)
-        results.append(existing.get(index) or encode(await _result(node, request, draft, reply)))
-    return Response(200, fast_path.mixed_batch_json(drafts, replies, results), headers=node.place_headers(request.tenant, len(good)))
+    creates = [draft.command for draft in drafts if type(draft) is ValidatedJobCreate]
+    if _apply_default_retries(node, tenant, drafts, creates):
+        creates = [draft.command for draft in drafts if type(draft) is ValidatedJobCreate]
+    are_plain = _ARE_PLAIN.issuperset(map(type, creates))
+    task_count = 0 if are_plain else _task_count(creates)
+    replies: list[Reply] = []
+    if creates:
+        if not admits_each:
+            await admit(node, request, _keyed_ids(creates), task_count)
+        creates = node.quotas.with_minute_max(tenant, creates)
+        replies = await (_propose_in_chunks(node, creates) if is_batch and not are_plain else node.propose_many(creates))
+        if legacy_fingerprints.has_reused_key(replies):
+            bodies = [body for body, draft in zip(bodies, drafts, strict=True) if type(draft) is ValidatedJobCreate]
+            replies = await legacy_fingerprints.replay_creates(bodies, creates, replies, node.propose_many)
+    place = node.place_headers(tenant, len(creates) + task_count)
+    if len(replies) == len(drafts):
+        return replies, place
+    given = iter(replies)
+    return [next(given) if type(draft) is ValidatedJobCreate else None for draft in drafts], place
 
 
-def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[ValidatedJobCreate | WheelschedError], commands: list[Create]) -> bool:
+def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[Draft], commands: list[Create]) -> bool:
     """Give each job in `drafts` that has no retry policy its queue's default policy, in place. Return False if no queue has a default.
 
     The default cannot be filled in during decoding, because decoded job options are cached and shared by all queues.
@@ -124,63 +235,31 @@ def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[ValidatedJo
     return True
 
 
-def _admits_each(node: Node, request: Request) -> bool:
-    """Return whether to check each job of a batch against the tenant's quotas separately, instead of accepting all or none.
-
-    This is true if the request has the header `Wheelsched-Admit: each` and the tenant has quotas.
-    """
+def _admits_each(request: Request) -> bool:
+    """Return whether a batch has the header `Wheelsched-Admit: each`."""
     wanted = request.headers.get("Wheelsched-Admit")
     if wanted not in (None, "each"):
         raise InvalidRequest(f"Wheelsched-Admit {strict_json.shown(wanted)} is not supported; send each, or omit the header")
-    return wanted is not None and node.quotas.has_limits(request.tenant)
+    return wanted is not None
 
 
-async def _admitted(node: Node, request: Request, draft: ValidatedJobCreate | WheelschedError) -> ValidatedJobCreate | WheelschedError:
-    """Check one batch item against the tenant's quotas. Return the item unchanged, or a `QuotaExceeded` error in its place."""
+async def _admitted(node: Node, request: Request, draft: Draft) -> Draft:
+    """Check one job against the tenant's quotas. Return it unchanged, or a `QuotaExceeded` error in its place."""
     if isinstance(draft, ValidatedJobCreate):
         try:
-            await _admit_creates(node, request, [draft.command])
+            await admit(node, request, _keyed_ids([draft.command]), _task_count([draft.command]))
         except QuotaExceeded as error:
             return without_frames(error)
     return draft
 
 
-def _admit_creates(node: Node, request: Request, creates: list[Create]) -> Awaitable[None]:
-    return admit(node, request, [create.job_id if create.fingerprint else None for create in creates], _task_count(creates))
-
-
-async def _propose(node: Node, request: Request, creates: list[Create], *, in_chunks: bool = False) -> list[Reply]:
-    """Propose creates that the tenant's quotas have admitted, and return a reply for each."""
-    creates = node.quotas.with_minute_max(request.tenant, creates)
-    replies = await (_propose_in_chunks(node, creates) if in_chunks else node.propose_many(creates))
-    return (
-        await legacy_fingerprints.replay_creates(request.body, creates, replies, node.propose_many)
-        if legacy_fingerprints.has_reused_key(replies)
-        else replies
-    )
+def _keyed_ids(creates: list[Create]) -> list[bytes | None]:
+    return [create.job_id if create.fingerprint else None for create in creates]
 
 
 def _task_count(creates: list[Create]) -> int:
     """Return the number of tasks in the flows among `creates`."""
-    return 0 if _ARE_PLAIN.issuperset(map(type, creates)) else sum([len(task_queues(create.spec)) for create in creates])
-
-
-async def _create_in_chunks(
-    node: Node, request: Request, drafts: list[ValidatedJobCreate | WheelschedError], creates: list[Create]
-) -> Response:
-    """Create a batch that contains flows, job keys, parents or children, and return the response."""
-    given = iter(await _propose(node, request, creates, in_chunks=True))
-    replies = [next(given) if type(draft) is ValidatedJobCreate else None for draft in drafts]
-    results, existing = [], await _read_existing(node, request, drafts, replies)
-    for index, (draft, reply) in enumerate(zip(drafts, replies, strict=True)):
-        if reply is not None and type(draft) is ValidatedJobCreate and (job := fast_path.created_job_json(draft, [reply])) is not None:
-            results.append(b'{"status":201,"job":%b}' % job)
-        else:
-            results.append(existing.get(index) or encode(await _result(node, request, draft, reply)))
-        # Only flows and replaced jobs are slow to render. On a busy node, yielding after every child would take longer than running it.
-        if len(results) % ITEMS_AT_ONCE == 0 or (reply is not None and index not in existing and (reply.states or reply.others)):
-            await asyncio.sleep(0)
-    return Response(200, results_json(results), headers=node.place_headers(request.tenant, len(creates) + _task_count(creates)))
+    return sum([len(task_queues(create.spec)) for create in creates if type(create) is not Create])
 
 
 async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], task_count: int = 0) -> None:
@@ -210,9 +289,7 @@ async def _is_key_used(node: Node, request: Request, job_id: bytes) -> bool:
         return await job_exists(request, job_id)  # this waits for a leader and works with any release, but misses a key that kept a job
 
 
-async def _read_existing(
-    node: Node, request: Request, drafts: Sequence[ValidatedJobCreate | WheelschedError], replies: Sequence[Reply | None]
-) -> dict[int, bytes]:
+async def _read_existing(node: Node, request: Request, drafts: Sequence[Draft], replies: Sequence[Reply | None]) -> dict[int, bytes]:
     """Return the encoded results, by index, of the items whose keys already refer to a job.
 
     Each needs a read at that job's leader. One at a time, the round trips of a full batch could outlast the client's timeout.
@@ -241,7 +318,7 @@ def _refers_to_existing(reply: Reply) -> bool:
     return reply.replayed or reply.state is None
 
 
-async def _result(node: Node, request: Request, draft: ValidatedJobCreate | WheelschedError, reply: Reply | None) -> JobResult:
+async def _result(node: Node, request: Request, draft: Draft, reply: Reply | None) -> JobResult:
     """Return the result of one batch item: its error, the new job, or the job that its key already refers to."""
     if isinstance(draft, WheelschedError):
         return error_result(JobResult, draft, request.request_id)

@@ -237,7 +237,7 @@ class RaftLogWriter:
 
     def _on_synced(self, number: int) -> None:
         """Handle a finished fsync: report each waiting `Ready` with a write number up to `number` as durable, in order."""
-        self.synced = number
+        self.synced = max(self.synced, number)
         for replica in self._replicas:
             pending = replica.pending
             # A Ready that needs no fsync of its own was waiting only for those ahead of it.

@@ -101,6 +101,8 @@ def decode_part(kind: type[T], body: bytes, opaque: frozenset[str] = OPAQUE) -> 
             raise refuse([explain(str(error), body, kind)]) from None
         else:
             model = _decode_with_halves(kind, decoder, body, error)
+    if opaque is not OPAQUE and encode(model) == body:
+        return model  # most batches are written just so, which is far quicker to see
     # Every field has one colon, so colons that the decoded model does not explain suggest a duplicate, and the slow check runs. An escaped
     # colon in a string could hide the difference. The envelope around a batch's items has no strings to hide it in.
     if body.count(b":") != _colons(model) or (opaque is OPAQUE and _COLON_ESCAPED.search(body) is not None):
@@ -128,10 +130,10 @@ def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
     except msgspec.DecodeError as error:
         outline = _decode_with_halves(kind, decoder, body, error, field)
     members = {name: value for name in outline.__struct_fields__ if (value := getattr(outline, name)) is not UNSET}
-    items = [item for item in astuple(members[field]) if len(item)] if field in members else []
+    items = [*filter(None, astuple(members[field]))] if field in members else []
     values = [*items, *(value for name, value in members.items() if name != field)]
     # Every field has one colon, so an extra colon means that a field was given twice.
-    if body.count(b":") != len(members) + _colons(values):
+    if encode(members | {field: items}) != body and body.count(b":") != len(members) + _colons(values):
         for name in members:
             quoted = f'"{name}"'.encode()
             if body.count(quoted) > 1 + sum(bytes(value).count(quoted) for value in values):
@@ -187,6 +189,7 @@ def _decode_with_halves(
         raise _malformed(other, body) from None
 
 
+_ALL_RAW: Final = frozenset({Raw})
 _COLON_ESCAPED: Final = re.compile(rb"\\u003[aA]")
 
 
@@ -204,7 +207,7 @@ def _colons(value: Any) -> int:
     if kind is dict:
         return sum(1 + key.count(":") + (item.count(":") if type(item) is str else _colons(item)) for key, item in value.items())
     if kind is list:
-        return sum(map(_colons, value))
+        return b"".join(value).count(b":") if _ALL_RAW.issuperset(map(type, value)) else sum(map(_colons, value))
     if not isinstance(value, Struct):
         return 0
     count = 1 if kind.__struct_config__.tag_field else 0
