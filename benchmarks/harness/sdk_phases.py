@@ -13,13 +13,15 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
 import structlog
 import uvloop
+from celery import Celery
 
+import wheelsched.celery  # noqa: F401
 from wheelsched.client import AsyncClient, Client, NewJob
 from wheelsched.worker import App, Job
 
@@ -57,6 +59,19 @@ async def work(url: str, queue: str, count: int, *, slots: int) -> None:
     await app.serve()
 
 
+def noop(at: float, text: str) -> None:
+    """Stand for a function that is only enqueued."""
+
+
+def delays(url: str) -> dict[str, Callable[..., object]]:
+    """Return the `delay` of a function and of a Celery task, by the name of their phase."""
+    celery = Celery(broker=url.replace("http:", "wheelsched:"))
+    return {
+        "delay of a function": App(url).function(name="noop")(noop).delay,
+        "delay of a Celery task": celery.task(name="noop", ignore_result=True)(noop).delay,
+    }
+
+
 @contextmanager
 def phase(name: str, count: int) -> Iterator[None]:
     gc.collect()  # Otherwise the number of imported objects decides which phase pays for a full collection.
@@ -66,18 +81,28 @@ def phase(name: str, count: int) -> Iterator[None]:
     print(count, name)
 
 
+def call_repeatedly(name: str, delay: Callable[..., object], count: int) -> None:
+    with phase(name, count):
+        for _ in range(count):
+            delay(*payload().values())
+
+
 async def run_phases(url: str, jobs: int) -> None:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     few = jobs // LONE_SHARE
     async with AsyncClient(url, timeout_s=600) as client:
         with Client(url) as blocking:
             blocking.jobs.create("warm", payload())
+            for delay in (by_phase := delays(url)).values():
+                await asyncio.to_thread(delay, **payload())
             await create(client, "warm", 64, callers=32)
             await work(url, "warm", 65, slots=100)
             await asyncio.to_thread(subprocess.run, ["vgdb", f"--pid={os.getpid()}", "instrumentation", "on"], capture_output=True)
             with phase("create, one blocking caller", few):
                 for _ in range(few):
                     blocking.jobs.create("few", payload())
+        for name, delay in by_phase.items():
+            await asyncio.to_thread(call_repeatedly, name, delay, few)
         with phase("create, one async caller", few):
             await create(client, "few", few, callers=1)
         with phase("create, 32 async callers", jobs):
