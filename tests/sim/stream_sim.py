@@ -18,7 +18,7 @@ from tests.sim.scale_sim import Client, Executor, Load, OwnKeyClient, Tenant, Te
 from wheelsched.client import Completion
 from wheelsched.core.errors import BY_CODE, Unavailable
 from wheelsched.executor.held_reports import HeldReports
-from wheelsched.leasing.reporter import Reporter
+from wheelsched.leasing.reporter import Reported, Reporter
 
 RATE: Final = 1_087  # three nodes' share of a billion jobs a day on 32 nodes
 # The most that the stream may cost at `RATE`, on three nodes with 16 groups.
@@ -81,9 +81,10 @@ class StreamExecutor(Executor):
     def is_held(self, token: str) -> bool:
         return False
 
-    def on_reported(self, completion: Completion, answer: object) -> None:
-        if isinstance(answer, dict):
-            self._load.completed.add(self._jobs[completion.token]["job_id"])
+    def on_reported(self, reported: Reported) -> None:
+        for completion, answer in reported:
+            if isinstance(answer, dict):
+                self._load.completed.add(self._jobs[completion.token]["job_id"])
 
 
 class StreamLoad(TenantLoad):

@@ -34,7 +34,7 @@ from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, 
 from wheelsched.executor.sender import CallbackSender
 from wheelsched.executor.sink_batches import send_batches
 from wheelsched.leasing.lease import LeaseState, is_lost, judge_renewal, renewal_interval_ms
-from wheelsched.leasing.reporter import Answer, Reporter
+from wheelsched.leasing.reporter import Answer, Reported, Reporter
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 
 log = structlog.get_logger("wheelsched.executor")
@@ -307,10 +307,11 @@ class Executor:
         """
         return False
 
-    def on_reported(self, completion: Completion, answer: Answer | None) -> None:
-        if isinstance(answer, WheelschedError) and not is_lost(answer):
-            log.warning("outcome_refused", outcome=completion.outcome, code=answer.code, error=answer.detail)
-        self._forget(completion.token)
+    def on_reported(self, reported: Reported) -> None:
+        for completion, answer in reported:
+            if isinstance(answer, WheelschedError) and not is_lost(answer):
+                log.warning("outcome_refused", outcome=completion.outcome, code=answer.code, error=answer.detail)
+            self._forget(completion.token)
 
     def _forget(self, token: str) -> None:
         self._calls.pop(token, None)

@@ -110,9 +110,10 @@ class Heartbeats:
             if is_oversleeping or min(self._beat_at_ms, expires_at_ms) < self._wakes_at_ms:
                 self._wake.notify()
 
-    def remove(self, token: str) -> None:
+    def remove(self, *tokens: str) -> None:
         with self._lock:  # This is several times cheaper than entering the condition.
-            self._book.remove(token)
+            for token in tokens:
+                self._book.remove(token)
 
     def is_held(self, token: str) -> bool:
         with self._wake:

@@ -21,6 +21,7 @@ BEYOND_LEASE_S: Final = 300.0
 
 T = TypeVar("T")
 Answer = Completed | WheelschedError
+Reported = Sequence[tuple[Completion, Answer | None]]
 Send = Callable[[Sequence[Completion]], Awaitable[Sequence[Answer]]]
 
 
@@ -28,8 +29,8 @@ class ReportOwner(Protocol):
     def is_held(self, token: str) -> bool:
         """Return whether the lease is still valid."""
 
-    def on_reported(self, completion: Completion, answer: Answer | None) -> None:
-        """Receive the final response to a report, or None if the reporter has given up."""
+    def on_reported(self, reported: Reported) -> None:
+        """Receive outcomes with their final responses. A response is None if the reporter has given up."""
 
 
 class _ReportQueue:
@@ -126,26 +127,29 @@ class Reporter:
                 if report.submitted_s > cutoff_s or self._owner.is_held(report.completion.token):
                     kept.append(report)
                 else:
-                    self._end(report, None)
+                    self._end([(report.completion, None)])
             if kept:
                 self._on_responses(kept, await self._send_batch([report.completion for report in kept]))
         finally:
             queue.room.release()
 
     def _on_responses(self, batch: Sequence[OutcomeReport], responses: Sequence[Answer]) -> None:
+        reported = []
         for report, response in zip(batch, responses, strict=True):
-            if (resend := judge_report(report, response, responses)) is None:
-                self._end(report, response)
+            if type(response) is Completed or (resend := judge_report(report, response, responses)) is None:
+                reported.append((report.completion, response))
             elif resend is Resend.NOW:
                 self._retries.put(report)
             else:
                 assert isinstance(response, WheelschedError)
                 wait_s = self._backoff.wait_s(report.failures, self._rng, retry_after_s=response.retry_after_s)
                 asyncio.get_running_loop().call_later(wait_s, self._retries.put, report)
+        if reported:
+            self._end(reported)
 
-    def _end(self, report: OutcomeReport, response: Answer | None) -> None:
-        self.pending -= 1
+    def _end(self, reported: Reported) -> None:
+        self.pending -= len(reported)
         assert self.pending >= 0
         if not self.pending:
             self._settled.set()
-        self._owner.on_reported(report.completion, response)
+        self._owner.on_reported(reported)

@@ -23,7 +23,7 @@ from tests.support.fake_server import FakeServer, Fault
 from wheelsched.client import Backoff, Completed, Completion
 from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.limits import ERROR_BYTES_MAX
-from wheelsched.leasing.reporter import Reporter
+from wheelsched.leasing.reporter import Reported, Reporter
 from wheelsched.worker import App, Fatal, Job, Retry, Snooze, load_app
 from wheelsched.worker.outcomes import describe
 from wheelsched.worker.running import runner as runner_module
@@ -350,8 +350,9 @@ class EveryLease:
     def is_held(self, token: str) -> bool:
         return True
 
-    def on_reported(self, completion: Completion, answer: object) -> None:
-        self.reported.put_nowait(completion.token)
+    def on_reported(self, reported: Reported) -> None:
+        for completion, _ in reported:
+            self.reported.put_nowait(completion.token)
 
 
 async def test_reports_that_hang_each_time_do_not_hold_up_the_others() -> None:

@@ -328,27 +328,40 @@ async def contained(coroutine: Coroutine[Any, Any, T]) -> T:
         return await coroutine
 
 
-@contextmanager
-def containing_exits(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """Keep `sys.exit()` in a task that a handler has created from ending `loop`. The tasks are otherwise left alone."""
-    previous: Any = loop.get_task_factory()
+class _ContainingFactory:
+    """A task factory that puts the tasks which handlers create inside `containing`. `previous` is the application's own, or None."""
 
-    def create(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
+    def __init__(self, previous: Any) -> None:
+        self.previous = previous
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
         context = options.get("context")
         scope = _CURRENT.get() if context is None else context.get(_CURRENT)
         wrapped: Any = coroutine
         if scope is not None and asyncio.iscoroutine(coroutine):
             wrapped = contained(coroutine)
             wrapped.__qualname__ = getattr(coroutine, "__qualname__", wrapped.__qualname__)
-        task = asyncio.Task(wrapped, loop=loop, **options) if previous is None else previous(loop, wrapped, **options)
+        task = asyncio.Task(wrapped, loop=loop, **options) if self.previous is None else self.previous(loop, wrapped, **options)
         if wrapped is not coroutine:
             # A task that is cancelled before its first step never awaits the inner coroutine, which Python would warn about.
             task.add_done_callback(lambda _: coroutine.close())
         return task
 
-    loop.set_task_factory(create)
+
+def create_contained_task(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+    """Start a coroutine that uses `containing` itself. It skips the worker's task factory, but never an application's."""
+    if type(factory := loop.get_task_factory()) is _ContainingFactory and factory.previous is None:
+        return asyncio.Task(coroutine, loop=loop, name=name)
+    return loop.create_task(coroutine, name=name)
+
+
+@contextmanager
+def containing_exits(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Keep `sys.exit()` in a task that a handler has created from ending `loop`. The tasks are otherwise left alone."""
+    factory = _ContainingFactory(loop.get_task_factory())
+    loop.set_task_factory(factory)
     try:
         yield
     finally:
-        if loop.get_task_factory() is create:
-            loop.set_task_factory(previous)
+        if loop.get_task_factory() is factory:
+            loop.set_task_factory(factory.previous)

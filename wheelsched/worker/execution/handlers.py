@@ -17,7 +17,7 @@ from wheelsched.core.tracebacks import without_variables
 from wheelsched.worker.attempt import soft_timeout
 from wheelsched.worker.attempt.hooks import Hooks, resolve
 from wheelsched.worker.attempt.job import Job
-from wheelsched.worker.attempt.scope import Scope, contain, containing
+from wheelsched.worker.attempt.scope import Scope, contain, containing, create_contained_task
 from wheelsched.worker.host import system
 
 Handler = Callable[[Job], Any]
@@ -61,7 +61,7 @@ class Coroutines:
 
     def start(self, handler: Handler, job: Job) -> Running:
         scope = Scope(job)
-        task = scope.handler_task = self._loop.create_task(self._call(handler, job, scope), name=f"handler {job.job_id}")
+        task = scope.handler_task = create_contained_task(self._loop, self._call(handler, job, scope), f"handler {job._claimed.job_id}")
         return Running(task, scope.cancel_handler, scope)
 
     def close(self) -> None:
