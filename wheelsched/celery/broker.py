@@ -6,8 +6,7 @@ import math
 import os
 import time
 import weakref
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -47,13 +46,15 @@ _limits: ContextVar[tuple[float, int, bool] | None] = ContextVar("wheelsched_req
 _transports: weakref.WeakSet[BlockingTransport] = weakref.WeakSet()
 
 
-@contextmanager
-def _limited(seconds: float, retries: int, *, outlasts_outage: bool = False) -> Iterator[None]:
-    token = _limits.set((seconds, retries, outlasts_outage))
-    try:
-        yield
-    finally:
-        _limits.reset(token)
+class _limited:  # a context manager, and a class because it is entered for every message
+    def __init__(self, seconds: float, retries: int, *, outlasts_outage: bool = False) -> None:
+        self._given = seconds, retries, outlasts_outage
+
+    def __enter__(self) -> None:
+        self._token = _limits.set(self._given)
+
+    def __exit__(self, *_: object) -> None:
+        _limits.reset(self._token)
 
 
 class _LimitedTransport(BlockingTransport):

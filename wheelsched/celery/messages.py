@@ -12,7 +12,6 @@ import hashlib
 import re
 import uuid
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
@@ -81,8 +80,7 @@ class Message(kombu.Message):
         return _parse_eta(_task_fields(self.headers, self.body, self.content_type, self.content_encoding, (_JSON,)).eta)
 
 
-@dataclass(frozen=True, slots=True)
-class TaskFields:
+class TaskFields(msgspec.Struct, frozen=True):
     """What the transport reads from a task's message. All fields are None for any other message."""
 
     name: str | None = None
@@ -112,9 +110,8 @@ def job_key_of(task_id: object) -> str:
     return text if _is_job_key(text) else hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()
 
 
-def to_job(envelope: Envelope, priority: PriorityName) -> tuple[bytes, JobOptions]:
-    """Return the payload and options of the job for a message."""
-    task = task_of(envelope)
+def to_job(envelope: Envelope, task: TaskFields, priority: PriorityName) -> tuple[bytes, JobOptions]:
+    """Return the payload and options of the job for a message, whose `task_of` is `task`."""
     options: JobOptions = {"retry": _RETRY}
     if priority != "default":
         options["priority"] = priority
@@ -149,11 +146,13 @@ def to_payload(envelope: Envelope, task: str | None = None, staged_until: dateti
     body = envelope["body"].encode("utf-8", "surrogatepass") if isinstance(envelope["body"], str) else bytes(envelope["body"] or b"")
     if task is not None and rest.content_type == _JSON and "compression" not in envelope["headers"]:
         # Python's JSON is wider than the node's: it has NaN, and no limit on nesting.
-        with suppress(ValueError, RecursionError, msgspec.DecodeError):
+        try:
             args, kwargs, canvas = _split_body(body)
             payload = msgspec.json.encode(_Payload(task, args, kwargs, msgspec.structs.replace(rest, canvas=canvas)))
             # Splitting the body has checked its syntax, which leaves its encoding and depth. A batch adds three levels.
             return payload if body.isascii() and not is_deeper(payload, DEPTH_MAX - 3) else encode_json(payload)
+        except (ValueError, RecursionError, msgspec.DecodeError):
+            pass
     rest.body = base64.b64encode(body).decode()
     return encode_json(msgspec.json.encode(_Payload(task, celery=rest)))
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -29,16 +28,19 @@ class BrokerUnavailable(ConnectionError):
     """No node could serve a request. kombu retries after this error, as far as the application's retry policy allows."""
 
 
-@contextmanager
-def kombu_errors() -> Iterator[None]:
+class kombu_errors:  # a context manager, and a class because it is entered for every message
     """Turn the client's errors into those that Celery applications catch."""
-    try:
-        yield
-    except TEMPORARY as error:
-        raise BrokerUnavailable(error.detail) from error
-    except PayloadTooLarge as error:
-        raise OperationalError(f"the message is too large for wheelsched: {error.detail}") from error
-    except WheelschedError as error:
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if not isinstance(error, WheelschedError):
+            return
+        if isinstance(error, TEMPORARY):
+            raise BrokerUnavailable(error.detail) from error
+        if isinstance(error, PayloadTooLarge):
+            raise OperationalError(f"the message is too large for wheelsched: {error.detail}") from error
         raise OperationalError(f"wheelsched rejected the request: {error.detail}") from error
 
 
@@ -48,9 +50,10 @@ class OutgoingJob:
     def __init__(self, broker: Broker, queue: str, message: Envelope, priority: PriorityName) -> None:
         self.broker = broker
         self.key = new_key("")
-        self.task_name = messages.task_of(message).name
+        task = messages.task_of(message)
+        self.task_name = task.name
         self._queue = valid_name(queue)
-        self._payload, self._options = messages.to_job(message, priority)
+        self._payload, self._options = messages.to_job(message, task, priority)
         self._options["timeout_s"] = broker.attempt_s
 
     def plain_body(self) -> bytes | None:

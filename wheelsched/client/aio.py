@@ -16,7 +16,7 @@ from wheelsched.client import blobs
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.broadcasts import Broadcasts
 from wheelsched.client.callbacks import SigningSecrets, Targets
-from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error
+from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error, values_of
 from wheelsched.client.cluster import Promotion
 from wheelsched.client.codec import Codec, checked_codec, seal, unseal, unseal_or_keep
 from wheelsched.client.durations import Seconds, seconds
@@ -154,6 +154,10 @@ class _Ended(msgspec.Struct):
         if self.job_id is None or self.job_status is None:
             return item_error(self.status, self.problem)
         return Completed(job_id=self.job_id, status=self.job_status, next_attempt_at=self.next_attempt_at)
+
+
+class _EndedAndClaimed(_Claimed, kw_only=True):
+    results: list[_Ended]
 
 
 def _sealed(completion: Completion, codec: Codec | None) -> Completion:
@@ -360,7 +364,7 @@ class AsyncClient:
             slots: The most jobs that the named worker runs at once, which the list of workers shows.
         """
         answer = await self._claim(queues, jobs_max, wait_s, slots, given(lease_s=lease_s, worker=worker))
-        return await self._claimed(answer, fetch_blobs)
+        return await self._claimed(decoded(answer, _Claimed).jobs, fetch_blobs)
 
     async def complete_and_claim(
         self,
@@ -390,8 +394,9 @@ class AsyncClient:
         """
         ends = msgspec.Raw(b"[%b]" % b",".join(_encode_completions(completions, self._calls.codec)))
         answer = await self._claim(queues, jobs_max, wait_s, slots, given(lease_s=lease_s, worker=worker, completions=ends))
-        results, jobs = tuple(batch_values(answer, _Ended, len(completions))), await self._claimed(answer, fetch_blobs)
-        if not jobs and slots is None and decoded(answer, _Claimed).is_loading:
+        claimed = decoded(answer, _EndedAndClaimed)
+        results, jobs = tuple(values_of(claimed.results, len(completions))), await self._claimed(claimed.jobs, fetch_blobs)
+        if not jobs and slots is None and claimed.is_loading:
             jobs = await self.claim(queues, jobs_max=jobs_max, lease_s=lease_s, worker=worker, fetch_blobs=fetch_blobs)
         return results, jobs
 
@@ -412,8 +417,7 @@ class AsyncClient:
         )
         return answer.body
 
-    async def _claimed(self, answer: bytes, fetch_blobs: bool) -> tuple[ClaimedJob, ...]:
-        jobs = decoded(answer, _Claimed).jobs
+    async def _claimed(self, jobs: tuple[ClaimedJob, ...], fetch_blobs: bool) -> tuple[ClaimedJob, ...]:
         if may_hold_envelopes(jobs):
             jobs = tuple(map(_marked_if_undecoded, jobs))
         return tuple([await self._with_blob(job, job.payload_ref) if job.payload_ref else job for job in jobs]) if fetch_blobs else jobs

@@ -197,7 +197,11 @@ def decoded(body: bytes | msgspec.Raw, kind: type[T]) -> T:
 
 
 def batch_values(body: bytes, kind: type[Valued[R]], count: int) -> list[R | WheelschedError]:
-    results = decoded(body, _results_of(kind)).results
+    return values_of(decoded(body, _results_of(kind)).results, count)
+
+
+def values_of(results: Sequence[Valued[R]], count: int) -> list[R | WheelschedError]:
+    """Return the result or error of each item of a batch response, which must have `count` of them."""
     if len(results) != count:
         raise WheelschedError(f"the server returned {len(results)} results for {count} items")
     return [result.value() for result in results]

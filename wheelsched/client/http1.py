@@ -105,7 +105,7 @@ class ResponseReader:
         """Prepare for the response to a request with this method."""
         self._head, self._has_no_body, self._room_bytes, self.stays_open = None, method == "HEAD", HEAD_BYTES_MAX, False
 
-    def feed(self, data: bytes) -> Exchanged | None:
+    def feed(self, data: bytes | memoryview) -> Exchanged | None:
         """Return the response if `data` completes it. Empty data is the end of the stream. Raise `InvalidResponse` for a broken one."""
         if not data:
             self._end_stream()
@@ -114,7 +114,10 @@ class ResponseReader:
                 raise InvalidResponse(f"the response has more than {HEAD_BYTES_MAX} bytes of headers")
             if not data:
                 return None
-            piece, data = data[: self._room_bytes], data[self._room_bytes :]
+            if len(data) <= self._room_bytes:
+                piece, data = data, b""
+            else:
+                piece, data = memoryview(data)[: self._room_bytes], memoryview(data)[self._room_bytes :]
             self._room_bytes -= len(piece)
             chunk_count = len(self._chunks)
             self._parse(piece)
@@ -126,7 +129,7 @@ class ResponseReader:
         self._chunks.clear()
         return response
 
-    def _parse(self, piece: bytes) -> None:
+    def _parse(self, piece: bytes | memoryview) -> None:
         try:
             self._parser.feed_data(piece)
         except (HttpParserError, HttpParserUpgrade) as error:

@@ -1,7 +1,7 @@
 """What a job costs the SDK, counted and not timed, as `test_costs.py` does for a node.
 
 Counted are the requests, and the interpreter's instructions in the SDK and in whatever it calls, such as asyncio and structlog. A stand-in
-answers in place of aiohttp and the node. What C code does is for `benchmarks/scenarios/sdk_instructions.py`.
+answers in place of the sockets and the node. What C code does is for `benchmarks/scenarios/sdk_instructions.py`.
 """
 
 from __future__ import annotations
@@ -137,7 +137,7 @@ BOUNDS: Final[dict[Use, tuple[int, float]]] = {
     create_blocking: (715, 1),
     create_concurrently: (500, 0.035),
     create_in_batches: (295, 0.01),
-    work: (1_500, 0.024),
+    work: (1_390, 0.024),
 }
 
 

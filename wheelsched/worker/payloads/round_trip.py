@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -56,9 +55,10 @@ def _check_mapping(sent: Mapping[Any, Any], received: Mapping[Any, Any], members
 
 
 def _is_equal(sent: Any, received: Any) -> bool:
-    with suppress(Exception):  # comparing arrays, for example, has no single answer
+    try:
         return (sent == received) is True
-    return False
+    except Exception:  # comparing arrays, for example, has no single answer
+        return False
 
 
 def _is_different(sent: Any, received: Any) -> bool:

@@ -70,6 +70,8 @@ class Schema:
 
     def prepare(self, value: Any) -> Any:
         """Return `value` in a form that the client can encode, after checking that `decode` will give it back."""
+        if type(value) is self.kind and is_simple(value):
+            return value
         # Unknown fields are ignored, so a record of another class could pass for one whose fields all have defaults.
         if is_record(self.kind) and is_record(type(value)) and not isinstance(value, class_of(self.kind)):
             raise ValueError(f"got {type(value).__qualname__}")
@@ -83,6 +85,12 @@ class Schema:
         if self._is_nested or not is_bytes:
             check_unchanged(value, received, self._members)
         return prepared
+
+
+def is_simple(value: Any) -> bool:
+    """Return whether `value` is certain to survive JSON. Other text may have a lone surrogate, and an integer too many digits."""
+    kind = type(value)
+    return (kind is str and value.isascii()) or (kind is int and value.bit_length() < 64) or kind is bool
 
 
 def _best_fit(values: list[Any], data: Any, reject_ambiguous: bool) -> Any:

@@ -5,15 +5,18 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from wheelsched.client.encoding import decode, decode_json
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.outcomes import ArgumentsMismatch, encode_result
-from wheelsched.worker.payloads.schema import Schema
+from wheelsched.worker.payloads.schema import Schema, is_simple
 from wheelsched.worker.tasks.signature import HandlerTypes
+
+# How many ways of calling one function are remembered. Only one with `*args` or `**kwargs` can have more.
+_SHAPES_MAX: Final = 64
 
 
 class Arguments(NamedTuple):
@@ -47,6 +50,8 @@ class _Unannotated(Schema):
         super().__init__(Any)
 
     def prepare(self, value: Any) -> Any:
+        if is_simple(value):
+            return value
         _check_plain(value)
         return super().prepare(value)
 
@@ -71,6 +76,7 @@ class ArgumentsSchema(Schema):
         super().__init__(Any)
         self.name = f"call with the parameters ({', '.join(signature.parameters)})"
         self._signature, self._schemas = signature, schemas
+        self._receivers_of = functools.lru_cache(_SHAPES_MAX)(functools.partial(_receivers, signature))
 
     def decode(self, raw: bytes, *, reject_ambiguous: bool = False) -> Arguments:
         try:
@@ -93,19 +99,26 @@ class ArgumentsSchema(Schema):
         return {name: _as_json(value) for name, value in bound.arguments.items()}
 
     def _convert(self, args: Sequence[Any], kwargs: Mapping[str, Any], convert: Callable[[Schema, Any], Any]) -> Arguments:
-        try:
-            # Binding each argument's position or keyword, instead of its value, shows which parameter receives it.
-            bound = self._signature.bind(*range(len(args)), **{keyword: keyword for keyword in kwargs})
-        except TypeError as error:
-            raise ArgumentsMismatch(str(error)) from None
-        given: dict[int | str, Any] = dict([*enumerate(args), *kwargs.items()])
-        for name, places in bound.arguments.items():
-            for place in places if isinstance(places, tuple | dict) else [places]:
-                try:
-                    given[place] = convert(self._schemas[name], given[place])
-                except (TypeError, ValueError) as error:
-                    raise ArgumentsMismatch(f"argument {name!r}: {error}") from None
-        return Arguments([given[index] for index in range(len(args))], {keyword: given[keyword] for keyword in kwargs})
+        converted = Arguments([*args], {**kwargs})
+        for name, place in self._receivers_of(len(args), tuple(kwargs)):
+            values: Any = converted.args if type(place) is int else converted.kwargs
+            try:
+                values[place] = convert(self._schemas[name], values[place])
+            except (TypeError, ValueError) as error:
+                raise ArgumentsMismatch(f"argument {name!r}: {error}") from None
+        return converted
+
+
+def _receivers(signature: inspect.Signature, count: int, keywords: tuple[str, ...]) -> list[tuple[str, int | str]]:
+    """Return the parameter that receives each argument of a call, with the argument's position or keyword."""
+    try:
+        # Binding each argument's position or keyword, instead of its value, shows which parameter receives it.
+        bound = signature.bind(*range(count), **{keyword: keyword for keyword in keywords})
+    except TypeError as error:
+        raise ArgumentsMismatch(str(error)) from None
+    return [
+        (name, place) for name, places in bound.arguments.items() for place in (places if isinstance(places, tuple | dict) else [places])
+    ]
 
 
 def _as_json(value: Any) -> Any:
