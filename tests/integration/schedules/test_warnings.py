@@ -258,7 +258,7 @@ async def test_json_output_is_only_the_response(tmp_path, verb):
         if verb == "set":
             await client.schedules.put("s", "q")
         out, err = await command(node, tmp_path, "schedules", verb, "s", "--queue", "q", "--cron", STEP, "--json")
-        assert json.loads(out) == await client.request("GET", "/v1/schedules/s")
+        assert json.loads(out) == json.loads(await client.request("GET", "/v1/schedules/s"))
     assert err.count(STEP_TEXT) == 1
 
 
