@@ -479,7 +479,7 @@ async def test_it_shows_zones_standby_nodes_and_warnings(page: Page, cluster: So
     await cluster.wait(lambda view: all(group.format == NEWEST_FORMAT for group in view.groups))
     await cluster.add("s1", standby=True)
     await cluster.add("s2", standby=True)
-    await cluster.wait(lambda view: any(risk.code == "zone-risk" for risk in view.risks) and member(view, "s1").state == "active")
+    await cluster.wait(lambda view: any(risk.code == "zone-unset" for risk in view.risks) and member(view, "s1").state == "active")
     user = User(page)
     await user.follow("Cluster")
     await user.sees("node.zone is not set on s2", "2 standby nodes")
