@@ -26,7 +26,7 @@ from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, SchedulerSettings, Settings, StoreSettings
-from wheelsched.model.formats import NEWEST_FORMAT
+from wheelsched.model.formats import offered_format
 from wheelsched.node import Node, build, open_node, vitals
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.store import StoreError
@@ -213,7 +213,7 @@ class VirtualRegions:
             self.check_failures()
             with suppress(Unavailable):
                 cluster = await self.call(at, "GET", "/v1/cluster")
-                is_led = all(group["leader"] and group["format"] == NEWEST_FORMAT for group in cluster["groups"])
+                is_led = all(group["leader"] and group["format"] == offered_format(self.settings(at)) for group in cluster["groups"])
                 has_joined = all(node["state"] == "active" for node in cluster["nodes"])
                 if is_led and has_joined and cluster["settled"] and not cluster["promoting"] and condition(cluster):
                     return cluster
