@@ -147,7 +147,7 @@ bench: $(VENV)/.extra-test
 	@$(PYTHON) -m benchmarks.run --size $(or $(SIZE),small) $(if $(ONLY),--only $(ONLY))
 
 # Needs Node.js, redis-server and the PostgreSQL server programs. make peers ARGS="--rounds 1 --jobs 5000"
-peers: $(VENV)/.extra-test $(PEERS_STAMP)
+peers: $(VENV)/.extra-test $(NODE_STAMP) $(PEERS_STAMP)
 	@$(PYTHON) -m benchmarks.scenarios.peers $(ARGS)
 
 # Benchmarks and tests have no network, so they cannot install these themselves. BullMQ is also the oracle for docs/bullmq.md.

@@ -217,8 +217,11 @@ def report(title: str, figures: Sequence[Figure], *, check: bool) -> int:
 class Node:
     """`wheelsched dev` in a process of its own, durable, on a free port of the loopback. One directory, any number of lives."""
 
-    def __init__(self, data_dir: Path, settings: Mapping[str, object] | None = None) -> None:
-        """`settings`: dotted names, as in conf/reference.yaml."""
+    def __init__(
+        self, data_dir: Path, settings: Mapping[str, object] | None = None, checkout: Path = ROOT, python: str = sys.executable
+    ) -> None:
+        """`settings`: dotted names, as in conf/reference.yaml. The node runs the source in `checkout` with the interpreter `python`."""
+        self._checkout, self._python = checkout, python
         self.data_dir = data_dir
         self.log_path = data_dir.with_name(data_dir.name + ".log")
         self._environment = {f"WHEELSCHED_{name.upper().replace('.', '__')}": str(value) for name, value in (settings or {}).items()}
@@ -235,7 +238,7 @@ class Node:
         """Begin to start."""
         assert self._process is None, "it runs"
         command = [
-            sys.executable,
+            self._python,
             "-m",
             "wheelsched.cli",
             "dev",
@@ -252,7 +255,7 @@ class Node:
         environment = {**os.environ, **self._environment}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)  # else each start compiles every module anew, about a second
         with self.log_path.open("ab") as log:
-            self._process = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, stderr=log, text=True)
+            self._process = subprocess.Popen(command, cwd=self._checkout, env=environment, stdout=subprocess.PIPE, stderr=log, text=True)
 
     def wait_listening(self) -> None:
         """Block until it says where it listens."""
@@ -339,14 +342,16 @@ class Node:
 
 
 @contextmanager
-def running_node(settings: Mapping[str, object] | None = None, *, start: bool = True) -> Iterator[Node]:
+def running_node(
+    settings: Mapping[str, object] | None = None, *, start: bool = True, checkout: Path = ROOT, python: str = sys.executable
+) -> Iterator[Node]:
     """A node on a directory that goes away with it."""
     # A thousand long polls, and RocksDB's files beside them, are more than the usual soft limit.
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < min(hard, 65_536):
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65_536), hard))
     with temporary_directory() as directory:
-        node = Node(directory / "data", settings)
+        node = Node(directory / "data", settings, checkout, python)
         try:
             if start:
                 node.start()

@@ -1,15 +1,19 @@
-// The producers and workers of BullMQ and Graphile Worker. `__init__.py` describes the commands.
+// The producers and workers of BullMQ and Graphile Worker, and the producer of the TypeScript SDK. `__init__.py` describes the commands.
 //
-//   node node_driver.cjs bullmq|graphile ADDRESS COMMAND NUMBER...
-const { randomBytes } = require("node:crypto");
+//   node node_driver.cjs bullmq|graphile|typescript ADDRESS COMMAND NUMBER...
+const { randomBytes, randomUUID } = require("node:crypto");
+const { readFileSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 
 const [system, address, command, ...numbers] = process.argv.slice(2);
-// Random text brings a payload to about 500 bytes that cannot be compressed away.
-const PADDING = randomBytes(354).toString("base64");
+const { BENCH_UNTUNED: isUntuned, WHEELSCHED_TOKEN: password, WHEELSCHED_CA_FILE: caFile } = process.env;
+// Random text brings a payload to about 500 bytes or 10 kB that cannot be compressed away.
+const PADDING = randomBytes(isUntuned ? 7_479 : 354).toString("base64");
 const POLL_MS = 5;
 
 const nowS = () => (performance.timeOrigin + performance.now()) / 1000;
+
+const ownKey = (option) => isUntuned && { [option]: randomUUID() };
 
 function fail(error) {
   console.error(error);
@@ -17,15 +21,29 @@ function fail(error) {
 }
 
 const systems = {
+  async typescript() {
+    const client = new (require("../../sdk/typescript").Client)({ urls: [address] });
+    await client.request("GET", "/v1/session");
+    const options = (dueS) => ({ ...ownKey("idempotencyKey"), ...(dueS && { runAt: new Date(dueS * 1000) }) });
+    return {
+      add: (payload, dueS) => client.jobs.create("noop", payload, options(dueS)),
+      async countUnfinished() {
+        const { depth } = await client.queues.get("noop");
+        return Object.values(depth).flatMap(Object.values).reduce((sum, count) => sum + count, 0);
+      },
+    };
+  },
+
   async bullmq() {
     const { Queue, Worker } = require("bullmq");
-    const connection = { host: "127.0.0.1", port: Number(address), maxRetriesPerRequest: null };
+    const access = isUntuned && { password, tls: { ca: readFileSync(caFile) } };
+    const connection = { host: "127.0.0.1", port: Number(address), maxRetriesPerRequest: null, ...access };
     const queue = new Queue("noop", { connection });
     await queue.waitUntilReady();
     function options(dueS) {
       // Removing finished jobs is BullMQ's fastest setting. It counts a delay from `timestamp`.
       const timestamp = Date.now();
-      return { removeOnComplete: true, ...(dueS && { timestamp, delay: Math.round(dueS * 1000) - timestamp }) };
+      return { removeOnComplete: true, ...ownKey("jobId"), ...(dueS && { timestamp, delay: Math.round(dueS * 1000) - timestamp }) };
     }
     return {
       add: (data, dueS) => queue.add("noop", data, options(dueS)),
@@ -47,7 +65,7 @@ const systems = {
     await utils.migrate();
     // Open every connection before the timing starts.
     await Promise.all(Array.from({ length: connections }, () => pgPool.query("SELECT 1")));
-    const options = (dueS) => (dueS ? { runAt: new Date(dueS * 1000) } : {});
+    const options = (dueS) => ({ ...ownKey("jobKey"), ...(dueS && { runAt: new Date(dueS * 1000) }) });
     return {
       add: (payload, dueS) => utils.addJob("noop", payload, options(dueS)),
       addMany: (payloads, dueS) => utils.addJobs(payloads.map((payload) => ({ identifier: "noop", payload, ...options(dueS) }))),
@@ -65,14 +83,16 @@ const systems = {
 };
 
 const commands = {
-  async enqueue(jobs, batch, callers, dueS, willWait = dueS > 0) {
-    const queue = await systems[system](callers);
+  async enqueue(jobs, batch, callers, dueS, willWait = dueS > 0, clientCount = 1) {
+    const queues = await Promise.all(Array.from({ length: clientCount }, () => systems[system](callers / clientCount)));
+    const [queue] = queues;
     let next = 0;
     const nextPayload = () => ({ number: next++, padding: PADDING });
-    async function call() {
+    async function call(_, index) {
+      const own = queues[index % clientCount];
       while (next < jobs) {
-        if (batch === 1) await queue.add(nextPayload(), dueS);
-        else await queue.addMany(Array.from({ length: Math.min(batch, jobs - next) }, nextPayload), dueS);
+        if (batch === 1) await own.add(nextPayload(), dueS);
+        else await own.addMany(Array.from({ length: Math.min(batch, jobs - next) }, nextPayload), dueS);
       }
     }
     const startS = nowS();
@@ -83,6 +103,19 @@ const commands = {
   },
 
   enqueue_unbatched: (...numbers) => commands.enqueue(...numbers),
+
+  enqueue_apart: (jobs, batch, callers, dueS) => commands.enqueue(jobs, batch, callers, dueS, dueS > 0, callers),
+
+  async in_turn(jobs) {
+    const queue = await systems[system](1);
+    const warmUp = Math.floor(jobs / 10);
+    let startS;
+    for (let number = -warmUp; number < jobs; number++) {
+      if (number === 0) startS = nowS();
+      await queue.add({ number, padding: PADDING }, 0);
+    }
+    return { start_s: startS, end_s: nowS(), unfinished: (await queue.countUnfinished()) - warmUp };
+  },
 
   fill: (...numbers) => commands.enqueue(...numbers, true),
 

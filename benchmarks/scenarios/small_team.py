@@ -16,10 +16,11 @@ from typing import Final
 from benchmarks.baselines.redis_server import running_redis
 from benchmarks.harness.common import Figure, process_cpu_s, report
 from benchmarks.harness.served import served_cluster
+from benchmarks.peers.measurements import running_driver, running_worker, wait_result
+from benchmarks.peers.systems import BULLMQ, OURS, System, all_systems
 from benchmarks.scenarios.many_tenants import server_pids
-from benchmarks.scenarios.peers import OURS, PEERS, System, find_missing, positive, running_driver, running_worker, wait_result
+from benchmarks.scenarios.peers import find_missing, positive
 
-BULLMQ: Final = PEERS[0]
 DAY_S: Final = 86_400
 
 
@@ -49,13 +50,13 @@ def main() -> int:
     given = parser.parse_args()
     if missing := list(find_missing()):
         parser.error(f"this comparison also needs {'; '.join(missing)}")
-    figures = []
+    figures, systems = [], all_systems()
     for name, size in ("one node", 1), ("three nodes", 3):
         with served_cluster(size, balanced=False) as cluster:
             urls = ",".join(f"http://127.0.0.1:{port}" for port in cluster.http_ports.values())
-            figures += measure(name, OURS, urls, server_pids(cluster), given)
+            figures += measure(name, systems[OURS], urls, server_pids(cluster), given)
     with running_redis() as (port, pid):
-        figures += measure(BULLMQ.name, BULLMQ, port, [pid], given)
+        figures += measure(BULLMQ, systems[BULLMQ], port, [pid], given)
     return report("what a small team pays", figures, check=False)
 
 

@@ -4,16 +4,27 @@ import sys
 
 import pytest
 
+from benchmarks.peers import measurements, systems
 from benchmarks.scenarios import peers
 
 
-@pytest.mark.parametrize(("ours", "ratio", "exit_code"), [(260, "1.30", 0), (250, "1.25", 1)])
-def test_the_ratio_compares_medians_with_the_better_peer(ours, ratio, exit_code, capsys):
-    rates = {"a load": {"wheelsched": [1, ours, 9_000], "BullMQ": [100, 100, 9_000], "Graphile Worker": [1, 200, 200]}}
-    assert peers.report_rates(rates, check=True) == exit_code
-    (row,) = [line.split() for line in capsys.readouterr().out.splitlines() if "a load" in line]
-    assert row == ["a", "load", str(ours), "100", "200", ratio]
-    assert peers.report_rates(rates, check=False) == 0
+@pytest.mark.parametrize(
+    ("floor", "ours", "baseline", "shown"),
+    [
+        (1.3, 260, [400], "1.30 2.00 - 0.65 1.3 2.0 ok"),
+        (1.3, 250, [], "1.25 - - - 1.3 2.0 BELOW"),
+        (None, 100, [100], "0.50 0.50 - 1.00 baseline 2.0 ok"),
+        (None, 360, [400], "1.80 2.00 - 0.90 baseline 2.0 BELOW"),
+        (None, 100, [], "0.50 - - - baseline 2.0 -"),
+    ],
+)
+def test_the_median_is_judged_against_the_loads_peer_or_else_the_baseline(floor, ours, baseline, shown, capsys):
+    rates = {"wheelsched": [1, ours, 9_000], "BullMQ": [1, 200, 200], "Graphile Worker": [9_000]} | (
+        {"baseline": baseline} if baseline else {}
+    )
+    missed = peers.report_ratios([peers.Load("mail", None, "BullMQ", floor, 2.0)], {"mail": rates})
+    (row,) = [line.split() for line in capsys.readouterr().out.splitlines() if "mail" in line]
+    assert (row, missed) == (["mail", "BullMQ", *shown.split()], shown.count("BELOW"))
 
 
 def test_everything_that_is_missing_is_named_before_anything_runs(monkeypatch, tmp_path):
@@ -29,9 +40,10 @@ def test_everything_that_is_missing_is_named_before_anything_runs(monkeypatch, t
 @pytest.mark.slow
 @pytest.mark.linux
 def test_the_sdk_driver_enqueues_and_runs_every_job():
-    with peers.OURS.server() as url:
-        with peers.running_worker(peers.OURS, url, 25) as worker:
-            produced = peers.enqueue(peers.OURS, url, 25, 10, 0)
-            worked = peers.wait_result(peers.OURS, worker)
+    ours = systems.all_systems()[systems.OURS]
+    with ours.server() as url:
+        with measurements.running_worker(ours, url, 25) as worker:
+            produced = measurements.enqueue(ours, url, 25, 10, 0)
+            worked = measurements.wait_result(ours, worker)
         assert produced["start_s"] < worked["last_start_s"] <= worked["end_s"]
-        assert peers.measure_enqueue(peers.OURS, url, jobs=7, batch=1) > 0  # it fails unless exactly these 7 jobs are unfinished
+        assert measurements.measure_enqueue(ours, url, jobs=7, batch=1) > 0  # it fails unless exactly these 7 jobs are unfinished

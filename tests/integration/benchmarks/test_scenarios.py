@@ -172,13 +172,13 @@ RUNS = [
         need=need_peers,
     ),
     Run(
-        "peers --rounds 1 --jobs 1000 --single-jobs 100 --burst-jobs 100",
+        "peers --rounds 1 --jobs 1000 --single-jobs 100 --blocking-jobs 20 --burst-jobs 100 --slack 3",
         measured("enqueue in batches of 100", "enqueue one at a time, and run", "start 100 jobs that are due at once"),
         soak=True,
         need=need_peers,
     ),
     Run(
-        "peers --rounds 1 --single-jobs 100 --backlog-jobs 2000 --only request drain",
+        "peers --rounds 1 --single-jobs 100 --backlog-jobs 2000 --only request drain --untuned --baseline .",
         measured("enqueue with one request each, 32 concurrent callers", "drain a backlog of 2,000 jobs"),
         soak=True,
         need=need_peers,
