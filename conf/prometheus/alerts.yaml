@@ -200,6 +200,15 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/?tenant={{ $labels.tenant }}'
           runbook_url: docs/runbooks.md#wheelschedjobsundecodable
 
+      - alert: WheelschedPayloadsUnavailable
+        expr: max by (tenant, queue) (wheelsched_queue_problem_jobs{problem="payload-unavailable"}) > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'Payloads cannot be downloaded for jobs in {{ $labels.tenant }}/{{ $labels.queue }}'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/?tenant={{ $labels.tenant }}'
+          runbook_url: docs/runbooks.md#wheelschedpayloadsunavailable
+
       - alert: WheelschedJobsDie
         expr: max by (tenant, queue) (wheelsched_queue_problem_jobs{problem="dying"}) > 10
         labels: {severity: ticket}

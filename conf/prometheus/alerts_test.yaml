@@ -277,6 +277,14 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedJobsUndecodable"}', value: 1}]}
 
+  - name: WheelschedPayloadsUnavailable
+    interval: 1m
+    input_series:
+      - *scraped
+      - {series: 'wheelsched_queue_problem_jobs{tenant="acme", queue="ledger", problem="payload-unavailable"}', values: '4x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedPayloadsUnavailable"}', value: 1}]}
+
   - name: WheelschedJobsDie
     interval: 1m
     input_series:

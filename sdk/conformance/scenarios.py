@@ -368,6 +368,8 @@ async def blob(trial: Trial) -> None:
 
     await trial.wait(Rule.FETCH_BLOBS, "the worker to download the job's payload_ref", has_downloaded)
     await trial.wait_result(Rule.FETCH_BLOBS, job_id, "from the blob")
+    attempt = (await trial.client.jobs.get(job_id, fetch_blob=False)).attempt
+    require(attempt == 1, Rule.FETCH_BLOBS, "the worker used an attempt because a download got 503")
 
 
 @scenario()

@@ -19,7 +19,7 @@ from tests.harness.links import free_ports
 from wheelsched.client import Client
 
 # How often each request must meet each fault. Six is more than a client retries by itself.
-SDK_TRIES = {"blob": 6, "acknowledge": 6, "checkpoint": 6, "release": 6, "upstream": 6, "children": 6, "heartbeat": 1, "complete": 1}
+SDK_TRIES = {"blob": 1, "acknowledge": 6, "checkpoint": 6, "release": 6, "upstream": 6, "children": 6, "heartbeat": 1, "complete": 1}
 CELERY_TRIES = dict.fromkeys(("blob", "acknowledge", "release", "heartbeat", "complete"), 1)
 TABLE = {"python": SDK_TRIES, "typescript": SDK_TRIES, "celery": CELERY_TRIES}
 LARGE = "x" * 100_000
@@ -82,7 +82,7 @@ class ErrorPages(Proxy):
 
 
 def create_jobs(client, queue):
-    for payload in (LARGE, "acknowledge", "checkpoint", "release", "heartbeat", "complete"):
+    for payload in ("acknowledge", "checkpoint", "release", "heartbeat", "complete"):
         client.jobs.create(queue, payload)
     client.jobs.create("flows", "upstream", tasks={"only": {"queue": queue}})
     client.jobs.close(client.jobs.create(queue, "children", wait_for_children=True).job_id)
@@ -110,7 +110,7 @@ def test_no_request_uses_an_attempt_while_the_lease_holds(make_node, tmp_path):
                 (runtime, kind)
                 for runtime in TABLE
                 for kind, count in TABLE[runtime].items()
-                if proxies[runtime].tries[fault, kind] < count
+                if proxies[runtime].tries[fault, kind] < count and (fault != "restart" or kind != "blob" or runtime == "celery")
             }
 
         for fault in (401, 404, 502, "restart"):
@@ -122,7 +122,9 @@ def test_no_request_uses_an_attempt_while_the_lease_holds(make_node, tmp_path):
             for proxy in proxies.values():
                 proxy.fault = fault
             if fault != "restart":
-                shop.send("measure", LARGE)  # Celery releases a job whose blob it cannot download.
+                shop.send("measure", LARGE)  # A worker snoozes a job whose blob it cannot download.
+                client.jobs.create("python", LARGE)
+                client.jobs.create("typescript", LARGE)
             try:
                 wait_for(lambda fault=fault: not unmet(fault), "every request to be sent again")
             finally:
@@ -130,4 +132,4 @@ def test_no_request_uses_an_attempt_while_the_lease_holds(make_node, tmp_path):
         node.start()
         shop.let_go("all")
         jobs = [client.jobs.wait(job, timeout_s=120) for job in client.jobs.iterate() if job.queue in TABLE]
-    assert Counter((job.queue, job.attempt) for job in jobs) == {("python", 1): 8, ("typescript", 1): 8, ("celery", 1): 6}
+    assert Counter((job.queue, job.attempt) for job in jobs) == {("python", 1): 10, ("typescript", 1): 10, ("celery", 1): 6}

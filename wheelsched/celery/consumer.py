@@ -191,7 +191,7 @@ class JobConsumer:
             delivery.message = message = messages.from_job(job, queue, self._channel)
         except Exception as error:  # kombu's JSON decoder runs the application's code for custom types.
             if isinstance(error, WheelschedError) and not isinstance(error, NotFound):
-                self.leases.release(delivery, delay_s=5.0)
+                self.leases.release(delivery, delay_s=5.0, reason="payload-unavailable")
             else:
                 self.leases.complete(delivery, "fatal_failure", error=describe_failure("InvalidMessage", str(error)))
             return None

@@ -19,7 +19,7 @@ from wheelsched.celery.native_thread import NativeThread
 from wheelsched.celery.reports import ReportSender
 from wheelsched.client import ClaimedJob, Client, Completion, Heartbeat
 from wheelsched.core.errors import WheelschedError
-from wheelsched.core.schemas.enums import OutcomeName
+from wheelsched.core.schemas.enums import OutcomeName, ReleaseReason
 from wheelsched.leasing.clock import mono_ms
 from wheelsched.leasing.lease import HeldLease, LeaseState, Renewal, judge_renewal, needs_confirmation
 
@@ -131,10 +131,10 @@ class Leases:
             retry_after_s = 0 if outcome == "retryable_failure" else None
             self.reports.complete(Completion(delivery.job.lease_token, outcome, error, result, retry_after_s))
 
-    def release(self, delivery: Delivery, delay_s: float | None = None) -> None:
+    def release(self, delivery: Delivery, delay_s: float | None = None, reason: ReleaseReason | None = None) -> None:
         """Return a job to its queue without using up an attempt, unless it already has an outcome."""
         if self._settle(delivery):
-            self.reports.release(delivery.job.lease_token, delay_s)
+            self.reports.release(delivery.job.lease_token, delay_s, reason)
 
     def release_unless_running(self, delivery: Delivery) -> None:
         if self._settle(delivery, unless_running=True):

@@ -20,6 +20,7 @@ from wheelsched.client import Completion
 from wheelsched.client.acknowledging import acknowledge_and_complete
 from wheelsched.client.blocking_transport import finished
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, WheelschedError
+from wheelsched.core.schemas.enums import ReleaseReason
 from wheelsched.leasing.lease import LeaseState, Renewal, is_lost, judge_renewal
 from wheelsched.leasing.report import OutcomeReport, Resend, is_temporary, judge_report, take_batch
 
@@ -51,7 +52,7 @@ class _Queues:
     filled: threading.Condition
     acknowledgements: deque[_Acknowledgement] = field(default_factory=deque)
     outcomes: deque[OutcomeReport] = field(default_factory=deque)
-    releases: deque[tuple[str, float | None]] = field(default_factory=deque)
+    releases: deque[tuple[str, float | None, ReleaseReason | None]] = field(default_factory=deque)
 
 
 class ReportSender:
@@ -86,10 +87,10 @@ class ReportSender:
             if not self._is_lingering:
                 self._new.filled.notify()
 
-    def release(self, token: str, delay_s: float | None) -> None:
+    def release(self, token: str, delay_s: float | None, reason: ReleaseReason | None = None) -> None:
         with self._lock:
             self._pending_count += 1
-            self._background.releases.append((token, delay_s))
+            self._background.releases.append((token, delay_s, reason))
             self._background.filled.notify()
 
     def wait_outcomes_sent(self) -> None:
@@ -198,11 +199,11 @@ class ReportSender:
             self._background.releases += (*unsent, *failed)
         return not failed
 
-    def _try_release(self, token: str, delay_s: float | None) -> bool:
+    def _try_release(self, token: str, delay_s: float | None, reason: ReleaseReason | None) -> bool:
         failure = None
         try:
             with self._broker.patiently():
-                self._broker.client.release(token, delay_s=delay_s)
+                self._broker.client.release(token, delay_s=delay_s, reason=reason)
         except Exception as error:
             if is_temporary(failure := _as_failure(error)):
                 return False

@@ -531,7 +531,8 @@ class AsyncClient:
             token: The `lease_token` of the claimed job.
             delay_s: Snoozes the job: it is RETRYING for this many seconds, up to 366 days. By default it is due at once.
             log: Lines to add to the attempt's log.
-            reason: With `delay_s`, `undecodable` reports that this worker lacks the job's codec or key.
+            reason: With `delay_s`, `undecodable` reports that this worker lacks the job's codec or key, and `payload-unavailable`
+                that it cannot download the job's blob for now.
         """
         body = encode_object(given(delay_s=delay_s or None, log=_encode_log(log), reason=reason)) if delay_s or log else None
         await self._transport.call("POST", _attempt_path(token) + ":release", body=body, echo=StaleLease)

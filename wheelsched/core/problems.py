@@ -47,6 +47,11 @@ _ROWS: Final = (
         "docs/runbooks.md#wheelschedjobsundecodable", severity="error", alerts=("WheelschedJobsUndecodable",),
     ),
     ProblemKind(
+        "payload-unavailable", QUEUE, AT_ONCE, ALL_NODES,
+        "In the last two minutes, jobs were snoozed because their blobs could not be downloaded.",
+        "docs/runbooks.md#wheelschedpayloadsunavailable", severity="error", alerts=("WheelschedPayloadsUnavailable",),
+    ),
+    ProblemKind(
         "dying", QUEUE, NEVER, ALL_NODES,
         "Jobs died in the last 15 minutes. The check reports them as failed jobs instead.",
         "docs/runbooks.md#wheelschedjobsdie", severity="warning", alerts=("WheelschedJobsDie",),

@@ -27,6 +27,14 @@ class BlobUnavailable(Exception):
     """The node could not supply the blob (large payload) that a callback sends. The callback's receiver is not blamed for this failure."""
 
 
+class BlobGone(BlobUnavailable):
+    """The blob does not exist, so waiting for it would not help."""
+
+
+class BlobStoreDown(Exception):
+    """A callback's blob cannot be read for now. Nothing was sent, so its job is snoozed without using an attempt."""
+
+
 class BlobReadsBusy(Exception):
     """A callback waited too long for one of its tenant's reads. Nothing was sent, so its job is released without using an attempt."""
 
@@ -72,7 +80,8 @@ class ExecutorBlobReader:
         """Yield a blob from the offset `start`, or raise `BlobUnavailable`."""
         async with self._session.get(f"{self._url}/v1/blobs/{ref}", headers={"Wheelsched-Tenant": tenant}) as response:
             if response.status != 200:
-                raise BlobUnavailable((await response.json(content_type=None))["detail"])
+                failure = BlobGone if response.status == 404 else BlobUnavailable
+                raise failure((await response.json(content_type=None))["detail"])
             try:
                 async for piece in response.content.iter_any():
                     if start < len(piece):

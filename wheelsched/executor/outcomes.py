@@ -36,7 +36,6 @@ Trouble: TypeAlias = Literal[
 ]
 
 _BUSY: Final = frozenset({408, 425, 429})
-_WITH_RETRY_AFTER: Final = (429, 503)
 # A proxy returns these if it has no server to forward the request to.
 _UNAVAILABLE: Final = (502, 503)
 # A proxy also returns 502 if the handler crashes. One that takes longer than this is taken to mean that the handler ran.
@@ -135,7 +134,7 @@ def end_of(
         )
         return CallbackOutcomeReport(token, "fatal_failure", error=error, http_status=status, endpoint="alive")
     error = _error("http-status", f"the server returned {status}{response.hint and '; '}{response.hint}", response)
-    if status in _BUSY or status >= 500:
+    if status in _BUSY or status >= 500 or response.retry_after:
         asked_s = requested_wait_s(response, now_s=now_s)
         # Never retry earlier than requested. Jitter keeps jobs that were throttled together from returning together.
         retry_after_s = None if asked_s is None else min(asked_s * (1 + jitter / 10), BACKOFF_S_MAX)
@@ -157,7 +156,7 @@ def _kind_of_failure(response: CallbackHttpResponse, took_s: float, count_every_
         return "failure"
     if response.status in _UNAVAILABLE:
         return "busy" if response.retry_after or count_every_response else "unavailable"
-    return "busy" if response.status in _BUSY else "failure"
+    return "busy" if response.status < 500 else "failure"
 
 
 def _no_response_report(token: str, response: CallbackTransportFailure) -> CallbackOutcomeReport:
@@ -170,8 +169,8 @@ def _no_response_report(token: str, response: CallbackTransportFailure) -> Callb
 
 
 def requested_wait_s(response: CallbackHttpResponse, *, now_s: float) -> int | None:
-    """Return the seconds that a 429 or 503 response asks the sender to wait, if any."""
-    return retry_after(response.retry_after, now_s=now_s) if response.status in _WITH_RETRY_AFTER else None
+    """Return the seconds that an error response asks the sender to wait, if any."""
+    return retry_after(response.retry_after, now_s=now_s) if response.status >= 400 else None
 
 
 def retry_after(values: Sequence[str], *, now_s: float) -> int | None:

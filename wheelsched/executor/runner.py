@@ -23,7 +23,7 @@ from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMessage
 from wheelsched.core.tracebacks import without_frames
-from wheelsched.executor.blobs import BlobReadsBusy
+from wheelsched.executor.blobs import BlobReadsBusy, BlobStoreDown
 from wheelsched.executor.connections.connect_ahead import ConnectAhead
 from wheelsched.executor.connections.handshake_backlog import HandshakeBacklog
 from wheelsched.executor.connections.progress import HttpRequestProgress
@@ -35,6 +35,7 @@ from wheelsched.executor.sender import CallbackSender
 from wheelsched.executor.sink_batches import send_batches
 from wheelsched.leasing.lease import LeaseState, is_lost, judge_renewal, renewal_interval_ms
 from wheelsched.leasing.reporter import Answer, Reported, Reporter
+from wheelsched.leasing.retries import PAYLOAD_SNOOZE_S
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 
 log = structlog.get_logger("wheelsched.executor")
@@ -226,11 +227,11 @@ class Executor:
         with LogAndSuppressErrors("callback", job_id=job.job_id), tracing.processing(job) if tracing.is_on() else nullcontext():
             try:
                 response = await self._caller.call(job, call.progress)
-            except (BlobReadsBusy, ServerBusy) as error:
+            except (BlobReadsBusy, BlobStoreDown, ServerBusy) as error:
                 without_frames(error)
                 call.task = None
                 async with self._requeues:
-                    await self._give_back(job)
+                    await self._give_back(job, lacks_payload=isinstance(error, BlobStoreDown))
                 self._forget(job.lease_token)
                 return
             end = end_of(
@@ -337,10 +338,13 @@ class Executor:
             for job in jobs:
                 releasing.create_task(self._give_back(job), name=f"release {job.job_id}")
 
-    async def _give_back(self, job: ClaimedCallback | UndecodableCallbackJob) -> None:
+    async def _give_back(self, job: ClaimedCallback | UndecodableCallbackJob, *, lacks_payload: bool = False) -> None:
         with LogAndSuppressErrors("callback release", job_id=job.job_id):
             try:
-                await self._client.release(job.lease_token)
+                if lacks_payload:
+                    await self._client.release(job.lease_token, delay_s=PAYLOAD_SNOOZE_S, reason="payload-unavailable")
+                else:
+                    await self._client.release(job.lease_token)
             except WheelschedError as error:
                 if not is_lost(error):
                     log.warning("release_failed", job_id=job.job_id, error=str(error))

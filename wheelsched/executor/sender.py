@@ -18,7 +18,7 @@ from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, NO_TOKEN, Ou
 from wheelsched.core.schemas.executor import ClaimedCallback, ExpectedCall
 from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.core.tracebacks import without_frames
-from wheelsched.executor.blobs import BlobBody, BlobReadsBusy, ExecutorBlobReader
+from wheelsched.executor.blobs import BlobBody, BlobGone, BlobReadsBusy, BlobStoreDown, ExecutorBlobReader
 from wheelsched.executor.connections.address_policy import Network
 from wheelsched.executor.connections.connection_limits import BoundedResponseHandler
 from wheelsched.executor.connections.connection_sharing import ConnectionSharing
@@ -145,7 +145,8 @@ class CallbackSender:
         self, job: OutgoingWebhookRequest, progress: HttpRequestProgress | None = None
     ) -> CallbackHttpResponse | CallbackTransportFailure:
         """Send the request within the job's `timeout_s`. Every failure is returned as `CallbackTransportFailure`; only `CancelledError`,
-        `BlobReadsBusy` and `ServerBusy` are raised. A caller that needs to know how far the request has got passes its own `progress`.
+        `BlobReadsBusy`, `BlobStoreDown` and `ServerBusy` are raised. A caller that needs to know how far the request has got passes
+        its own `progress`.
         """
         progress = progress or HttpRequestProgress(job.tenant)
         PROGRESS.set(progress)
@@ -166,6 +167,9 @@ class CallbackSender:
         except (BlobReadsBusy, ServerBusy):
             raise
         except Exception as error:
+            if progress.is_signing_blob and not isinstance(error, BlobGone):
+                without_frames(error)
+                raise BlobStoreDown from None
             result = failure_of(error, progress, job.timeout_s, job)
             without_frames(error)
         return self._mask(result, progress) if progress.token or progress.secret_headers or self._proxy.password else result

@@ -12,15 +12,18 @@ import msgspec
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.core.problems import problem_kind
-from wheelsched.core.schemas.enums import TroubleCode
+from wheelsched.core.schemas.enums import ReleaseReason, TroubleCode
 from wheelsched.model.rows import QueueSettings
 
 NEVER: Final = 1 << 62
 AT_CAP_MS: Final = 10_000
 # A limit still counts as reached for this long, because a slot is always briefly free between a completion and the next claim.
 LIMIT_GRACE_MS: Final = 2_000
-# The error in the history of a job that was snoozed with the reason `undecodable`. Stored rows are compared with these exact bytes.
-UNDECODABLE_ERROR: Final = b'{"type":"undecodable","message":"the worker lacks the codec or the key of this job"}'
+# The error in the history of a job that was snoozed for a reason. Stored rows are compared with these exact bytes.
+SNOOZE_ERRORS: Final[dict[ReleaseReason, bytes]] = {
+    "undecodable": b'{"type":"undecodable","message":"the worker lacks the codec or the key of this job"}',
+    "payload-unavailable": b'{"type":"payload-unavailable","message":"the payload of this job cannot be downloaded for now"}',
+}
 
 
 class DetectedProblem(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -66,10 +69,12 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
     undecodable_snoozes: int = 0
     first_undecodable_at_ms: int = NEVER
     is_loading: bool = False  # `ready` and the due times may leave out jobs that a leader has not loaded yet
+    payload_snoozes: int = 0
+    first_payload_snooze_at_ms: int = NEVER
 
     @property
     def may_have_problems(self) -> bool:
-        return bool(self.ready or self.deaths or self.undecodable_snoozes)
+        return bool(self.ready or self.deaths or self.undecodable_snoozes or self.payload_snoozes)
 
     def note_blocked(self, keys: int, jobs: int, longest: tuple[int, bytes]) -> None:
         self.blocked_keys += keys
@@ -103,6 +108,8 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
         self.note_blocked(part.blocked_keys, part.blocked_jobs, part.longest_block)
         self.undecodable_snoozes += part.undecodable_snoozes
         self.first_undecodable_at_ms = min(self.first_undecodable_at_ms, part.first_undecodable_at_ms)
+        self.payload_snoozes += part.payload_snoozes
+        self.first_payload_snooze_at_ms = min(self.first_payload_snooze_at_ms, part.first_payload_snooze_at_ms)
 
     def is_at_cap(self, settings: QueueSettings, now_ms: int) -> bool:
         return settings.max_concurrency >= 0 and (
@@ -125,10 +132,10 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
 
 
 def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -> list[DetectedProblem]:
-    """Return a queue's current problems, of which there are at most four.
+    """Return a queue's current problems, of which there are at most five.
 
     One is reported if queued jobs are not starting for a reason that needs attention, one if job keys are blocked, one if workers cannot
-    decode jobs, and one if jobs have recently died.
+    decode jobs, one if payloads cannot be downloaded, and one if jobs have recently died.
     """
     found = []
     if load.ready and (cause := _cause(load, settings, now_ms)) is not None:
@@ -140,6 +147,9 @@ def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -
     if load.undecodable_snoozes:
         detail = "workers are snoozing jobs, because they lack the codec or the key"
         found.append(DetectedProblem("undecodable", load.name, load.undecodable_snoozes, load.first_undecodable_at_ms, detail))
+    if load.payload_snoozes:
+        detail = "jobs are waiting, because their payloads cannot be downloaded from the blob store"
+        found.append(DetectedProblem("payload-unavailable", load.name, load.payload_snoozes, load.first_payload_snooze_at_ms, detail))
     if load.deaths:
         error = "" if settings.private else load.last_death[1]
         detail = ("1 job died" if load.deaths == 1 else f"{load.deaths:,} jobs died") + (error and f"; {error}")

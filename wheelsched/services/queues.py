@@ -12,6 +12,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, QuotaExceeded
 from wheelsched.core.ids import group_of
+from wheelsched.core.schemas.enums import ReleaseReason
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, Create, CreateFlow, PauseQueue, PutQueue
@@ -137,10 +138,10 @@ class QueueService:
 
     # Trouble.
 
-    def note_undecodable(self, tenant: str, name: str) -> None:
-        """Record that a worker has snoozed a job of this queue because it could not decode it."""
+    def note_snooze(self, tenant: str, name: str, reason: ReleaseReason) -> None:
+        """Record that a worker has snoozed a job of this queue because it could not read it."""
         if (queue := self._dispatcher.queues.get(tenant, name)) is not None:
-            queue.activity.note_undecodable(self._clock.wall_ms())
+            queue.activity.note_snooze(reason, self._clock.wall_ms())
 
     async def trouble(self, tenant: str) -> list[DetectedProblem]:
         """Return the problems of a tenant's queues, such as having no worker, worst first. Raise `Unavailable` if a group has no leader."""
@@ -184,8 +185,10 @@ class QueueService:
             dispatcher = self._dispatcher
             async for key in find_blocked_keys(queue, dispatcher.caps, dispatcher.key_reader, dispatcher.leases, now_ms):
                 load.note_blocked(1, key.waiting_count, (key.since_ms, key.holder_id))
-        if activity.undecodable is not None:
-            load.undecodable_snoozes, load.first_undecodable_at_ms = activity.undecodable.read(now_ms)
+        if snoozes := activity.recent_snoozes("undecodable", now_ms):
+            load.undecodable_snoozes, load.first_undecodable_at_ms = snoozes
+        if snoozes := activity.recent_snoozes("payload-unavailable", now_ms):
+            load.payload_snoozes, load.first_payload_snooze_at_ms = snoozes
         deaths, first_at_ms = activity.deaths.read(now_ms)
         if deaths:
             load.deaths, load.first_death_at_ms = deaths, first_at_ms

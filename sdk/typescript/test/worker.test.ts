@@ -574,3 +574,18 @@ test("a job that cannot be decoded says why it was snoozed", async (t) => {
   assert.deepEqual(releases(), [{ delay_s: 30, reason: "undecodable" }]);
   assert.ok(requests.some(({ text }) => text.includes("lacks the codec or the key")));
 });
+
+test("a job whose blob cannot be downloaded for now is snoozed, and one whose blob is gone fails", async (t) => {
+  const replies = { down: problem(503, "unavailable"), silent: "hang", gone: problem(404, "not-found") } as const;
+  const jobs = [{ payload_ref: "down" }, { payload_ref: "silent", timeout_s: 2 }, { payload_ref: "gone" }];
+  const intercept = ({ path }: Received) => replies[path.replace("/v1/blobs/", "") as keyof typeof replies];
+  const { requests } = await work(t, jobs, () => assert.fail("the handler ran"), { intercept });
+  const releases = () => requests.filter(({ path }) => path.endsWith(":release")).map(({ body }) => body);
+  await until(() => releases().length === 2);
+  assert.deepEqual(releases(), Array(2).fill({ delay_s: 10, reason: "payload-unavailable" }));
+  const completions: Completion[] = requests.flatMap(({ body }) => body?.completions ?? []);
+  assert.deepEqual(
+    completions.map(({ token, outcome }) => [token, outcome]),
+    [["2", "retryable_failure"]],
+  );
+});

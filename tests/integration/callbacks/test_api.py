@@ -363,3 +363,24 @@ async def test_a_private_queue_hides_header_values_and_the_query(tmp_path: Path)
             hidden, shown = [(await callers.call("GET", f"/v1/{path}", token=token)).text for token in (reader, operator)]
             assert "/in?hidden" in hidden and '{"A":"hidden","B":{"secret":"name"}}' in hidden and "confidential" not in hidden, path
             assert "key=confidential" in shown and '"A":"confidential"' in shown, path
+
+
+@pytest.mark.parametrize(
+    ("outcome", "error", "retry_on"),
+    [
+        ("timed_out", {"type": "timeout"}, [409]),
+        ("retryable_failure", {"type": "connection"}, [409]),
+        ("retryable_failure", {"type": "http-status", "http_status": 504}, [409]),
+        ("retryable_failure", {"type": "http-status", "http_status": 500}, []),
+    ],
+)
+async def test_409_is_retried_once_an_attempt_has_got_no_response(outcome: str, error: Any, retry_on: list[int]) -> None:
+    async with serving() as api, executor(api) as socket:
+        job_id = (await create(api))["job_id"]
+        (job,) = await socket.claim()
+        assert not job["target"].get("retry_on")
+        for ending in ((outcome, error), ("retryable_failure", {"type": "http-status", "http_status": 409})):
+            await socket.end(job, ending[0], error=ending[1])
+            await api.call("POST", f"/v1/jobs/{job_id}:run", {})
+            (job,) = await socket.claim()
+            assert job["target"].get("retry_on", []) == retry_on

@@ -71,7 +71,7 @@ async def test_a_job_that_cannot_be_decoded_says_why_it_was_snoozed():
 
 @pytest.mark.virtual_time
 async def test_every_node_reports_undecodable_jobs_until_their_snoozes_end(monkeypatch):
-    monkeypatch.setattr("wheelsched.scheduler.ready.queue_stats.UNDECODABLE_WINDOW_MS", 6_000)
+    monkeypatch.setattr("wheelsched.scheduler.ready.queue_stats.SNOOZES_WINDOW_MS", 6_000)
     async with open_test_cluster() as cluster:
         await cluster.call(1, "POST", "/v1/jobs", {"queue": "q"})
         for reason, problems in [({"reason": "undecodable"}, ["undecodable"]), ({}, [])]:

@@ -116,12 +116,17 @@ def test_retry_after(values: list[str], wait_s: int | None) -> None:
     assert retry_after(values, now_s=NOW_S) == wait_s
 
 
-@pytest.mark.parametrize(("status", "heeded"), [(429, True), (503, True), (500, False), (408, False), (404, False)])
-def test_retry_after_counts_on_two_answers_and_up_to_a_tenth_is_added(status: int, heeded: bool) -> None:
-    def wait_s(jitter: float) -> float | None:
-        return end_of("att", CallbackHttpResponse(status, retry_after=["90"]), retry_on=[404], now_s=NOW_S, jitter=jitter).retry_after_s
+@pytest.mark.parametrize("status", [403, 404, 408, 409, 413, 429, 500, 503])
+def test_any_error_with_retry_after_is_retried_after_that_time_and_up_to_a_tenth_more(status: int) -> None:
+    ends = [end_of("att", CallbackHttpResponse(status, retry_after=["90"]), retry_on=(), now_s=NOW_S, jitter=jitter) for jitter in (0, 1)]
+    assert [end.retry_after_s for end in ends] == [90, pytest.approx(99)]
+    assert {(end.outcome, end.endpoint) for end in ends} == {("retryable_failure", "failure" if status == 500 else "busy")}
 
-    assert (wait_s(0), wait_s(1)) == ((90, pytest.approx(99)) if heeded else (None, None))
+
+@pytest.mark.parametrize(("status", "retry_after", "outcome"), [(403, ["0"], "retryable"), (403, [], "fatal"), (302, ["9"], "fatal")])
+def test_only_an_error_with_retry_after_is_retried_because_of_it(status: int, retry_after: list[str], outcome: str) -> None:
+    end = end_of("att", CallbackHttpResponse(status, retry_after=retry_after), retry_on=(), now_s=NOW_S, jitter=0)
+    assert (end.outcome, end.retry_after_s) == (f"{outcome}_failure", None)
 
 
 def test_a_success_keeps_the_first_part_of_its_body_as_text() -> None:

@@ -102,7 +102,7 @@ class Completion(RequestModel, kw_only=True):
 class ReleaseRequest(RequestModel, kw_only=True):
     delay_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX, description="Snooze the job for this many seconds.")] | UnsetType = UNSET
     log: _Log | UnsetType = UNSET
-    reason: Annotated[ReleaseReason, Meta(description="With `delay_s`: the worker lacks the job's codec or key.")] | UnsetType = UNSET
+    reason: Annotated[ReleaseReason, Meta(description="With `delay_s`: why the worker cannot read the job.")] | UnsetType = UNSET
 
 
 class CheckpointRequest(RequestModel, kw_only=True):

@@ -24,7 +24,7 @@ MethodName = Literal["POST", "PUT", "PATCH", "DELETE", "GET"]
 TargetStateName = Literal["closed", "probing", "open", "failing"]
 
 OnConflictName = Literal["allow", "keep", "replace", "replace_payload"]
-ReleaseReason = Literal["undecodable"]
+ReleaseReason = Literal["undecodable", "payload-unavailable"]
 
 MissedPolicy = Literal["run_latest", "run_all", "skip"]
 OverlapPolicy = Literal["allow", "forbid", "replace", "buffer_one"]
@@ -42,6 +42,7 @@ TroubleCode = Literal[
     "late",
     "key-blocked",
     "undecodable",
+    "payload-unavailable",
     "dying",
     "at-quota",
     "callback-failing",

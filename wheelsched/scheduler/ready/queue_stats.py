@@ -17,7 +17,7 @@ LATENESS_WINDOW_MS: Final = 300_000
 _LATENESS_SAMPLES_MAX: Final = 1_024
 STARTS_WINDOW_MS: Final = 60_000
 DEATHS_WINDOW_MS: Final = 900_000
-UNDECODABLE_WINDOW_MS: Final = 120_000
+SNOOZES_WINDOW_MS: Final = 120_000
 
 STEP_MS: Final = 10_000
 STEP_COUNT: Final = 360
@@ -143,7 +143,7 @@ class QueueActivityTimeSeries:
 class QueueActivityTracker:
     """The recent activity of one queue. A time of 0 means never."""
 
-    __slots__ = ("deaths", "history", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "starts", "undecodable")
+    __slots__ = ("deaths", "history", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "snoozes", "starts")
 
     def __init__(self) -> None:
         self.last_claim_at_ms = 0  # when a worker last claimed or stopped waiting
@@ -153,11 +153,17 @@ class QueueActivityTracker:
         self.deaths = SlidingWindowCounter(DEATHS_WINDOW_MS)
         self.last_dead_id = b""  # the latest dead job, until its error has been read into `last_error`
         self.last_error = ""
-        self.undecodable: SlidingWindowCounter | None = None  # the snoozes with that reason which this node has received
+        self.snoozes: dict[str, SlidingWindowCounter] | None = None  # by reason, those which this node has received
 
-    def note_undecodable(self, at_ms: int) -> None:
-        self.undecodable = self.undecodable or SlidingWindowCounter(UNDECODABLE_WINDOW_MS)
-        self.undecodable.add(at_ms)
+    def note_snooze(self, reason: str, at_ms: int) -> None:
+        self.snoozes = self.snoozes or {}
+        if reason not in self.snoozes:
+            self.snoozes[reason] = SlidingWindowCounter(SNOOZES_WINDOW_MS)
+        self.snoozes[reason].add(at_ms)
+
+    def recent_snoozes(self, reason: str, now_ms: int) -> tuple[int, int] | None:
+        """Return the number of recent snoozes with this reason and the time of the first, or None if there has never been one."""
+        return self.snoozes[reason].read(now_ms) if self.snoozes and reason in self.snoozes else None
 
 
 class TenantActivityHistory:

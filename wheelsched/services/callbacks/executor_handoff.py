@@ -197,11 +197,12 @@ class CallbackExecutorSession:
             self._metrics.callback_time.observe(took_ms / 1000)
         return counts
 
-    async def release(self, job_id: bytes, attempt: int, fencing: int) -> Reply:
-        """Release a job whose request was never sent, without using up an attempt or meeting the start deadline."""
+    async def release(self, job_id: bytes, attempt: int, fencing: int, *, delay_ms: int = 0, error: bytes = b"") -> Reply:
+        """Release a job whose request was never sent, without using up an attempt. Unless it has a delay, its start deadline stays."""
         self._finish_request(job_id, fencing)
         self._metrics.callbacks[Outcome.RELEASED] += 1
-        (reply,) = await self._proposer.propose_many((ReleaseLease(job_id, attempt, fencing, undelivered=True),))
+        command = ReleaseLease(job_id, attempt, fencing, error=error, undelivered=True, delay_ms=delay_ms)
+        (reply,) = await self._proposer.propose_many((command,))
         return reply
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:

@@ -166,13 +166,5 @@ def _has_activity(queue: QueueState) -> bool:
     """Return whether this node knows anything that matters to the queue's diagnosis. Its workers may poll here for jobs elsewhere."""
     seen = queue.activity
     return any(
-        (
-            seen.last_claim_at_ms,
-            seen.starts.last_at_ms,
-            seen.deaths.last_at_ms,
-            seen.undecodable,
-            queue.waiters,
-            queue.running,
-            *queue.queued,
-        )
+        (seen.last_claim_at_ms, seen.starts.last_at_ms, seen.deaths.last_at_ms, seen.snoozes, queue.waiters, queue.running, *queue.queued)
     )

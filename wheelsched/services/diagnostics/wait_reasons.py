@@ -29,13 +29,7 @@ from wheelsched.scheduler.parking.concurrency_caps import cap_name
 from wheelsched.services.diagnostics.data_time import DATA_AHEAD, DataTime
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.jobs import JobService
-from wheelsched.services.queue_problems import (
-    UNDECODABLE_ERROR,
-    format_busy_hint,
-    format_concurrency_limit,
-    format_pause,
-    format_rate_limit,
-)
+from wheelsched.services.queue_problems import SNOOZE_ERRORS, format_busy_hint, format_concurrency_limit, format_pause, format_rate_limit
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_types import JobRecord, QueueView
 
@@ -58,6 +52,11 @@ class JobWaitExplanation(msgspec.Struct, array_like=True, frozen=True):
     reasons: list[_Reason]
     ahead: int
 
+
+_SNOOZE_CAUSES: Final = {
+    SNOOZE_ERRORS["undecodable"]: ", because it lacks the job's codec or key",
+    SNOOZE_ERRORS["payload-unavailable"]: ", because it could not download the job's payload",
+}
 
 WAITING: Final[Rpc[JobWaitExplanation | None]] = Rpc("waiting", tuple[str, bytes], JobWaitExplanation | None, is_safe=True)
 # Returns the number of jobs ahead of the given job and, if its tenant has a concurrency limit, the tenant's running jobs.
@@ -162,8 +161,7 @@ class WaitExplainer:
         elif due_at_ms(state) <= now_ms and self._dispatcher.on_hold:
             return
         elif status is Status.RETRYING and state.outcome == Outcome.RELEASED:
-            is_undecodable = self._jobs.last_transition_error(state) == UNDECODABLE_ERROR
-            cause = ", because it lacks the job's codec or key" if is_undecodable else ""
+            cause = _SNOOZE_CAUSES.get(self._jobs.last_transition_error(state), "")
             yield "backoff", f"its worker snoozed it until {due}{cause}"
         elif status is Status.RETRYING:
             yield "backoff", f"attempt {state.attempt} failed, and the next is due at {due}"

@@ -1423,7 +1423,7 @@ export interface Queue {
   startsPerS: number;
   /** The time to drain the QUEUED jobs at the current start rate. */
   emptyInS: number | null;
-  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "undecodable" | "zone-risk">;
+  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "payload-unavailable" | "standby-behind" | "undecodable" | "zone-risk">;
   settings: QueueSettingsInfo;
   /** The settings that have no effect or an unintended one, and why. Omitted if there are none. */
   warnings?: Array<string>;
@@ -1544,8 +1544,8 @@ export interface ReleaseRequest {
   delayS?: number | undefined;
   /** Lines to add to the attempt's log, which keeps its first and last ones up to 64 KiB. */
   log?: ReadonlyArray<LogLine> | undefined;
-  /** With `delayS`: the worker lacks the job's codec or key. */
-  reason?: "undecodable" | undefined;
+  /** With `delayS`: why the worker cannot read the job. */
+  reason?: "payload-unavailable" | "undecodable" | undefined;
 }
 
 /** The retry policy. Each delay is random between 0 and min(max_backoff_s, initial_backoff_s * 2^(attempt - 1)). */
@@ -1972,7 +1972,7 @@ export interface TenantActivity {
   /** Its share of all tenants' creates and starts, from 0 to 1. */
   loadShare: number;
   /** The codes of its problems, worst first. */
-  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "undecodable" | "zone-risk">;
+  trouble: Array<"at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "payload-unavailable" | "standby-behind" | "undecodable" | "zone-risk">;
 }
 
 /** A tenant. `usage` is omitted while a group has no leader. `deleting` is true while its data is being deleted. */
@@ -2120,7 +2120,7 @@ export interface TroubleEventData {
 export interface TroubleInfo {
   /** Only with `allTenants`, and omitted for a problem of the cluster. */
   tenant?: string;
-  code: "at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "standby-behind" | "undecodable" | "zone-risk";
+  code: "at-cap" | "at-quota" | "backup-behind" | "began-empty" | "callback-failing" | "clock-off" | "data-ahead" | "disk-low" | "dispatch-late" | "dying" | "held" | "incomplete" | "key-blocked" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-degraded" | "node-down" | "paused" | "payload-unavailable" | "standby-behind" | "undecodable" | "zone-risk";
   severity: "error" | "warning";
   queue: string | null;
   /** The number of jobs affected or, for a cluster problem, of nodes or groups. */

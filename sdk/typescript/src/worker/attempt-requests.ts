@@ -4,7 +4,7 @@ import { encode } from "../codec.js";
 import { sealBytes } from "../envelopes.js";
 import { WheelschedError } from "../error.js";
 import { StaleLeaseError } from "../generated/errors.js";
-import type { AttemptInfo, HeartbeatResults } from "../generated/models.js";
+import type { AttemptInfo, HeartbeatResults, ReleaseRequest } from "../generated/models.js";
 import { performance, sleep } from "../real-time.js";
 import { bodyOf, segment, type Transport } from "../transport.js";
 import type { Attempt } from "./attempt.js";
@@ -12,7 +12,7 @@ import { StoppedError } from "./outcomes.js";
 import { isTemporary, RETRY_INTERVAL_MS } from "./retries.js";
 
 export type LogOwner = Pick<Attempt, "token" | "log">;
-export type Release = { delayS?: number | undefined; reason?: "undecodable" | undefined };
+export type Release = { delayS?: number | undefined; reason?: ReleaseRequest["reason"] };
 
 // Full logs of this many attempts fit into the 1 MiB that proxies commonly allow.
 const LOGS_PER_REQUEST = 10;

@@ -1,7 +1,7 @@
 /** Runs a handler for one claimed job, and stops it on request. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import type { ClaimedJobInfo } from "../generated/models.js";
+import type { ClaimedJobInfo, ReleaseRequest } from "../generated/models.js";
 import { parse, stringify } from "../json.js";
 import { sleep } from "../real-time.js";
 import { AbortWatch } from "./abort-watch.js";
@@ -45,7 +45,8 @@ export class Attempt {
   phase: "running" | "winding-up" | "ended" = "running";
   isWorkerClosing = false;
   isAcknowledged = false;
-  isUndecodable = false;
+  /** Why the worker itself has snoozed the job. */
+  snoozeReason: ReleaseRequest["reason"];
   /** Whether the worker has refused or interrupted a step. */
   hasSkippedStep = false;
   /** Present once the handler has logged something. */

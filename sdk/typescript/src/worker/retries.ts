@@ -22,11 +22,15 @@ export function isTemporary(error: unknown): error is WheelschedError {
   return error instanceof WheelschedError && !FINAL_CODES.has(error.code);
 }
 
+/** Returns whether a read may succeed later. A 403 is final, because a token that may claim a job need not read every other. */
+export function isTemporaryForRead(error: unknown): error is WheelschedError {
+  return isTemporary(error) && error.status !== 403;
+}
+
 /**
  * Sends a request until it has a final response, `signal` is aborted, or `leaseS` has passed.
  *
- * An outage of that length would have ended the lease, so a failure that lasts longer concerns this request alone. For a read, a 403 is
- * final, because a token that may claim a job need not be allowed to read every other.
+ * An outage of that length would have ended the lease, so a failure that lasts longer concerns this request alone.
  */
 export async function sendPatiently<T>(
   request: () => Promise<T>,
@@ -37,7 +41,7 @@ export async function sendPatiently<T>(
     try {
       return await request();
     } catch (error) {
-      if (!isTemporary(error) || (isRead && error.status === 403) || performance.now() >= untilMs) throw error;
+      if (!isTemporary(error) || (isRead && !isTemporaryForRead(error)) || performance.now() >= untilMs) throw error;
       await pause(Math.min((error.retryAfterS ?? 0) * 1000 || RETRY_INTERVAL_MS, (leaseS * 1000) / 3), signal);
     }
   }

@@ -15,6 +15,7 @@ const ADVICE = {
   "at-cap": "Jobs are waiting on a concurrency or rate limit. Raise it below if the services they call can take the load.",
   "key-blocked": "Jobs are waiting behind a job that holds their key. The overview links to it.",
   undecodable: "Workers are snoozing jobs that they cannot decode. Give them the codec and all its keys.",
+  "payload-unavailable": "Jobs are waiting, because their payloads cannot be downloaded. Restore access to the blob store.",
   dying: "Jobs have died in the last 15 minutes. See the dead letters for the errors.",
 };
 
