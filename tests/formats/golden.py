@@ -136,6 +136,8 @@ class Writer:
             self._keep_keys_in_order()
             rule = ("https://old.example/v1", "https://new.example/v2", (("Authorization", "api"),))
             self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(callback_rewrites=(rule,)))))
+        if self._format > 7:
+            self._replace_within_a_task()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -301,6 +303,23 @@ class Writer:
         self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"), c.Cancel(job_id, "a"))
         create(1)
         self.enter(DATA, c.Complete(job_id, 1, self.replica.states[DATA].fencing, Outcome.CANCELLED, 0))
+
+    def _replace_within_a_task(self) -> None:
+        """Debounce two tasks under one key, and replace a job that fails before its successor starts and one that fails afterwards."""
+
+        def create(task: str, on_conflict: int = 2) -> bytes:
+            job_id, spec = self._rng.randbytes(16), encode_spec(JobSpec(labels={"task": task}))
+            options = {"job_key": "shared", "on_conflict": on_conflict, "max_delay_ms": MINUTE_MS if on_conflict == 2 else -1}
+            self.enter(DATA, c.CreateWithKey(job_id, "a", "keys", 1, -1, 0, 0, 0, spec, b"1", **options))
+            return job_id
+
+        first = self._start(create("send"))
+        second = self._start(create("send"))
+        create("index", 1)
+        create("index")
+        third = create("send")
+        self.enter(DATA, c.Complete(*first, Outcome.RETRYABLE_FAILURE, 0), c.Complete(*second, Outcome.RETRYABLE_FAILURE, 0))
+        self._run(third, Outcome.SUCCEEDED)
 
     def _repair_flow(self) -> None:
         """Redrive a task while its failure handler waits, and try to purge the tasks of the running flow."""

@@ -1,13 +1,15 @@
 """Job keys under faults: `python -m tests.sim.key_sim --on-conflict replace --seed 0 --seeds 20`.
 
-This is the cluster of `cluster_sim.py`, on three nodes, with all of its checks. 32 clients send `keep` or `replace` for one key while
-leaders are killed and cut off. A client that gets no response sends the same request again, with the same idempotency key.
+This is the cluster of `cluster_sim.py`, on three nodes, with all of its checks. 32 clients send `keep` or `replace` for two tasks with
+one key while attempts fail, leases are lost, and leaders are killed and cut off.
+A client that gets no response sends the same request again, with the same idempotency key.
 
 What must hold, besides:
 
-- `one_per_key`: after every entry, at most one job with the key is waiting. With `keep`, at most one is unfinished.
-- `last_payload_runs`: with `replace`, once all requests are acknowledged and all work is done, the job that ran last belongs to a request
-  that may have been the last one: no other was first sent after it had been acknowledged.
+- `one_per_key`: after every entry, at most one job of each task waits for its first attempt. With `keep`, at most one is unfinished.
+- `last_payload_runs`: with `replace`, once all requests are acknowledged and all work is done, each task's job that started last is its
+  newest, and belongs to a request that may have been the last one: no other was first sent after it had been acknowledged.
+- `own_task_only`: a request keeps or replaces only jobs of its own task.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from tests.sim.cluster_sim import QUEUE, TENANT, Job, SeedFailed, SimNode, Simul
 from tests.sim.seed_options import add_seed_options, seeds_of
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.model import keys
-from wheelsched.model.commands import AnyCommand, Claim, Complete, CreateWithKey, Reply
+from wheelsched.model.commands import AnyCommand, Claim, Complete, CreateWithKey, ExpireAttempt, ReleaseLease, Reply
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.rows import JobSpec, JobState, decode_state, encode_spec
 from wheelsched.model.states import LEASED, Outcome, Status
@@ -38,7 +40,8 @@ GROUP: Final = 0
 KEY: Final = "invoice-7"
 STEPS_DEFAULT: Final = 50
 ROUNDS_MAX: Final = 600
-_SPEC: Final = encode_spec(JobSpec(initial_backoff_ms=100, max_backoff_ms=100))
+TASKS: Final = ("send", "index")
+_SPECS: Final = {task: encode_spec(JobSpec(initial_backoff_ms=100, max_backoff_ms=100, labels={"task": task})) for task in TASKS}
 
 
 @dataclass(slots=True)
@@ -46,6 +49,7 @@ class Request:
     """One create. Its times count the sends and acknowledgements of all clients; 0 means not yet."""
 
     job: Job
+    task: str
     sent_at: int
     acknowledged_at: int = 0
     is_open: bool = False  # it has been sent, and neither answered nor given up
@@ -90,9 +94,10 @@ class KeySimulation(Simulation):
     def _new_request(self) -> Request:
         number = next(self._numbers)
         job_id, delay_ms = number.to_bytes(14, "big") + b"\0\0", self.rng.choice((0, 0, 300))
-        fields = (job_id, TENANT, QUEUE, 1, -1, delay_ms, 0, 0, _SPEC, b"%d" % number, b"fingerprint %4d" % number)
+        task = self.rng.choice(TASKS)
+        fields = (job_id, TENANT, QUEUE, 1, -1, delay_ms, 0, 0, _SPECS[task], b"%d" % number, b"fingerprint %4d" % number)
         job = self.jobs[job_id] = Job(GROUP, CreateWithKey(*fields, job_key=KEY, on_conflict=int(self.on_conflict)))
-        request = self.requests[job_id] = Request(job, next(self._ticks))
+        request = self.requests[job_id] = Request(job, task, next(self._ticks))
         return request
 
     def _send(self, request: Request) -> None:
@@ -101,6 +106,7 @@ class KeySimulation(Simulation):
 
         def replied(reply: Reply) -> None:
             ensure(not reply.refusal, "create_is_accepted", reply=reply)
+            ensure(all(self.requests[job_id].task == request.task for job_id in reply.others), "own_task_only", reply=reply)
             request.is_open, request.acknowledged_at = False, next(self._ticks)
             request.job.acked = 0 if reply.state is None else reply.state.version
             self.counted("repeated" if reply.replayed else "kept" if reply.state is None else "replaced" if reply.others else "created")
@@ -114,13 +120,18 @@ class KeySimulation(Simulation):
         self._propose(GROUP, request.job.create, replied, ended)
 
     async def work(self) -> None:
-        """Claim the key's waiting job and end its running ones. With `replace` none fails: its retry would be a second waiting job."""
+        """Claim the key's waiting jobs, and end some of the running ones in any way."""
         await self.fire()
-        outcomes = [Outcome.SUCCEEDED] + [Outcome.RETRYABLE_FAILURE] * (self.on_conflict is OnConflict.KEEP)
-        for state in self._unfinished(self._leader()):
+        unfinished = self._unfinished(self._leader())
+        for state in self.rng.sample(unfinished, len(unfinished)):
             command: AnyCommand = Claim([(state.job_id, state.version)], 60_000, "w")
             if state.status in LEASED:
-                command = Complete(state.job_id, state.attempt, state.fencing, int(self.rng.choice(outcomes)), 0)
+                if self.rng.random() < 0.3:
+                    continue
+                lease = (state.job_id, state.attempt, state.fencing)
+                success, failure = (Complete(*lease, int(outcome), 0) for outcome in (Outcome.SUCCEEDED, Outcome.RETRYABLE_FAILURE))
+                expiry = ExpireAttempt(*lease, int(Outcome.LEASE_EXPIRED), 0)
+                command = self.rng.choice((success, success, failure, expiry, ReleaseLease(*lease), ReleaseLease(*lease, delay_ms=300)))
             self._propose(GROUP, command, lambda _reply: None, lambda _how: None)
 
     async def kill_leader(self) -> None:
@@ -158,18 +169,19 @@ class KeySimulation(Simulation):
         checked = self._applied.get((node.node_id, group))
         super()._check_state(node, group, member)
         if group == GROUP and checked != self._applied.get((node.node_id, group)):
-            jobs = [state for state in self._unfinished(node) if self.on_conflict is OnConflict.KEEP or state.status not in LEASED]
-            ensure(len(jobs) <= 1, "one_per_key", node=node.node_id, jobs=[self._name(state.job_id) for state in jobs])
+            jobs = [state for state in self._unfinished(node) if self.on_conflict is OnConflict.KEEP or not state.fencing]
+            tasks = [self.requests[state.job_id].task for state in jobs]
+            ensure(len(tasks) == len(set(tasks)), "one_per_key", node=node.node_id, jobs=[self._name(state.job_id) for state in jobs])
 
     def _check_last_payload(self, leader: SimNode) -> None:
-        if self.on_conflict is OnConflict.KEEP or not self.requests:
-            return
-        ran = [state for state in self._states(leader) if state.status == Status.SUCCEEDED]
-        ensure(bool(ran), "last_payload_runs", ran=None)
-        last = max(ran, key=lambda state: state.fencing).job_id
-        sent_at = max(request.sent_at for request in self.requests.values())
-        ensure(self.requests[last].acknowledged_at > sent_at, "last_payload_runs", ran=self._name(last))
-        self.counted("last payloads")
+        for task in TASKS if self.on_conflict is OnConflict.REPLACE else ():
+            if not (jobs := [state for state in self._states(leader) if self.requests[state.job_id].task == task]):
+                continue
+            last = max(jobs, key=lambda state: state.fencing)
+            sent_at = max(request.sent_at for request in self.requests.values() if request.task == task)
+            is_newest = last.fencing > 0 and last.serial == max(state.serial for state in jobs)
+            ensure(is_newest and self.requests[last.job_id].acknowledged_at > sent_at, "last_payload_runs", ran=self._name(last.job_id))
+            self.counted("last payloads")
 
     def _leader(self) -> SimNode | None:
         return next((node for node in self._running() if node.replicas is not None and node.replicas.leads(GROUP)), None)

@@ -9,7 +9,7 @@ import pytest
 from tests.harness.logs import quiet_logs
 from tests.sim.cluster_sim import SeedFailed
 from tests.sim.key_sim import run_seed
-from wheelsched.engine import job_keys
+from wheelsched.engine import job_keys, replaced_jobs
 from wheelsched.engine.job_key_index import JobKeyIndexUpdater
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.states import Status
@@ -39,7 +39,15 @@ def keep_overlooks_running_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def replace_overlooks_queued_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(job_keys, "_WAITING", (Status.SCHEDULED, Status.RETRYING))
+    monkeypatch.setattr(replaced_jobs, "_WAITING", (Status.SCHEDULED, Status.RETRYING))
+
+
+def a_replaced_job_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replaced_jobs, "on_start", lambda _context, _job: None)
+
+
+def all_tasks_conflict(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_keys, "task_of", lambda _spec: "")
 
 
 def a_repeated_replace_cancels_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -61,6 +69,8 @@ def a_repeated_replace_cancels_again(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (keep_overlooks_running_jobs, OnConflict.KEEP, "one_per_key"),
         (replace_overlooks_queued_jobs, OnConflict.REPLACE, "one_per_key"),
+        (a_replaced_job_is_retried, OnConflict.REPLACE, "last_payload_runs"),
+        (all_tasks_conflict, OnConflict.KEEP, "own_task_only"),
         (a_repeated_replace_cancels_again, OnConflict.REPLACE, "last_payload_runs"),
     ],
 )

@@ -67,7 +67,7 @@ def _job_options(command: Any) -> Any:
 @_job_options
 @click.option("--start-deadline", "start_deadline_s", type=DURATION, help="Skip the job if it has not started this long after it is due.")
 @click.option("--job-key", help="Names what the job is about, such as invoice-7. Several jobs may share it.")
-@click.option("--on-conflict", type=click.Choice(get_args(OnConflictName)), help="What to do if an unfinished job has the same --job-key.")
+@click.option("--on-conflict", type=click.Choice(get_args(OnConflictName)), help="What to do if an unfinished job of its task has the key.")
 @click.option("--max-delay", "max_delay_s", type=DURATION, help="With --on-conflict replace, the longest wait since the first request.")
 @click.option("--parent", metavar="JOB_ID", help="Make it a child of this job. With --from, this applies to every job in the file.")
 @click.option("--wait-for-children", is_flag=True, default=None, help="Make it a parent, which runs after `jobs close` and its children.")

@@ -73,8 +73,8 @@ class JobOptions(WorkOptions, total=False):
         idempotency_key: Makes the job unique: a repeated create with this key returns the first job. This is not the `job.idempotency_key`
             that a handler sees.
         job_key: Your name for what the job is about, such as `invoice-7`. It is scoped to the queue.
-        on_conflict: What to do if an unfinished job has this `job_key`. `allow` (the default) adds another job, `keep` returns the existing
-            one, `replace` cancels the waiting ones, and `replace_payload` also keeps their earliest `fire_at`.
+        on_conflict: What to do if an unfinished job of this task has this `job_key`. `allow` (the default) adds one, `keep` returns the
+            existing one, `replace` cancels the waiting ones, and `replace_payload` also keeps their earliest `fire_at`.
         max_delay_s: With `on_conflict="replace"`, the job is due at most this long after the first request that it replaces.
         parent: Makes the job a child of the job with this id. Its `idempotency_key` is then scoped to that parent.
         wait_for_children: Makes the job a parent, which is due once it is closed and none of its children is unfinished.

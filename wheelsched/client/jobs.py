@@ -25,7 +25,6 @@ from wheelsched.client.encoding import encode_json, encode_object, format_instan
 from wheelsched.client.fan_out import FanOut
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
 from wheelsched.client.job_options import JobOptions, NewJob, RetryPolicy, encode_payload, job_from_fields, time_of, work_of
-from wheelsched.client.key_conflicts import KeyConflicts, task_in
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page, SearchProgress
 from wheelsched.core.attempt_headers import LEASE_HEADER
@@ -190,7 +189,6 @@ class Jobs:
     def __init__(self, calls: Calls, batcher: AutoBatcher | None = None) -> None:
         self._calls = calls
         self._batcher = batcher
-        self._key_conflicts = KeyConflicts(calls)
 
     async def create(self, queue: str, payload: Any = None, **options: Unpack[JobOptions]) -> Job:
         """Enqueue a job. When this returns, the job is on disk on a majority of its replicas.
@@ -218,8 +216,6 @@ class Jobs:
                     tracing.created(job.job_id)
         except IdempotencyKeyReused as error:
             job = await original_job(self._calls, codec, whole, error, partial(self._send, new, is_traced=False))
-        if new.job_key is not None:
-            await self._key_conflicts.check([(task_in(new.labels), job)])
         return job if job.payload_ref is None else as_sent(job, payload, codec)
 
     def _send(self, new: NewJob, body: bytes, *, is_traced: bool) -> Awaitable[Job]:
@@ -262,9 +258,6 @@ class Jobs:
             results = await create_in_batches(self._calls, items, keys, tail, order_keys)
         if any(keys) and IdempotencyKeyReused in map(type, results):
             await resolve_repeats(self._calls, results, list(zip(whole, keys, (new._codec or codec for new in wanted), strict=True)), tail)
-        if order_keys:
-            pairs = zip(wanted, results, strict=True)
-            await self._key_conflicts.check((task_in(new.labels), job) for new, job in pairs if new.job_key and isinstance(job, Job))
         if has_blobs:
             results = [as_sent(job, new.payload, codec) if isinstance(job, Job) else job for job, new in zip(results, wanted, strict=True)]
         if not return_errors and not {Job}.issuperset(map(type, results)):

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
-from wheelsched.engine import key_order
+from wheelsched.engine import key_order, replaced_jobs
 from wheelsched.engine.attempt_data import mark_released, put_checkpoint, put_log_lines
 from wheelsched.engine.context import (
     CANCEL_REQUESTED,
@@ -133,6 +133,8 @@ def _claim_one(context: ApplyContext, job_id: bytes, version: int, command: Clai
     if after.run is not None:
         after = with_current_counts(context.txn, after)
     context.change("claim", before, after)
+    if after.job_key:
+        replaced_jobs.on_start(context, after)
     return after
 
 
@@ -281,7 +283,7 @@ def _expire_start(context: ApplyContext, job_id: bytes) -> Reply:
 
 @rule(ReleaseLease)
 def release(context: ApplyContext, command: ReleaseLease) -> Reply:
-    """Return a leased job to its queue without counting the attempt, or make it CANCELLED if cancellation was requested.
+    """Return a leased job to its queue without counting the attempt, or make it CANCELLED if it was cancelled or its successor has started.
 
     A job that reached a worker has met its start deadline, so the deadline no longer applies. If the job did not start
     (`command.undelivered`), the deadline stays.
@@ -301,6 +303,8 @@ def release(context: ApplyContext, command: ReleaseLease) -> Reply:
     if is_acknowledged and command.delay_ms <= 0:
         error = _worker_lost("released", f"{_worker_of(before)} released attempt {before.attempt} before it had finished")
         return Reply(state=_end_attempt(context, before, _O_RELEASED, 0, error=error))
+    if (cancelled := _end_if_replaced(context, before, _O_RELEASED, command.error)) is not None:
+        return Reply(state=cancelled)
     if context.group_state.format >= 3 and not command.undelivered:
         before = mark_released(context, before)
     if command.undelivered and before.job_key:
@@ -420,6 +424,8 @@ def _end_attempt(
             status, cause = DEAD, "exhausted"
     changes = {"version": before.version + 1, "outcome": outcome, "updated_at_ms": context.time_ms}
     if status == RETRYING:
+        if (cancelled := _end_if_replaced(context, before, outcome, error)) is not None:
+            return cancelled
         due_at_ms, held = context.settle_due(context.stamp_ms + _retry_delay_ms(before, jitter, retry_after_ms, period_left_ms))
         after = replace(before, status=RETRYING, next_attempt_at_ms=due_at_ms, held=held, **changes)
         context.mark_held(before, after)
@@ -436,6 +442,16 @@ def _end_attempt(
     if error and context.group_state.format >= 2 and _RESULT_REFUSED.search(error):
         return context.finish(cause, before, after, error=error, result=result)
     return context.finish(cause, before, after, result=result)
+
+
+def _end_if_replaced(context: ApplyContext, before: JobState, outcome: int, error: bytes) -> JobState | None:
+    """Make a job CANCELLED instead of letting it wait for another attempt, if its successor has started. Otherwise return None."""
+    if not before.job_key or not (successor_id := context.key_index().started_successor(before)):
+        return None
+    now_ms, detail = context.time_ms, replaced_jobs.replaced_detail(successor_id)
+    after = replace(before, status=CANCELLED, version=before.version + 1, outcome=outcome, updated_at_ms=now_ms, finished_at_ms=now_ms)
+    context.record_attempt("cancelled", before, after, outcome=outcome, seen=Status.CANCELLED, error=error, detail=detail)
+    return context.finish("cancelled", before, after, error=replaced_jobs.replaced_error(successor_id))
 
 
 def _after_attempt(before: JobState, outcome: int) -> tuple[int, str]:

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.core.ids import flow_task_id, next_task_id
+from wheelsched.engine import replaced_jobs
 from wheelsched.engine.attempt_data import drop_checkpoint
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, SUCCEEDED, ApplyContext, placed
 from wheelsched.engine.flow_concurrency import slots_of
@@ -69,6 +70,8 @@ def begin_if_due(context: ApplyContext, state: JobState) -> JobState:
         slots.take(state)
     flow = FlowUpdater(context, state)
     flow.move("started", flow.staged(FLOW_RUNS))
+    if state.job_key:
+        replaced_jobs.on_start(context, state)
     flow.advance(range(len(flow.tasks)))
     return flow.state
 

@@ -10,7 +10,7 @@ from wheelsched.engine.transaction import Transaction
 from wheelsched.model import job_keys, keys
 from wheelsched.model.fan_out import is_waiting_parent
 from wheelsched.model.idempotency import kept_at_least_until
-from wheelsched.model.job_keys import UNFINISHED, JobKeyLinkedListNode, JobKeySummary, entries_of
+from wheelsched.model.job_keys import UNFINISHED, JobKeyLinkedListNode, JobKeySummary, ReplacedJob, entries_of
 from wheelsched.model.rows import GroupState, JobState
 from wheelsched.model.states import LEASED
 
@@ -71,6 +71,8 @@ class JobKeyIndexUpdater:
             self._link(digest, state)
         elif not new:
             self._unlink(row, state.job_id)
+            if row.debounces or row.replaced:
+                _forget_finished(row, state.job_id)
         for section, position in old.items():
             if new.get(section) != position:
                 self._remove(digest, section, position)
@@ -80,7 +82,35 @@ class JobKeyIndexUpdater:
 
     def note_debounce(self, job: JobState, first_request_ms: int) -> None:
         """Record when the first of the requests was made that a new, debounced job stands for."""
-        self._row_to_change(job).debounce = job.job_id, first_request_ms
+        row = self._row_to_change(job)
+        if self._group_state.format < 8:
+            row.debounce = job.job_id, first_request_ms
+        else:
+            row.debounces += ((job.job_id, first_request_ms),)
+
+    def note_replaced(self, started: list[JobState], successor: JobState) -> None:
+        """Record that the new job `successor` replaces jobs that have started. One that already has a started successor keeps it."""
+        row = self._row_to_change(successor)
+        by_id = {entry.job_id: entry for entry in row.replaced}
+        for job in started:
+            if job.job_id not in by_id or not by_id[job.job_id].has_successor_started:
+                by_id[job.job_id] = ReplacedJob(job.job_id, successor.job_id)
+        row.replaced = tuple(by_id.values())
+
+    def note_successor_start(self, job: JobState) -> list[bytes]:
+        """Record that a job starts, and return the ids of the unfinished jobs that it has replaced."""
+        row = self._row_of(job)
+        replaced_ids = [entry.job_id for entry in row.replaced if entry.successor_id == job.job_id]
+        if replaced_ids:
+            self._row_to_change(job).replaced = tuple(
+                entry._replace(has_successor_started=True) if entry.successor_id == job.job_id else entry for entry in row.replaced
+            )
+        return replaced_ids
+
+    def started_successor(self, job: JobState) -> bytes:
+        """Return the id of the job that has replaced this one and has started, or empty bytes."""
+        entries = (entry for entry in self._row_of(job).replaced if entry.job_id == job.job_id and entry.has_successor_started)
+        return next((entry.successor_id for entry in entries), b"")
 
     def note_start(self, job: JobState, at_ms: int, interval_ms: int) -> JobState:
         """Record that a job starts under a rate per key, and return its state.
@@ -92,9 +122,12 @@ class JobKeyIndexUpdater:
 
     def forget_start(self, job: JobState) -> None:
         """Clear the record of the last start of a job's key, if it is this job's."""
-        last_start = self.row(key_digest(job.tenant, job.queue, job.job_key)).last_start
+        last_start = self._row_of(job).last_start
         if last_start is not None and last_start[0] == job.job_id:
             self._row_to_change(job).last_start = None
+
+    def _row_of(self, job: JobState) -> JobKeySummary:
+        return self.row(key_digest(job.tenant, job.queue, job.job_key))
 
     def _row_to_change(self, job: JobState) -> JobKeySummary:
         digest = key_digest(job.tenant, job.queue, job.job_key)
@@ -173,3 +206,11 @@ class JobKeyIndexUpdater:
     def _put_links(self, job_id: bytes, links: JobKeyLinkedListNode) -> None:
         row = job_keys.encode(links) if links.older or links.newer else None
         self._txn.put(keys.SCHEDULES, job_keys.links_key(self._txn.group, job_id), row)
+
+
+def _forget_finished(row: JobKeySummary, job_id: bytes) -> None:
+    """Remove a finished job from its key's summary row. If it never started, the jobs that it was to replace keep their retries."""
+    row.debounces = tuple(entry for entry in row.debounces if entry[0] != job_id)
+    row.replaced = tuple(
+        entry for entry in row.replaced if entry.job_id != job_id and (entry.has_successor_started or entry.successor_id != job_id)
+    )

@@ -2,38 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from operator import itemgetter
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from wheelsched.core import limits
-from wheelsched.core.ids import format_job_id, key_digest
+from wheelsched.core.ids import key_digest
 from wheelsched.engine import jobs, key_order
 from wheelsched.engine.attempts import skip, start_deadline_passed
 from wheelsched.engine.blobs import refuse_old_blobs
 from wheelsched.engine.context import DISCARDED, RETRYING, SCHEDULED, ApplyContext, created_again
-from wheelsched.engine.fan_out_index import counts_of
 from wheelsched.engine.idempotency import keep_answer
+from wheelsched.engine.replaced_jobs import cancel_replaced, is_replaceable
 from wheelsched.engine.rules import rule
 from wheelsched.model.commands import CreateInOrder, CreateWithKey, PutIdempotentBulkResponse, Reply
-from wheelsched.model.fan_out import OPEN, is_open_parent, is_waiting_parent, link_of
+from wheelsched.model.fan_out import is_open_parent, is_waiting_parent
 from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import is_same_request, kept_at_least_until, kept_until_ms
 from wheelsched.model.job_keys import JobKeySummary, OnConflict, run_of_key
-from wheelsched.model.rows import JobState
+from wheelsched.model.rows import JobState, decode_spec, split_job, task_of
 from wheelsched.model.states import Status
 
-_WAITING: Final = (Status.SCHEDULED, Status.QUEUED, Status.RETRYING)
-# `keep` looks at this many of a key's newest jobs. If all of them are being cancelled, it creates a job.
+# `keep` looks at this many of the newest jobs that conflict. If all of them are being cancelled, it creates a job.
 _KEEP_CANDIDATES_MAX: Final = 100
 
 
 @rule(CreateWithKey)
 def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
-    """Create a job that has a job key, and apply `command.on_conflict` if unfinished jobs already have that key.
+    """Create a job that has a job key, and apply `command.on_conflict` if unfinished jobs of its task already have that key.
 
     KEEP creates nothing if one of them can still run, and the two REPLACE policies cancel the jobs that are waiting. A rejected command
     changes nothing, so no job is cancelled without a replacement.
@@ -43,17 +42,24 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
         return _replay(context, existing, command)
     digest = key_digest(command.tenant, command.queue, command.job_key)
     row = context.key_index().row(digest)
-    if command.on_conflict == OnConflict.KEEP and row.job_count and (kept := _job_to_keep(context, digest)) is not None:
+    if command.on_conflict == OnConflict.KEEP and row.job_count and (kept := _job_to_keep(context, command, digest)) is not None:
         return _keep(context, command, kept)
     waiting: list[JobState] = []
+    started: list[JobState] = []
+    replaces_all_waiting = False
     if command.on_conflict >= OnConflict.REPLACE:
         if row.job_count > limits.REPLACED_JOBS_MAX:
             return _too_many(row.job_count)
-        waiting = [job for job in context.key_index().newest_first(digest) if _is_replaceable(context, job)][::-1]
+        unfinished = list(context.key_index().newest_first(digest))[::-1]
+        for job in _conflicting(context, command, unfinished):
+            (waiting if is_replaceable(context, job) else started).append(job)
+        replaces_all_waiting = bool(waiting) and len(waiting) == sum(is_replaceable(context, job) for job in unfinished)
     if refusal := refuse_old_blobs(context.stamp_ms, command.spec):
         return refusal
     unordered = replace(jobs.first_state(context, command), run=run_of_key(command.job_key))
-    in_order = key_order.place_new(context, command, unordered, replaces=bool(waiting)) if isinstance(command, CreateInOrder) else unordered
+    in_order: JobState | None = unordered
+    if isinstance(command, CreateInOrder):
+        in_order = key_order.place_new(context, command, unordered, replaces=replaces_all_waiting)
     state = at_own_time = in_order or unordered
     if waiting and command.on_conflict == OnConflict.REPLACE_PAYLOAD:
         state = _at_time_of(context, state, waiting)
@@ -64,18 +70,18 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
     # A spread relieves the quota in an ordered queue too, although a key's jobs become due together there. They start one at a time.
     if refusal := jobs.count_in_minute(context, command, state if has_inherited_time else unordered):
         return refusal
-    detail = f"replaced by {format_job_id(state.job_id)}"
-    error = msgspec.json.encode({"type": "replaced", "message": detail})
     for job in waiting:
-        context.cancel(job, actor=command.actor, detail=detail, error=error)
+        cancel_replaced(context, job, state.job_id, command.actor)
     is_too_late = in_order is None and not has_inherited_time
     if isinstance(command, CreateInOrder) and not is_too_late:
         key_order.note_new(context, command, state, has_inherited_time=has_inherited_time)
     state = jobs.insert(context, command, state, existing)
-    if is_too_late:
-        skip(context, state)
     if first_request_ms:
         context.key_index().note_debounce(state, first_request_ms)
+    if is_too_late:
+        skip(context, state)
+    elif started and context.group_state.format >= 8:
+        context.key_index().note_replaced([job for job in started if not is_flow(job)], state)  # a flow has no attempts of its own
     reply = jobs.begin_new_flow(context, state) if is_flow(state) else Reply(state=state)
     return replace(reply, others=tuple(job.job_id for job in waiting))
 
@@ -83,16 +89,18 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
 rule(CreateInOrder)(create_with_key)
 
 
-def _is_replaceable(context: ApplyContext, job: JobState) -> bool:
-    """Return whether a job has yet to start or waits for a retry. A closed parent has started, because its children do its work."""
-    if context.group_state.format >= 4 and job.status == SCHEDULED and link_of(job).stage > OPEN and counts_of(context.txn, job).total:
-        return False
-    return context.visible_status(job) in _WAITING
+def _conflicting(context: ApplyContext, command: CreateWithKey, jobs_of_key: Iterable[JobState]) -> Iterator[JobState]:
+    """Yield the jobs that have the same task as the new one. A job that names no task conflicts with every job of its key."""
+    task = task_of(decode_spec(command.spec)) if context.group_state.format >= 8 else ""
+    for job in jobs_of_key:
+        if not task or task_of(decode_spec(split_job(context.job_row(job))[0])) in ("", task):
+            yield job
 
 
-def _job_to_keep(context: ApplyContext, digest: bytes) -> JobState | None:
+def _job_to_keep(context: ApplyContext, command: CreateWithKey, digest: bytes) -> JobState | None:
     """Return the key's newest job that can still do the requested work, or None if a new job is needed."""
-    for job in islice(context.key_index().newest_first(digest), _KEEP_CANDIDATES_MAX):
+    examined = islice(context.key_index().newest_first(digest), limits.REPLACED_JOBS_MAX)
+    for job in islice(_conflicting(context, command, examined), _KEEP_CANDIDATES_MAX):
         if context.group_state.format < 3:
             return job
         is_too_late = job.status == SCHEDULED and start_deadline_passed(context, job)
@@ -128,9 +136,9 @@ def _first_request_ms(context: ApplyContext, row: JobKeySummary, replaced: list[
 
     A job that has already run passes nothing on. Its bound has passed, so every new request would otherwise skip the retry's backoff.
     """
-    debounced_id, debounced_since_ms = row.debounce or (b"", 0)
+    debounced_since_ms = dict((row.debounce, *row.debounces) if row.debounce else row.debounces)
     unstarted = (job for job in replaced if job.status == SCHEDULED and not job.attempt)
-    return min([context.stamp_ms, *(debounced_since_ms if job.job_id == debounced_id else job.created_at_ms for job in unstarted)])
+    return min([context.stamp_ms, *(debounced_since_ms.get(job.job_id, job.created_at_ms) for job in unstarted)])
 
 
 def _at_time_of(context: ApplyContext, state: JobState, replaced: list[JobState]) -> JobState:

@@ -26,7 +26,7 @@ from wheelsched.model.states import Status
 
 
 class OnConflict(IntEnum):
-    """What creating a job does if an unfinished job already has the same job key."""
+    """What creating a job does if an unfinished job of its task already has the same job key."""
 
     ALLOW = 0
     KEEP = 1
@@ -65,6 +65,14 @@ class KeySpread(NamedTuple):
     period_ms: int
 
 
+class ReplacedJob(NamedTuple):
+    """An unfinished job that had already started when another replaced it. See `engine/replaced_jobs.py`."""
+
+    job_id: bytes
+    successor_id: bytes
+    has_successor_started: bool = False
+
+
 class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     """A summary of the unfinished jobs that share one job key.
 
@@ -77,6 +85,8 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     `holder`: a job that has been claimed and now waits for another attempt. Under `ordered_keys`, no other may start (format 5).
     `tails`: what a new job may have to wait for, or None if no job of the key was stored under `ordered_keys` (format 6).
     `spread`: the time that does not count towards a new job's start deadline (format 6).
+    `debounces`: takes the place of `debounce`, with an item for each unfinished job, because each task is debounced apart (format 8).
+    `replaced`: the jobs that were replaced after they had started (format 8).
     """
 
     newest: bytes = b""  # job id
@@ -88,6 +98,8 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     holder: bytes = b""  # job id
     tails: tuple[KeyTail, ...] | None = None
     spread: KeySpread | None = None
+    debounces: tuple[tuple[bytes, int], ...] = ()
+    replaced: tuple[ReplacedJob, ...] = ()
 
     @property
     def waiting_holder(self) -> bytes:

@@ -20,7 +20,7 @@ from wheelsched.model import commands as c
 from wheelsched.model import keys
 from wheelsched.model.command_traits import CONSTANT_WORK, ONE_JOB
 from wheelsched.model.flows import task_queues
-from wheelsched.model.job_keys import FRESH, OnConflict, decode_key_row, key_row_key
+from wheelsched.model.job_keys import OnConflict, decode_key_row, key_row_key
 from wheelsched.model.rows import decode_course, decode_definition, decode_state
 from wheelsched.model.schedules import Definition, FanOutLink, Overlap
 from wheelsched.scheduler.timers.running_flows import RunningFlowTracker
@@ -61,6 +61,8 @@ WEIGHED: Final = frozenset(
 )
 # Ends of attempts come by the thousand, and they start nothing in a group where no flow runs.
 _WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}
+# Passing over this many jobs of other tasks costs about as much as creating or cancelling one.
+_READS_PER_JOB_CHANGED: Final = 5
 
 
 class LogEntryWorkBudget:
@@ -99,13 +101,13 @@ class LogEntryWorkBudget:
     def _work(self, group: int, command: Any, counted: set[bytes]) -> float:
         """Return the estimated cost of applying one command, in units of one job created or cancelled.
 
-        `counted` has the flows and job keys whose cost is already included in this log entry. A flow's cost is included only once: however
+        `counted` has the flows whose cost is already included in this log entry. A flow's cost is included only once: however
         many commands in the entry end its tasks, each of its other tasks can start at most once.
         """
         if (weigh := _BY_COMMAND.get(type(command))) is not None:
             return weigh(command)
         if isinstance(command, c.CreateWithKey):
-            return command.width + self._replaced_count(group, command, counted)
+            return command.width + self._replaced_count(group, command)
         if isinstance(command, c.PutSchedule):
             wanted = decode_definition(command.definition)
             existing = None if wanted.overlap == Overlap.ALLOW else self._definition(group, wanted.tenant, wanted.name)
@@ -136,18 +138,18 @@ class LogEntryWorkBudget:
             return max(run.flow_size, self._work_of_runs(group, command.tenant, run.schedule, 1))
         return run.flow_size
 
-    def _replaced_count(self, group: int, command: c.CreateWithKey, counted: set[bytes]) -> int:
+    def _replaced_count(self, group: int, command: c.CreateWithKey) -> int:
         """Return how many existing jobs with the same job key a `CreateWithKey` may have to examine or replace."""
-        if command.on_conflict < OnConflict.REPLACE:
+        if command.on_conflict == OnConflict.ALLOW:
             return 0
         digest = key_digest(command.tenant, command.queue, command.job_key)
-        row = decode_key_row(self._store.get(keys.SCHEDULES, key_row_key(group, digest)))
-        if row.job_count > REPLACED_JOBS_MAX:
+        job_count = decode_key_row(self._store.get(keys.SCHEDULES, key_row_key(group, digest))).job_count
+        if command.on_conflict == OnConflict.KEEP:
+            return min(job_count, REPLACED_JOBS_MAX) // _READS_PER_JOB_CHANGED
+        if job_count > REPLACED_JOBS_MAX:
             return 0  # it is rejected
-        # The first one cancels the waiting jobs. Each later one still passes over the others, and replaces its predecessor.
-        count = row.job_count if digest not in counted else 1 + row.job_count - sum(row.counts[FRESH:])
-        counted.add(digest)
-        return count
+        # Each may cancel the waiting jobs of another task, or replace its predecessor in this entry.
+        return max(job_count, 1)
 
     def _work_of_runs(self, group: int, tenant: str, name: str, run_count: int) -> int:
         """Return the work of starting runs of a schedule, including cancelling the runs that they replace."""

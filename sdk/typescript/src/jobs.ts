@@ -11,10 +11,9 @@ import { BatchFailedError, CodecError, JobFailedError, WaitTimeoutError } from "
 import { addAllChildren, createWhenRoom, type FanOut, isOverQuota, slotLenderFinders } from "./fan-out.js";
 import { InvalidRequestError, OutcomeUnknownError, UnavailableError } from "./generated/errors.js";
 import type * as api from "./generated/models.js";
-import { NAME_LABEL, withNameLabels } from "./job-names.js";
+import { withNameLabels } from "./job-names.js";
 import type { AnyPayloads, Job, JobOptions, JobStatus, NewJob } from "./job-types.js";
 import { parse } from "./json.js";
-import { KeyConflicts } from "./key-conflicts.js";
 import { KeyOrder, type KeyPlace } from "./key-order.js";
 import { performance } from "./real-time.js";
 import { storedResult } from "./results.js";
@@ -27,7 +26,6 @@ const FINAL_STATUSES: ReadonlySet<JobStatus> = new Set(["SUCCEEDED", "DEAD", "CA
 const WAIT_STEP_S = 20;
 const WAIT_FAILURES_BEFORE_WARNING = 5;
 const WAIT_GRACE_MS = 2_000;
-const NAME_LOOKUP_MS = 2_000;
 const CLOSE_WITHIN_S_DEFAULT = 3_600;
 
 export interface FanOutOptions extends JobOptions {
@@ -69,10 +67,6 @@ export class Jobs<Payloads = AnyPayloads> {
   readonly #lists: CreateBatcher;
   readonly #siblings: SiblingReads;
   readonly #creating: Set<Promise<unknown>>;
-  readonly #keyConflicts = new KeyConflicts(async (jobId) => {
-    const job = await this.#transport.json<Job>("GET", pathOf(jobId), { signal: AbortSignal.timeout(NAME_LOOKUP_MS) });
-    return job.labels[NAME_LABEL];
-  });
 
   /** @param creating Where to keep the unfinished creates, which the client waits for before it closes. */
   constructor(transport: Transport, creating: Set<Promise<unknown>>) {
@@ -133,8 +127,6 @@ export class Jobs<Payloads = AnyPayloads> {
     const body = { ...fields, queue, payload };
     const job = await (codec ? createOnce(this.#transport, sealWork(codec, body), send, this.#siblings) : send(body));
     if (job.payloadRef !== undefined && payload !== undefined && !job.conflict) job.payload = payload;
-    const wanted = fields.labels?.[NAME_LABEL];
-    if (fields.jobKey !== undefined && wanted !== undefined) await this.#keyConflicts.check(job, wanted, job.labels[NAME_LABEL]);
     return job;
   }
 

@@ -271,23 +271,10 @@ test("a named job appears in the list of tasks, and its worker reports its slots
   assert.equal(workers.find(({ worker }) => worker === "viewer")?.slots, 6);
 });
 
-test("a job that replaces or gives way to a job with another name emits one warning", async (t) => {
-  const warn = t.mock.method(process, "emitWarning", () => {});
-  const create = (sender: sdk.Client, name: string, onConflict: "replace" | "keep" = "replace") =>
-    sender.jobs.create("shared-keys", null, { name, jobKey: "user-7", onConflict, delayS: 600 });
-  const other = new sdk.Client();
-  t.after(() => other.close());
-  await create(other, "mail");
-  for (const name of ["mail", "mail"]) await create(client, name);
-  assert.equal(warn.mock.callCount(), 0);
-  for (const name of ["sms", "mail", "sms"]) await create(other, name);
-  await create(client, "push", "keep");
-  assert.deepEqual(
-    warn.mock.calls.map((call) => String(call.arguments[0]).split(" with ")[0]),
-    [
-      'a job named "sms" has replaced a job named "mail"',
-      'a job named "mail" has replaced a job named "sms"',
-      'a job named "push" was not created, because of a job named "sms"',
-    ],
-  );
+test("a job replaces or gives way to only the jobs that have its name", async () => {
+  const create = (name: string, onConflict: "replace" | "keep") =>
+    client.jobs.create("shared-keys", null, { name, jobKey: "user-7", onConflict, delayS: 600 });
+  const mail = await create("mail", "replace");
+  assert.equal((await create("sms", "keep")).conflict, undefined);
+  assert.deepEqual((await create("mail", "replace")).replaced, [mail.jobId]);
 });

@@ -12,13 +12,10 @@ import pytest
 
 from tests.integration.sdk.test_functions import statuses
 from tests.support.vault import encrypting
-from wheelsched.client import Client
 from wheelsched.testing import SyncTestNode, perform
 from wheelsched.worker import App, Fatal, ResultUnavailable, Retry, current_job
 
 pytestmark = pytest.mark.blocking_allowed
-
-REPLACE = {"job_key": "user-7", "on_conflict": "replace", "delay_s": 60}
 
 
 @dataclass
@@ -36,30 +33,11 @@ def node():
         yield node
 
 
-def warnings_in(caplog):
-    return [record.getMessage().partition(" with ")[0] for record in caplog.records if "job_key" in record.getMessage()]
-
-
-@pytest.mark.parametrize("sender", ["the same client", "another client", "a batch"])
-def test_replacing_another_functions_job_logs_one_warning(node, caplog, sender):
-    app = App()
-    mail, sms = (app.function(name=name)(lambda: None).options(**REPLACE) for name in ("mail", "sms"))
-    first = mail.delay if sender == "the same client" else lambda: Client(node.url).jobs.create_many([mail.new()])
-    second = (lambda: node.client.jobs.create_many([sms.new()])) if sender == "a batch" else sms.delay
-    first()
-    mail.delay()
-    assert warnings_in(caplog) == []
-    for _ in range(2):
-        first()
-        second()
-    assert warnings_in(caplog).count("a job of 'sms' has replaced a job of 'mail'") == 1
-    assert [job.labels["task"] for job in node.jobs() if job.status == "SCHEDULED"] == ["sms"]
-
-
-def test_keeping_another_functions_job_logs_a_warning(node, caplog):
-    for name in ("mail", "mail", "sms"):
-        App().function(name=name)(lambda: None).options(job_key="user-7", on_conflict="keep").delay()
-    assert warnings_in(caplog) == ["a job of 'sms' was not created, because of a job of 'mail'"]
+@pytest.mark.parametrize("on_conflict", ["keep", "replace"])
+def test_functions_that_share_a_job_key_do_not_conflict(node, on_conflict):
+    for name in ("mail", "sms", "mail", "sms"):
+        App().function(name=name)(lambda: None).options(job_key="user-7", on_conflict=on_conflict, delay_s=60).delay()
+    assert sorted(job.labels["task"] for job in node.jobs() if job.status == "SCHEDULED") == ["mail", "sms"]
 
 
 @pytest.mark.parametrize("kind", ["async", "plain"])

@@ -200,7 +200,7 @@ class JobCreate(JobTemplate, kw_only=True):
     ) = UNSET
     job_key: JobKey | UnsetType = UNSET
     on_conflict: (
-        Annotated[OnConflictName, Meta(description="What to do if an unfinished job has this `job_key`. The default is `allow`.")]
+        Annotated[OnConflictName, Meta(description="What to do if an unfinished job of this task has this `job_key`. Default: `allow`.")]
         | UnsetType
     ) = UNSET
     max_delay_s: (
