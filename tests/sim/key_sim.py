@@ -30,7 +30,8 @@ from tests.sim.cluster_sim import QUEUE, TENANT, Job, SeedFailed, SimNode, Simul
 from tests.sim.seed_options import add_seed_options, seeds_of
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.model import keys
-from wheelsched.model.commands import AnyCommand, Claim, Complete, CreateWithKey, ExpireAttempt, ReleaseLease, Reply
+from wheelsched.model.commands import AnyCommand, Claim, Complete, CreateWithKey, ExpireAttempt, RaiseFormat, ReleaseLease, Reply
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.rows import JobSpec, JobState, decode_state, encode_spec
 from wheelsched.model.states import LEASED, Outcome, Status
@@ -103,6 +104,8 @@ class KeySimulation(Simulation):
     def _send(self, request: Request) -> None:
         if request.is_open or request.acknowledged_at:
             return
+        # A blank group begins in format 1. No create may precede the switch in any leader's log.
+        self._propose(GROUP, RaiseFormat(NEWEST_FORMAT), lambda _reply: None, lambda _how: None)
 
         def replied(reply: Reply) -> None:
             ensure(not reply.refusal, "create_is_accepted", reply=reply)

@@ -24,7 +24,7 @@ def _quiet() -> None:
 
 @pytest.mark.parametrize(("on_conflict", "outcome"), [(OnConflict.KEEP, "kept"), (OnConflict.REPLACE, "replaced")], ids=["keep", "replace"])
 def test_a_key_has_one_waiting_job_while_leaders_are_killed(on_conflict: OnConflict, outcome: str) -> None:
-    counts = sum((run_seed(seed, on_conflict, steps=STEPS) for seed in range(3)), Counter[str]())
+    counts = sum((run_seed(seed, on_conflict, steps=STEPS) for seed in range(6)), Counter[str]())
     assert counts["leaders killed"] and counts["repeated"] and counts[outcome] > 32
 
 

@@ -178,7 +178,7 @@ export interface BatchJob {
   requestedAt?: Date | string | undefined;
   /** Your name for what the job is about, scoped to its queue: 1 to 255 characters, and no control characters. */
   jobKey?: string | undefined;
-  /** What to do if an unfinished job has this `jobKey`. The default is `allow`. */
+  /** What to do if an unfinished job of this task has this `jobKey`. Default: `allow`. */
   onConflict?: "allow" | "keep" | "replace" | "replace_payload" | undefined;
   /** With `on_conflict: replace`, the job is due at most this long after the first request that it replaces. */
   maxDelayS?: number | undefined;
@@ -1061,7 +1061,7 @@ export interface JobCreate {
   requestedAt?: Date | string | undefined;
   /** Your name for what the job is about, scoped to its queue: 1 to 255 characters, and no control characters. */
   jobKey?: string | undefined;
-  /** What to do if an unfinished job has this `jobKey`. The default is `allow`. */
+  /** What to do if an unfinished job of this task has this `jobKey`. Default: `allow`. */
   onConflict?: "allow" | "keep" | "replace" | "replace_payload" | undefined;
   /** With `on_conflict: replace`, the job is due at most this long after the first request that it replaces. */
   maxDelayS?: number | undefined;
