@@ -138,6 +138,7 @@ class Writer:
             self.enter(META, c.PutQueue("a", "hooks", encode_row(QueueSettings(callback_rewrites=(rule,)))))
         if self._format > 7:
             self._replace_within_a_task()
+            self._change_selected()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -217,6 +218,22 @@ class Writer:
         command = c.CreateInFanOut(job_id, "a", "fan", 1, -1, 0, 0, 0, spec, b"1", parent=parent, close_within_ms=close_within_ms)
         self.enter(DATA, msgspec.structs.replace(command, **options))
         return job_id
+
+    def _change_selected(self) -> None:
+        def change(inner: Any, status: Status, **options: Any) -> None:
+            self.enter(DATA, c.ChangeSelected(inner.job_id, inner, tally, 1 << status, **options))
+
+        tally = (2**64 - 1 - self._now_ms).to_bytes(8) + bytes(8)
+        parent = self._create_in_fan_out(close_within_ms=DAY_MS)
+        children = [self._create_in_fan_out(parent) for _ in range(102)]
+        running = self._start()[0]
+        change(c.Cancel(running, "a"), Status.QUEUED)
+        change(c.Cancel(running, "a"), Status.RUNNING, if_version=1)
+        change(c.Cancel(running, "a"), Status.RUNNING)
+        change(c.Cancel(parent, "a"), Status.SCHEDULED, members=(children[0],))
+        self._now_ms += 3 * DAY_MS
+        tally = (2**64 - 1 - self._now_ms).to_bytes(8) + bytes(8)
+        change(c.DiscardJob(children[0], "a", finished=True), Status.CANCELLED)
 
     def _redrive_children(self) -> None:
         """Redrive one child while its parent runs and one while it waits for a retry, and use the parent's job key meanwhile."""

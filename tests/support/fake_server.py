@@ -103,6 +103,7 @@ class FakeServer:
         app = web.Application(middlewares=[self._faults], client_max_size=64 * 1024 * 1024)
         app.router.add_post("/v1/jobs", self._create)
         app.router.add_post("/v1/jobs:batch", self._create_batch)
+        app.router.add_post("/v1/jobs:cancel", self._count)
         app.router.add_get("/v1/jobs", self._list)
         app.router.add_get("/v1/jobs/{job_id}", self._get)
         app.router.add_patch("/v1/jobs/{job_id}", self._echo_job)
@@ -251,6 +252,10 @@ class FakeServer:
         job = self.jobs[request.match_info["job_id"]]
         job.body = json.loads(await request.read())
         return answer(render(job))
+
+    async def _count(self, request: web.Request) -> web.Response:
+        """Respond to the dry run with which the command line sorts several ids."""
+        return web.json_response({"matched": len((await request.json())["job_ids"])})
 
     async def _cancel(self, request: web.Request) -> web.Response:
         job = self.jobs[request.match_info["job_id"]]

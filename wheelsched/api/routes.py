@@ -19,7 +19,6 @@ from wheelsched.api.handlers import (
     audit,
     backups,
     blobs,
-    bulk,
     callbacks,
     claims,
     cluster,
@@ -35,6 +34,7 @@ from wheelsched.api.handlers import (
     tenants,
     tokens,
 )
+from wheelsched.api.handlers.bulk import actions as bulk
 from wheelsched.api.handlers.events import broadcasts, feed
 from wheelsched.core import limits
 from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER, LEASE_HEADER
@@ -436,9 +436,8 @@ _CLUSTER: Final = RouteAccessLevel.CLUSTER
 
 # Sentences that end the descriptions of several routes.
 _BULK_NOTE: Final = (
-    " Select jobs with `job_ids` or `filter`. With `dry_run`, they are only counted. If the response has a `next_cursor`, send the request"
-    " again with that `cursor`. A request without a cursor selects the jobs anew. That includes each schedule's next run, unless"
-    " `filter.upcoming_runs` is false."
+    " Select jobs with `job_ids` or `filter`. With `dry_run`, they are only counted, and `start_cursor` limits the action to them. If the"
+    " response has a `next_cursor`, send the request again with that `cursor`. A request with a cursor is safe to repeat."
 )
 _DEAD_LETTERS_NOTE: Final = (
     " Select them with `job_ids`, or with `all` and optionally `error_contains`. With an `Idempotency-Key`, a repeated request returns the"

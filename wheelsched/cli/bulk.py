@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import sys
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import Any, get_args
 
 import click
 
-from wheelsched.cli.bulk_preview import count_selected, job_count, show_preview, upcoming_text
-from wheelsched.cli.errors import FAILURE, OK
+from wheelsched.cli.bulk_preview import count_selected, job_count, linked_count, show_preview
+from wheelsched.cli.errors import FAILURE, OK, CommandFailed, exit_code_of
 from wheelsched.cli.options import DURATION, TIME, CommandContext, labels_of, require_confirmation
 from wheelsched.cli.output import print_notice
 from wheelsched.client.insight import BulkResult
+from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.schemas.enums import BulkVerb, StatusName
 
 
@@ -25,7 +25,7 @@ def filter_options(command: Any, *, payload_flag: str = "--payload") -> Any:
             "--no-upcoming-runs/--upcoming-runs",
             "spares_upcoming",
             default=None,
-            help="Leave out or include the next run of each schedule. It is included unless you decline at a prompt.",
+            help="Leave out or include the next run of each schedule. A list includes it, and a change does so only with --schedule.",
         ),
         click.option("--error-group", metavar="GROUP", help="Only jobs in this group from `dead-letters errors`."),
         click.option("--error", metavar="TEXT", help="Only jobs whose error line contains this text, ignoring case."),
@@ -88,20 +88,13 @@ def choice_options(command: Any) -> Any:
 
 def change_many(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], *, dry_run: bool, yes: bool, **options: Any) -> int:
     rate_per_s, finished = options.pop("rate_per_s", None), options.pop("finished", False)
+    if options["task"] == "":
+        raise click.UsageError("--task is empty; give a task's name, or leave the option out")
     chosen = filter_of(**options)
     if bool(job_ids) == bool(chosen):
         raise click.UsageError("give either job ids or a filter, such as --queue or --label")
-    change = partial(session.client.jobs.change_many, finished=finished)
     counted = count_selected(session, verb, job_ids, chosen, finished=finished)
     asks = not (yes or dry_run or job_ids) and sys.stdin.isatty()
-    if counted.matched and _may_take_upcoming_runs(verb, chosen):
-        if (preview := counted.preview) is None:
-            print_notice("warning: this may include the next run of each schedule; --no-upcoming-runs leaves those out")
-        elif preview["upcoming_runs"] and not asks:
-            print_notice(f"warning: this includes {upcoming_text(preview)}; choose with --no-upcoming-runs or --upcoming-runs")
-        elif preview["upcoming_runs"] and not click.confirm(f"also {verb} {upcoming_text(preview)}?", err=True):
-            chosen["upcoming_runs"] = False
-            counted = count_selected(session, verb, job_ids, chosen, finished=finished)
     if counted.preview is not None and (asks or (dry_run and not session.output.as_json)):
         show_preview(counted.preview, counted.matched)
     if "payload" in chosen:
@@ -111,24 +104,39 @@ def change_many(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...
         session.output.say(f"would {verb} {count}")
     elif counted.matched or not counted.is_exact:
         require_confirmation(yes or bool(job_ids), f"{verb} {count}")
-        with session.output.progress() as bar:
-            task = None if bar is None else bar.add_task(verb, total=counted.matched if counted.is_exact else None)
-
-            def on_progress(done: BulkResult) -> None:
-                if bar is not None and task is not None:
-                    bar.update(task, completed=done.matched)
-
-            result = session.remote.call_sdk(change, verb, job_ids or None, rate_per_s=rate_per_s, on_progress=on_progress, **chosen)
-    session.output.result({name: getattr(result, name) for name in ("matched", "is_exact", "changed", "refused", "next_cursor")})
+        options = {"finished": finished, "rate_per_s": rate_per_s, "start_cursor": counted.start_cursor, **chosen}
+        result = _change_with_progress(session, verb, job_ids, counted, options)
+    document = {name: getattr(result, name) for name in ("matched", "is_exact", "changed", "refused", "next_cursor")}
+    session.output.result(document | {name: value for name in ("stopping", "linked") if (value := getattr(result, name))})
     if not dry_run:
-        session.output.say(f"{result.matched:,} matched, {result.changed:,} changed")
+        session.output.say(_outcome(result))
     for code, refused in result.refused.items():
         session.output.say(f"{refused:,} rejected: {code}")
     return FAILURE if result.refused else OK
 
 
-def _may_take_upcoming_runs(verb: BulkVerb, chosen: dict[str, Any]) -> bool:
-    """Return whether the filter can match a schedule's next run, although the user has not said whether it should."""
-    if verb not in ("cancel", "run") or not chosen or chosen.keys() & {"upcoming_runs", "job_key", "parent"}:
-        return False
-    return "SCHEDULED" in chosen.get("status", ["SCHEDULED"])
+def _change_with_progress(
+    session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], counted: BulkResult, options: dict[str, Any]
+) -> BulkResult:
+    so_far = BulkResult()
+    with session.output.progress() as bar:
+        task = None if bar is None else bar.add_task(verb, total=counted.matched if counted.is_exact else None)
+
+        def on_progress(done: BulkResult) -> None:
+            nonlocal so_far
+            so_far = done
+            if bar is not None and task is not None:
+                bar.update(task, completed=done.matched)
+
+        try:
+            return session.remote.call_sdk(session.client.jobs.change_many, verb, job_ids or None, on_progress=on_progress, **options)
+        except (Unavailable, OutcomeUnknown) as error:
+            message = f"{error.detail}\nat least {so_far.changed:,} jobs were changed; repeat the command to change those that still match"
+            raise CommandFailed(message, exit_code=exit_code_of(error), code=error.code) from error
+
+
+def _outcome(result: BulkResult) -> str:
+    line = f"{'' if result.is_exact else 'at least '}{result.matched:,} matched, {result.changed:,} changed"
+    if result.stopping:
+        line += f", of which {result.stopping:,} asked to stop"
+    return f"{line}, and {linked_count(result.linked)}" if result.linked else line

@@ -10,7 +10,7 @@ import click
 
 from wheelsched.cli.job_rows import arguments_of, error_of
 from wheelsched.cli.options import CommandContext
-from wheelsched.cli.output import table_lines
+from wheelsched.cli.output import print_notice, table_lines
 from wheelsched.client.insight import BulkResult
 from wheelsched.core.schemas.enums import BulkVerb
 
@@ -24,24 +24,34 @@ def count_selected(
 
 
 def job_count(counted: BulkResult) -> str:
-    return f"{'' if counted.is_exact else 'at least '}{counted.matched:,} job{'s' * (counted.matched != 1)}"
+    """Return in words how many jobs a dry run has counted, including the children and tasks that go with them."""
+    text = f"{'' if counted.is_exact else 'at least '}{counted.matched:,} job{'s' * (counted.matched != 1)}"
+    if counted.preview is None or not counted.preview.get("linked"):
+        return text
+    return f"{text} and {'' if counted.preview['is_linked_exact'] else 'at least '}{linked_count(counted.preview['linked'])}"
 
 
-def upcoming_text(preview: Mapping[str, Any]) -> str:
-    count, names = preview["upcoming_runs"], preview["upcoming_schedules"]
-    return f"{count:,} upcoming run{'s' * (count != 1)} of {', '.join(names)}{', …' * (count > len(names))}"
+def linked_count(count: int) -> str:
+    return "1 child or task" if count == 1 else f"{count:,} children and tasks"
 
 
 def show_preview(preview: Mapping[str, Any], matched: int) -> None:
-    """Print the counts by task or schedule, and a few of the jobs."""
+    """Print the counts by status and by task or schedule, and a few of the jobs."""
     if not matched:
         return
+    if "statuses" in preview:
+        show_table((">JOBS", "STATUS"), [(f"{count:,}", status) for status, count in preview["statuses"].items()])
     counts = [(f"{each['jobs']:,}", each["task"], each["schedule"]) for each in preview["counts"]]
     if (others := matched - sum(each["jobs"] for each in preview["counts"])) > 0:
         counts.append((f"{others:,}", "(others)", "(others)"))
     show_table((">JOBS", "~TASK", "~SCHEDULE"), counts)
     examples = [(job["job_id"], job["status"], arguments_of(job), error_of(job)) for job in preview["jobs"]]
     show_table(("FOR EXAMPLE", "STATUS", "~ARGUMENTS", "~LAST ERROR"), examples)
+    if count := preview.get("upcoming_runs"):
+        names = preview["upcoming_schedules"]
+        print_notice(f"This includes {count:,} upcoming run{'s' * (count != 1)} of {', '.join(names)}{', …' * (count > len(names))}.")
+    if "linked" not in preview:
+        print_notice("Children and tasks that go with these jobs are not counted until the cluster is on data format 8.")
 
 
 def show_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:

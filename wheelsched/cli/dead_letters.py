@@ -13,6 +13,7 @@ from wheelsched.cli.bulk_preview import count_selected, job_count, show_preview
 from wheelsched.cli.errors import NOT_FOUND, OK, CommandFailed, exit_code_of
 from wheelsched.cli.jobs import COLUMNS, job_cells
 from wheelsched.cli.options import DURATION, KEY, CommandContext, remote_options, require_confirmation
+from wheelsched.client.calls import given
 from wheelsched.client.insight import BulkResult
 from wheelsched.core import exact_json
 from wheelsched.core.error_line import whole_error_text
@@ -122,15 +123,16 @@ def discard(session: CommandContext, queue: str, job_ids: tuple[str, ...], every
     what = f"the dead letters of {queue}"
     if everything and not yes and sys.stdin.isatty():
         most = f"at most {choice['limit']:,} of " if choice["limit"] else ""
-        what = f"{most}{_show_matches(session, queue, choice['error_contains'])} among {what}"
+        counted = count_selected(session, "discard", (), {"queue": queue})
+        choice["start_cursor"] = counted.start_cursor
+        what = f"{most}{_show_matches(session, queue, counted, choice['error_contains'])} among {what}"
     require_confirmation(yes or not everything, f"permanently delete {what}")
     return _change(session, "discard", queue, "discarded", job_ids, everything, choice)
 
 
-def _show_matches(session: CommandContext, queue: str, text: str | None) -> str:
-    """Describe the dead letters that `--all` and `--error-contains` select, and return their number in words."""
-    if not text:
-        counted = count_selected(session, "discard", (), {"queue": queue})
+def _show_matches(session: CommandContext, queue: str, counted: BulkResult, text: str | None) -> str:
+    """Describe those of the `counted` dead letters that `--error-contains` selects, and return their number in words."""
+    if text is None:
         if counted.preview is not None:
             show_preview(counted.preview, counted.matched)
         return job_count(counted)
@@ -144,8 +146,9 @@ def _show_matches(session: CommandContext, queue: str, text: str | None) -> str:
     except (Forbidden, NotFound):
         return "all matching jobs"
     largest = [{"task": task, "schedule": schedule, "jobs": jobs} for (task, schedule), jobs in counts.most_common(_COUNTS_SHOWN)]
-    show_preview({"counts": largest, "jobs": examples}, counts.total())
-    return job_count(BulkResult(matched=counts.total()))
+    show_preview({"counts": largest, "jobs": examples, "linked": 0}, counts.total())
+    linked = " with their children and tasks" if counted.preview and counted.preview.get("linked") else ""
+    return job_count(BulkResult(matched=counts.total())) + linked
 
 
 def _change(
@@ -166,7 +169,7 @@ def _change(
     change = getattr(remote.client.dead_letters, verb)
     named = list(dict.fromkeys(job_ids))
     try:
-        count = session.remote.call_sdk(change, queue, "all" if everything else named, idempotency_key=key, **choice)
+        count = session.remote.call_sdk(change, queue, "all" if everything else named, idempotency_key=key, **given(**choice))
     except (Unavailable, OutcomeUnknown) as error:
         message = f"{error.detail}\nsome jobs may already be {done}; repeat the command with --key {key} to continue"
         raise CommandFailed(message, exit_code=exit_code_of(error), code=error.code) from error

@@ -25,8 +25,6 @@ from wheelsched.core.schemas.enums import BulkVerb, OnConflictName
 
 COLUMNS: Final = ("JOB", "QUEUE", "STATUS", "FIRE AT", ">ATTEMPT", "PRIORITY", "~LAST ERROR")
 _WIDE_COLUMNS: Final = (*COLUMNS[:-1], "TASK", "~ARGUMENTS", "~LAST ERROR")
-# These count as a filter even if they are empty, zero or false. Beside job ids, earlier releases ignored their other empty options.
-_STRICT_FILTERS: Final = ("task", "since_s", "payload", "error", "spares_upcoming")
 
 
 def job_cells(job: dict[str, Any]) -> tuple[object, ...]:
@@ -280,8 +278,8 @@ def search(session: CommandContext, text: str, queue: str | None) -> None:
 def _change(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any]) -> int:
     """Apply a change. Jobs given only by id are changed one by one, so that each gets a line of output; anything else is a bulk request."""
     job_ids = tuple(full_id(session, job_id) for job_id in job_ids)
-    has_filter = any(options[name] is not None for name in _STRICT_FILTERS)
-    if not job_ids or has_filter or any(value for name, value in options.items() if name not in ("yes", "finished")):
+    has_options = any(value not in (None, (), {}) for name, value in options.items() if name not in ("yes", "finished", "dry_run"))
+    if not job_ids or has_options or options["dry_run"]:
         return change_many(session, verb, job_ids, **_with_full_parent(session, options))
     if len(job_ids) > 1:
         job_ids = tuple(session.remote.in_key_order(verb, job_ids))
@@ -298,7 +296,7 @@ def cancel(session: CommandContext, job_ids: tuple[str, ...], **options: Any) ->
     \b
     Example:
       wheelsched jobs cancel job_01j9x2m4r8t6v0c3e5g7k9n1p4
-      wheelsched jobs cancel --queue mail --label campaign=autumn --no-upcoming-runs --dry-run
+      wheelsched jobs cancel --queue mail --label campaign=autumn --dry-run
       wheelsched jobs cancel --queue reminders --job-key invoice-7 --yes
     """
     return _change(session, "cancel", job_ids, options)
@@ -313,7 +311,7 @@ def run(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -> in
     \b
     Example:
       wheelsched jobs run job_01j9x2m4r8t6v0c3e5g7k9n1p4
-      wheelsched jobs run --queue mail --status RETRYING --no-upcoming-runs
+      wheelsched jobs run --queue mail --status RETRYING
     """
     return _change(session, "run", job_ids, options)
 

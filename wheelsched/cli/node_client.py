@@ -17,7 +17,7 @@ from wheelsched.cli.errors import UNREACHABLE, USAGE, CommandFailed
 from wheelsched.client import Backoff, Client, Unreachable
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.blocking_transport import BlockingTransport, finished
-from wheelsched.client.bulk_order import in_key_order
+from wheelsched.client.bulk import in_key_order
 from wheelsched.client.calls import Calls, item_error
 from wheelsched.client.transport import Headers, Request
 from wheelsched.core import exact_json
@@ -242,7 +242,7 @@ class NodeConnection:
         return results
 
     def in_key_order(self, verb: str, job_ids: Sequence[str]) -> Sequence[str]:
-        """Sort the ids of jobs that are changed one by one, so that no ordered key is reordered."""
+        """Sort the ids of jobs that are changed one by one, so that no ordered key is reordered and no cancelled job starts."""
         try:
             return finished(in_key_order(self._calls, verb, job_ids))
         except Forbidden:  # The token allows only single changes.

@@ -133,20 +133,26 @@ class BulkResult(Struct, frozen=True, kw_only=True):
 
     Attributes:
         matched: How many jobs were selected.
-        is_exact: False if there are more matches than were counted.
-        changed: How many jobs were changed.
+        is_exact: False if the counts are lower bounds.
+        changed: How many of the selected jobs were changed.
+        stopping: How many of the changed jobs were running, and have only been asked to stop.
+        linked: How many children and tasks went with the changed jobs, without being selected.
         refused: How many jobs could not be changed, by error code.
         next_cursor: None once the operation has finished.
-        preview: With `preview=True`, the `counts`, `upcoming_runs`, `upcoming_schedules` and `jobs` that the HTTP API returns. It is
-            None without the `read` scope.
-        sort_keys: In a dry run by ids, a string for each job of an ordered key, which sorts in the key's order.
+        start_cursor: After a dry run of a filter, pass this to `change_many` to change only the jobs that the dry run covered.
+        preview: With `preview=True`, the `counts`, `statuses`, `linked`, `jobs` and other fields that the HTTP API returns. It is None
+            without the `read` scope.
+        sort_keys: In a dry run by ids, a string for each job whose order matters, which sorts in that order.
     """
 
     matched: int = 0
     is_exact: bool = True
     changed: int = 0
+    stopping: int = 0
+    linked: int = 0
     refused: Mapping[str, int] = {}
     next_cursor: str | None = None
+    start_cursor: str | None = None
     preview: Mapping[str, Any] | None = None
     sort_keys: Mapping[str, str] = {}
 
@@ -155,6 +161,9 @@ class BulkResult(Struct, frozen=True, kw_only=True):
             matched=self.matched + later.matched,
             is_exact=self.is_exact and later.is_exact,
             changed=self.changed + later.changed,
+            stopping=self.stopping + later.stopping,
+            linked=self.linked + later.linked,
+            start_cursor=later.start_cursor,
             refused=dict(Counter(self.refused) + Counter(later.refused)),
             next_cursor=later.next_cursor,
             preview=later.preview,

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 import msgspec
 
 from wheelsched import tracing
+from wheelsched.client import bulk
 from wheelsched.client.blobs import as_sent, by_reference, holding, warn_if_untyped
-from wheelsched.client.bulk_order import in_key_order
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, paging
 from wheelsched.client.codec import seal_request, unseal, unseal_or_keep
 from wheelsched.client.codec_repeats import original_job, resolve_repeats, seal_new_payload
@@ -30,7 +30,7 @@ from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page, Searc
 from wheelsched.core.attempt_headers import LEASE_HEADER
 from wheelsched.core.error_line import error_line
 from wheelsched.core.errors import IdempotencyKeyReused, NotFound, OutcomeUnknown, Unavailable, WheelschedError
-from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX, PAYLOAD_BYTES_DEFAULT
+from wheelsched.core.limits import PAGE_MAX, PAYLOAD_BYTES_DEFAULT
 from wheelsched.core.schemas.enums import BulkVerb, PriorityName
 
 if TYPE_CHECKING:
@@ -83,22 +83,24 @@ class JobChanges(TypedDict, total=False):
     labels: Mapping[str, str] | None
 
 
-class _Filter(TypedDict, total=False):
-    """Conditions that select jobs.
+class Listed(TypedDict, total=False):
+    """Filters and display options for listing jobs.
 
     Attributes:
         queue: Only jobs in this queue.
         status: Only jobs with this status, or one of these statuses.
         labels: Only jobs that have all these labels.
         schedule: Only runs of this schedule.
-        job_key: Only unfinished jobs with this key. Needs `queue`, except to cancel.
+        job_key: Only unfinished jobs with this key. Needs `queue`.
         parent: Only the children of the job with this id. They are listed in order of creation.
         from_at: Only jobs whose `fire_at` is at or after this time.
         to_at: Only jobs whose `fire_at` is before this time.
         payload: Only jobs whose payload has this text as whole words, ignoring case. Blobs and encoded payloads are not searched.
         error: Only jobs whose error, in the one line that lists show, contains this text, ignoring case.
         error_group: Only jobs in this group, as returned by `dead_letters.errors`.
-        upcoming_runs: False leaves out the runs of schedules whose time has not come. By default they are included.
+        upcoming_runs: False leaves out the runs of schedules whose time has not come.
+        order: `asc` lists the earliest `fire_at` first, `desc` the latest, and `activity` the jobs that changed most recently.
+        view: `basic` returns `error_summary` instead of the payload, result, progress and error. `preview` adds `payload_preview`.
     """
 
     queue: str | None
@@ -113,33 +115,35 @@ class _Filter(TypedDict, total=False):
     error: str | None
     error_group: str | None
     upcoming_runs: bool | None
-
-
-class Listed(_Filter, total=False):
-    """Filters and display options for listing jobs.
-
-    Attributes:
-        order: `asc` lists the earliest `fire_at` first, `desc` the latest, and `activity` the jobs that changed most recently.
-        view: `basic` returns `error_summary` instead of the payload, result, progress and error. `preview` adds `payload_preview`.
-    """
-
     order: Literal["asc", "desc", "activity"] | None
     view: Literal["full", "basic", "preview"] | None
 
 
-class Chosen(_Filter, total=False):
-    """Filters that select jobs for `jobs.change_many`.
+class Chosen(TypedDict, total=False):
+    """Filters that select jobs for `jobs.change_many`. Those without a description are as in `Listed`, but none may be None or empty.
 
     Attributes:
+        job_key: Only unfinished jobs with this key. Needs `queue`, except to cancel.
         job_keys: For a cancellation, only jobs with one of these keys, of which there can be 1,000.
+        upcoming_runs: Whether to include the runs of schedules whose time has not come. By default only `schedule` includes them.
     """
 
-    job_keys: Sequence[str] | None
+    queue: str
+    status: str | Sequence[str]
+    labels: Mapping[str, str]
+    schedule: str
+    job_key: str
+    parent: str
+    from_at: datetime | str
+    to_at: datetime | str
+    payload: str
+    error: str
+    error_group: str
+    upcoming_runs: bool
+    job_keys: Sequence[str]
 
 
 _job_key_of = attrgetter("job_key")
-# At a rate, so many seconds' worth are sent at a time: whoever stops leaves the rest as it is.
-_RATE_STEP_S: Final = 10
 _ERROR_SHOWN_MAX: Final = 500
 # One long poll for a result. It is shorter than the idle timeout of most proxies.
 _WAIT_STEP_S: Final = 20.0
@@ -373,6 +377,7 @@ class Jobs:
             queue: The queue that the jobs are in.
             job_key: The key that they were created with.
         """
+        bulk.check_values("jobs.cancel_by_key", {"queue": queue, "job_key": job_key})
         return (await self.change_many("cancel", queue=queue, job_key=job_key)).changed
 
     async def run(self, job_id: str) -> Job:
@@ -437,10 +442,14 @@ class Jobs:
         rate_per_s: float | None = None,
         finished: bool = False,
         preview: bool = False,
+        start_cursor: str | None = None,
         on_progress: Callable[[BulkResult], object] | None = None,
         **chosen: Unpack[Chosen],
     ) -> BulkResult:
         """Cancel, run, redrive or discard many jobs, and return the totals. Pass either `job_ids` or filters.
+
+        A job is changed only if it matched when the action began, and still does at that moment. A filter that is None or empty is an
+        error, and nothing changes.
 
         Args:
             verb: `cancel`, `run`, `redrive` or `discard`.
@@ -449,10 +458,14 @@ class Jobs:
             rate_per_s: For a redrive, how many jobs to restart per second. The method returns after submitting the last ones.
             finished: For a discard, also delete SUCCEEDED, CANCELLED and SKIPPED jobs.
             preview: For a dry run of a filter, also describe the jobs.
+            start_cursor: From the result of a dry run with the same filters. Only jobs that it covered are changed.
             on_progress: Called with the running totals after each request.
         """
-        total, next_s = BulkResult(), 0.0
-        options = {"dry_run": True} if dry_run else _paced(verb, rate_per_s)
+        bulk.check_names("jobs.change_many", chosen, Chosen.__annotations__)
+        bulk.check_values("jobs.change_many", chosen)
+        if (job_ids is None) != bool(chosen) or isinstance(job_ids, str):
+            raise ValueError("pass either a list of job_ids or a filter, such as queue=")
+        options = {"dry_run": True} if dry_run else bulk.rate_options(verb, rate_per_s)
         if finished:
             if verb != "discard":
                 raise ValueError("finished applies only to a discard")
@@ -461,23 +474,14 @@ class Jobs:
             if not dry_run or job_ids is not None:
                 raise ValueError("preview applies only to a dry run of a filter")
             options["preview"] = True
-        choices = _choices(job_ids, chosen)
-        if job_ids and len(choices) > 1 and not dry_run:
-            choices = _choices(await in_key_order(self._calls, verb, job_ids), chosen)
-        for choice in choices:
-            while True:
-                if (wait_s := next_s - time.monotonic()) > 0:
-                    await self._calls.transport.pause(wait_s)
-                began_s, body = time.monotonic(), encode_object(choice | options | given(cursor=total.next_cursor))
-                # Without a cursor a repetition would begin anew, and take what has died again meanwhile.
-                repeat = Repeat.ALWAYS if dry_run or total.next_cursor else Repeat.REFUSED
-                step = await self._calls.ask("POST", f"/v1/jobs:{verb}", BulkResult, body=body, repeat=repeat, timeout_s=self._calls.long_s)
-                total, next_s = total + step, began_s + (options.get("spread_s", 0) if step.changed else 0)
-                if on_progress is not None:
-                    on_progress(total)
-                if total.next_cursor is None:
-                    break
-        return total
+        if job_ids is None:
+            return await bulk.send_pages(self._calls, verb, [{"filter": bulk.filter_body(chosen), **options}], start_cursor, on_progress)
+        if start_cursor is not None:
+            raise ValueError("start_cursor applies only to a filter")
+        if len(parts := bulk.batches(job_ids)) > 1 and not dry_run:
+            parts = bulk.batches(await bulk.in_key_order(self._calls, verb, job_ids))
+        total = await bulk.send_pages(self._calls, verb, [{"job_ids": some, **options} for some in parts], None, on_progress)
+        return msgspec.structs.replace(total, start_cursor=None)
 
     async def waiting(self, job_id: str) -> Waiting:
         """Explain why the job `job_id` is not running."""
@@ -541,29 +545,8 @@ class Jobs:
                 return
 
 
-def _paced(verb: BulkVerb, rate_per_s: float | None) -> dict[str, Any]:
-    if rate_per_s is None:
-        return {}
-    if verb != "redrive" or rate_per_s <= 0:
-        raise ValueError("rate_per_s must be above 0, and applies only to a redrive")
-    limit = min(max(int(rate_per_s * _RATE_STEP_S), 1), BATCH_ITEMS_MAX)
-    return {"limit": limit, "spread_s": limit / rate_per_s}
-
-
-def _choices(job_ids: Sequence[str] | None, chosen: Chosen) -> list[dict[str, Any]]:
-    """Return the `job_ids` or the `filter` of each request that a bulk action needs."""
-    members = given(**chosen)
-    if (job_ids is None) != bool(members) or isinstance(job_ids, str):
-        raise ValueError("pass either a list of job_ids or a filter, such as queue=")
-    if job_ids is not None:
-        return [{"job_ids": job_ids[start : start + BATCH_ITEMS_MAX]} for start in range(0, len(job_ids), BATCH_ITEMS_MAX)]
-    if isinstance(members.get("status"), str):
-        members["status"] = [members["status"]]
-    bounds = {name: format_instant(members.pop(f"{name}_at")) for name in ("from", "to") if f"{name}_at" in members}
-    return [{"filter": members | bounds}]
-
-
 def _query(**listed: Unpack[Listed]) -> list[tuple[str, str]]:
+    bulk.check_names("a list of jobs", listed, Listed.__annotations__)
     status, labels = listed.get("status") or (), listed.get("labels") or {}
     query = [("status", name) for name in ([status] if isinstance(status, str) else status)]
     query += [("label", f"{key}:{value}") for key, value in labels.items()]

@@ -8,7 +8,7 @@ from typing import Any, Literal, TypedDict, Unpack
 
 import msgspec
 
-from wheelsched.client.bulk_order import in_key_order
+from wheelsched.client import bulk
 from wheelsched.client.calls import Calls, given, paging
 from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import encode_object, path_segment
@@ -17,7 +17,6 @@ from wheelsched.client.job_options import RetryPolicy, work_of
 from wheelsched.client.jobs import job_page
 from wheelsched.client.types import Job, Page, Queue
 from wheelsched.core.errors import NotFound
-from wheelsched.core.limits import BATCH_ITEMS_MAX
 
 
 class QueueOptions(TypedDict, total=False):
@@ -75,12 +74,15 @@ class Choice(TypedDict, total=False):
         error_contains: With `"all"`, select only jobs whose whole last error, including its traceback, contains this
             case-sensitive text. To match the line that lists show, pass `error` to `jobs.change_many`.
         limit: With `"all"`, select at most this many jobs.
+        start_cursor: With `"all"`, select only jobs that a dry run of `jobs.change_many` covered. It must have had the same verb, and
+            `queue` as its only filter.
         idempotency_key: Repeating an interrupted request with the same key continues it instead of selecting jobs again.
             A redrive of over 1,000 ids that have to be sorted for `ordered_keys` takes those that are DEAD at the time.
     """
 
-    error_contains: str | None
-    limit: int | None
+    error_contains: str
+    limit: int
+    start_cursor: str | None
     idempotency_key: str | None
 
 
@@ -212,19 +214,19 @@ class DeadLetters:
         return await self._change(queue, "discard", "discarded", job_ids, {}, choice)
 
     async def _change(self, queue: str, verb: str, done: str, job_ids: Sequence[str], more: Mapping[str, Any], choice: Choice) -> int:
-        for name in ("error", "payload"):
-            if job_ids == "all" and choice.get(name):  # ignoring it would change every dead letter
-                raise TypeError(f"dead_letters.{verb} has no filter {name}; pass it to jobs.change_many instead")
-        more = {**more, **given(error_contains=choice.get("error_contains"), limit=choice.get("limit"))}
+        bulk.check_names(f"dead_letters.{verb}", choice, Choice.__annotations__)
+        conditions = {name: value for name, value in choice.items() if name not in ("idempotency_key", "start_cursor")}
+        bulk.check_values(f"dead_letters.{verb}", {"queue": queue, "job_ids": job_ids, **conditions})
+        more = {**more, **conditions, **given(cursor=choice.get("start_cursor"))}
         # Without a key a repetition would take those that died meanwhile, and a limit would count anew.
         key = self._calls.key(choice.get("idempotency_key"))
         parts: list[dict[str, Any]] = [{"all": True}]
         if job_ids != "all":
             named = [job_ids] if isinstance(job_ids, str) else [*job_ids]
-            if verb == "redrive" and len({*named}) > BATCH_ITEMS_MAX and (ordered := await in_key_order(self._calls, verb, named)) != named:
+            if len(bulk.batches([*{*named}])) > 1 and (ordered := await bulk.in_key_order(self._calls, verb, named)) != named:
                 # A repeated call sorts the remaining jobs into other requests, which the first call's keys would not fit.
                 named, key = ordered, key and hashlib.sha256(repr((key, ordered)).encode()).hexdigest()
-            parts = [{"job_ids": named[at : at + BATCH_ITEMS_MAX]} for at in range(0, len(named), BATCH_ITEMS_MAX)]
+            parts = [{"job_ids": some} for some in bulk.batches(named)]
         count = 0
         for number, part in enumerate(parts):
             answer = await self._calls.ask(

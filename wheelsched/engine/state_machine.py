@@ -9,6 +9,7 @@ from wheelsched.core.invariants import invariant
 from wheelsched.engine import (  # noqa: F401 (importing a module registers its rules)
     attempts,
     backups,
+    bulk,
     claim_on_create,
     cluster,
     events,

@@ -380,6 +380,18 @@ class DiscardJob(Command, frozen=True, tag="w"):
     finished: bool = False  # any finished job, not only a DEAD one (format 2)
 
 
+@traits(RepeatSafety.SAFE, MakesJobDue.ALWAYS, one_job=True, since=8)
+class ChangeSelected(Command, frozen=True, tag="s8"):
+    """Apply `change` to one job of a bulk action if the job still matches, and count that in the action's tally (`bulk.py`)."""
+
+    job_id: bytes  # the same as in `change`
+    change: Cancel | RunNow | Redrive | RedriveInOrder | DiscardJob
+    tally: bytes
+    statuses: int  # a bit for each visible status that the job may have
+    if_version: int = 0  # the job's expected version; 0 for any
+    members: tuple[bytes, ...] = ()  # the jobs that count as selected if the change reaches them too
+
+
 @traits(RepeatSafety.SAFE, one_job=True, constant_work=True)
 class PutIdempotentBulkResponse(Command, frozen=True, tag="k"):
     """Store the response to a bulk request under its idempotency key, so that a retry gets the same response.

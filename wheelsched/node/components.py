@@ -42,6 +42,7 @@ from wheelsched.services.blobs.job_archive import ArchivingPurger
 from wheelsched.services.blobs.service import BlobService
 from wheelsched.services.broadcasts.service import BroadcastService
 from wheelsched.services.bulk_selection import BulkJobSelector
+from wheelsched.services.bulk_tallies import BulkTallies
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.callbacks.target_health import TargetHealthService
 from wheelsched.services.claims import ClaimService
@@ -235,6 +236,7 @@ class NodeComponents:
         self.quotas = QuotaEnforcer(leaders, self.access, dispatcher, partial(self.blobs.replicated.stored_bytes, dispatcher.led))
 
         # Bulk selection and diagnostics.
+        self.bulk_tallies = BulkTallies(store, jobs, leaders)
         self.selections = BulkJobSelector(store, replicas, jobs, dispatcher.timetable, leaders)
         self.recent_jobs = RecentJobLister(store, jobs, leaders)
         self.job_search = JobSearchService(store, dispatcher.queues, jobs, leaders)

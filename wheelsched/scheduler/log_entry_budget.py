@@ -104,6 +104,8 @@ class LogEntryWorkBudget:
         `counted` has the flows whose cost is already included in this log entry. A flow's cost is included only once: however
         many commands in the entry end its tasks, each of its other tasks can start at most once.
         """
+        if type(command) is c.ChangeSelected and type(command := command.change) not in WEIGHED:
+            return 0
         if (weigh := _BY_COMMAND.get(type(command))) is not None:
             return weigh(command)
         if isinstance(command, c.CreateWithKey):

@@ -20,7 +20,7 @@ Work = tuple[str, str]  # (task, schedule), of which at most one is set
 
 
 class SelectionSummary(msgspec.Struct, array_like=True):
-    """The number of selected jobs, in total and by their work, and a few of them. Its size is bounded."""
+    """The number of selected jobs, in total, by status and by their work, and a few of them. Its size is bounded."""
 
     count: int = 0
     is_exact: bool = True
@@ -28,11 +28,17 @@ class SelectionSummary(msgspec.Struct, array_like=True):
     upcoming_runs: int = 0
     upcoming_schedules: list[str] = []
     examples: list[JobRecord] = []
+    # Release 0.9.0 leaves out the remaining fields.
+    by_status: dict[int, int] = {}
+    linked: int = 0  # the children and tasks that go with the selected jobs, without being selected themselves
+    is_linked_exact: bool = True
+    visited: int = 0  # how many children and tasks one leader has examined
 
     def add_job(self, record: JobRecord) -> None:
         task, run = task_of(record.spec), record.state.run
         schedule = "" if run is None else run.schedule
         self.count += 1
+        self.by_status[record.status] = self.by_status.get(record.status, 0) + 1
         self._add_work((task, "" if task else schedule), 1)
         if is_upcoming_run(record):
             self._add_upcoming(1, [schedule])
@@ -42,6 +48,10 @@ class SelectionSummary(msgspec.Struct, array_like=True):
     def add(self, other: SelectionSummary) -> None:
         self.count += other.count
         self.is_exact &= other.is_exact
+        self.linked += other.linked
+        self.is_linked_exact &= other.is_linked_exact
+        for status, count in other.by_status.items():
+            self.by_status[status] = self.by_status.get(status, 0) + count
         for work, count in other.by_work.items():
             self._add_work(work, count)
         self._add_upcoming(other.upcoming_runs, other.upcoming_schedules)

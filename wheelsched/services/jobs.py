@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -20,8 +20,8 @@ from wheelsched.core.invariants import invariant
 from wheelsched.core.limits import PAYLOAD_PREVIEW_BYTES
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model import keys
-from wheelsched.model.commands import Cancel, Fire, Reply, RunNow, UpdateJob
-from wheelsched.model.fan_out import decode_parent_row, link_of, parent_key
+from wheelsched.model.commands import Cancel, ChangeSelected, Fire, Reply, RunNow, UpdateJob
+from wheelsched.model.fan_out import child_key, decode_child_id, decode_parent_row, link_of, parent_key
 from wheelsched.model.flows import STARTED, FlowTaskProgressRecord, decode_graph, flow_key, flow_row
 from wheelsched.model.job_logs import AttemptLogRow, attempt_log_key, chunk_key, decode_attempt_log
 from wheelsched.model.rows import (
@@ -134,6 +134,20 @@ class JobService:
         stored = self._store.get(keys.SCHEDULES, flow_key(group, flow.state.job_id))
         tasks = flow_row(flow.state, decode_graph(flow.spec.graph), stored).tasks
         return tuple(self._started_task(group, task.job_id) if task.status == STARTED else task for task in tasks)
+
+    def tasks_here(self, flow: JobState) -> list[JobState]:
+        """Return the jobs that a flow's tasks have so far, from this node's rows."""
+        record = self.read_here(flow.tenant, flow.job_id)
+        jobs = (self.state_here(flow.tenant, task.job_id) for task in (() if record is None else record.tasks) if task.job_id)
+        return [job for job in jobs if job is not None]
+
+    def children_here(self, parent: JobState) -> Iterator[JobState]:
+        """Yield a parent's own children in order of creation, from this node's rows. The caller may await between them."""
+        group = group_of(parent.job_id, self._group_count)
+        start, end = child_key(group, parent.job_id, parent.serial), child_key(group, parent.job_id, 2**64 - 1)
+        while link_of(parent).stage and (entries := self._store.scan(keys.SCHEDULES, start, end, _JOBS_AT_ONCE)):
+            yield from filter(None, (self.state_here(parent.tenant, decode_child_id(entry)) for _, entry in entries))
+            start = entries[-1][0] + b"\0"
 
     def _started_task(self, group: int, job_id: bytes) -> FlowTaskProgressRecord:
         row = self._store.get(keys.STATE, keys.state_key(group, job_id))
@@ -253,7 +267,7 @@ class JobService:
 
     # Changing one job.
 
-    async def change(self, command: Cancel | RunNow | UpdateJob) -> Reply:
+    async def change(self, command: Cancel | RunNow | UpdateJob | ChangeSelected) -> Reply:
         """Cancel, update or immediately run a job, and return the state machine's reply. This node must lead the job's group.
 
         A schedule's next occurrence is stored as a job. If a command removes that job, the schedule needs the time of the following
@@ -266,7 +280,11 @@ class JobService:
             if reply.refusal != OUTDATED:
                 return reply
             successor = self._successor(group, reply.state)
-            reply = await self._leaders.propose_led(group, replace(command, successor=successor))
+            if isinstance(command, ChangeSelected):
+                command = replace(command, change=replace(command.change, successor=successor))
+            else:
+                command = replace(command, successor=successor)
+            reply = await self._leaders.propose_led(group, command)
         raise schedule_busy()
 
     async def read_after_pending(self, tenant: str, job_id: bytes) -> JobRecord | None:
@@ -398,14 +416,18 @@ class JobService:
             return None
         if not wanted.upcoming_runs and is_upcoming_run(record):
             return None
-        if (wanted.payload or wanted.error) and not has_wanted_text(wanted, record, self.privacy):
-            return None
-        if wanted.error_group and not self._is_in_group(wanted, record):
+        if not self.has_wanted_content(wanted, record):
             return None
         if not wanted.is_basic:
             return record
         result = b"" if retry_reason(record.result) is None else record.result
         return replace(record, payload=record.payload[: PAYLOAD_PREVIEW_BYTES + 1], result=result, progress=b"")
+
+    def has_wanted_content(self, wanted: JobFilter, record: JobRecord) -> bool:
+        """Return whether a job matches the filter's `payload`, `error` and `error_group`."""
+        if (wanted.payload or wanted.error) and not has_wanted_text(wanted, record, self.privacy):
+            return False
+        return not wanted.error_group or self._is_in_group(wanted, record)
 
     def _is_in_group(self, wanted: JobFilter, record: JobRecord) -> bool:
         """Return whether a job is in the filter's group of dead letters."""

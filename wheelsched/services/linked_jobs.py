@@ -16,12 +16,12 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.ids import group_of, key_digest
 from wheelsched.core.limits import REPLACED_JOBS_MAX
 from wheelsched.model import keys
-from wheelsched.model.fan_out import child_key, decode_child_id, decode_parent_row, link_of, parent_key
+from wheelsched.model.fan_out import decode_parent_row, link_of, parent_key
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import covers
-from wheelsched.runtime.pacer import pace, paced
+from wheelsched.runtime.pacer import paced
 from wheelsched.services.jobs import JobService
 from wheelsched.services.privacy import has_task_outside
 from wheelsched.services.result_types import JobFilter
@@ -29,7 +29,6 @@ from wheelsched.store import Store
 
 # The most children that one leader examines for a request. A cancellation that would need more is rejected.
 CHILDREN_CHECKED_MAX: Final = 50_000
-_CHILDREN_AT_ONCE: Final = 100
 _WAITING: Final = (Status.SCHEDULED, Status.QUEUED, Status.RETRYING)
 _OUTSIDE: Final = "in a queue that the token cannot access"
 
@@ -158,12 +157,7 @@ class _LinkWalk:
             row = self._store.get(keys.SCHEDULES, parent_key(group, parent.job_id))
             if row is None or not decode_parent_row(row).may_have_work:
                 continue
-            start, end = child_key(group, parent.job_id, parent.serial), child_key(group, parent.job_id, 2**64 - 1)
-            while entries := self._store.scan(keys.SCHEDULES, start, end, _CHILDREN_AT_ONCE):
-                for _, entry in entries:
-                    if (child := self._jobs.state_here(job.tenant, decode_child_id(entry))) is not None:
-                        yield child
-                        if link_of(child).stage:
-                            parents.append(child)
-                start = entries[-1][0] + b"\0"
-                await pace(job.tenant)
+            async for child in paced(self._jobs.children_here(parent), job.tenant):
+                yield child
+                if link_of(child).stage:
+                    parents.append(child)

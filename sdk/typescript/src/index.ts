@@ -4,6 +4,7 @@
 
 export type { Backoff } from "./backoff.js";
 export type { Blobs } from "./blobs.js";
+export type { BulkFilter, BulkOptions, BulkTotals, BulkVerb } from "./bulk.js";
 export { Client, type RequestOptions } from "./client.js";
 export type { Codec } from "./envelopes.js";
 export { type ErrorCode, WheelschedError } from "./error.js";

@@ -2,6 +2,7 @@
 
 import { pause } from "./backoff.js";
 import { encodeWithBlobs, warnIfUntyped } from "./blobs.js";
+import { type BulkFilter, type BulkOptions, type BulkTotals, type BulkVerb, changeMany } from "./bulk.js";
 import { encode } from "./codec.js";
 import { CreateBatcher } from "./create-batcher.js";
 import { createOnce, sealNewPayload } from "./envelope-repeats.js";
@@ -275,17 +276,17 @@ export class Jobs<Payloads = AnyPayloads> {
   /** Cancels the unfinished jobs that have a key, and returns how many there were. */
   async cancelByKey(queue: keyof Payloads & string, jobKey: string): Promise<number> {
     checkJobKey(jobKey);
-    let changed = 0;
-    let cursor: string | undefined;
-    do {
-      // Without a cursor, a repeated request would also cancel jobs that were created in the meantime.
-      const repeat = cursor ? "always" : "if-rejected";
-      const body = encode({ filter: { queue, jobKey }, cursor } satisfies api.BulkRequest);
-      const step = await this.#transport.json<api.BulkResult>("POST", "/v1/jobs:cancel", { body, repeat });
-      changed += step.changed;
-      cursor = step.nextCursor ?? undefined;
-    } while (cursor);
-    return changed;
+    return (await this.changeMany("cancel", { queue, jobKey })).changed;
+  }
+
+  /**
+   * Cancels, runs, redrives or discards the jobs that a filter or a list of ids selects, and returns the totals.
+   *
+   * A job is changed only if it matched when the action began, and still does at that moment. The upcoming runs of schedules are left
+   * alone, unless the filter has `schedule` or `upcomingRuns`.
+   */
+  async changeMany(verb: BulkVerb, selection: BulkFilter | readonly string[], options: BulkOptions = {}): Promise<BulkTotals> {
+    return changeMany(this.#transport, verb, selection, options);
   }
 
   /** Returns the unfinished jobs that have a key. */

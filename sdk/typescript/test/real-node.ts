@@ -4,7 +4,9 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { type TestContext, test } from "node:test";
+import { inspect } from "node:util";
 import * as sdk from "wheelsched";
+import { fakeNode } from "./fake-node.js";
 
 assert.ok(process.env.WHEELSCHED_URL, "these tests need a node of their own; run them with pytest");
 const client = new sdk.Client();
@@ -77,6 +79,57 @@ test("a job key keeps, replaces, finds and cancels", async () => {
   assert.deepEqual((await create(3, "replace")).replaced, [first.jobId]);
   assert.equal((await client.jobs.findByKey("keys", "invoice 7/é")).map((job) => job.payload).join(), "3");
   assert.equal(await client.jobs.cancelByKey("keys", "invoice 7/é"), 1);
+});
+
+test("a bulk action takes only what its dry run covered, and ids in any number", async () => {
+  const add = (count: number) => client.jobs.createMany(Array(count).fill({ queue: "bulk", payload: null, delayS: 600 }));
+  await add(3);
+  const { matched, preview, startCursor } = await client.jobs.changeMany("cancel", { queue: "bulk" }, { dryRun: true, preview: true });
+  assert.deepEqual([matched, preview?.statuses], [3, { SCHEDULED: 3 }]);
+  const later = (await add(1001)).map((job) => job.jobId);
+  assert.equal((await client.jobs.changeMany("cancel", { queue: "bulk" }, { startCursor })).changed, 3);
+  const totals = await client.jobs.changeMany("cancel", [...later, "unknown"]);
+  assert.deepEqual(totals, { matched: 1001, isExact: true, changed: 1001, stopping: 0, linked: 0, refused: { "not-found": 1 } });
+});
+
+test("no method changes a job if one of its conditions is missing, empty or misspelt", async (t) => {
+  type Method = (...values: unknown[]) => Promise<unknown>;
+  const spec = await client.request<{ components: { schemas: Record<string, { properties: object }> } }>("GET", "/openapi.json");
+  const names = Object.keys(spec.components.schemas.BulkFilter?.properties ?? {});
+  assert.ok(names.length > 10);
+  const jobs = await client.jobs.createMany(["wide", "wider"].map((queue) => ({ queue, payload: null, jobKey: "ada", delayS: 600 })));
+
+  // A method changes jobs by a filter if one of these calls makes it send a bulk request.
+  const node = await fakeNode(t, () => ({ status: 404, body: {} }));
+  const probe = new sdk.Client({ urls: node.url, retries: 0 });
+  const calls: unknown[][] = [["wide", "ada"], ["cancel", { queue: "wide" }], ["run", { queue: "wide" }], [{ queue: "wide" }], ["wide"]];
+  const found: Array<[string, Method, unknown[]]> = [];
+  for (const [resource, value] of Object.entries(probe)) {
+    if (resource === "blobs") continue; // the fake node reads only JSON
+    for (const name of Object.getOwnPropertyNames(Object.getPrototypeOf(value))) {
+      for (const values of name === "constructor" ? [] : calls) {
+        node.requests.length = 0;
+        await (async () => value[name](...values))().catch(() => {});
+        const real = client[resource as "jobs"] as unknown as Record<string, Method>;
+        const isBulk = node.requests.some(({ path }) => /(^\/v1\/jobs|dead-letters):(cancel|run|redrive|discard)$/.test(path));
+        if (isBulk) found.push([name, (real[name] as Method).bind(real), values]);
+      }
+    }
+  }
+  await probe.close();
+  assert.ok(["cancelByKey", "changeMany"].every((name) => found.some(([each]) => each === name)));
+
+  const empty = [undefined, null, "", {}];
+  const filters = names.flatMap((name) => [...[...empty, []].map((value) => ({ [name]: value })), { [`${name}x`]: "ada" }]);
+  for (const [name, method, values] of found) {
+    for (const [index, value] of values.entries()) {
+      const narrowed = typeof value === "object" ? [...filters, { labels: { a: undefined } }].map((bad) => ({ ...value, ...bad })) : [];
+      for (const bad of [...empty, ...narrowed]) {
+        await assert.rejects(method(...values.map((each, at) => (at === index ? bad : each))), `${name} took ${inspect(bad)}`);
+      }
+    }
+  }
+  for (const job of jobs) assert.equal((await client.jobs.get(job)).version, 1);
 });
 
 test("a schedule is stored, changed, run and deleted", async (t) => {

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
@@ -183,9 +184,13 @@ async def test_a_wrong_batch_is_cancelled_and_nothing_else(api: Callers, monkeyp
     await create(api, 5, tenant="acme", labels={"batch": "7"})
     body = {"filter": {"labels": {"batch": "7"}}, "limit": 15}
     counted = await api.ok("POST", "/v1/jobs:cancel", body | {"dry_run": True})
-    assert counted == {"matched": 40, "is_exact": True, "changed": 0, "refused": {}, "next_cursor": None}
+    assert counted == {"matched": 40, "is_exact": True, "changed": 0, "refused": {}, "next_cursor": None, "start_cursor": ANY}
     monkeypatch.setattr(bulk_selection, "COUNT_MAX", 39)
-    assert await api.ok("POST", "/v1/jobs:cancel", body | {"dry_run": True}) == counted | {"matched": 39, "is_exact": False}
+    assert await api.ok("POST", "/v1/jobs:cancel", body | {"dry_run": True}) == counted | {
+        "matched": 39,
+        "is_exact": False,
+        "start_cursor": ANY,
+    }
     first = await api.ok("POST", "/v1/jobs:cancel", body)
     assert first["changed"] == 15
     await create(api, 20, delay_s=60, labels={"batch": "7"})
@@ -300,7 +305,7 @@ async def test_any_node_goes_on_with_a_change_and_says_when_nobody_leads() -> No
             assert (await cluster.call(node, "GET", f"/v1/jobs/{made[50]}/waiting"))["ahead"] == 50
             assert await cluster.call(node, "GET", f"/v1/jobs/{made[50]}/payload") == 1
         assert [job["job_id"] for job in (await cluster.call(2, "GET", "/v1/jobs?order=desc&limit=8"))["jobs"]][1:] == made[:-8:-1]
-        body = {"filter": {"queue": "mail"}}
+        body = {"filter": {"queue": "mail", "upcoming_runs": True}}
         assert (await cluster.call(2, "POST", "/v1/jobs:cancel", body | {"dry_run": True}))["matched"] == 61
         first = await cluster.call(3, "POST", "/v1/jobs:cancel", body | {"limit": 25})
         later = await cluster.call(1, "POST", "/v1/jobs", {"queue": "mail"})

@@ -50,18 +50,8 @@ async def test_an_empty_or_long_text_is_rejected_without_being_quoted():
                 assert "secret" not in str(caught.value)
         with pytest.raises(InvalidRequest, match="filter is empty"):
             await node.client.jobs.change_many("cancel", upcoming_runs=False)
-        with pytest.raises(TypeError, match="has no filter error"):
+        with pytest.raises(TypeError, match="has no option error"):
             await node.client.dead_letters.discard("mail", "all", error="timeout")
-
-
-async def test_a_redrive_still_ignores_an_unknown_argument_that_cannot_widen_its_selection():
-    async with open_test_node() as node:
-        job = await node.client.jobs.create("mail")
-        for job_ids, ignored in (([job.job_id], {"error": "timeout"}), ("all", {"error": None, "payload": ""})):
-            (claimed,) = await node.client.claim("mail")
-            await node.client.complete(claimed.lease_token, "fatal_failure")
-            assert await node.client.dead_letters.redrive("mail", job_ids, **ignored) == 1
-            await node.advance(s=1)
 
 
 def test_a_failed_search_keeps_its_text_out_of_the_error():

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from tests.harness.cluster import GROUP_COUNT, open_test_cluster
-from wheelsched.client import bulk_order, jobs, queues
+from wheelsched.client import bulk
 from wheelsched.core.ids import group_of, parse_job_id
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.testing import open_test_node
@@ -78,8 +78,7 @@ async def test_the_sdk_keeps_the_order_across_requests(monkeypatch):
             return await ask(*args, **options)
 
         monkeypatch.setattr(client.jobs._calls, "ask", ask_later)
-        for module in (bulk_order, jobs, queues):
-            monkeypatch.setattr(module, "BATCH_ITEMS_MAX", 3)
+        monkeypatch.setattr(bulk, "BATCH_ITEMS_MAX", 3)
         await client.jobs.change_many("redrive", ids[::-1])
         assert await fail_all(client) == ids
         await client.dead_letters.redrive("q", ids[::-1])

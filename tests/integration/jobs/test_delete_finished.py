@@ -118,7 +118,7 @@ async def test_a_schedule_goes_on_without_its_deleted_runs():
 
 def test_the_command_passes_the_flag_on(call, fake):
     fake.answers["POST", "/v1/jobs/job_1:discard"] = 200, {"discarded": 1}
-    fake.answers["POST", "/v1/jobs:discard"] = 200, {"matched": 1, "is_exact": True, "changed": 1, "refused": {}, "next_cursor": None}
+    fake.answers["POST", "/v1/jobs:discard"] = 200, {"matched": 1, "changed": 1, "next_cursor": None, "start_cursor": "c"}
     assert call("jobs", "discard", "job_1", "--finished", "--url", fake.url)[0] == 0
     assert call("jobs", "discard", "--queue", "q", "--finished", "--yes", "--url", fake.url)[0] == 0
     assert [body["finished"] for _, _, body, _ in fake.asked] == [True] * 3

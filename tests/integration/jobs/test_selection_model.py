@@ -101,7 +101,9 @@ class Story:
             "error": rng.choice(["timeout", "error 422"]),
             "status": [rng.choice(APPLIES_TO[verb])],
         }
-        wanted = dict(rng.sample(list(choices.items()), rng.choice([1, 1, 2]))) | rng.choice([{}, {"upcoming_runs": False}])
+        wanted = dict(rng.sample(list(choices.items()), rng.choice([1, 1, 2]))) | rng.choice(
+            [{}, {"upcoming_runs": False}, {"upcoming_runs": True}]
+        )
         if "queue" in wanted and verb in ("cancel", "run") and rng.random() < 0.4:
             wanted["job_key"] = rng.choice(KEYS)
         return wanted
@@ -109,7 +111,7 @@ class Story:
     async def check_action(self, verb):
         before = await self.listed({}, limit=1_000)
         wanted = self.draw_filter(verb, before)
-        whole = {"status": APPLIES_TO[verb]} | wanted
+        whole = {"status": APPLIES_TO[verb], "upcoming_runs": "schedule" in wanted} | wanted
         expected = {name: job for name, job in before.items() if all(CONDITIONS[field](job, value) for field, value in whole.items())}
         assert (await self.listed(whole, limit=4, order=self.rng.choice(["asc", "desc"]))).keys() == expected.keys(), wanted
 

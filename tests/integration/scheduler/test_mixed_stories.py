@@ -162,7 +162,7 @@ async def test_rows_memory_and_feed_agree_and_a_tenant_that_is_wiped_under_calls
             await node.node.leaders.propose([(0, WipeTenant("default", limit))])
             await asyncio.gather(*(story.act() for _ in range(3 if limit == 3 else 0)))
         left = {(family, key[2:3]) for family, rows in all_rows(node.store).items() for key in rows if key[:2] == keys.group_prefix(0)}
-        assert left <= {(keys.META, b"a")}
+        assert left <= {(keys.META, b"a"), (keys.META, b"z")}  # the audit log, and the tallies of bulk actions, which name no tenant
 
 
 @pytest.mark.slow

@@ -355,7 +355,7 @@ async def test_a_bulk_action_takes_only_the_run_that_was_decided_ahead(action: s
         async with Story() as story:
             assert not is_ahead or await story.decide() == 1
             open_api(story.node.node)
-            path, body = f"/v1/jobs:{action}", {"filter": {"queue": "q"}, "limit": limit}
+            path, body = f"/v1/jobs:{action}", {"filter": {"queue": "q", "upcoming_runs": True}, "limit": limit}
             assert (await call(story.node.node, "POST", path, body | {"dry_run": True}))["matched"] == 1
             pages = [await call(story.node.node, "POST", path, body)]
             while cursor := pages[-1]["next_cursor"]:

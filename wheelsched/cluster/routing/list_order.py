@@ -12,14 +12,14 @@ from typing import Final
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.held_back import HELD_BACK
 from wheelsched.core.ids import partition_of
-from wheelsched.model.commands import Command, CreateWithKey, RedriveInOrder, Reply
+from wheelsched.model.commands import ChangeSelected, Command, CreateWithKey, RedriveInOrder, Reply
 
 
 def order_key(command: Command) -> Hashable | None:
     """Return a value that is equal for commands that must take effect in the order given, or None if this one need not."""
     if isinstance(command, CreateWithKey) and command.job_key:
         return command.queue, command.job_key
-    if isinstance(command, RedriveInOrder):
+    if isinstance(command, RedriveInOrder | ChangeSelected):
         return partition_of(command.job_id)  # the command does not name its job's key, but a key has one partition
     return None
 

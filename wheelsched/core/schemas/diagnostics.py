@@ -181,6 +181,7 @@ SEARCH_TEXT_LENGTHS = {"minLength": 1, "maxLength": SEARCH_TEXT_LENGTH_MAX}
 PAYLOAD_FILTER = "Only jobs whose payload has this text as whole words, ignoring case. Blobs and encoded payloads are not searched."
 ERROR_FILTER = "Only jobs whose error, in the one line that lists show, contains this text, ignoring case."
 UPCOMING_RUNS_FILTER = "Whether to include the runs of schedules whose time has not come. The default is true."
+_BULK_UPCOMING_RUNS = "Whether to include the runs of schedules whose time has not come. The default is false, unless `schedule` is set."
 
 
 class BulkFilter(RequestModel, kw_only=True):
@@ -205,7 +206,18 @@ class BulkFilter(RequestModel, kw_only=True):
     parent: Annotated[JobId, Meta(description="Selects the children of the job with this id.")] | UnsetType = UNSET
     payload: Annotated[str, Meta(description=PAYLOAD_FILTER, extra_json_schema=SEARCH_TEXT_LENGTHS)] | UnsetType = UNSET
     error: Annotated[str, Meta(description=ERROR_FILTER, extra_json_schema=SEARCH_TEXT_LENGTHS)] | UnsetType = UNSET
-    upcoming_runs: Annotated[bool, Meta(description=UPCOMING_RUNS_FILTER)] | UnsetType = UNSET
+    upcoming_runs: Annotated[bool, Meta(description=_BULK_UPCOMING_RUNS)] | UnsetType = UNSET
+
+
+_BulkLimit = Annotated[
+    int,
+    Meta(
+        ge=0,
+        le=BATCH_ITEMS_MAX,
+        description="The most jobs to take in this request. With 0, it changes nothing and returns the first `next_cursor`.",
+        extra_json_schema={"default": BATCH_ITEMS_MAX},
+    ),
+]
 
 
 class BulkRequest(RequestModel, kw_only=True):
@@ -217,8 +229,10 @@ class BulkRequest(RequestModel, kw_only=True):
     filter: BulkFilter | UnsetType = UNSET
     dry_run: Annotated[bool, Meta(description="Count the matching jobs, up to 100,000, and change nothing.")] | UnsetType = UNSET
     preview: Annotated[bool, Meta(description="With `dry_run`, also describe the matching jobs.")] | UnsetType = UNSET
-    limit: Annotated[int, Meta(ge=1, le=BATCH_ITEMS_MAX, extra_json_schema={"default": BATCH_ITEMS_MAX})] | UnsetType = UNSET
-    cursor: Annotated[str, Meta(description="`next_cursor` from the previous response.")] | UnsetType | None = UNSET
+    limit: _BulkLimit | UnsetType = UNSET
+    cursor: (
+        Annotated[str, Meta(description="`start_cursor` from a dry run, or `next_cursor` from the previous response.")] | UnsetType | None
+    ) = UNSET
 
 
 _Finished = Annotated[bool, Meta(description="Also delete SUCCEEDED, CANCELLED and SKIPPED jobs, not only DEAD ones.")]
@@ -254,11 +268,20 @@ class BulkPreview(ResponseModel, kw_only=True):
     upcoming_runs: Annotated[int, Meta(description="How many of the jobs are runs of schedules whose time has not come.")]
     upcoming_schedules: Annotated[list[str], Meta(description="The names of up to 20 of those schedules.")]
     jobs: Annotated[list[Job], Meta(description="Up to 5 of the jobs, as with `view=preview`.")]
+    statuses: (
+        Annotated[dict[str, int], Meta(description="The number of jobs by status. It is omitted while a leader runs 0.9.0 or earlier.")]
+        | UnsetType
+    ) = UNSET
+    linked: (
+        Annotated[int, Meta(description="How many children and tasks go with the jobs, without matching. It needs data format 8.")]
+        | UnsetType
+    ) = UNSET
+    is_linked_exact: Annotated[bool, Meta(description="If false, `linked` is a lower bound.")] | UnsetType = UNSET
 
 
 class BulkResult(ResponseModel, kw_only=True):
-    """The result of a bulk action. The counts cover only this request, not earlier pages. `refused` counts the jobs that could not be
-    changed, by error code.
+    """The result of a bulk action. The counts cover this page, including any earlier try with the same cursor. If `is_exact` is false,
+    they are lower bounds. `refused` counts the jobs that could not be changed, by error code.
     """
 
     matched: int
@@ -266,8 +289,14 @@ class BulkResult(ResponseModel, kw_only=True):
     changed: int
     refused: dict[str, int]
     next_cursor: str | None
+    stopping: Annotated[int, Meta(description="How many of the changed jobs were running, and were asked to stop.")] | UnsetType = UNSET
+    linked: Annotated[int, Meta(description="How many children and tasks went with the changed jobs.")] | UnsetType = UNSET
+    start_cursor: (
+        Annotated[str, Meta(description="In a dry run, the `cursor` with which the action takes only jobs that this dry run covered.")]
+        | UnsetType
+    ) = UNSET
     preview: BulkPreview | UnsetType = UNSET
     sort_keys: (
-        Annotated[dict[str, str], Meta(description="In a dry run by `job_ids`, the order of the jobs that have ordered keys, by job id.")]
+        Annotated[dict[str, str], Meta(description="In a dry run by `job_ids`, the order of the jobs whose order matters, by job id.")]
         | UnsetType
     ) = UNSET

@@ -140,6 +140,10 @@ class DeadSelection(RequestModel, kw_only=True):
         Annotated[str, Meta(min_length=1, description="Case-sensitive text in the whole error, including its traceback.")] | UnsetType
     ) = UNSET
     limit: Annotated[int, Meta(ge=1)] | UnsetType = UNSET
+    cursor: (
+        Annotated[str, Meta(description="The `start_cursor` of a dry run of the same bulk action, with this queue as its only filter.")]
+        | UnsetType
+    ) = UNSET
 
 
 class DeadRedrive(DeadSelection, kw_only=True):

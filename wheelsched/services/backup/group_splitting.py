@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk
 from wheelsched.core.ids import ID_BYTES, PARTITION_COUNT, partition_of, schedule_partition
 from wheelsched.model import events, keys
+from wheelsched.model.bulk import TALLY_LETTER
 from wheelsched.model.job_logs import LOG_LETTER
 from wheelsched.model.promotion import PROMOTION_LETTER
 from wheelsched.model.rate_limit_rows import LAST_START
@@ -106,7 +107,7 @@ class BackupGroupSplitter:
             return [(group, total.to_bytes(8)) for group, total in self._blob_totals[events.name_in(key, 0)].items()]
         if kind in _COPIED:
             return [(group, value) for group in self._groups]
-        if kind == _AUDIT:  # the audit log is read from all groups, so any of them will do
+        if kind in (_AUDIT, (keys.META, TALLY_LETTER)):  # these are read from all groups, so any of them will do
             return [(self._groups[0], value)]
         if kind == _DUE_PER_MINUTE:  # each group enforces an equal share of this quota
             share, extra = divmod(int.from_bytes(value), self._factor)

@@ -23,6 +23,7 @@ export const MAP_FIELDS: ReadonlySet<string> = new Set([
   "skipped",
   "sortKeys",
   "sort_keys",
+  "statuses",
   "tasks",
   "tenants",
 ]);

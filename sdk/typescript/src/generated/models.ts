@@ -222,8 +222,9 @@ export interface BulkDiscard {
   dryRun?: boolean | undefined;
   /** With `dryRun`, also describe the matching jobs. */
   preview?: boolean | undefined;
+  /** The most jobs to take in this request. With 0, it changes nothing and returns the first `nextCursor`. */
   limit?: number | undefined;
-  /** `nextCursor` from the previous response. */
+  /** `startCursor` from a dry run, or `nextCursor` from the previous response. */
   cursor?: string | null | undefined;
   /** Also delete SUCCEEDED, CANCELLED and SKIPPED jobs, not only DEAD ones. */
   finished?: boolean | undefined;
@@ -257,7 +258,7 @@ export interface BulkFilter {
   payload?: string | undefined;
   /** Only jobs whose error, in the one line that lists show, contains this text, ignoring case. */
   error?: string | undefined;
-  /** Whether to include the runs of schedules whose time has not come. The default is true. */
+  /** Whether to include the runs of schedules whose time has not come. The default is false, unless `schedule` is set. */
   upcomingRuns?: boolean | undefined;
 }
 
@@ -271,6 +272,12 @@ export interface BulkPreview {
   upcomingSchedules: Array<string>;
   /** Up to 5 of the jobs, as with `view=preview`. */
   jobs: Array<Job>;
+  /** The number of jobs by status. It is omitted while a leader runs 0.9.0 or earlier. */
+  statuses?: Record<string, number>;
+  /** How many children and tasks go with the jobs, without matching. It needs data format 8. */
+  linked?: number;
+  /** If false, `linked` is a lower bound. */
+  isLinkedExact?: boolean;
 }
 
 export interface BulkRedrive {
@@ -280,8 +287,9 @@ export interface BulkRedrive {
   dryRun?: boolean | undefined;
   /** With `dryRun`, also describe the matching jobs. */
   preview?: boolean | undefined;
+  /** The most jobs to take in this request. With 0, it changes nothing and returns the first `nextCursor`. */
   limit?: number | undefined;
-  /** `nextCursor` from the previous response. */
+  /** `startCursor` from a dry run, or `nextCursor` from the previous response. */
   cursor?: string | null | undefined;
   /** Make this request's jobs due at even intervals over this many seconds. */
   spreadS?: number | undefined;
@@ -295,14 +303,15 @@ export interface BulkRequest {
   dryRun?: boolean | undefined;
   /** With `dryRun`, also describe the matching jobs. */
   preview?: boolean | undefined;
+  /** The most jobs to take in this request. With 0, it changes nothing and returns the first `nextCursor`. */
   limit?: number | undefined;
-  /** `nextCursor` from the previous response. */
+  /** `startCursor` from a dry run, or `nextCursor` from the previous response. */
   cursor?: string | null | undefined;
 }
 
 /**
- * The result of a bulk action. The counts cover only this request, not earlier pages. `refused` counts the jobs that could not be
- * changed, by error code.
+ * The result of a bulk action. The counts cover this page, including any earlier try with the same cursor. If `isExact` is false,
+ * they are lower bounds. `refused` counts the jobs that could not be changed, by error code.
  */
 export interface BulkResult {
   matched: number;
@@ -310,8 +319,14 @@ export interface BulkResult {
   changed: number;
   refused: Record<string, number>;
   nextCursor: string | null;
+  /** How many of the changed jobs were running, and were asked to stop. */
+  stopping?: number;
+  /** How many children and tasks went with the changed jobs. */
+  linked?: number;
+  /** In a dry run, the `cursor` with which the action takes only jobs that this dry run covered. */
+  startCursor?: string;
   preview?: BulkPreview;
-  /** In a dry run by `jobIds`, the order of the jobs that have ordered keys, by job id. */
+  /** In a dry run by `jobIds`, the order of the jobs whose order matters, by job id. */
   sortKeys?: Record<string, string>;
 }
 
@@ -646,6 +661,8 @@ export interface DeadRedrive {
   /** Case-sensitive text in the whole error, including its traceback. */
   errorContains?: string | undefined;
   limit?: number | undefined;
+  /** The `startCursor` of a dry run of the same bulk action, with this queue as its only filter. */
+  cursor?: string | undefined;
   /** Spread the jobs over a window of this many seconds, by job id. */
   spreadS?: number | undefined;
 }
@@ -657,6 +674,8 @@ export interface DeadSelection {
   /** Case-sensitive text in the whole error, including its traceback. */
   errorContains?: string | undefined;
   limit?: number | undefined;
+  /** The `startCursor` of a dry run of the same bulk action, with this queue as its only filter. */
+  cursor?: string | undefined;
 }
 
 /** The retry policy of new jobs that have none. An omitted field has the server's default. */

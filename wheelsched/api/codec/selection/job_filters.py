@@ -63,6 +63,7 @@ def from_body(request: Request, model: BulkFilter, default_statuses: frozenset[S
         from_ms=_bound(model.from_, "from", 0),
         to_ms=_bound(model.to, "to", 2**62),
         is_basic=True,
+        upcoming_runs=given(model.upcoming_runs, isinstance(model.schedule, str)),
     )
 
 

@@ -1,13 +1,19 @@
-// What a bulk action would change: the counts by task or schedule, and a few of the jobs.
+// What a bulk action would change: the counts by status and by task or schedule, what goes with the jobs, and a few of the jobs.
 
-import { count, number, sum } from "./format.js";
+import { count, number, spaced, sum } from "./format.js";
 import { details } from "./job-details.js";
 import { html } from "./parts.js";
 
-export function BulkPreview({ matched, counts, upcoming_runs, upcoming_schedules, jobs }) {
+export const linkedText = (linked, isExact) => `${isExact ? "" : "at least "}${count(linked, "child or task", "children and tasks")}`;
+
+export function BulkPreview({ verb, matched, statuses = {}, linked, is_linked_exact, counts, upcoming_runs, upcoming_schedules, jobs }) {
   const others = matched - sum(counts.map((each) => each.jobs));
   const schedules = upcoming_schedules.join(", ") + (upcoming_runs > upcoming_schedules.length ? ", …" : "");
+  const byStatus = Object.entries(statuses).map(([status, jobs]) => `${number(jobs)} ${spaced(status).toLowerCase()}`);
   return html`
+    ${byStatus.length > 0 && html`<p>By status: ${byStatus.join(", ")}.${verb === "cancel" && statuses.RUNNING && " Running jobs are only asked to stop."}</p>`}
+    ${linked > 0 && html`<p class="notice warn">This also takes ${linkedText(linked, is_linked_exact)}.</p>`}
+    ${linked === undefined && html`<p class="muted">Children and tasks that go with these jobs are not counted until the cluster is on data format 8.</p>`}
     ${upcoming_runs > 0 && html`<p class="notice warn">This includes ${count(upcoming_runs, "upcoming run")} of ${schedules}.</p>`}
     <div class="selection" role="group" aria-label="What would change" tabindex="0">
       <ul>

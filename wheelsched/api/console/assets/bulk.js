@@ -2,7 +2,7 @@
 
 import { useEffect, useMemo, useState } from "./vendor/hooks.js";
 import { announce, openDialog, post, refresh, state } from "./api.js";
-import { BulkPreview } from "./bulk-preview.js";
+import { BulkPreview, linkedText } from "./bulk-preview.js";
 import { Dialog, closeDialog } from "./dialogs.js";
 import { count, number, spaced, sum, time } from "./format.js";
 import { Button, Checkbox, Command, Field, html } from "./parts.js";
@@ -17,6 +17,7 @@ const SLICE_MAX = 1000;
 const SLICE_S = 60;
 const TYPED_ABOVE = 1000;
 const RATE_DEFAULT = 5;
+const OLD_NODE = "The jobs were counted by a node of an earlier release, which cannot limit the action to them. Try again on an upgraded node.";
 
 /** `selection`: { job_ids } or { filter }, as the API takes it. `what`: the same in words. */
 export function BulkButton({ verb, selection, what, ...rest }) {
@@ -30,6 +31,10 @@ class Work {
   matched = 0;
   isExact = true;
   changed = 0;
+  stopping = 0;
+  linked = 0;
+  isCountExact = true;
+  isUnknown = false; // whether the last request may have changed jobs without a response
   refused = {};
   error = null;
   #cursor;
@@ -50,9 +55,9 @@ class Work {
 
   async count() {
     try {
-      // During an upgrade, a proxy may choose a node that has no previews.
-      const withoutPreview = (error) => (error.status === 400 ? this.call({ dry_run: true }) : Promise.reject(error));
-      const { matched, is_exact, preview } = await this.call({ dry_run: true, preview: true }).catch(withoutPreview);
+      const { matched, is_exact, preview, start_cursor } = await this.call({ dry_run: true, preview: true });
+      if (!start_cursor) throw Object.assign(new Error(OLD_NODE), { title: "Upgrade in progress" });
+      this.#cursor = start_cursor; // it limits the action to the jobs that were counted
       this.set({ phase: "asking", matched, isExact: is_exact, preview });
     } catch (error) {
       this.set({ error });
@@ -71,6 +76,7 @@ class Work {
       }
     } catch (error) {
       this.error = error;
+      this.isUnknown ||= !error.status || (error.status >= 500 && error.status !== 503);
     }
     this.#isHandedOver = false;
     this.#spreadOfRest = undefined;
@@ -96,11 +102,14 @@ class Work {
   }
 
   async #slice(rate) {
-    const { changed, refused, next_cursor } = await this.call({ cursor: this.#cursor, ...(rate && this.#pace(rate)) });
+    // A repeated request also counts what an earlier try with its cursor has changed.
+    const page = await this.call({ cursor: this.#cursor, ...(rate && this.#pace(rate)) });
+    const { changed, stopping = 0, linked = 0, is_exact, refused, next_cursor } = page;
     for (const [code, jobs] of Object.entries(refused)) this.refused[code] = (this.refused[code] ?? 0) + jobs;
     if (rate) this.#nextSliceAt = performance.now() + (changed / rate) * 1000;
     this.#cursor = next_cursor;
-    this.set({ changed: this.changed + changed });
+    this.isCountExact &&= is_exact;
+    this.set({ changed: this.changed + changed, stopping: this.stopping + stopping, linked: this.linked + linked, isUnknown: false });
   }
 
   #pace(rate) {
@@ -121,7 +130,7 @@ function BulkDialog({ verb, selection, what }) {
   const [, redraw] = useState();
   const [takesUpcoming, setTakesUpcoming] = useState(false);
   const hasChoice = mayTakeUpcomingRuns(verb, selection);
-  const chosen = hasChoice && !takesUpcoming ? { filter: { ...selection.filter, upcoming_runs: false } } : selection;
+  const chosen = takesUpcoming ? { filter: { ...selection.filter, upcoming_runs: true } } : selection;
   const work = useMemo(() => new Work(verb, chosen, () => redraw({})), [takesUpcoming]);
   const [rate, setRate] = useState(RATE_DEFAULT);
   const [typed, setTyped] = useState("");
@@ -134,13 +143,13 @@ function BulkDialog({ verb, selection, what }) {
   const { phase, matched } = work;
   const label = `${name} ${work.isExact ? "" : "more than "}${count(matched, "job")}`;
   const isPaced = verb === "redrive" && matched > 1;
-  const mustType = phase === "asking" && matched > TYPED_ABOVE;
+  const mustType = phase === "asking" && matched + (work.preview?.linked ?? 0) > TYPED_ABOVE;
 
   async function onSubmit() {
     if (phase === "working" || phase === "counting" || !matched) return;
     await work.run(isPaced && rate);
-    if (matched === 1 && work.changed === 1) {
-      announce(`${done}: 1 job.`);
+    if (matched === 1 && work.changed === 1 && work.phase === "done") {
+      announce(`${work.stopping ? "Asked to stop" : done}: 1 job${work.linked ? `, with ${linkedText(work.linked, work.isCountExact)}` : ""}.`);
       closeDialog();
     }
   }
@@ -164,8 +173,8 @@ function BulkDialog({ verb, selection, what }) {
     <${Dialog} title=${title} onSubmit=${onSubmit} error=${work.error} buttons=${buttons[phase]}>
       <p>${phase === "counting" ? !work.error && "Counting…" : html`<strong>${label}</strong>: ${what}.`}</p>
       ${hasChoice && !hasBegun && html`<${Checkbox} label="Include the upcoming runs of schedules" checked=${takesUpcoming} onChange=${onChoice} />`}
-      ${phase === "asking" && matched === 0 && html`<p class="muted">None of them is ${statuses.join(" or ")}${chosen !== selection && ", apart from any upcoming runs"}.</p>`}
-      ${phase === "asking" && matched > 0 && work.preview && html`<${BulkPreview} matched=${matched} ...${work.preview} />`}
+      ${phase === "asking" && matched === 0 && html`<p class="muted">None of them is ${statuses.join(" or ")}${hasChoice && !takesUpcoming && ", apart from any upcoming runs"}.</p>`}
+      ${phase === "asking" && matched > 0 && work.preview && html`<${BulkPreview} verb=${verb} matched=${matched} ...${work.preview} />`}
       ${phase === "asking" && matched > 0 && isFinal && html`<p class="muted">This cannot be undone.</p>`}
       ${isPaced && html`<${Pace} work=${work} rate=${rate} setRate=${setRate} />`}
       ${mustType && html`<${Field} label="Type ${matched} to confirm" inputmode="numeric" onInput=${onTyped} />`}
@@ -196,12 +205,19 @@ function Pace({ work, rate, setRate }) {
   return html`<${Field} label="Jobs per second" type="number" min="0.1" step="any" required value=${rate} hint=${hint} onInput=${onInput} />`;
 }
 
-function Account({ work: { phase, matched, changed, refused, left }, done }) {
-  const ending = { working: "Closing this stops it.", stopped: "Stopped. The remaining jobs are unchanged.", done: "Done." }[phase];
+function Account({ work: { phase, matched, changed, stopping, linked, isCountExact, isUnknown, refused, left }, done }) {
+  const stopped = isUnknown
+    ? "The outcome of the last request is unknown, so more jobs may have changed. Continue finishes the action and counts them."
+    : "Stopped. The remaining jobs are unchanged.";
+  const ending = { working: "Closing this stops it.", stopped, done: "Done." }[phase];
+  const atLeast = isCountExact && !isUnknown ? "" : "at least ";
   return html`
     <progress aria-label="Progress" max=${matched} value=${phase === "done" ? matched : matched - left} />
     <div role="status" aria-busy=${phase === "working"}>
-      <p>${done}: ${number(changed)} of ${number(matched)}. ${ending}</p>
+      <p>${done}: ${atLeast}${number(changed - stopping)} of ${number(matched)}. ${ending}</p>
+      ${stopping > 0 && html`<p>Asked to stop: ${number(stopping)}. A running job can still succeed.</p>`}
+      ${linked > 0 && html`<p>With them: ${linkedText(linked, isCountExact)}.</p>`}
+      ${phase === "done" && isCountExact && left > 0 && html`<p>Left alone, because they no longer matched: ${number(left)}.</p>`}
       ${Object.entries(refused).map(([code, jobs]) => html`<p>Refused: ${number(jobs)} (${spaced(code)}).</p>`)}
     </div>
   `;

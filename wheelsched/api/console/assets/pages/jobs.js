@@ -27,6 +27,8 @@ const TABS = [
   { title: "Cancelled", statuses: ["CANCELLED"], total: "cancelled" },
   { title: "Skipped", statuses: ["SKIPPED"], total: "skipped" },
 ];
+// This tab overlaps three of the others, so that one bulk action can take a backlog and spare the running jobs.
+const WAITING = { title: "Waiting", statuses: ["SCHEDULED", "QUEUED", "RETRYING"] };
 const ORDERS = { activity: "Recent activity", near: "Just due, then upcoming", desc: "Latest due first", asc: "Earliest due first" };
 
 const TASK_COLUMN = {
@@ -134,13 +136,17 @@ function Tabs({ query }) {
   const { data, error } = usePoll((get) => loadCounts(get, query), 5);
   const counts = error ? null : data;
   const chosen = query.getAll("status");
+  const showsWaiting = chosen.toSorted().join() === WAITING.statuses.toSorted().join();
+  const waiting = counts && sum(counts.filter((_, index) => WAITING.statuses.includes(TABS[index].statuses[0])));
   function tab({ title, statuses }, jobs) {
-    const isCurrent = statuses.length ? statuses.some((status) => chosen.includes(status)) : !chosen.length;
+    const isChosen = statuses.length ? statuses.some((status) => chosen.includes(status)) : !chosen.length;
+    const isCurrent = title === WAITING.title ? showsWaiting : isChosen && !showsWaiting;
     return html`<a href=${hrefWith({ status: statuses })} aria-current=${isCurrent || null}>${title} ${counts && html`<b>${number(jobs)}</b>`}</a>`;
   }
   return html`
     <nav class="tabs" aria-label="Statuses">
-      ${tab({ title: "All", statuses: [] }, counts && sum(counts))} ${TABS.map((each, index) => tab(each, counts?.[index]))}
+      ${tab({ title: "All", statuses: [] }, counts && sum(counts))} ${tab(WAITING, waiting)}
+      ${TABS.map((each, index) => tab(each, counts?.[index]))}
     </nav>
   `;
 }
