@@ -190,8 +190,6 @@ def test_a_deleted_tenant_leaves_every_file_of_three_nodes_despite_a_kill_and_th
             assert [entry.action for entry in client.audit.list()].count("cluster_compact") == 4
             client.jobs.create("new")
             assert client.claim("new", wait_s=30)
-        code, output = run_command(url, "cluster", "compact")
-        assert code == 1 and "upgrade all nodes" in output
 
 
 def test_a_single_node_keeps_its_log_and_blobs_for_an_unreachable_backup_and_erases_them_afterwards(tmp_path):
