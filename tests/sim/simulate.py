@@ -1211,8 +1211,8 @@ class Simulation(Watcher):
         unaware = [node for node, queue in queues.items() if queue is None or queue.settings.max_concurrency < 0]
         return f"nodes {unaware} do not know of the cap" if unaware else ""
 
-    def _doubt(self) -> str:
-        doubted = [node.node_id for node in self.cluster.up() if node.clock is not None and node.clock.doubted_ms]
+    def _doubt(self, nodes: Sequence[VirtualNode] | None = None) -> str:
+        doubted = [node.node_id for node in nodes or self.cluster.up() if node.clock is not None and node.clock.doubted_ms]
         return f"nodes {doubted} doubt their clocks" if doubted else ""
 
     def _without_successor(self) -> str:

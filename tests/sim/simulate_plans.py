@@ -142,7 +142,8 @@ class Plan(Simulation):
         self.note(f"the clocks of {[node.node_id for node in nodes]} are set to {by_ms}, at_boot={at_boot}")
         await self.restart()
         await self.sleep(100)
-        await self._until("clocks_are_believed", self._doubt, PROGRESS_MS)
+        # A node that boots beside a majority whose clocks are behind follows them, and doubts its own right clock until they are corrected.
+        await self._until("clocks_are_believed", lambda: self._doubt(nodes if by_ms < 0 else None), PROGRESS_MS)
         await self.led()
 
     async def work_off(self, *queues: str) -> None:
