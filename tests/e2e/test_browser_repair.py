@@ -125,6 +125,29 @@ async def test_clearing_a_queue_shows_its_jobs_and_spares_the_schedules(page, no
     await visit(page, node, "schedules/monthly", "bill --all")
 
 
+async def test_a_cancellation_takes_what_it_showed_and_counts_it_after_a_lost_response(page, node):
+    client = node.client
+    await client.jobs.create_many([{"queue": "mail"}] * 5)
+    async with client.jobs.fan_out("mail") as parent:
+        await parent.add_many([{"queue": "children"}] * 25)
+    assert await client.claim("mail") and await client.claim("mail")
+    user = await visit(page, node, "jobs?queue=mail", "Waiting 4")
+    await user.press("Cancel…")
+    await user.sees("Cancel 6 jobs", "1 scheduled, 3 queued, 2 running", "This also takes 25 children and tasks")
+    later = await client.jobs.create("mail")
+
+    async def lose_response(route):
+        await route.fetch()
+        await route.abort()
+
+    await page.route("**/jobs:cancel", lose_response, times=1)
+    await user.press("Cancel 6 jobs")
+    await user.sees("Cancelled: at least 0 of 6. The outcome of the last request is unknown")
+    await user.press("Continue")
+    await user.sees("Cancelled: 4 of 6. Done.", "Asked to stop: 2.", "With them: 25 children and tasks.")
+    assert (await client.jobs.get(later.job_id)).status == "QUEUED"
+
+
 async def test_the_rows_of_the_previous_filter_cannot_be_selected(page, node):
     await node.client.jobs.create_many([{"queue": "mail", "labels": {"task": task}} for task in ["newsletter"] * 2 + ["reminder"] * 3])
     user = await visit(page, node, "jobs?queue=mail", "reminder")

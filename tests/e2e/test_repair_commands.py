@@ -53,16 +53,16 @@ def fail_next(client, queue, error="failed"):
     return job.job_id
 
 
-def test_a_prompt_spares_upcoming_runs_and_a_script_keeps_its_selection(client, run):
+def test_upcoming_runs_are_taken_only_on_request(client, run):
     next_run = client.schedules.create("monthly", queue="bill", cron="0 0 1 * *").next_runs[0]
     client.jobs.create("bill", {"args": [4711]}, labels={"task": "remind"})
-    out, err = run("jobs cancel --queue bill", typed="\ny\n")
-    assert all(text in err + out for text in ("also cancel 1 upcoming run of monthly?", "remind", "4711", "1 matched, 1 changed"))
-    assert run("jobs run --queue bill --no-upcoming-runs --yes") == ("0 matched, 0 changed\n", "")
+    out, err = run("jobs cancel --queue bill", typed="y\n")
+    assert all(text in err + out for text in ("cancel 1 job?", "STATUS", "remind", "4711", "1 matched, 1 changed"))
+    assert run("jobs run --queue bill --yes") == ("0 matched, 0 changed\n", "")
     assert client.schedules.get("monthly").next_runs[0] == next_run
-    assert run("jobs cancel --queue bill --dry-run")[0] == "would cancel 1 job\n"
-    out, err = run("jobs cancel --queue bill --yes")
-    assert out == "1 matched, 1 changed\n" and "1 upcoming run of monthly; choose with --no-upcoming-runs" in err
+    out, err = run("jobs cancel --queue bill --upcoming-runs --dry-run")
+    assert out == "would cancel 1 job\n" and "This includes 1 upcoming run of monthly." in err
+    assert run("jobs cancel --queue bill --upcoming-runs --yes") == ("1 matched, 1 changed\n", "")
     assert client.schedules.get("monthly").next_runs[0] > next_run
     client.schedules.delete("monthly")
     assert client.schedules.create("monthly", queue="bill", cron="0 0 1 * *").next_runs[0] == next_run
