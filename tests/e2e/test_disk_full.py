@@ -23,7 +23,7 @@ LEFT_LOW_BYTES: Final = DISK_BYTES * 3 // 50
 # Small memtables, so that RocksDB sets aside little for its next WAL file.
 SETTINGS: Final = {"store.write_buffer_mib": 8}
 JOBS: Final = 50
-DROPPED_JOBS: Final = size("E2E_DROPPED_JOBS", 400)
+EXPIRED_JOBS: Final = size("E2E_EXPIRED_JOBS", 400)
 
 
 @pytest.fixture
@@ -153,14 +153,14 @@ def test_deleting_the_ballast_lets_a_node_purge_on_a_full_disk(disk: Path, node:
 
 
 @pytest.mark.timeout(300)
-def test_a_disk_full_of_jobs_that_the_archive_does_not_take_gets_room_again(disk: Path, node: NodeProcess) -> None:
+def test_a_disk_full_of_jobs_that_the_archive_does_not_take_gets_room_once_the_archive_is_removed(disk: Path, node: NodeProcess) -> None:
     """Nobody makes room but the purge."""
     node.kill()
     node.arguments = ("--clock", "virtual")
     node.settings["archive.url"] = (node.log_path / "no-folder").as_uri()
     node.settings["store.write_buffer_mib"] = 4  # less than twice this may stay uncompacted
     with Http(node.start()) as http:
-        for _ in range(DROPPED_JOBS):
+        for _ in range(EXPIRED_JOBS):
             made = http.create(payload=base64.b64encode(os.urandom(45_000)).decode())
             http.call("DELETE", f"/v1/jobs/{made['job_id']}")
         http.post("/v1/clock:advance", {"by_s": 31 * 86_400})
@@ -168,9 +168,12 @@ def test_a_disk_full_of_jobs_that_the_archive_does_not_take_gets_room_again(disk
         fill(disk, DISK_BYTES * 9 // 100)
         wait_until(lambda: refused(http))
         http.post("/v1/clock:advance", {"by_s": 60})
-        assert f"wheelsched_archive_dropped_total {DROPPED_JOBS}" in http.get("/metrics")
-        wait_until(lambda: not refused(http))
-    assert all("archive_dropped" in fault for fault in node.log_faults())
+        assert len(http.get("/v1/jobs?limit=1000")["jobs"]) == min(EXPIRED_JOBS, 1000)
+    assert node.terminate()[0] == 0
+    del node.settings["archive.url"]
+    with Http(node.start()) as http:
+        http.post("/v1/clock:advance", {"by_s": 31 * 86_400})
+        wait_until(lambda: not http.get("/v1/jobs?limit=1")["jobs"] and not refused(http))
 
 
 @pytest.mark.soak

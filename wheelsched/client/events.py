@@ -25,6 +25,7 @@ class FeedEvent(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         type: The full event type, such as `dev.wheelsched.job.dead`.
         subject: The job's id, or the queue's name if the event is about a queue's problem.
+        feedid: Changes when the cluster is restored, which takes job versions back.
     """
 
     specversion: str
@@ -33,6 +34,7 @@ class FeedEvent(msgspec.Struct, frozen=True, kw_only=True):
     type: str
     subject: str
     time: datetime
+    feedid: str = ""
     data_raw: msgspec.Raw = msgspec.field(name="data")
 
     @property

@@ -120,12 +120,7 @@ class ClusterSettings(_Section, frozen=True):
         ),
     ] = 0
     format_max: Annotated[
-        int,
-        Meta(
-            ge=0,
-            le=127,
-            description="Newest data format that this node agrees to, for a rollback. At least 7, or 0 for no limit.",
-        ),
+        int, Meta(ge=0, le=127, description="Newest data format that this node agrees to, for a rollback. At least 7, or 0 for no limit.")
     ] = 0
     secret_file: Annotated[
         str, _doc("File with a shared secret that nodes use to authenticate each other without TLS. Empty disables it.")
@@ -255,7 +250,7 @@ class CallbackSettings(_Section, frozen=True):
 class FeedSettings(_Section, frozen=True):
     """The retention of the event feed."""
 
-    keep_s: Annotated[int, Meta(ge=3_600, le=604_800, description="Seconds that events are kept for feed consumers and sinks.")] = 86_400
+    keep_s: Annotated[int, Meta(ge=3_600, le=604_800, description="Seconds that events are kept for readers of the feed.")] = 86_400
 
 
 class StoreSettings(_Section, frozen=True):

@@ -56,7 +56,6 @@ class GaugeCollector:
         yield "memory_limit_bytes", (), node.memory.limit_bytes
         yield "executor_restarts_total", (), node.metrics.executor_restarts
         yield "archive_lag_seconds", (), node.archive.lag_s if node.archive else 0
-        yield "archive_dropped_total", (), node.archive.dropped_count if node.archive else 0
         yield "data_ahead_seconds", (), node.data_time.ahead_ms() / 1000 if node.describe_data_ahead() else 0
         yield "time_zone_data_info", (node.zones.version,), 1
         yield "certificate_end_timestamp_seconds", (), earliest_end_s(node.certificates.of_ports())

@@ -92,12 +92,7 @@ SECTIONS: Final = {
         MetricFamily("gauge", "backup_groups_failing", "Groups led by this node whose last upload failed."),
         MetricFamily("counter", "backup_uploaded_bytes_total", "Bytes that this node has written to backups.url."),
     ),
-    "Archive": (
-        MetricFamily("gauge", "archive_lag_seconds", "How long expired jobs have been waiting for an unreachable archive."),
-        MetricFamily(
-            "counter", "archive_dropped_total", "Jobs deleted unarchived because the archive was unreachable and the disk was low."
-        ),
-    ),
+    "Archive": (MetricFamily("gauge", "archive_lag_seconds", "How long expired jobs have been waiting for an unreachable archive."),),
     "HTTP API": (
         MetricFamily("counter", "http_requests_total", "HTTP requests served.", "method", "path", "status"),
         MetricFamily("histogram", "http_request_seconds", "Time from request headers to response, including long polls.", "method", "path"),

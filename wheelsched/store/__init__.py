@@ -165,6 +165,11 @@ class Store(Protocol):
         ...
 
     @property
+    def has_ample_room(self) -> bool:
+        """True while the disk is far from low, so that data may be kept beyond its retention."""
+        ...
+
+    @property
     def spare_bytes(self) -> int:
         """How much urgent work may still write when the store is not `writable`."""
         ...

@@ -47,6 +47,7 @@ class DiskSpaceMonitor:
         self._size_thread: threading.Thread | None = None
         self._uses_reserve = False  # the node started on a nearly full disk without its ballast, and has not freed enough space yet
         self.writable = True
+        self.has_ample_room = True  # the disk is far from low, so data may be kept beyond its retention
         self.is_short = False  # a quarter of the space between the two thresholds is used
         self.is_very_short = False  # half of it is
         self.spare_bytes = 0  # what is left until `is_short`
@@ -57,6 +58,7 @@ class DiskSpaceMonitor:
         """Measure the free space, and update the flags. A flush or compaction may borrow most of the last reserve, since it returns it."""
         self.free_bytes, total_bytes = self._measure(self._path)
         free_bytes_min, free_bytes_stop = _thresholds(self._settings, total_bytes)
+        self.has_ample_room = self.free_bytes >= 2 * free_bytes_min + self.used_bytes // 3
         was_writable = self.writable
         if self.free_bytes < free_bytes_min:
             self.writable = False

@@ -26,7 +26,7 @@ _Batch = tuple[dict[str, dict[bytes, bytes | None]], tuple[tuple[str, bytes, byt
 
 
 class MemoryStore(WriteBufferedStore):
-    """A `Store` in memory. Tests may set `disk_free_bytes`, `writable`, `spare_bytes`, `is_congested` and `must_stop`."""
+    """A `Store` in memory. Tests may set the attributes that describe its disk, such as `writable`."""
 
     def __init__(self, *, fatal: Callable[[str], NoReturn] = exit_now, faults: FaultHooks | None = None) -> None:
         super().__init__()
@@ -41,6 +41,7 @@ class MemoryStore(WriteBufferedStore):
         self.files = MemoryFileArea(self._adopt, self.check_open)
         self.disk_free_bytes = 1 << 40
         self.writable = True
+        self.has_ample_room = True
         self.is_congested = False
         self.spare_bytes = 0
         self.must_stop = False

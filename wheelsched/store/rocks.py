@@ -455,6 +455,10 @@ class RocksStore(WriteBufferedStore):
         return self._disk.writable
 
     @property
+    def has_ample_room(self) -> bool:
+        return self._disk.has_ample_room
+
+    @property
     def spare_bytes(self) -> int:
         return self._disk.spare_bytes
 

@@ -261,13 +261,31 @@ async def test_a_receiver_that_is_down_for_ten_minutes_gets_the_same_batches_and
     assert (sink["lag_s"], sink["last_error"], sink["missed_until"]) == (0, None, None)
 
 
-async def test_a_sink_that_was_down_too_long_says_so_and_goes_on_at_once_when_it_is_mended() -> None:
+async def test_a_sink_gets_every_event_after_a_weekend_and_they_are_deleted_afterwards() -> None:
+    receiver = Receiver(lambda sent: "" if "healthy" in sent.target.url else "http-status: the server returned 503")
+    async with alone(receiver) as node:
+        await call(node, "PUT", "/v1/sinks/s", SINK)
+        for _ in range(3):
+            await create(node, 10)
+            await node.time_travel.advance(node.clock.wall_ms() + 20 * 3_600_000)
+        (listed, *_) = (await call(node, "GET", "/v1/events"))["events"]
+        await call(node, "PUT", "/v1/sinks/s", {"url": "https://example.org/healthy"})
+        await asyncio.sleep(5)
+        assert (len(receiver.events), (await call(node, "GET", "/v1/sinks/s"))["missed_until"]) == (30, None)
+        assert {event["feedid"] for event in receiver.events} == {listed["feedid"], (await node.feed.identity()).hex()}
+        await node.time_travel.advance(node.clock.wall_ms() + 61_000)
+        assert len((await call(node, "GET", "/v1/events"))["events"]) == 10
+
+
+@pytest.mark.parametrize(("days", "has_ample_room"), [(30, True), (1, False)])
+async def test_a_sink_that_was_down_too_long_says_so_and_goes_on_at_once_when_it_is_mended(days: int, has_ample_room: bool) -> None:
     receiver = Receiver(lambda sent: "" if "mended" in sent.target.url else "dns: no such name")
     async with alone(receiver) as node:
         await call(node, "PUT", "/v1/sinks/s", SINK)
-        lost = await call(node, "POST", "/v1/jobs", {"queue": "mail", "delay_s": 1e6})
+        lost = await call(node, "POST", "/v1/jobs", {"queue": "mail", "delay_s": 1e7})
         await asyncio.sleep(100)
-        await node.time_travel.advance(node.clock.wall_ms() + 86_460_000)
+        node.store.has_ample_room = has_ample_room
+        await node.time_travel.advance(node.clock.wall_ms() + days * 86_400_000 + 60_000)
         await create(node, 20)
         await call(node, "PUT", "/v1/sinks/s", {"url": "https://example.org/mended"})
         await asyncio.sleep(2)

@@ -101,18 +101,15 @@ async def test_nothing_is_purged_while_the_store_is_down_and_all_a_minute_after(
     assert (there(node), await here(node), node.node.archive.lag_s) == (ids, [], 0)
 
 
-async def test_a_low_disk_does_not_wait_for_a_store_that_is_down(node: DirectNode, tmp_path: Path) -> None:
-    await finish(node, 20)
-    await node.advance(s=2 * DAY_S)
-    younger = await finish(node, 5)
+async def test_a_low_disk_drops_no_job_while_the_store_is_down(node: DirectNode, tmp_path: Path) -> None:
+    ids = await finish(node, 20)
     with out_of_reach(tmp_path):
-        await node.advance(s=29 * DAY_S)
+        await node.advance(s=31 * DAY_S)
         node.store.writable = False
         await node.advance(s=60)
-        assert await here(node) == younger
-    await node.advance(s=2 * DAY_S)
-    assert there(node) == younger
-    assert node.node.archive is not None and node.node.archive.dropped_count == 20
+        assert await here(node) == ids
+    await node.advance(s=60)
+    assert (there(node), await here(node)) == (ids, [])
 
 
 @pytest.mark.slow

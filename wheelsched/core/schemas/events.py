@@ -63,6 +63,7 @@ class CloudEvent(ResponseModel, kw_only=True):
     type: str
     subject: str
     time: Instant
+    feedid: Annotated[str, Meta(description="Changes when the cluster is restored, which takes job versions back.")]
     data: _EventData
 
 

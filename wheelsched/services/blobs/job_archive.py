@@ -68,7 +68,6 @@ class ArchivingPurger(JobPurger):
     ) -> None:
         super().__init__(queues, store, replicas, clock, expiry, led=led, interval_s=EVERY_S)
         self.line_of = line_of
-        self.dropped_count = 0
         self._objects = ObjectStore(settings.archive.url, "archive.url")
         self._node_id = settings.node.id
         self._rng = rng
@@ -78,7 +77,6 @@ class ArchivingPurger(JobPurger):
         self._collected: set[bytes] = set()
         self._over_since_ms = 0  # when the longest-waiting job's retention expired
         self._is_failing = False
-        self._is_dropping = False
         self._is_unfinished = False
 
     @property
@@ -96,7 +94,7 @@ class ArchivingPurger(JobPurger):
             self._forget_looks()
         if not self._is_failing:
             self._over_since_ms = now_ms
-        self._is_dropping, self._is_unfinished, dropped_before = False, False, self.dropped_count
+        self._is_unfinished = False
         count, is_done = 0, False
         try:
             with LogAndSuppressErrors("archive sweep"), suppress(Unavailable):
@@ -107,12 +105,6 @@ class ArchivingPurger(JobPurger):
             self._is_failing = not is_done
             self._is_unfinished |= not is_done
             self._clear()
-        if dropped := self.dropped_count - dropped_before:
-            log.error(
-                "archive_dropped",
-                jobs=dropped,
-                remedy="the disk is low and archive.url is unreachable; free disk space or restore access to the archive",
-            )
         return count
 
     async def _remove(self, group: int, command: PurgeFinishedJobs, over: Sequence[JobState]) -> int:
@@ -146,24 +138,11 @@ class ArchivingPurger(JobPurger):
         self._over_since_ms = min(self._over_since_ms, max(state.finished_at_ms + retention_ms, kept_until_ms(state)))
 
     async def _write_and_purge(self) -> None:
-        """Write the buffered jobs to the archive, then purge them.
-
-        If the object store is unreachable, raise `Unavailable` and keep the jobs. The exception is when the local disk is also nearly full:
-        the jobs are then purged without being archived.
-        """
-        if not self._is_dropping or self._store.writable:
-            try:
-                await self._write()
-                self._is_dropping = False
-            except Unavailable:
-                self._is_failing = True
-                if self._store.writable:
-                    raise
-                self._is_dropping = True
+        """Write the buffered jobs to the archive, then purge them. If the store is unreachable, raise `Unavailable` and keep them."""
+        await self._write()
         for (group, command), jobs in self._purges.items():
             count = await self._propose(group, replace(command, only=tuple(jobs)))
             self._is_unfinished |= count < len(jobs)
-            self.dropped_count += count if self._is_dropping else 0
         self._clear()
 
     async def _write(self) -> None:

@@ -90,7 +90,7 @@ def events_in(row: EventFeedRow, group: int, end: Position, after: Position, wan
             yield FeedEvent(at_ms, group, first + index, kind, state.queue, state, record)
 
 
-def render(event: FeedEvent, cluster: str, *, with_error: bool = True) -> bytes:
+def render(event: FeedEvent, cluster: str, feed_id: bytes, *, with_error: bool = True) -> bytes:
     """Return an event as CloudEvents JSON. If `with_error` is False, error texts are omitted."""
     data: JobEventData | TroubleEventData
     if event.trouble is not None:
@@ -100,7 +100,9 @@ def render(event: FeedEvent, cluster: str, *, with_error: bool = True) -> bytes:
         data = _job_data(event, with_error=with_error)
         kind, subject = f"dev.wheelsched.job.{event.type}", data.job_id
     source, time = f"urn:wheelsched:{cluster}", format_instant(event.at_ms)
-    return encode(CloudEvent(specversion="1.0", id=event.id, source=source, type=kind, subject=subject, time=time, data=data))
+    return encode(
+        CloudEvent(specversion="1.0", id=event.id, source=source, type=kind, subject=subject, time=time, feedid=feed_id.hex(), data=data)
+    )
 
 
 def _job_data(event: FeedEvent, *, with_error: bool) -> JobEventData:

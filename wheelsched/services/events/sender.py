@@ -44,7 +44,7 @@ _DOWN_AFTER_S: Final = 60.0  # a sink counts as down after this long without a s
 _BATCH_BYTES: Final = 1024 * 1024
 # After a 413 a sink's batches stay smaller for this long. Then a full one is tried again, in case the receiver's limit has been raised.
 _SMALLER_FOR_S: Final = 600.0
-# A longer Retry-After is cut to this, because events expire while they wait.
+# A longer Retry-After is cut to this, so that a mistaken one does not stop the sink for days.
 _RETRY_AFTER_S_MAX: Final = 3_600.0
 _MEDIA_TYPE: Final = "application/cloudevents-batch+json"
 
@@ -183,14 +183,19 @@ class SinkSender:
         That is the case if this batch was full, or if the sink rejected it as too large. Any other failure is recorded in `stream.error`.
         """
         sink = stream.sink
+        try:
+            feed_id = await self._feed.identity()
+        except WheelschedError as refusal:
+            stream.error = f"{refusal.code}: {refusal.detail}"
+            return False
         if sink.row.wanted != EventFilter() and not stream.error:
             # A sink with a filter skips most events, so look for a match before taking a slot.
-            first = await self._read(stream, 1)
+            first = await self._read(stream, feed_id, 1)
             if not first.events:
                 self._move(stream, first.end, has_sent=False)
                 return False
         async with self._slot(sink):
-            batch = await self._read(stream, stream.failed_count or sink.row.batch_max)
+            batch = await self._read(stream, feed_id, stream.failed_count or sink.row.batch_max)
             error = await self._post(sink, batch) if batch.events else ""
         if error is None:
             stream.error, stream.failed_count = "", 0
@@ -226,7 +231,7 @@ class SinkSender:
         finally:
             self._targets.release_slot(target)
 
-    async def _read(self, stream: SinkGroupDeliveryState, count: int) -> _EventBatch:
+    async def _read(self, stream: SinkGroupDeliveryState, feed_id: bytes, count: int) -> _EventBatch:
         sink, group = stream.sink, stream.group
         batch, size = _EventBatch(stream.progress.position), 1
         bytes_max = sink.smaller_bytes if asyncio.get_running_loop().time() < sink.smaller_until_s else _BATCH_BYTES
@@ -240,7 +245,7 @@ class SinkSender:
             if found.events and not batch.events:
                 self._move(stream, found.events[0].position_before, has_sent=False)
             for event in found.events:
-                rendered = render(event, self._cluster)
+                rendered = render(event, self._cluster, feed_id)
                 size += len(rendered) + 1
                 if size > bytes_max and batch.events:
                     batch.end, batch.is_full = event.position_before, True

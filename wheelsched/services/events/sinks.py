@@ -95,6 +95,14 @@ class SinkService:
             tenant for tenant, sinks in self._sinks.items() if any(kind in (sink.row.wanted.types or (kind,)) for sink in sinks.values())
         ]
 
+    def oldest_needed_ms(self, tenant: str, group: int) -> int | None:
+        """Return the time of the oldest event in a group that one of a tenant's sinks has not processed, or None if there is none.
+
+        Only saved progress counts, because the group's next leader continues from there.
+        """
+        positions = [self._saved_progress(sink, group).position for sink in self._sinks.get(tenant, {}).values()]
+        return next((row[0] for row in self._feed.rows(group, tenant, min(positions))), None) if positions else None
+
     def samples(self) -> Samples:
         sinks = [sink for of_tenant in self._sinks.values() for sink in of_tenant.values()]
         yield "sinks_failing", (), sum(any(stream.error for stream in sink.streams.values()) for sink in sinks)
@@ -215,12 +223,15 @@ class SinkService:
 
     def _stream(self, sink: EventSinkSenderState, group: int) -> SinkGroupDeliveryState:
         if group not in sink.streams:
-            start = SinkCursorRow(sink.row.starts[group])
-            row = self._store.get(keys.META, key_of(group, PROGRESS, sink.tenant, sink.name))
-            saved = start if row is None else events.decode_progress(row)
-            # Progress before the sink's start position belongs to an earlier sink with the same name.
-            sink.streams[group] = SinkGroupDeliveryState(sink, group, saved if saved.position > start.position else start)
+            sink.streams[group] = SinkGroupDeliveryState(sink, group, self._saved_progress(sink, group))
         return sink.streams[group]
+
+    def _saved_progress(self, sink: EventSinkSenderState, group: int) -> SinkCursorRow:
+        start = SinkCursorRow(sink.row.starts[group])
+        row = self._store.get(keys.META, key_of(group, PROGRESS, sink.tenant, sink.name))
+        saved = start if row is None else events.decode_progress(row)
+        # Progress before the sink's start position belongs to an earlier sink with the same name.
+        return saved if saved.position > start.position else start
 
     @staticmethod
     def _close(stream: SinkGroupDeliveryState) -> None:

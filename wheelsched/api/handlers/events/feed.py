@@ -71,7 +71,8 @@ async def _page(node: Node, request: Request, positions: dict[int, Position], wa
         node.access.check_valid(request.caller, request.tenant)
         positions.update(found.reached)
         shows_error = redaction.error_visibility(node, request)
-        events += [render(event, node.settings.cluster.name, with_error=shows_error(event)) for event in found.events]
+        feed_id = await node.feed.identity()
+        events += [render(event, node.settings.cluster.name, feed_id, with_error=shows_error(event)) for event in found.events]
         if len(events) == limit or not found.has_more:
             return events, False
     return events, True
