@@ -127,7 +127,7 @@ executor:
   secrets_dir: ""
 
 feed:
-  # Seconds that events are kept for feed consumers and sinks. (3,600 to 604,800)
+  # Seconds that events are kept for readers of the feed. (3,600 to 604,800)
   keep_s: 86400
 
 store:

@@ -18,7 +18,6 @@ from wheelsched.api import openapi
 from wheelsched.core import limits
 from wheelsched.core.errors import BY_CODE
 from wheelsched.core.schemas.attempts import CLAIM_QUEUES_MAX
-from wheelsched.model.rows import JobSpec
 
 Schema = dict[str, Any]
 
@@ -133,7 +132,6 @@ def _errors() -> Iterator[str]:
 
 def _limits() -> Iterator[str]:
     values = {name: getattr(limits, name) for name in LIMITS} | {"CLAIM_QUEUES_MAX": CLAIM_QUEUES_MAX}
-    values["MAX_BACKOFF_S_DEFAULT"] = JobSpec().max_backoff_ms // 1000
     yield "\n".join(f"export const {name} = {json.dumps(value)};" for name, value in sorted(values.items()))
 
 

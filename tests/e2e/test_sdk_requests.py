@@ -181,7 +181,7 @@ def test_typescript_names_runs_and_tasks_and_shows_a_schedules_warning(in_node):
           const { jobId } = (await jobs.get(flow)).tasks.first;
           return jobId ? jobs.get(jobId) : taskOf(flow);
         }
-        const definition = { cron: "*/90 * * * *", jobTemplate: { queue: "q", name: "digest", labels: { team: "a" } } };
+        const definition = { cron: "5 9 1-7 * MON", jobTemplate: { queue: "q", name: "digest", labels: { team: "a" } } };
         await schedules.preview(definition);
         await schedules.put("s", definition);
         const found = [await schedules.run("s"), await taskOf(await jobs.create("q", 1, { tasks }))];
@@ -190,7 +190,7 @@ def test_typescript_names_runs_and_tasks_and_shows_a_schedules_warning(in_node):
     """)
     assert labels == [{"team": "a", "task": "digest"}, {"task": "charge"}, {"task": "charge"}]
     (warning,) = warnings
-    assert warning.startswith("schedule s: minute */90 matches once every hour") and "use everyS for" in warning
+    assert warning.startswith("schedule s: it runs when either day of month 1-7")
 
 
 def test_typescript_spells_only_the_advice_on_unknown_fields_in_camel_case(in_node):

@@ -365,7 +365,7 @@ def preview_here(spec: Mapping[str, Any], *, name: str | None, after: str | None
     from wheelsched.core.instants import format_instant
     from wheelsched.cron import ScheduleTiming, ZoneData, parse, warnings
     from wheelsched.cron.holidays import parse_day
-    from wheelsched.cron.schedule_warnings import default_anchor_warnings
+    from wheelsched.cron.timing import default_anchor_ms
 
     if spec.get("cron") is not None and spec.get("every_s") is not None:
         raise click.UsageError("give --every or a cron expression, not both")
@@ -379,11 +379,10 @@ def preview_here(spec: Mapping[str, Any], *, name: str | None, after: str | None
     if spec.get("cron") is None:
         if not EVERY_S_MIN <= spec["every_s"] <= DELAY_S_MAX:
             raise click.UsageError(f"--every {spec['every_s']:.12g} s is out of range; use {EVERY_S_MIN} to {DELAY_S_MAX:,} s")
-        anchor_ms = instants["anchor_at"] if instants["anchor_at"] >= 0 else now_ms
+        anchor_ms = instants["anchor_at"] if instants["anchor_at"] >= 0 else default_anchor_ms(instants["start_at"], now_ms)
         timing = ScheduleTiming.of_interval(round(spec["every_s"] * 1000), anchor_ms, *bounds)
         runs = timing.skipping(skip_days).upcoming(after_ms, count)
-        advice = default_anchor_warnings(timing.every_ms, anchor_ms, instants["start_at"]) if instants["anchor_at"] < 0 else ()
-        return {"next_runs": [format_instant(at_ms) for at_ms in runs], "next_runs_local": [], "warnings": list(advice)}
+        return {"next_runs": [format_instant(at_ms) for at_ms in runs], "next_runs_local": [], "warnings": []}
     expression = parse(spec["cron"], name=name)
     zone = ZoneData.of_package().zone(spec.get("time_zone") or "UTC")
     runs = ScheduleTiming.of_cron(expression, zone, *bounds).skipping(skip_days).upcoming(after_ms, count)

@@ -17,11 +17,9 @@ def warn_of_unsendable(work: Mapping[str, Any]) -> None:
     if isinstance(tasks := work.get("tasks"), Mapping):
         for task in tasks.values():
             if isinstance(task, Mapping):
-                warn_of_unsendable({"payload": work.get("payload"), "payload_ref": work.get("payload_ref"), **task})
+                warn_of_unsendable(task)
     if not isinstance(target := work.get("target"), Mapping):
         return
-    if (method := target.get("method")) in ("GET", "DELETE") and (work.get("payload") is not None or work.get("payload_ref")):
-        _warn_once(f"a {method} callback has no body, so its payload will not be sent; put the data in the URL, or use POST, PUT or PATCH")
     headers = target.get("headers")
     has_secret = isinstance(headers, Mapping) and any(isinstance(value, Mapping) for value in headers.values())
     if has_secret and str(target.get("url")).lower().startswith("http://"):

@@ -169,7 +169,7 @@ class NewJob(_TimedWork, frozen=True):
         if (work := _work_values(self)) != _NO_WORK:
             options = {name: value for name, value in zip(WORK, work, strict=True) if value is not None}
             if self.target is not None or self.tasks is not None:
-                warn_of_unsendable(options | {"payload": self.payload})
+                warn_of_unsendable(options)
             members |= work_of(options)
         return members
 

@@ -159,7 +159,7 @@ class NewSchedule(_RecurringWork, frozen=True):
         own = _own(given(**{name: getattr(self, name) for name in _OWN}))
         missed = given(policy=self.missed_runs, starting_deadline_s=self.starting_deadline_s)
         run = self._run()
-        warn_of_unsendable({name: getattr(run, name) for name in (*WORK, "payload")})
+        warn_of_unsendable({name: getattr(run, name) for name in WORK})
         template = {"queue": run.queue, **work_of({name: getattr(run, name) for name in WORK}), **payload_of(run.payload)}
         return {"name": self.name, **own, **({"missed_runs": missed} if missed else {}), "job_template": _raw(template)}
 
@@ -233,9 +233,8 @@ class _Current(msgspec.Struct):
             if "payload" in named:
                 fresh["payload"] = encode_payload(named["payload"])
             body["job_template"] = _raw({**kept, **fresh})
-            described = {name: value for name, value in kept.items() if name in ("payload", "payload_ref") and bytes(value) != b"null"}
             target = {"target": decoded(bytes(kept["target"]), dict[str, Any])} if "target" in kept else {}
-            warn_of_unsendable({**described, **target, **named})
+            warn_of_unsendable({**target, **named})
         return body
 
 

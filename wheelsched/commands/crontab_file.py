@@ -20,6 +20,7 @@ from wheelsched.core.text_files import MIB, TextFileReadError, read_text
 from wheelsched.cron import ZoneData
 from wheelsched.cron.importers import ImportPlan, ImportProblem, ImportSettings, ScheduleToImport, read_crontab
 from wheelsched.cron.importers.crontab import read_variable
+from wheelsched.cron.long_steps import without_long_steps
 from wheelsched.worker.attempt.retry_rules import SERVER_POLICY
 from wheelsched.worker.options import UsageError
 from wheelsched.worker.tasks.schedules import DEFINITION_LABEL, _marked
@@ -140,7 +141,7 @@ class CrontabFile:
             planned.name,
             self.queue,
             planned.job_template["payload"],
-            cron=planned.cron,
+            cron=planned.cron and without_long_steps(planned.cron),
             time_zone=None if planned.cron is None else planned.time_zone,
             every_s=planned.every_s,
             jitter_s=planned.jitter_s,

@@ -10,21 +10,17 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from wheelsched.core.instants import format_instant
 from wheelsched.cron.calendar import text_of
 from wheelsched.cron.expression import CronExpression, DstPolicy
-from wheelsched.cron.fields import FIELDS
 from wheelsched.cron.fire_times import next_after
 from wheelsched.cron.local_time_matching import next_reading
+from wheelsched.cron.long_steps import long_step_faults
 from wheelsched.cron.zones import TimeZoneOffsets, UtcOffsetTransition
 
-# How far a default anchor, which is the time of a request, may be from the sender's idea of now, or from the time of the write.
-ANCHOR_SLACK_MS: Final = 5_000
 AHEAD_MS: Final = 366 * 86_400_000
 _HOURS_ALL: Final = (1 << 24) - 1
 # These look like the everyday names of zones with DST, but are fixed offsets.
 _FIXED_ZONES: Final = {"EST": "America/New_York", "MST": "America/Denver"}
-_CYCLES: Final = ("hour", "day", "month", "year", "week")
 
 
 def warnings(expression: CronExpression, zone: TimeZoneOffsets, now_ms: int) -> tuple[str, ...]:
@@ -38,22 +34,12 @@ def warnings(expression: CronExpression, zone: TimeZoneOffsets, now_ms: int) -> 
         found.append(f"it never runs: DST in {zone.name} skips every matching time (it would run without * in the minute and hour)")
     if expression.minutes == 1 and not expression.hashed_minute:
         found.append("most schedules run at minute 0; if any minute will do, use H to spread the load")
-    found.extend(_on_steps(expression))
+    found.extend(long_step_faults(expression))
     found.extend(_on_days(expression))
     found.extend(_on_zone(zone.name))
     for transition in zone.transitions(now_ms + 1, now_ms + AHEAD_MS + 1):
         found.extend(_on_change(expression, zone, transition))
     return tuple(found)
-
-
-def default_anchor_warnings(every_ms: int, anchor_ms: int, start_ms: int) -> tuple[str, ...]:
-    """Return a warning if an interval that was given no anchor would run at other times when counted from its start, which may be -1."""
-    if start_ms == -1 or (start_ms - anchor_ms) % every_ms == 0 or 0 <= anchor_ms - start_ms <= ANCHOR_SLACK_MS:
-        return ()
-    return (
-        f"every_s counts from {format_instant(anchor_ms)}, when it was set, and not from start_at; "
-        "to count from start_at, give anchor_at the same value",
-    )
 
 
 def _on_days(expression: CronExpression) -> Iterator[str]:
@@ -63,16 +49,6 @@ def _on_days(expression: CronExpression) -> Iterator[str]:
             f"it runs when either day of month {days} or day of week {weekdays} matches, not only when both do; "
             "for a day such as the first Monday, write MON#1 and leave * as the day of month"
         )
-
-
-def _on_steps(expression: CronExpression) -> Iterator[str]:
-    for field, cycle, text in zip(FIELDS, _CYCLES, expression.resolved.split(), strict=True):
-        found = re.fullmatch(r"[^,]*/([0-9]+)", text)
-        if found and int(found[1]) > field.star_high - field.low + 1:
-            yield (
-                f"{field.name} {text} matches once every {cycle}, because a step starts over each {cycle}; "
-                "use every_s for a longer interval"
-            )
 
 
 def _on_zone(name: str) -> Iterator[str]:

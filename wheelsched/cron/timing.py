@@ -176,3 +176,8 @@ class ScheduleTiming:
 
     def _at_most_end(self, at_ms: int) -> int:
         return at_ms if self.end_at_ms < 0 else min(at_ms, self.end_at_ms)
+
+
+def default_anchor_ms(start_ms: int, now_ms: int) -> int:
+    """Return the time from which a new interval without an anchor counts. `start_ms` is -1 if the schedule has no start."""
+    return now_ms if start_ms < 0 else start_ms

@@ -266,7 +266,7 @@ class NodeComponents:
         self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
         self.broadcasts = BroadcastService(leaders, clock, rng)
         alerts = QueueProblemMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
-        feed_retention = EventFeedMaintenance(store, dispatcher, leaders, self.feed, self.sinks, alerts, clock, keep_s=settings.feed.keep_s)
+        feed_retention = EventFeedMaintenance(store, dispatcher, leaders, self.sinks, alerts, clock, keep_s=settings.feed.keep_s)
 
         self.continuous_backups = ContinuousBackupService(
             settings,

@@ -3,9 +3,7 @@
 import { warnOnce } from "./warnings.js";
 
 interface Work {
-  payload?: unknown;
-  payloadRef?: unknown;
-  target?: { url?: unknown; method?: unknown; headers?: object };
+  target?: { url?: unknown; headers?: object };
   jobTemplate?: Work;
   tasks?: Record<string, Work>;
 }
@@ -14,14 +12,9 @@ interface Work {
 export function warnOfUnsendable(work: Work | undefined): void {
   if (!work) return;
   warnOfUnsendable(work.jobTemplate);
-  for (const task of work.tasks ? Object.values(work.tasks) : []) {
-    warnOfUnsendable({ payload: work.payload, payloadRef: work.payloadRef, ...task });
-  }
+  for (const task of work.tasks ? Object.values(work.tasks) : []) warnOfUnsendable(task);
   if (!work.target) return;
-  const { url, method, headers } = work.target;
-  if ((method === "GET" || method === "DELETE") && (work.payload ?? work.payloadRef ?? null) !== null) {
-    warnOnce(`a ${method} callback has no body, so its payload will not be sent; put the data in the URL, or use POST, PUT or PATCH`);
-  }
+  const { url, headers } = work.target;
   if (headers && /^http:/i.test(String(url)) && Object.values(headers).some((value) => typeof value === "object")) {
     warnOnce("a secret header is sent only over https, so every attempt to call this http URL will fail; use an https URL");
   }

@@ -18,7 +18,6 @@ import { parse } from "./json.js";
 import { KeyOrder, type KeyPlace } from "./key-order.js";
 import { performance } from "./real-time.js";
 import { storedResult } from "./results.js";
-import { warnOfCappedBackoff } from "./retry-warnings.js";
 import { SiblingReads } from "./sibling-reads.js";
 import { atVersion, type CallOptions, checkKey, checkRange, segment, type Transport } from "./transport.js";
 
@@ -112,7 +111,6 @@ export class Jobs<Payloads = AnyPayloads> {
     if (typeof queue !== "string") throw new TypeError(`queue must be a string, not ${typeof queue}`);
     if (idempotencyKey !== undefined) checkKey(idempotencyKey);
     const fields = withNameLabels(name === undefined ? options : { ...options, name });
-    warnOfCappedBackoff(fields);
     const { codec } = this.#transport;
     // The response to a batch omits the tasks of a flow, and quotes around a key count in a batch but not in a header.
     const isAlone = fields.tasks !== undefined || idempotencyKey?.startsWith('"');
@@ -263,7 +261,6 @@ export class Jobs<Payloads = AnyPayloads> {
   async update(job: JobRef, changes: api.JobPatch, options: { ifVersion?: number } = {}): Promise<Job> {
     const body = await encodeWithBlobs(this.#transport, await sealNewPayload(this.#transport, pathOf(job), changes));
     const updated = await this.#transport.json<Job>("PATCH", pathOf(job), { body, ...atVersion(options.ifVersion) });
-    if (changes.retry?.initialBackoffS !== undefined) warnOfCappedBackoff({ retry: updated.retry });
     warnIfUntyped(updated, changes.payload);
     return updated;
   }

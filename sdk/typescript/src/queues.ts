@@ -4,7 +4,6 @@ import { encode } from "./codec.js";
 import { NotFoundError } from "./generated/errors.js";
 import type * as api from "./generated/models.js";
 import type { PageOptions } from "./jobs.js";
-import { warnOfCappedBackoff } from "./retry-warnings.js";
 import { segment, type Transport } from "./transport.js";
 
 export class Queues {
@@ -25,7 +24,6 @@ export class Queues {
 
   /** Replaces all settings of a queue. Omitted settings return to their defaults, so use `set` to change only some. */
   async put(queue: string, settings: api.QueuePut): Promise<api.Queue> {
-    warnOfCappedBackoff(settings);
     return this.#transport.json("PUT", pathOf(queue), { body: encode(settings) });
   }
 

@@ -8,7 +8,6 @@ import type * as api from "./generated/models.js";
 import { withNameLabels } from "./job-names.js";
 import type { Job, JobTemplate } from "./job-types.js";
 import type { PageOptions } from "./jobs.js";
-import { warnOfCappedBackoff } from "./retry-warnings.js";
 import { showWarnings } from "./schedule-warnings.js";
 import { atVersion, segment, type Transport } from "./transport.js";
 
@@ -29,14 +28,12 @@ export class Schedules {
 
   /** Creates or replaces a schedule. An unchanged definition has no effect, so this is safe to call at every start. */
   async put(name: string, definition: ScheduleDefinition, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
-    warnOfCappedBackoff(definition);
     const body = await encodeWithBlobs(this.#transport, await sealSchedule(this.#transport, pathOf(name), withRunName(definition)));
     return showWarnings(await this.#transport.json("PUT", pathOf(name), { body, ...atVersion(options.ifVersion) }));
   }
 
   /** Replaces only the given fields. `null` resets a field to its default. */
   async update(name: string, changes: ScheduleChanges, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
-    warnOfCappedBackoff(changes);
     const body = await encodeWithBlobs(this.#transport, sealWork(this.#transport.codec, withRunName(changes)));
     return showWarnings(await this.#transport.json("PATCH", pathOf(name), { body, ...atVersion(options.ifVersion) }));
   }

@@ -295,7 +295,7 @@ test("a callback that cannot be sent as written causes one warning", async (t) =
     await client.jobs.create("q", payload, { target: { type: "http", url: "http://a.example/", method: "DELETE", headers } });
   }
   const messages = warn.mock.calls.map((call) => String(call.arguments[0]).split(",")[0]);
-  assert.deepEqual(messages, ["a DELETE callback has no body", "a secret header is sent only over https"]);
+  assert.deepEqual(messages, ["a secret header is sent only over https"]);
 });
 
 test("a queue's rewrites keep the names of their headers", async (t) => {

@@ -43,31 +43,6 @@ test("byName warns of an instance whose handlers are methods", (t) => {
   assert.match(take(), /^byName was given no handlers/);
 });
 
-const retry = { initialBackoffS: 3600 };
-const CAPPED: Record<string, (client: Client) => Promise<unknown>> = {
-  "a job": (client) => client.jobs.create("q", 1, { retry }),
-  "a lower cap": (client) => client.jobs.create("q", 1, { retry: { initialBackoffS: 20, maxBackoffS: 10 } }),
-  "a flow's task": (client) => client.jobs.create("q", 1, { tasks: { a: { retry } } }),
-  "a changed job": (client) => client.jobs.update("job", { retry }),
-  "a schedule": (client) => client.schedules.put("s", { jobTemplate: { queue: "q", retry } }),
-  "a changed schedule": (client) => client.schedules.update("s", { jobTemplate: { queue: "q", retry } }),
-  "a queue": (client) => client.queues.set("q", { retry }),
-};
-for (const [where, call] of Object.entries(CAPPED)) {
-  test(`a first backoff above its cap gets a warning for ${where}`, async (t) => {
-    const take = watchWarnings(t);
-    const { url } = await fakeNode(t, ({ method }) => ({
-      body: method === "PATCH" ? { retry: { initial_backoff_s: 3600, max_backoff_s: 600 } } : {},
-    }));
-    for (const path of Object.keys(require.cache)) delete require.cache[path]; // A new copy has shown no warning yet.
-    const client: Client = new (require("wheelsched").Client)({ urls: url });
-    await client.jobs.create("q", 1, { retry: { ...retry, maxBackoffS: 3600 } });
-    assert.equal(take(), "");
-    await call(client);
-    assert.match(take(), /^retry.initialBackoffS is above retry.maxBackoffS.* 600 by default; raise that too$/);
-  });
-}
-
 test("each kind of schedule warning is shown once, up to 64 kinds", async (t) => {
   const take = watchWarnings(t);
   let warnings: string[] = [];

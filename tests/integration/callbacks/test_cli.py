@@ -71,7 +71,7 @@ def test_queues_set_takes_retry_on(call: Call, fake: ScriptedNode) -> None:
 
 
 UNSENDABLE = TARGET | {"url": "http://a.example/", "method": "DELETE"}
-BOTH = ["a DELETE callback has no body", "a secret header is sent only over https"]
+WARNED = ["a secret header is sent only over https"]
 
 
 @pytest.mark.parametrize(
@@ -88,20 +88,20 @@ def test_the_sdk_warns_once_of_a_request_that_cannot_be_sent_as_written(new, war
     NewJob("q", target=TARGET | {"method": "DELETE"}).body()
     assert warnings() == []
     assert new.body() == new.body()
-    assert warnings() == BOTH
+    assert warnings() == WARNED
 
 
 def test_jobs_from_a_file_cause_the_same_warnings(call: Call, fake: ScriptedNode, warnings, tmp_path) -> None:
     fake.answers["POST", "/v1/jobs:batch"] = (200, {"results": [{"status": 201, "job": JOB}]})
     (path := tmp_path / "jobs.jsonl").write_text(json.dumps({"queue": "q", "payload": 1, "target": UNSENDABLE}))
     assert call("jobs", "create", "--from", str(path), "--url", fake.url)[0] == 0
-    assert warnings() == BOTH
+    assert warnings() == WARNED
 
 
 def test_a_sink_with_a_secret_header_on_http_causes_a_warning(call: Call, fake: ScriptedNode, warnings) -> None:
     fake.answers["PUT", "/v1/sinks/k"] = (400, {"code": "invalid-request", "detail": "rejected"})
     call("sinks", "put", "k", "http://a.example/", "--secret-header", "A=token", "--url", fake.url)
-    assert warnings() == BOTH[1:]
+    assert warnings() == WARNED
 
 
 def test_queues_set_takes_rewrites_as_json(call: Call, fake: ScriptedNode) -> None:

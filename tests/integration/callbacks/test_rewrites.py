@@ -9,7 +9,6 @@ import pytest
 from tests.harness.callers import open_callers
 from tests.harness.calling import DOWN, open_calling
 from tests.harness.http import call, open_api
-from tests.harness.node import open_test_node
 from tests.harness.serving import serving
 from tests.integration.callbacks.test_api import create, executor
 from wheelsched.api.executor_api import ExecutorRequestHandler
@@ -30,6 +29,10 @@ RULE = {"from": "https://api.example.com", "to": "https://new.example/v2"}
         ("https://a/v1/", "https://b/", "https://a/v1/x", "https://b/x"),
         ("https://a/", "https://b/v2", "https://a", "https://b/v2"),
         ("https://a/paid", "https://a/paid/", "https://a/paid", "https://a/paid/"),
+        ("https://a/hooks", "https://a/hooks/v2", "https://a/hooks/v2/paid", "https://a/hooks/v2/paid"),
+        ("https://a/hooks", "https://a/hooks/v2", "https://a/hooks/v20", "https://a/hooks/v2/v20"),
+        ("https://a/hooks", "https://b/hooks/v2", "https://a/hooks/v2", "https://b/hooks/v2/v2"),
+        ("https://a/hooks/v2", "https://a/hooks", "https://a/hooks/v2/paid", "https://a/hooks/paid"),
         *(
             ("https://a/v1", "https://b", url, url)
             for url in ("https://a/v10", "https://a/V1", "https://a:8/v1", "http://a/v1", "https://a.c/v1", "https://a?/v1")
@@ -43,21 +46,6 @@ def test_a_rule_matches_an_origin_and_whole_path_segments(old, new, url, expecte
 def test_only_the_first_matching_rule_is_applied():
     rules = tuple((f"http://{old}", f"http://{new}", ()) for old, new in ("xy", "ab", "bc", "ad"))
     assert rewrite_target(StoredCallbackTarget("http://a/"), rules).url == "http://b/"
-
-
-async def test_a_rule_that_would_rewrite_its_own_destination_gets_a_warning():
-    old, new = "https://a/hooks", "https://A:443/hooks/v2"
-    async with open_test_node() as node:
-        for rules, is_warned in (
-            ([(old, new)], True),
-            ([(old, new), (new, new)], True),
-            ([(new, new), (old, new)], False),
-            ([(old, f"{old}/")], False),
-            ([(old, f"{old}2")], False),
-            ([(new, old)], False),
-        ):
-            queue = await node.client.queues.set("q", callback_rewrites=[{"from": source, "to": to} for source, to in rules])
-            assert [f"to {new}/v2; put a rule" in warning for warning in queue.warnings or ()] == [True] * is_warned, rules
 
 
 def test_an_error_has_room_for_the_new_origin():

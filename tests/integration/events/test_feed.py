@@ -181,7 +181,7 @@ async def test_a_clock_that_was_far_ahead_does_not_postpone_the_next_trim(caller
     node = callers.node
     await create(callers)
     parts = node.node
-    feed = EventFeedMaintenance(node.store, parts.dispatcher, parts.leaders, parts.feed, parts.sinks, None, parts.clock, keep_s=DAY_S)
+    feed = EventFeedMaintenance(node.store, parts.dispatcher, parts.leaders, parts.sinks, None, parts.clock, keep_s=DAY_S)
     feed._next_cutoff_ms = dict.fromkeys(node.node.dispatcher.led, node.now_ms + 365 * DAY_S * 1_000)
     feed._trim_at_ms, feed._check_at_ms = 0, 1 << 62
     await feed.run_once()
@@ -215,7 +215,9 @@ async def test_a_restore_keeps_events_and_sinks_but_no_cursor(callers: Callers, 
     async with restored_node(tmp_path / "b", now_ms=callers.node.now_ms) as node:
         restored = Callers(node)
         assert (await restored.call("GET", f"/v1/events?cursor={cursor}")).status == 410
-        assert (await read(restored))[0] == events
+        again, _ = await read(restored)
+        assert again[0]["feedid"] != events[0]["feedid"]
+        assert again == [event | {"feedid": again[0]["feedid"]} for event in events]
         await restored.ok("GET", "/v1/sinks/s")
 
 

@@ -96,7 +96,7 @@ CREATES: list[dict[str, Any]] = [
     {"payload": None},
     {"payload": "x"},
     {"retry": {"max_attempts": 1}},
-    {"retry": {"max_attempts": 100, "initial_backoff_s": 0.5, "max_backoff_s": 0}},
+    {"retry": {"max_attempts": 100, "initial_backoff_s": 0, "max_backoff_s": 0.5}},
     {"timeout_s": 0.1},
     {"timeout_s": 604_800},
     {"start_deadline_s": 60},

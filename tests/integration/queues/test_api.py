@@ -290,7 +290,6 @@ async def test_a_prefix_narrows_the_lists_of_names_page_by_page() -> None:
         ({"rate_burst": 5}, "rate_burst has no effect without rate_per_s"),
         ({"private": True}, "private has no effect while auth.mode is none"),
         ({"retry": {"max_attempts": 1, "initial_backoff_s": 5}}, "the backoffs of retry have no effect"),
-        ({"retry": {"initial_backoff_s": 5, "max_backoff_s": 4}}, "retry.initial_backoff_s has no effect"),
     ],
 )
 async def test_a_setting_that_has_no_effect_is_stored_and_reported(settings, warning):

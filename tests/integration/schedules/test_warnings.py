@@ -9,7 +9,6 @@ import pytest
 
 from tests.harness.crontab_machines import CrontabMachine
 from tests.integration.schedules.test_sdk import run, served
-from wheelsched.cli.schedules import preview_here
 from wheelsched.client import Client, NewSchedule, schedule_warnings
 from wheelsched.client.schedule_warnings import KINDS_MAX, kind_of, log_warnings
 from wheelsched.services import schedules as service
@@ -18,10 +17,8 @@ from wheelsched.worker.tasks.schedules import SchedulePolicy, keep_schedules
 
 pytestmark = pytest.mark.slow
 
-STEP, STEP_TEXT = "*/90 * * * *", "minute */90 matches once every hour"
-ANCHOR_TEXT = "not from start_at"
+WARNED_CRON, WARNED_TEXT = "5 9 1-7 * MON", "it runs when either day of month 1-7"
 DAYS_TEXT = "not only when both do"
-FORTNIGHT_S = 14 * 86_400
 MARCH = datetime(2026, 3, 2, 9, tzinfo=UTC)
 
 
@@ -36,46 +33,6 @@ def has(warnings, text):
     return any(text in warning for warning in warnings)
 
 
-@pytest.mark.parametrize(
-    ("options", "is_warned"),
-    [
-        ({"start_at": MARCH}, True),
-        ({"start_at": MARCH - timedelta(days=365)}, True),
-        ({}, False),
-        ({"start_at": MARCH, "anchor_at": MARCH}, False),
-        ({"start_at": MARCH, "anchor_at": "2020-01-01T00:00:00Z"}, False),
-        ({"start_at": MARCH, "anchor_at": "2026-02-01T00:00:00Z"}, False),
-        ({"start_at": "2026-01-19T10:00:00Z"}, False),  # exactly one interval from now
-        ({"start_at": "2026-01-05T09:59:58Z"}, False),  # the caller's idea of now
-        ({"start_at": "2026-01-05T09:59:00Z"}, True),
-    ],
-)
-async def test_an_interval_with_a_start_and_no_anchor_gets_a_warning(options, is_warned):
-    async with served() as (node, client):
-        preview = await client.schedules.preview(every_s=FORTNIGHT_S, **options)
-        stored = await client.schedules.put("s", "q", every_s=FORTNIGHT_S, **options)
-        await node.advance(s=3600)
-        again = await client.schedules.put("s", "q", every_s=FORTNIGHT_S, priority="bulk", **options)
-        assert [has(each.warnings, ANCHOR_TEXT) for each in (preview, stored, again)] == [is_warned] * 3
-
-
-async def test_the_anchor_warning_follows_changes_and_moves_no_run():
-    async with served() as (node, client):
-        await client.schedules.put("s", "q", cron="5 9 * * *", start_at=MARCH)
-        await node.advance(s=86_400)
-        changed = await client.schedules.set("s", every_s=FORTNIGHT_S)
-        assert has(changed.warnings, "counts from 2026-01-06T10:00:00Z")
-        assert changed.next_runs[0] == datetime(2026, 3, 3, 10, tzinfo=UTC)
-        repaired = await client.schedules.set("s", anchor_at=MARCH)
-        assert (repaired.warnings, repaired.next_runs[0]) == ((), MARCH)
-
-
-@pytest.mark.parametrize("anchor", [{}, {"anchor_at": "2020-01-01T00:00:00Z"}])
-def test_a_local_preview_has_the_anchor_warning(anchor):
-    found = preview_here({"every_s": FORTNIGHT_S, "start_at": "2030-01-01T09:00:00Z", **anchor}, name=None, after=None, count=1)
-    assert has(found["warnings"], ANCHOR_TEXT) == (not anchor)
-
-
 async def test_two_restricted_day_fields_get_a_warning():
     either = ["5 9 1-7 * MON", "5 9 L * 5L", "5 9 1-31 * MON", "5 9 H * H"]
     both = ["5 9 * * MON#1", "5 9 1-7 * *", "5 9 */2 * MON", "5 9 1 * */2", "@weekly", "@monthly"]
@@ -85,9 +42,8 @@ async def test_two_restricted_day_fields_get_a_warning():
 
 # Each row has a text that marks one kind of warning, and timetables that get it with different values.
 KINDS = {
-    "starts over": [{"cron": STEP}, {"cron": "5 */30 * * *"}, {"cron": "5 5 * * */8"}],
+    "starts over": [{"cron": "*/90 * * * *"}, {"cron": "5 */30 * * *"}, {"cron": "5 5 * * */8"}],
     DAYS_TEXT: [{"cron": "5 9 1-7 * MON"}, {"cron": "5 9 L * FRI,SAT"}],
-    ANCHOR_TEXT: [{"every_s": 7777, "start_at": MARCH}, {"every_s": FORTNIGHT_S, "start_at": MARCH}],
     "fixed offset": [{"cron": "5 9 * * *", "time_zone": zone} for zone in ("EST", "MST")],
     "is reversed": [{"cron": "5 9 * * *", "time_zone": zone} for zone in ("Etc/GMT+5", "Etc/GMT-11")],
     "never runs": [{"cron": "* 2 * 3 0L", "time_zone": zone} for zone in ("CET", "Poland")],
@@ -119,15 +75,15 @@ def test_the_number_of_remembered_kinds_is_bounded(logged):
 
 
 def spec(**more):
-    return {"cron": STEP, "job_template": {"queue": "q"}, **more}
+    return {"cron": WARNED_CRON, "job_template": {"queue": "q"}, **more}
 
 
 WAYS_TO_STORE = {
-    "create": lambda client, name: client.schedules.create(f"{name}-new", "q", cron=STEP),
-    "put": lambda client, name: client.schedules.put(name, "q", cron=STEP),
-    "put_many": lambda client, name: client.schedules.put_many([NewSchedule(name, "q", cron=STEP)]),
-    "set": lambda client, name: client.schedules.set(name, cron=STEP),
-    "set with a job option": lambda client, name: client.schedules.set(name, cron=STEP, timeout_s=5),
+    "create": lambda client, name: client.schedules.create(f"{name}-new", "q", cron=WARNED_CRON),
+    "put": lambda client, name: client.schedules.put(name, "q", cron=WARNED_CRON),
+    "put_many": lambda client, name: client.schedules.put_many([NewSchedule(name, "q", cron=WARNED_CRON)]),
+    "set": lambda client, name: client.schedules.set(name, cron=WARNED_CRON),
+    "set with a job option": lambda client, name: client.schedules.set(name, cron=WARNED_CRON, timeout_s=5),
 }
 
 
@@ -143,13 +99,15 @@ async def test_every_way_of_storing_logs_a_kind_once(logged, way, is_blocking):
             else:
                 await WAYS_TO_STORE[way](client, name)
     (message,) = logged()
-    assert message.startswith("schedule first") and STEP_TEXT in message
+    assert message.startswith("schedule first") and WARNED_TEXT in message
 
 
 async def test_a_batch_with_a_rejected_schedule_logs_the_warnings_of_the_others(logged):
     async with served() as (_, client):
-        await client.schedules.put_many([NewSchedule("a", "q", cron="61 * * * *"), NewSchedule("b", "q", cron=STEP)], return_errors=True)
-    assert has(logged(), f"schedule b: {STEP_TEXT}")
+        await client.schedules.put_many(
+            [NewSchedule("a", "q", cron="61 * * * *"), NewSchedule("b", "q", cron=WARNED_CRON)], return_errors=True
+        )
+    assert has(logged(), f"schedule b: {WARNED_TEXT}")
 
 
 async def test_ten_thousand_schedules_log_their_warning_once(logged):
@@ -174,16 +132,16 @@ async def test_reading_or_pausing_a_schedule_logs_nothing(logged):
     async with served() as (_, client):
         await client.request("PUT", "/v1/schedules/s", json.dumps(spec()).encode())
         for call in (client.schedules.get, client.schedules.pause, client.schedules.resume):
-            assert has((await call("s")).warnings, STEP_TEXT)
+            assert has((await call("s")).warnings, WARNED_TEXT)
         await client.schedules.list()
-        await client.schedules.preview(cron=STEP)
+        await client.schedules.preview(cron=WARNED_CRON)
     assert logged() == []
 
 
 async def test_a_worker_logs_at_each_start_even_if_its_schedules_are_unchanged(logged):
     app = App()
     for queue in ("a", "b"):
-        app.task(queue, cron=STEP)(lambda job: None)
+        app.task(queue, cron=WARNED_CRON)(lambda job: None)
     async with served() as (_, client):
         for starts in (1, 2):
             schedule_warnings._logged_kinds.clear()
@@ -193,16 +151,15 @@ async def test_a_worker_logs_at_each_start_even_if_its_schedules_are_unchanged(l
                     await client.schedules.list()
             keeping.cancel()
             await asyncio.wait([keeping])
-            assert [STEP_TEXT in message for message in logged()] == [True] * starts
+            assert [WARNED_TEXT in message for message in logged()] == [True] * starts
 
 
 @pytest.mark.linux
 @pytest.mark.blocking_allowed
 async def test_a_crontab_gets_advice_that_it_can_follow(logged, tmp_path):
     async with served() as (node, _):
-        await CrontabMachine(node, tmp_path / "machine", None).start(f"{STEP} echo a\n5 9 1-7 * MON echo b\n")
-    step, days = sorted(logged(), key=lambda message: DAYS_TEXT in message)
-    assert "@every 90m" in step and "every_s" not in step
+        await CrontabMachine(node, tmp_path / "machine", None).start("5 9 1-7 * MON echo b\n")
+    (days,) = logged()
     assert "let the command check" in days and "#" not in days
 
 
@@ -225,11 +182,11 @@ async def command(node, folder, *arguments):
 async def test_a_command_prints_a_kind_once_on_stderr(tmp_path, arguments):
     (tmp_path / "many.jsonl").write_text("".join(json.dumps(spec(name=f"s{number}")) + "\n" for number in range(3)))
     (tmp_path / "periodic.py").write_text(
-        f"from wheelsched.worker import App\napp = App()\nfor queue in 'ab':\n    app.task(queue, cron={STEP!r})(lambda job: None)\n"
+        f"from wheelsched.worker import App\napp = App()\nfor queue in 'ab':\n    app.task(queue, cron={WARNED_CRON!r})(lambda job: None)\n"
     )
     async with served() as (node, _):
         out, err = await command(node, tmp_path, *arguments)
-    assert (out.count(STEP_TEXT), err.count(STEP_TEXT), err.count("minute 0")) == (0, 1, 0)
+    assert (out.count(WARNED_TEXT), err.count(WARNED_TEXT), err.count("minute 0")) == (0, 1, 0)
 
 
 @pytest.mark.parametrize("verb", ["create", "put", "set"])
@@ -237,17 +194,17 @@ async def test_a_command_prints_every_warning_as_a_note_on_stdout_only(tmp_path,
     async with served() as (node, client):
         if verb == "set":
             await client.schedules.put("s", "q")
-        out, err = await command(node, tmp_path, "schedules", verb, "s", "--queue", "q", "--cron", "*/90 */30 1 * MON")
+        out, err = await command(node, tmp_path, "schedules", verb, "s", "--queue", "q", "--cron", "0 9 1 * MON")
         warnings = (await client.schedules.get("s")).warnings
-    assert len(warnings) == 4  # minute 0, two steps, which are of one kind, and the day fields
+    assert len(warnings) == 2  # minute 0, and the day fields
     assert out.splitlines()[2:] == [f"  note: {warning}" for warning in warnings]
     assert [warning for warning in warnings if warning in err] == []
 
 
 async def test_a_printed_note_does_not_stop_a_later_warning_from_being_logged(logged):
     async with served() as (node, client):
-        await run(node, "put", "printed", "--queue", "q", "--cron", STEP)
-        await client.schedules.put("logged", "q", cron=STEP)
+        await run(node, "put", "printed", "--queue", "q", "--cron", WARNED_CRON)
+        await client.schedules.put("logged", "q", cron=WARNED_CRON)
     (message,) = logged()
     assert message.startswith("schedule logged")
 
@@ -257,9 +214,9 @@ async def test_json_output_is_only_the_response(tmp_path, verb):
     async with served() as (node, client):
         if verb == "set":
             await client.schedules.put("s", "q")
-        out, err = await command(node, tmp_path, "schedules", verb, "s", "--queue", "q", "--cron", STEP, "--json")
+        out, err = await command(node, tmp_path, "schedules", verb, "s", "--queue", "q", "--cron", WARNED_CRON, "--json")
         assert json.loads(out) == json.loads(await client.request("GET", "/v1/schedules/s"))
-    assert err.count(STEP_TEXT) == 1
+    assert err.count(WARNED_TEXT) == 1
 
 
 async def test_a_long_interval_is_printed_without_an_exponent():

@@ -319,7 +319,7 @@ class JobKeys(Feature):
         self.sent: list[tuple[dict[str, Any], str, Job]] = []
 
     def vary(self, body: dict[str, Any]) -> None:
-        if self.rng.random() < 0.35 and body.keys().isdisjoint(("job_key", "parent")) and body["queue"] != "children":
+        if self.rng.random() < 0.35 and body.keys().isdisjoint(("job_key", "parent", "tasks")) and body["queue"] != "children":
             body |= {"job_key": self.rng.choice("ab"), "on_conflict": self.rng.choice(("allow", "keep", "replace", "replace_payload"))}
 
     def on_create(self, body: dict[str, Any], job: Job, response: dict[str, Any]) -> None:
@@ -508,7 +508,8 @@ class Flows(Feature):
     EARLIER: Final = {"ship": ("charge",), "refund": ("charge", "ship"), "close": ("charge", "ship")}
 
     def vary(self, body: dict[str, Any]) -> None:
-        if self.rng.random() < 0.1 and body["queue"] in MIXED_QUEUES and body.keys().isdisjoint(("wait_for_children", "target")):
+        # These queues may be ordered, and then reject a flow with a key.
+        if self.rng.random() < 0.1 and body["queue"] in MIXED_QUEUES and body.keys().isdisjoint(("wait_for_children", "target", "job_key")):
             body["tasks"] = {"only": {"queue": "plain", "retry": RETRY}}
 
     async def set_up(self) -> None:

@@ -45,6 +45,13 @@ def test_urgent_work_may_use_a_quarter_of_the_space_between_the_thresholds(tmp_p
     assert [spare_mib(free_mib) for free_mib in (2_047, 1_665, 1_000)] == [383, 1, 0]
 
 
+def test_room_stops_being_ample_well_before_the_disk_is_low(tmp_path):
+    for free_mib, is_ample in ((4_096, True), (4_000, False)):
+        disk = DiskSpaceMonitor(tmp_path, tmp_path, StoreSettings(), lambda _, free_mib=free_mib: (free_mib << 20, 100 << 30))
+        disk.check()
+        assert (disk.has_ample_room, disk.writable) == (is_ample, True)
+
+
 def test_a_compaction_may_borrow_most_of_the_last_reserve(tmp_path):
     def must_stop(free_mib, is_compacting):
         disk = DiskSpaceMonitor(tmp_path, tmp_path, StoreSettings(), lambda _: (free_mib << 20, 2 << 30))

@@ -27,7 +27,7 @@ from wheelsched.core.errors import Forbidden, PayloadTooLarge, WheelschedError
 from wheelsched.core.held_back import error_of_later_items
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_item_count, ms_of
-from wheelsched.core.schemas.callbacks import has_body
+from wheelsched.core.schemas.callbacks import omits_payload
 from wheelsched.core.schemas.jobs import BatchJob, JobBatch, JobCreate
 from wheelsched.core.schemas.problem import Fault, refuse
 from wheelsched.core.tracebacks import without_frames
@@ -132,8 +132,8 @@ async def _parse_unusual(node: Node, request: Request, group: JobGroup, drafts: 
 
 
 def _cache_spec(cache_key: bytes, spec: ParsedJobSpec) -> None:
-    if has_body(spec.spec.target):
-        return  # the compiled code would not reject a payload that comes with a target body
+    if omits_payload(spec.spec.target):
+        return  # the compiled code would not reject a payload that comes with such a target
     if len(_specs) >= _SPECS_MAX:
         _specs.clear()
         _specs[b""] = PLAIN

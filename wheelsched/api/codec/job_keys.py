@@ -75,7 +75,9 @@ def create_in_order(node: Node, command: Create, given_run_at_ms: int | None = N
     if not isinstance(command, CreateWithKey) or not command.job_key or not _is_ordered(node, command.tenant, command.queue):
         return command
     if decode_spec(command.spec).graph:
-        return command  # a flow is never leased, so it has no place in its key's order
+        # A flow is never leased, so it has no place in its key's order.
+        remedy = "remove job_key, or put the flow in a queue without ordered_keys"
+        raise invalid("/job_key", f"queue {command.queue} has ordered_keys, but flows cannot be ordered; {remedy}")
     return replace(
         CreateInOrder(*astuple(command)),
         is_backdated=type(command) is CreateBackdated,

@@ -95,10 +95,10 @@ def _content(node: Node, model: CommonJobRequestFields, traceparent: str, faults
     payload = payload_of(node, model)
     priority = PRIORITIES[given(model.priority, "default")]
     spec = _spec(node, model, window_ms, traceparent, faults)
-    if isinstance(model.target, HttpTarget) and isinstance(model.target.body, str):
-        check_payload_allowed(spec.spec.target, payload)
-        if (size := len(model.target.body.encode())) > node.settings.limits.payload_bytes:
-            raise too_large("target.body", size, node.settings.limits.payload_bytes)
+    check_payload_allowed(spec.spec.target, payload)
+    body = model.target.body if isinstance(model.target, HttpTarget) else UNSET
+    if isinstance(body, str) and (size := len(body.encode())) > node.settings.limits.payload_bytes:
+        raise too_large("target.body", size, node.settings.limits.payload_bytes)
     return priority, b"null" if payload is None else payload, spec
 
 
@@ -178,9 +178,8 @@ def _spec(node: Node, model: CommonJobRequestFields, window_ms: int, traceparent
     ):
         return PLAIN
     payload_ref = given(model.payload_ref, "")
-    spec = parsed_spec(
-        replace(_DEFAULTS, payload_ref=payload_ref, window_ms=window_ms, traceparent=traceparent, **spec_fields(node, model, faults))
-    )
+    fields = with_max_backoff(spec_fields(node, model, faults), _DEFAULTS)
+    spec = parsed_spec(replace(_DEFAULTS, payload_ref=payload_ref, window_ms=window_ms, traceparent=traceparent, **fields))
     return spec if model.retry is UNSET else spec._replace(names_retry=True)
 
 
@@ -192,7 +191,13 @@ def with_default_retry(spec: ParsedJobSpec, default: RetryDefault | None) -> Par
     if default is None or spec.names_retry or spec.spec.graph:
         return spec
     fields = zip(("max_attempts", "initial_backoff_ms", "max_backoff_ms", "retry_for_ms"), default, strict=False)
-    return parsed_spec(replace(spec.spec, **{name: value for name, value in fields if value >= 0}))
+    return parsed_spec(replace(spec.spec, **with_max_backoff({name: value for name, value in fields if value >= 0}, _DEFAULTS)))
+
+
+def with_max_backoff(fields: dict[str, Any], base: JobSpec) -> dict[str, Any]:
+    """Return changes to `base`, with `max_backoff_ms` raised if they set only an `initial_backoff_ms` that it would cut short."""
+    initial_ms = fields.get("initial_backoff_ms", 0)
+    return {"max_backoff_ms": initial_ms, **fields} if initial_ms > base.max_backoff_ms else fields
 
 
 def spec_fields(node: Node, model: CommonJobRequestFields | JobPatch, faults: list[Fault]) -> dict[str, Any]:

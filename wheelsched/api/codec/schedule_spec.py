@@ -16,10 +16,12 @@ from wheelsched.core import instants, limits
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import given, ms_of
-from wheelsched.core.schemas.problem import Fault, inside, refuse
+from wheelsched.core.schemas.problem import Fault, inside, invalid, refuse
 from wheelsched.core.schemas.schedules import Interval, MissedRuns, ScheduleCreate, SchedulePatch, SchedulePreview, SchedulePut
-from wheelsched.cron import jitter_of
+from wheelsched.cron import jitter_of, parse
 from wheelsched.cron.holidays import parse_day
+from wheelsched.cron.long_steps import long_step_faults
+from wheelsched.cron.timing import default_anchor_ms
 from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap
 from wheelsched.node import Node
 
@@ -192,8 +194,32 @@ def keep_anchor(wanted: Definition, existing: Definition) -> Definition:
 
 
 def with_anchor(definition: Definition, now_ms: int) -> Definition:
-    """Return the definition with its interval counted from `now_ms`, or unchanged if it has no interval or already has `anchor_ms`."""
-    return replace(definition, anchor_ms=now_ms) if lacks_anchor(definition) else definition
+    """Return the definition with its interval counted from its start or from `now_ms`, unless it has no interval or has an anchor."""
+    return replace(definition, anchor_ms=default_anchor_ms(definition.start_ms, now_ms)) if lacks_anchor(definition) else definition
+
+
+def has_times(definition: Definition) -> bool:
+    """Return whether a schedule runs by itself, and not only on demand."""
+    return bool(definition.cron or definition.every_ms)
+
+
+def check_keeps_times(wanted: Definition, existing: Definition) -> None:
+    """Raise `InvalidRequest` if replacing `existing` would stop it from ever running again."""
+    if has_times(existing) and not has_times(wanted):
+        field = "cron" if existing.cron else "every_s"
+        remedy = f"send its times again, or use PATCH to change single fields; PATCH with {field} null removes the times"
+        raise invalid(f"/{field}", f"PUT replaces all of schedule {existing.name}, which would never run again without {field}; {remedy}")
+
+
+def long_step_of(definition: Definition) -> str:
+    """Return why a step in the schedule's cron expression does not do what it says, or an empty string."""
+    return next(long_step_faults(parse(definition.cron, name=definition.name)), "") if "/" in definition.cron else ""
+
+
+def check_steps(definition: Definition, existing: Definition | None) -> None:
+    """Raise `InvalidSchedule` if a new cron expression has a step that is longer than its field. A stored expression may stay."""
+    if (existing is None or existing.cron != definition.cron) and (detail := long_step_of(definition)):
+        raise InvalidSchedule(detail, errors=({"pointer": "/cron", "detail": detail},))
 
 
 def parse_interval(model: Interval) -> tuple[int, int]:

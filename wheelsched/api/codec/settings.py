@@ -15,7 +15,7 @@ from msgspec import UNSET, Struct, UnsetType
 from wheelsched.core.instants import to_ms, to_seconds
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
 from wheelsched.core.schemas.base import given, ms_of
-from wheelsched.core.schemas.callback_rewrites import rewrite_warnings, show_rewrites, store_rewrites
+from wheelsched.core.schemas.callback_rewrites import show_rewrites, store_rewrites
 from wheelsched.core.schemas.declarations import DeclaredField, declared_fields
 from wheelsched.core.schemas.jobs import Retry
 from wheelsched.core.schemas.queues import DefaultRetryInfo, QueuePut, QueueSettingsInfo, Weights, WeightsInfo
@@ -134,8 +134,7 @@ TENANT_SETTINGS: Final = SettingsCodec(TenantPut, TenantRow, TenantSettings)
 
 
 def ineffective_queue_settings(settings: QueueSettings, *, has_auth: bool) -> Iterator[str]:
-    """Yield a warning for each of a queue's settings that has no effect, or an unintended one. Earlier releases accepted them all."""
-    yield from rewrite_warnings(settings.callback_rewrites)
+    """Yield a warning for each of a queue's settings that has no effect. Earlier releases accepted them all."""
     if settings.rate_burst > 0 and settings.rate_per_s < 0:
         yield "rate_burst has no effect without rate_per_s; set a rate, or remove the burst"
     if settings.private and not has_auth:
@@ -143,5 +142,3 @@ def ineffective_queue_settings(settings: QueueSettings, *, has_auth: bool) -> It
     max_attempts, initial_backoff_ms, max_backoff_ms, *_ = settings.retry or (-1, -1, -1)
     if max_attempts == 1 and max(initial_backoff_ms, max_backoff_ms) >= 0:
         yield "the backoffs of retry have no effect with max_attempts 1, because a job is never retried"
-    elif 0 <= max_backoff_ms < initial_backoff_ms:
-        yield "retry.initial_backoff_s has no effect, because it is above retry.max_backoff_s, which limits every delay"

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import blob_ref_checks, credential_detection, cursors, job_history, preconditions, redaction, responses
 from wheelsched.api.codec.job_keys import redrive_in_order
-from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of
+from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of, with_max_backoff
 from wheelsched.api.codec.query_params import choice_in
 from wheelsched.api.codec.selection import job_filters
 from wheelsched.api.context.long_polls import TIMER_SLACK_S, wait_at_leader
@@ -173,6 +173,8 @@ async def patch(node: Node, request: Request) -> Response:
         record = await record_of(node, request, job_id)
         check_payload_allowed(record.spec.target, command.payload)
         check_queues(request, record.state.queue, encode_spec(record.spec))  # a flow's payload goes to its tasks
+    if "initial_backoff_ms" in command.spec_changes:
+        command = replace(command, spec_changes=with_max_backoff(command.spec_changes, (await record_of(node, request, job_id)).spec))
     if command.payload_ref:
         await blob_ref_checks.check_ref(node, request.tenant, command.payload_ref)
     if command.payload:

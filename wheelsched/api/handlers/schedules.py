@@ -20,9 +20,13 @@ from wheelsched.api.codec.idempotency import fingerprint, header_key, unquoted_k
 from wheelsched.api.codec.legacy_fingerprints import format_0_fingerprint
 from wheelsched.api.codec.query_params import name_in
 from wheelsched.api.codec.schedule_spec import (
+    check_keeps_times,
+    check_steps,
     empty_definition,
+    has_times,
     keep_anchor,
     lacks_anchor,
+    long_step_of,
     parse_definition,
     parse_instant_field,
     paused_of,
@@ -120,13 +124,16 @@ async def _put(node: Node, request: Request, name: str, model: SchedulePut | Sch
     """Create or replace a schedule. Return it, and whether it was created."""
     wanted = parse_definition(node, request, model, empty_definition(request.tenant, name))
     is_conditional = preconditions.IF_MATCH in request.headers or preconditions.IF_NONE_MATCH in request.headers
-    if not is_conditional and not lacks_anchor(wanted):
+    if not is_conditional and has_times(wanted) and not lacks_anchor(wanted) and not long_step_of(wanted):
         # The result does not depend on the existing schedule, so there is no need to read it first.
         await _check(node, wanted)
         return await node.schedules.put(wanted, paused=paused_of(model), author=request.author)
 
     def change(existing: Definition | None) -> Definition:
-        return wanted if existing is None else keep_anchor(wanted, existing)
+        if existing is None:
+            return wanted
+        check_keeps_times(wanted, existing)
+        return keep_anchor(wanted, existing)
 
     return await _change(node, request, name, change, paused=paused_of(model))
 
@@ -228,6 +235,7 @@ async def _put_item(request: Request, item: Item | WheelschedError, before: asyn
 async def _check(node: Node, definition: Definition, existing: Definition | None = None) -> None:
     """Raise if the schedule's timing is invalid, if it refers to a missing blob, or if it would exceed the tenant's quota."""
     node.schedules.preview(definition, after_ms=node.clock.wall_ms(), count=1)
+    check_steps(definition, existing)
     try:
         await node.quotas.check_new_schedule(definition.tenant)
     except QuotaExceeded:

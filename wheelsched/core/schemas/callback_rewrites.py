@@ -92,23 +92,19 @@ def _header_faults(rule: CallbackRewrite) -> Iterator[tuple[str, str]]:
         seen.add(name.lower())
 
 
-def rewrite_warnings(rules: StoredRewrites) -> Iterator[str]:
-    """Yield a warning for each rule that would also change the URL that it leads to."""
-    for index, (old, new, _) in enumerate(rules):
-        is_below = path_of(new).removesuffix("/") != path_of(old).removesuffix("/")
-        is_covered = any(_rewrite_url(new, earlier, to) is not None for earlier, to, _ in rules[:index])
-        if is_below and not is_covered and (twice := _rewrite_url(new, old, new)) is not None:
-            yield f"the callback rewrite from {old} also sends jobs for {new} to {twice}; put a rule from {new} to itself before it"
-
-
 def rewrite_target(target: StoredCallbackTarget, rules: StoredRewrites) -> StoredCallbackTarget:
     """Apply the first rule that matches a job's target. If none does, return the same object."""
     for old, new, secrets in rules:
-        if (url := _rewrite_url(target.url, old, new)) is not None:
+        if (url := _rewrite_url(target.url, old, new)) is not None and not _is_at_destination(target.url, old, new):
             replaced = {name.lower() for name, _ in secrets}
             headers = {name: value for name, value in target.headers.items() if name.lower() not in replaced}
             return replace(target, url=url, headers=headers | {name: SecretHeader(secret=secret) for name, secret in secrets})
     return target
+
+
+def _is_at_destination(url: str, old: str, new: str) -> bool:
+    """Return whether a URL that matches `old` is already at or below a `new` that lies below `old`."""
+    return len(path_of(new).removesuffix("/")) > len(path_of(old).removesuffix("/")) and _rewrite_url(url, new, new) is not None
 
 
 def _rewrite_url(url: str, old: str, new: str) -> str | None:

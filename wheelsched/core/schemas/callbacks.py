@@ -116,14 +116,22 @@ def has_body(row: bytes) -> bool:
     return bool(row) and decode_target(row).body is not UNSET
 
 
+def omits_payload(row: bytes) -> bool:
+    """Return whether a job's stored HTTP target would not send its payload, because of its `body` or its method."""
+    return bool(row) and ((target := decode_target(row)).body is not UNSET or target.method in METHODS_WITHOUT_BODY)
+
+
 def check_payload_allowed(row: bytes, payload: bytes | None) -> None:
-    """Raise `InvalidRequest` if a job is given a payload although its HTTP target has a `body`, which would be sent instead.
+    """Raise `InvalidRequest` if a job is given a payload that its HTTP target would not send.
 
     `row` is the target as it is stored. `payload` is None if none was given, and empty if a `payload_ref` was given. A payload of JSON
     `null` is accepted, because the API reports `null` as the payload of a job whose target has a body.
     """
-    if payload not in (None, b"null") and has_body(row):
+    if payload not in (None, b"null") and omits_payload(row):
         field = "payload" if payload else "payload_ref"
+        if (method := decode_target(row).method) in METHODS_WITHOUT_BODY:
+            remedy = "put the data in the URL, or use POST, PUT or PATCH"
+            raise invalid(f"/{field}", f"a {method} callback has no body, so its {field} would not be sent; {remedy}")
         raise invalid(f"/{field}", f"{field} cannot be combined with target.body, which is sent instead of it; use only one of them")
 
 

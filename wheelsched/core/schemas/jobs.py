@@ -59,8 +59,19 @@ class Retry(RequestModel, kw_only=True):
     ) = UNSET
 
 
+_INITIAL_BACKOFF_S_DEFAULT = 10
+
+
 def check_retry(retry: Retry, faults: list[Fault]) -> None:
-    """Validate `max_attempts`. With `for_s`, allow only the value that responses show, so that a schedule's template can be sent back."""
+    """Validate a retry policy.
+
+    A schedule's template can be sent back as a response shows it. So `for_s` may come with the `max_attempts` that stands for it, and any
+    `max_backoff_s` with the default `initial_backoff_s`.
+    """
+    initial_s, max_s = retry.initial_backoff_s, retry.max_backoff_s
+    if initial_s is not UNSET and max_s is not UNSET and max_s < initial_s != _INITIAL_BACKOFF_S_DEFAULT:
+        detail = f"retry.max_backoff_s {max_s:g} limits every delay, but is below retry.initial_backoff_s {initial_s:g}; raise or omit it"
+        faults.append({"pointer": "/retry/max_backoff_s", "detail": detail})
     attempts = retry.max_attempts
     if isinstance(attempts, UnsetType):
         return

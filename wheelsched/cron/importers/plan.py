@@ -30,6 +30,7 @@ from wheelsched.core.text_files import STRAY_BYTE, TextFileReadError
 from wheelsched.cron import ScheduleTiming, ZoneData, parse, warnings
 from wheelsched.cron.importers.dst_differences import DIALECTS, ImportFireTimeDifferences, divergence
 from wheelsched.cron.importers.local_time_conversion import parse_instant
+from wheelsched.cron.long_steps import without_long_steps
 
 NEXT_RUNS: Final = 5
 MARK: Final = "import"
@@ -121,7 +122,7 @@ class ScheduleToImport:
         instants = {"anchor_at": self.anchor_at_ms, "start_at": self.start_at_ms, "end_at": self.end_at_ms}
         body: dict[str, Any] = {}
         if self.cron is not None:
-            body |= {"cron": self.cron, "time_zone": self.time_zone}
+            body |= {"cron": without_long_steps(self.cron), "time_zone": self.time_zone}
         else:
             body["every_s"] = self.every_s
         body |= {name: format_instant(at_ms) for name, at_ms in instants.items() if at_ms is not None}

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from wheelsched.core.errors import InvalidSchedule, Unavailable
 from wheelsched.core.ids import group_of, occurrence_id
 from wheelsched.cron import CronExpression, ScheduleTiming, TimeZoneOffsets, ZoneData, parse, warnings
-from wheelsched.cron.schedule_warnings import ANCHOR_SLACK_MS, default_anchor_warnings
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
 from wheelsched.model.commands import ProcessOccurrence
@@ -105,8 +104,6 @@ class OccurrenceCalculator:
 
         They are cached for an hour, because thousands of schedules may share an expression.
         """
-        if definition.every_ms and _has_default_anchor(definition, now_ms):
-            return default_anchor_warnings(definition.every_ms, definition.anchor_ms, definition.start_ms)
         timing, zone = self.timing(definition), self.zone(definition)
         if timing.expression is None or zone is None:
             return ()
@@ -254,15 +251,6 @@ class OccurrenceCalculator:
 def start_ms(definition: Definition, at_ms: int) -> int:
     """Return when the run of the occurrence at `at_ms` should start, including jitter and its position in the start window."""
     return placed(occurrence_id(definition.schedule_id, at_ms), at_ms + definition.offset_ms, definition.window_ms)[1]
-
-
-def _has_default_anchor(definition: Definition, now_ms: int) -> bool:
-    """Return whether an interval counts from a time at which its schedule may have been stored, as it does without `anchor_at`.
-
-    The row does not record whether the client gave the anchor. A definition that is only previewed has no times, and counts as stored now.
-    """
-    created_at_ms, updated_at_ms = definition.created_at_ms or now_ms, definition.updated_at_ms or now_ms
-    return created_at_ms - ANCHOR_SLACK_MS <= definition.anchor_ms <= updated_at_ms + ANCHOR_SLACK_MS
 
 
 class _MissedRunPlanner:

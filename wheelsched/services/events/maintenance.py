@@ -1,6 +1,6 @@
 """A leader's periodic work for the event feed: it emits events for queue problems, and deletes events older than `feed.keep_s`.
 
-An event that a sink still needs is kept for up to `SINK_BACKLOG_MS_MAX`, but only while every leader's disk has ample room.
+An event that a sink still needs is kept for up to `SINK_BACKLOG_MS_MAX`, but only while every node's disk has ample room.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from wheelsched.model.events import EVENTS, key_of
 from wheelsched.runtime.pacer import pace, paced, paced_writes
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.events.alerts import QueueProblemMonitor
-from wheelsched.services.events.reader import EventFeedReader
 from wheelsched.services.events.sinks import SinkService
 from wheelsched.store import Store
 
@@ -48,7 +47,6 @@ class EventFeedMaintenance:
         store: Store,
         dispatcher: Dispatcher,
         leaders: LeaderRouter,
-        feed: EventFeedReader,
         sinks: SinkService,
         alerts: QueueProblemMonitor,
         clock: Clock,
@@ -58,7 +56,6 @@ class EventFeedMaintenance:
         self._store = store
         self._dispatcher = dispatcher
         self._leaders = leaders
-        self._feed = feed
         self._sinks = sinks
         self._alerts = alerts
         self._clock = clock
@@ -131,7 +128,7 @@ class EventFeedMaintenance:
         async for tenant in paced(tenants):
             if (needed_ms := self._sinks.oldest_needed_ms(tenant, group)) is not None and needed_ms < before_ms:
                 held[tenant] = max(needed_ms, bound_ms)
-        return held if held and all(await self._feed.ask_leaders(HAS_AMPLE_ROOM, lambda _: ())) else {}
+        return held if held and all((await self._leaders.ask_everyone(HAS_AMPLE_ROOM)).values()) else {}
 
     async def _has_room_here(self) -> bool:
         return self._store.has_ample_room and self._store.writable

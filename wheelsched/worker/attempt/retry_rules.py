@@ -58,7 +58,9 @@ class RetryRules:
             return replace(end, outcome="fatal_failure", retry_after_s=None)
         if end.retry_after_s is not None:
             return end
-        bound_s = min(self._setting("max_backoff_s"), self._setting("initial_backoff_s") * 2 ** (claimed.attempt - 1))
+        initial_s = self._setting("initial_backoff_s")
+        max_s = float(self.policy.get("max_backoff_s", max(SERVER_POLICY["max_backoff_s"], initial_s)))
+        bound_s = min(max_s, initial_s * 2 ** (claimed.attempt - 1))
         return replace(end, retry_after_s=random.uniform(0, bound_s))
 
     def _replaces(self, claimed: ClaimedJob) -> bool:

@@ -455,6 +455,8 @@ export interface CloudEvent {
   subject: string;
   /** An RFC 3339 timestamp with an offset or Z. */
   time: string;
+  /** Changes when the cluster is restored, which takes job versions back. */
+  feedid: string;
   data: JobEventData | TroubleEventData;
 }
 
