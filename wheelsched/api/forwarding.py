@@ -59,6 +59,8 @@ class ForwardedResponse(msgspec.Struct, array_like=True, frozen=True):
 
 _ROUTES: Final = {(route.method, route.path): route for route in ROUTES}
 REQUEST: Rpc[ForwardedResponse] = Rpc("request", tuple[ForwardedRequest], ForwardedResponse)
+# An earlier release rejects an unknown route for good, but an unknown RPC with 503, which callers retry.
+NEW_REQUEST: Rpc[ForwardedResponse] = Rpc("new_request", tuple[ForwardedRequest], ForwardedResponse)
 
 
 class RequestForwarder:
@@ -69,7 +71,8 @@ class RequestForwarder:
 
     def serve(self, shared: SharedHttpHandlerState) -> None:
         """Start to handle the requests that other nodes forward to this one."""
-        self._node.leaders.serve(REQUEST, partial(self._on_forwarded, shared))
+        for call in (REQUEST, NEW_REQUEST):
+            self._node.leaders.serve(call, partial(self._on_forwarded, shared))
         self._node.leaders.serve(COMPLETE_AND_CLAIM, partial(self._node.claims.serve_forwarded, claims.RENDERER))
 
     def dispatch(self, route: Route, request: Request) -> Awaitable[Response]:
@@ -95,8 +98,9 @@ class RequestForwarder:
             request.dedup_id = self._new_dedup_id()
 
         async def forward_to(leader: int) -> Response:
-            body = REQUEST.encode((_to_forwarded(route, request),))
-            response = REQUEST.decode_result(await node.leaders.request(leader, REQUEST.name, body, int(route.patience_s * 1_000)))
+            call = NEW_REQUEST if route.needs_new_leader else REQUEST
+            body = call.encode((_to_forwarded(route, request),))
+            response = call.decode_result(await node.leaders.request(leader, call.name, body, int(route.patience_s * 1_000)))
             return Response(response.status, response.body, response.content_type, response.headers, payload_ref=response.payload_ref)
 
         return await node.leaders.at_leader(

@@ -54,6 +54,8 @@ _EXAMPLES: Final[dict[str, Any]] = {
     "BroadcastBatch": {"messages": [{"channel": "cache", "payload": {"evict": "prices"}}]},
     "HeartbeatBatch": {"heartbeats": [{"token": _TOKEN}]},
     "CompletionBatch": {"completions": [{"token": _TOKEN, "outcome": "succeeded"}]},
+    "QueuePatch": {"max_concurrency": 50, "rate_per_s": None},
+    "TenantPatch": {"max_pending": 1000000},
     "QueuePut": {"max_concurrency": 50, "rate_per_s": 100, "lease_s": 60},
     "BulkRequest": {"filter": {"queue": "mail", "labels": {"campaign": "autumn"}}, "dry_run": True},
     "BulkRedrive": {"filter": {"queue": "mail"}, "limit": 300, "spread_s": 60},

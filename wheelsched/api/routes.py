@@ -114,6 +114,7 @@ from wheelsched.core.schemas.queues import (
     PauseRequest,
     Queue,
     QueuePage,
+    QueuePatch,
     QueuePauseRequest,
     QueuePut,
     Redriven,
@@ -141,6 +142,7 @@ from wheelsched.core.schemas.tenants import (
     SessionInfo,
     TenantInfo,
     TenantPage,
+    TenantPatch,
     TenantPut,
     TokenCreate,
     TokenMade,
@@ -225,6 +227,8 @@ class Route:
     # sent again after its response was lost.
     group: Callable[[Node, Request], int] | None = None
     is_safe: bool = True
+    # The route works in format 7, but releases before 0.10.0 lack it. It returns 503 while one of those leads its group.
+    needs_new_leader: bool = False
     patience_s: float = 10.0
     # The data format that the route needs, if a cluster may still use an older one.
     since: int = 0
@@ -606,6 +610,11 @@ ROUTES: Final = (
           body=QueuePut, responses={200: Queue}, errors=(413, 415, 429), group=_of_settings,
           description="Omitted settings return to their defaults. The queue is created if it does not exist, but jobs and claims also "
                       "create it, so this request is optional."),
+    Route(method="PATCH", path="/v1/queues/{queue}", scope=_OPERATE, check_queue_scope=token_queue_scope.check_queue_in_path,
+          handler=queues.patch, tag="queues", operation_id="queues_patch", summary="Change some of a queue's settings.",
+          body=QueuePatch, responses={200: Queue}, errors=(413, 415, 429), group=_of_settings, needs_new_leader=True,
+          description="Omitted settings are kept, even if another request changes them at the same time, and null restores a default. The "
+                      "queue is created if it does not exist."),
     Route(method="DELETE", path="/v1/queues/{queue}", scope=_OPERATE, check_queue_scope=token_queue_scope.check_queue_in_path,
           handler=queues.delete, tag="queues", operation_id="queues_delete",
           summary="Delete a queue that has no jobs, schedules or waiting workers.", responses={204: None}, errors=(404, 409), is_long=True,
@@ -1014,6 +1023,10 @@ ROUTES: Final = (
           body=TenantPut, body_optional=True, responses={200: TenantInfo, 201: TenantInfo}, errors=(409, 413, 415),
           description="Omitted settings return to their defaults. Limits apply across the whole cluster; null means no limit. A tenant "
                       "that is being deleted gets 409 `name-taken`."),
+    Route(method="PATCH", path="/v1/tenants/{tenant}", scope=_ADMIN, level=_CLUSTER,
+          handler=tenants.patch, tag="tenants", operation_id="tenants_patch", summary="Change some of a tenant's settings.",
+          body=TenantPatch, responses={200: TenantInfo}, errors=(404, 409, 413, 415), group=_of_settings, needs_new_leader=True,
+          description="Omitted settings are kept, even if another request changes them at the same time, and null restores a default."),
     Route(method="DELETE", path="/v1/tenants/{tenant}", scope=_ADMIN, level=_CLUSTER,
           handler=tenants.delete, tag="tenants", operation_id="tenants_delete", summary="Delete a tenant and all of its data.",
           responses={202: TenantInfo}, errors=(404,),

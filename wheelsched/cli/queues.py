@@ -17,7 +17,7 @@ from wheelsched.cli.errors import OK
 from wheelsched.cli.options import DURATION, CommandContext, JsonValue, ParamType, remote_options
 from wheelsched.cli.output import print_notice
 from wheelsched.cli.setting_options import setting_options
-from wheelsched.core.errors import NotFound, WheelschedError
+from wheelsched.core.errors import WheelschedError
 from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.core.limits import PAGE_MAX
 from wheelsched.core.schemas.declarations import DeclaredField
@@ -234,22 +234,12 @@ def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
     changes: dict[str, Any] = {name: None if value == "none" else value for name, value in given.items() if value is not None}
     if not changes and not reset:
         raise click.UsageError("nothing to change; give at least one option, or --reset for the defaults")
-    if changes.get("retry") and not reset:
-        changes["retry"] = _current_backoffs(session, queue) | changes["retry"]
     answer = session.remote.call_json(session.client.queues.put if reset else session.client.queues.set, queue, **changes)
     session.output.result(answer, f"{queue}: " + ", ".join(f"{name} {_told(value)}" for name, value in answer.get("settings", {}).items()))
     for warning in answer.get("warnings", ()):
         session.output.say(f"warning: {warning}")
     _warn_if_unused(session, answer)
     return OK
-
-
-def _current_backoffs(session: CommandContext, queue: str) -> dict[str, float]:
-    try:
-        retry = session.remote.call_json(session.client.queues.get, queue)["settings"].get("retry") or {}
-    except NotFound:
-        return {}
-    return {name: value for name, value in retry.items() if name.endswith("_backoff_s")}
 
 
 def _told(value: Any) -> str:

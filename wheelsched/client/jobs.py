@@ -69,7 +69,7 @@ class JobChanges(TypedDict, total=False):
         priority: `critical`, `default` or `bulk`.
         retry: The retry settings to change. Those that you omit are kept.
         timeout_s: The time limit for one attempt.
-        labels: Replaces all labels.
+        labels: Replaces the labels. Unless you give them, `task` and those that start with `wheelsched.` or `django.` are kept.
     """
 
     payload: Any

@@ -91,10 +91,6 @@ class _QueuePage(msgspec.Struct):
     next_cursor: str | None = None
 
 
-class _Settings(msgspec.Struct):
-    settings: dict[str, Any] = {}
-
-
 def _path(queue: str) -> str:
     return "/v1/queues/" + path_segment(queue)
 
@@ -135,15 +131,8 @@ class Queues:
         return await self._calls.ask("PUT", _path(queue), Queue, body=encode_object(body))
 
     async def set(self, queue: str, **changes: Unpack[QueueOptions]) -> Queue:
-        """Change some settings of `queue`. Settings that you omit are kept, and None restores a default.
-
-        This reads the settings and writes them all back, so two concurrent calls can overwrite each other.
-        """
-        try:
-            current = (await self._calls.ask("GET", _path(queue), _Settings)).settings
-        except NotFound:
-            current = {}
-        return await self.put(queue, **{**current, **changes})
+        """Change some settings of `queue`. Those that you omit are kept, also within `retry` and `weights`, and None restores a default."""
+        return await self._calls.ask("PATCH", _path(queue), Queue, body=encode_object(changes | work_of({"retry": changes.get("retry")})))
 
     async def pause(self, queue: str, *, note: str | None = None, for_s: Seconds | None = None) -> Queue:
         """Stop handing out jobs from `queue`. Jobs still become due. If it is already paused, the pause that lasts longer stays.

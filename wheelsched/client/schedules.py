@@ -32,6 +32,7 @@ from wheelsched.client.schedule_warnings import log_warnings
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Backfilled, Job, Page, Preview, Runs, Schedule
 from wheelsched.core.errors import IdempotencyKeyReused, NotFound, OutcomeUnknown, VersionMismatch, WheelschedError
+from wheelsched.core.own_labels import with_own_labels
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy
 
 
@@ -230,6 +231,8 @@ class _Current(msgspec.Struct):
                     policy.pop("max_attempts", None)
                     policy.pop("for_s", None)
                 fresh["retry"] = _raw({**policy, **fresh["retry"]})
+            if "labels" in named:
+                fresh["labels"] = with_own_labels(named["labels"] or {}, decoded(self.job_template.get("labels", b"{}"), dict[str, str]))
             if "payload" in named:
                 fresh["payload"] = encode_payload(named["payload"])
             body["job_template"] = _raw({**kept, **fresh})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Any, Literal, TypedDict, Unpack
+from typing import Literal, TypedDict, Unpack
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -40,10 +40,6 @@ class TenantChanges(TypedDict, total=False):
     max_due_per_minute: int | None
     reject_credentials: bool | None
     # END GENERATED
-
-
-class _StoredSettings(msgspec.Struct):
-    settings: dict[str, Any]
 
 
 class _TokenPage(msgspec.Struct):
@@ -205,12 +201,8 @@ class Tenants:
     # END GENERATED
 
     async def set(self, name: str, **changes: Unpack[TenantChanges]) -> Tenant:
-        """Change some settings of the tenant `name`. Settings that you omit are kept, and None restores a default. Raises `NotFound`.
-
-        This reads the settings and writes them all back, so two concurrent calls can overwrite each other.
-        """
-        current = (await self._calls.ask("GET", _path(name), _StoredSettings)).settings
-        return await self._calls.ask("PUT", _path(name), Tenant, body=encode_object(given(**{**current, **changes})))
+        """Change some settings of the tenant `name`. Settings that you omit are kept, and None restores a default. Raises `NotFound`."""
+        return await self._calls.ask("PATCH", _path(name), Tenant, body=encode_object(changes))
 
     async def get(self, name: str) -> Tenant:
         """Return the settings and usage of the tenant `name`. Raises `NotFound` if there is no such tenant."""

@@ -71,6 +71,7 @@ from wheelsched.services.queue_deletion import QueueDeleter
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_waiter import ResultWaiter
 from wheelsched.services.schedules import ScheduleService
+from wheelsched.services.settings_updates import SettingsUpdater
 from wheelsched.services.tenants.audit import AuditLog
 from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.services.tenants.quotas import QuotaEnforcer
@@ -192,7 +193,8 @@ class NodeComponents:
         # Jobs, queues and schedules.
         self.jobs: JobService
         jobs = self.jobs = JobService(store, self.heads, replicas, dispatcher, leaders, clock)
-        queues = self.queues = QueueService(store, dispatcher, jobs, leaders, clock)
+        updater = SettingsUpdater(store, replicas, leaders)
+        queues = self.queues = QueueService(store, dispatcher, jobs, leaders, updater, clock)
         self.schedules = ScheduleService(
             store, replicas, dispatcher, leaders, clock, rng, record_queue=queues.note, complete=jobs.record_of
         )
@@ -231,7 +233,7 @@ class NodeComponents:
             propose_later=propose_meta_later,
             on_tenant_gone=self._forget_tenant,
         )
-        self.tenants = TenantService(store, self.access, leaders, self.sweep_blobs, clock)
+        self.tenants = TenantService(store, self.access, leaders, updater, self.sweep_blobs, clock)
         self.audit = AuditLog(store, leaders)
         self.quotas = QuotaEnforcer(leaders, self.access, dispatcher, partial(self.blobs.replicated.stored_bytes, dispatcher.led))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
@@ -29,6 +29,7 @@ from wheelsched.services.error_summary import cause_pattern
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queue_problems import LIMIT_GRACE_MS, DetectedProblem, QueueBacklogReport, trouble_of
 from wheelsched.services.result_types import QueueView
+from wheelsched.services.settings_updates import SettingsUpdater
 from wheelsched.store import Store
 
 Result = TypeVar("Result")
@@ -49,7 +50,10 @@ QUEUE_NAMES: Rpc[list[str]] = Rpc("queue_names", tuple[str, str, str, int], list
 class QueueService:
     """The operations on queues. Each leader holds part of a queue's jobs, so statistics are summed over the nodes."""
 
-    def __init__(self, store: Store, dispatcher: Dispatcher, jobs: JobService, leaders: LeaderRouter, clock: Clock) -> None:
+    def __init__(
+        self, store: Store, dispatcher: Dispatcher, jobs: JobService, leaders: LeaderRouter, updater: SettingsUpdater, clock: Clock
+    ) -> None:
+        self._updater = updater
         self._store = store
         self._dispatcher = dispatcher
         self._jobs = jobs
@@ -270,6 +274,17 @@ class QueueService:
     async def put(self, tenant: str, queue: str, settings: QueueSettings, *, author: AuditAuthor = NOBODY) -> QueueView:
         return await self._change(tenant, queue, PutQueue(tenant, queue, encode_row(settings), author))
 
+    async def update(self, tenant: str, queue: str, change: Callable[[QueueSettings], QueueSettings], *, author: AuditAuthor) -> QueueView:
+        """Store the settings that `change` returns for the current ones, with no other change in between."""
+
+        def make_command(row: bytes | None) -> PutQueue:
+            settings = change(QueueSettings() if row is None else decode_queue(row))
+            self.note(tenant, queue)
+            return PutQueue(tenant, queue, encode_row(settings), author)
+
+        await self._updater.update(keys.queue_row_key(tenant, queue), make_command)
+        return await self._changed_view(tenant, queue)
+
     async def pause(
         self, tenant: str, queue: str, paused: bool, *, author: AuditAuthor = NOBODY, note: str = "", for_ms: int = 0
     ) -> QueueView:
@@ -278,6 +293,9 @@ class QueueService:
     async def _change(self, tenant: str, queue: str, command: AnyCommand) -> QueueView:
         self.note(tenant, queue)
         await self._leaders.propose([(keys.META_GROUP, command)])
+        return await self._changed_view(tenant, queue)
+
+    async def _changed_view(self, tenant: str, queue: str) -> QueueView:
         row = self._store.get(keys.META, keys.queue_row_key(tenant, queue))
         # The change has already been applied, so do not fail the request just because some node cannot report its counts.
         view = await self.view_best_effort(tenant, queue)

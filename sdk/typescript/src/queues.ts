@@ -1,7 +1,6 @@
 /** `client.queues`: the settings, statistics and pauses of queues. */
 
 import { encode } from "./codec.js";
-import { NotFoundError } from "./generated/errors.js";
 import type * as api from "./generated/models.js";
 import type { PageOptions } from "./jobs.js";
 import { segment, type Transport } from "./transport.js";
@@ -27,19 +26,9 @@ export class Queues {
     return this.#transport.json("PUT", pathOf(queue), { body: encode(settings) });
   }
 
-  /**
-   * Changes some settings of a queue. Settings that are omitted or undefined are kept, and null restores a default.
-   *
-   * This reads the settings and writes them all back, so two concurrent calls can overwrite each other.
-   */
-  async set(queue: string, changes: { [Name in keyof api.QueuePut]?: api.QueuePut[Name] | null }): Promise<api.Queue> {
-    const current = await this.get(queue).catch((error) => {
-      if (!(error instanceof NotFoundError)) throw error;
-    });
-    const given = Object.entries(changes).filter(([, value]) => value !== undefined);
-    const settings = { ...current?.settings, ...Object.fromEntries(given) };
-    // An omitted setting has its default.
-    return this.put(queue, Object.fromEntries(Object.entries(settings).filter(([, value]) => value !== null)));
+  /** Changes some settings of a queue. Those that you omit are kept, also within `retry` and `weights`, and null restores a default. */
+  async set(queue: string, changes: { [Name in keyof api.QueuePatch]?: api.QueuePatch[Name] | null }): Promise<api.Queue> {
+    return this.#transport.json("PATCH", pathOf(queue), { body: encode(changes) });
   }
 
   /** Stops all workers from claiming the queue's jobs, until it is resumed or `forS` seconds have passed. */

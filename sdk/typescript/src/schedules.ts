@@ -1,22 +1,26 @@
 /** `client.schedules`: jobs that run on a cron expression, at an interval or on demand. */
 
 import { encodeWithBlobs, warnIfUntyped } from "./blobs.js";
-import { encode } from "./codec.js";
+import { decode, encode } from "./codec.js";
 import { createOnce, sealNewPayload, sealSchedule } from "./envelope-repeats.js";
 import { sealWork } from "./envelopes.js";
+import { OutcomeUnknownError, VersionMismatchError } from "./generated/errors.js";
 import type * as api from "./generated/models.js";
 import { withNameLabels } from "./job-names.js";
 import type { Job, JobTemplate } from "./job-types.js";
 import type { PageOptions } from "./jobs.js";
+import { mergeTemplate, withoutUndefined } from "./schedule-changes.js";
 import { showWarnings } from "./schedule-warnings.js";
 import { atVersion, segment, type Transport } from "./transport.js";
+
+const MERGE_TRIES_MAX = 5;
 
 export interface ScheduleDefinition extends api.SchedulePut {
   jobTemplate: JobTemplate;
 }
 
-export interface ScheduleChanges extends api.SchedulePatch {
-  jobTemplate?: JobTemplate | undefined;
+export interface ScheduleChanges extends Omit<api.SchedulePatch, "jobTemplate"> {
+  jobTemplate?: { [Field in keyof JobTemplate]?: JobTemplate[Field] | null } | undefined;
 }
 
 export class Schedules {
@@ -32,10 +36,31 @@ export class Schedules {
     return showWarnings(await this.#transport.json("PUT", pathOf(name), { body, ...atVersion(options.ifVersion) }));
   }
 
-  /** Replaces only the given fields. `null` resets a field to its default. */
+  /** Changes the given fields. Omitted ones are kept, also within `jobTemplate`, its `retry` and `missedRuns`. `null` restores a default. */
   async update(name: string, changes: ScheduleChanges, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
-    const body = await encodeWithBlobs(this.#transport, sealWork(this.#transport.codec, withRunName(changes)));
-    return showWarnings(await this.#transport.json("PATCH", pathOf(name), { body, ...atVersion(options.ifVersion) }));
+    if (!changes.jobTemplate && !changes.missedRuns) return this.#patch(name, changes, options.ifVersion);
+    for (let tries = 1; ; tries++) {
+      // The payloads that are kept must be sent back as they are stored, so the codec does not decode this response.
+      const current = decode<api.Schedule>((await this.#transport.call("GET", pathOf(name))).body.toString());
+      const merged: Record<string, unknown> = { ...changes };
+      if (changes.missedRuns) merged.missedRuns = { ...current.missedRuns, ...withoutUndefined(changes.missedRuns) };
+      if (changes.jobTemplate) {
+        const { name: runName, ...template } = changes.jobTemplate;
+        merged.jobTemplate = mergeTemplate(current.jobTemplate, withNameLabels(template as JobTemplate), runName ?? undefined);
+      }
+      try {
+        return await this.#patch(name, merged, options.ifVersion ?? current.version);
+      } catch (error) {
+        // Somebody else has changed the schedule meanwhile, or this very request did.
+        const isConflict = error instanceof VersionMismatchError || error instanceof OutcomeUnknownError;
+        if (!isConflict || options.ifVersion !== undefined || tries === MERGE_TRIES_MAX) throw error;
+      }
+    }
+  }
+
+  async #patch(name: string, changes: object, ifVersion: number | undefined): Promise<api.Schedule> {
+    const body = await encodeWithBlobs(this.#transport, sealWork(this.#transport.codec, changes));
+    return showWarnings(await this.#transport.json("PATCH", pathOf(name), { body, ...atVersion(ifVersion) }));
   }
 
   async get(name: string): Promise<api.Schedule> {
@@ -61,7 +86,7 @@ export class Schedules {
   }
 
   /** Returns the next runs of a definition without storing it. */
-  async preview(definition: api.SchedulePreview & Pick<ScheduleChanges, "jobTemplate">): Promise<api.PreviewInfo> {
+  async preview(definition: api.SchedulePreview & Partial<Pick<ScheduleDefinition, "jobTemplate">>): Promise<api.PreviewInfo> {
     return this.#transport.json("POST", "/v1/schedules:preview", { body: encode(withRunName(definition)) });
   }
 
@@ -87,7 +112,7 @@ export class Schedules {
   }
 }
 
-function withRunName(schedule: ScheduleChanges): ScheduleChanges {
+function withRunName(schedule: { jobTemplate?: JobTemplate | undefined }): object {
   return schedule?.jobTemplate ? { ...schedule, jobTemplate: withNameLabels(schedule.jobTemplate) } : schedule;
 }
 

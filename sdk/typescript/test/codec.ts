@@ -42,7 +42,7 @@ async function sendInEveryWay(): Promise<void> {
     assert.equal((await put()).version, (await put()).version);
     await jobs.wait(await schedules.run("flow"));
   }
-  await schedules.update("flow", { jobTemplate: { queue: "echo", payload: CARD } });
+  await schedules.update("flow", { jobTemplate: { queue: "echo", payload: CARD, tasks: null } });
   const run = () => schedules.run("flow", { payload: CARD, idempotencyKey: "run" });
   assert.equal((await run()).jobId, (await run()).jobId);
   const later = await jobs.create("echo", null, { delayS: 600, jobKey: "k" });

@@ -156,6 +156,20 @@ test("a schedule is stored, changed, run and deleted", async (t) => {
   await assert.rejects(client.schedules.get("digest"), sdk.NotFoundError);
 });
 
+test("update changes only the given parts of a schedule", async () => {
+  const jobTemplate = { queue: "kept", name: "refund", payload: { order_id: 7 }, retry: { maxAttempts: 2 }, labels: { team: "a" } };
+  const stored = await client.schedules.put("kept", { cron: "@daily", missedRuns: { startingDeadlineS: 600 }, jobTemplate });
+  await Promise.all([
+    client.schedules.update("kept", { jobTemplate: { priority: "bulk", retry: { maxBackoffS: 99 } } }),
+    client.schedules.update("kept", { jobTemplate: { labels: { shop: "b" } }, missedRuns: { policy: "skip" } }),
+  ]);
+  const changed = await client.schedules.get("kept");
+  const retry = { ...stored.jobTemplate.retry, maxBackoffS: 99 };
+  assert.deepEqual(changed.jobTemplate, { ...stored.jobTemplate, priority: "bulk", retry, labels: { task: "refund", shop: "b" } });
+  assert.deepEqual(changed.missedRuns, { policy: "skip", startingDeadlineS: 600 });
+  await client.schedules.delete("kept");
+});
+
 test("a queue is configured, paused and resumed, and any other endpoint can be called", async () => {
   assert.equal((await client.queues.put("limited", { ratePerS: 5 })).settings.ratePerS, 5);
   assert.equal((await client.queues.pause("limited")).paused, true);

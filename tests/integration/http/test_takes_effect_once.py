@@ -38,6 +38,7 @@ SAMPLES: dict[str, tuple[str, Any]] = {
     "POST /v1/jobs:run": ("", {"filter": {"queue": "q"}}),
     "POST /v1/jobs:redrive": ("", ALL_DEAD),
     "POST /v1/jobs:discard": ("", ALL_DEAD),
+    "PATCH /v1/queues/{queue}": ("q", {"lease_s": 30}),
     "PUT /v1/queues/{queue}": ("q", {"lease_s": 30}),
     "DELETE /v1/queues/{queue}": ("old", None),
     "POST /v1/queues/{queue}:pause": ("q", None),
@@ -60,6 +61,7 @@ SAMPLES: dict[str, tuple[str, Any]] = {
     "POST /v1/signing-secrets:rotate": ("", {}),
     "PUT /v1/sinks/{sink}": ("new", {"url": "https://sink.invalid/"}),
     "DELETE /v1/sinks/{sink}": ("old", None),
+    "PATCH /v1/tenants/{tenant}": ("default", {"weight": 2}),
     "PUT /v1/tenants/{tenant}": ("new", {}),
     "DELETE /v1/tenants/{tenant}": ("old", None),
 }

@@ -10,10 +10,12 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
+import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from wheelsched.core.instants import to_ms, to_seconds
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
+from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import given, ms_of
 from wheelsched.core.schemas.callback_rewrites import show_rewrites, store_rewrites
 from wheelsched.core.schemas.declarations import DeclaredField, declared_fields
@@ -25,7 +27,11 @@ from wheelsched.model.tenants import TenantRow
 
 Row = TypeVar("Row", bound=Struct)
 Info = TypeVar("Info", bound=Struct)
+Model = TypeVar("Model", bound=Struct)
 Converters = Mapping[str, Callable[[Any], Any]]
+
+# Either of these takes the place of the other.
+_RETRY_LIMITS: Final = ("max_attempts", "for_s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +78,25 @@ class SettingsCodec(Generic[Row, Info]):
                 value = to_seconds(value)
             values[setting.name] = value
         return self.info(**values)
+
+
+def merge_settings(model: type[Model], current: Struct, patch: bytes) -> Model:
+    """Return the request that replaces all settings: the `current` ones as a response shows them, with a JSON merge patch (RFC 7396).
+
+    `patch` must already have been validated as such a request.
+    """
+    settings, changes = msgspec.to_builtins(current), msgspec.json.decode(patch or b"{}") or {}
+    if any((changes.get("retry") or {}).get(name) is not None for name in _RETRY_LIMITS):
+        changes["retry"] = dict.fromkeys(_RETRY_LIMITS) | changes["retry"]
+    return strict_json.decode(model, msgspec.json.encode(_merge(settings, changes)))
+
+
+def _merge(current: Any, changes: Any) -> Any:
+    if not isinstance(changes, dict):
+        return changes
+    current = current or {}
+    merged = current | {name: _merge(current.get(name), value) for name, value in changes.items()}
+    return {name: value for name, value in merged.items() if value is not None}
 
 
 def _stored_name(setting: DeclaredField) -> str:

@@ -21,6 +21,7 @@ from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core import ids, instants
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
 from wheelsched.core.json_lone_surrogates import decode_with_halves
+from wheelsched.core.own_labels import with_own_labels
 from wheelsched.core.schemas import jobs as job_schemas
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import given
@@ -166,6 +167,8 @@ async def patch(node: Node, request: Request) -> Response:
         return response
     model = strict_json.decode(job_schemas.JobPatch, request.body)
     credential_detection.check(node, request, model)
+    if not isinstance(model.labels, UnsetType):
+        model = replace(model, labels=with_own_labels(model.labels, (await record_of(node, request, job_id)).spec.labels))
     command = _update(node, request, job_id, model)
     if (faults := task_only_faults(model)) and (await record_of(node, request, job_id)).tasks:
         raise refuse(faults)

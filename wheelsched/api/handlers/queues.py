@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors, redaction, responses
 from wheelsched.api.codec.query_params import choice_in, name_in
-from wheelsched.api.codec.settings import QUEUE_SETTINGS, ineffective_queue_settings
+from wheelsched.api.codec.settings import QUEUE_SETTINGS, ineffective_queue_settings, merge_settings
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers.diagnostics import history_info, summary_ttl_s
 from wheelsched.core.errors import Forbidden, NotFound
@@ -20,8 +20,9 @@ from wheelsched.core.schemas.base import check_name, given, ms_of
 from wheelsched.core.schemas.callback_rewrites import check_rewrites
 from wheelsched.core.schemas.jobs import Retry, check_retry
 from wheelsched.core.schemas.problem import Fault, invalid, refuse
-from wheelsched.core.schemas.queues import Demand, Queue, QueuePage, QueuePauseRequest, QueuePut
+from wheelsched.core.schemas.queues import Demand, Queue, QueuePage, QueuePatch, QueuePauseRequest, QueuePut
 from wheelsched.core.schemas.strict_json import encode
+from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.rows import QueueSettings
 from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
@@ -124,13 +125,33 @@ def _check_moving_callbacks(node: Node, request: Request, queue: str, settings: 
 
 
 async def put(node: Node, request: Request) -> Response:
-    queue = queue_in_path(request)
-    model = strict_json.decode(QueuePut, request.body)
-    settings, author = checked_settings(model), request.author
+    queue, model = queue_in_path(request), strict_json.decode(QueuePut, request.body)
+    settings = checked_settings(model)
     moves_callbacks = _check_moving_callbacks(node, request, queue, settings)
-    if settings.callback_rewrites:
-        author = replace(author, detail=encode(model).decode())  # the usual truncation could hide a rule from the audit log
-    view = await node.queues.put(request.tenant, queue, settings, author=author)
+    view = await node.queues.put(request.tenant, queue, settings, author=_author(request, model))
+    return await _changed(node, model, view, moves_callbacks)
+
+
+async def patch(node: Node, request: Request) -> Response:
+    queue, model = queue_in_path(request), strict_json.decode(QueuePatch, request.body)
+    moves_callbacks = False
+
+    def change(current: QueueSettings) -> QueueSettings:
+        nonlocal moves_callbacks
+        settings = checked_settings(merge_settings(QueuePut, QUEUE_SETTINGS.to_info(current, node.upgrade.format), request.body))
+        moves_callbacks = _check_moving_callbacks(node, request, queue, settings)
+        return settings
+
+    view = await node.queues.update(request.tenant, queue, change, author=_author(request, model))
+    return await _changed(node, model, view, moves_callbacks)
+
+
+def _author(request: Request, model: QueuePut) -> AuditAuthor:
+    """Return the request's author, with the whole body if it has rewrites. The usual truncation could hide a rule from the audit log."""
+    return replace(request.author, detail=encode(model).decode()) if model.callback_rewrites else request.author
+
+
+async def _changed(node: Node, model: QueuePut, view: QueueView, moves_callbacks: bool) -> Response:
     if moves_callbacks or any(setting.waits and setting.is_used(model) for setting in QUEUE_SETTINGS.settings):
         await node.tenants.wait_known()
     return ok(_render(node, view))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors, responses
 from wheelsched.api.codec.query_params import choice_in
-from wheelsched.api.codec.settings import TENANT_SETTINGS
+from wheelsched.api.codec.settings import TENANT_SETTINGS, merge_settings
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.context.retry_safety import after_change
 from wheelsched.core.errors import InvalidRequest, WheelschedError
@@ -22,7 +22,7 @@ from wheelsched.core.schemas.diagnostics import JobSums, LatenessByTiming, Tenan
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.core.schemas.tenants import TenantInfo, TenantPage, TenantPut, TenantUsage
+from wheelsched.core.schemas.tenants import TenantInfo, TenantPage, TenantPatch, TenantPut, TenantUsage
 from wheelsched.model.tenants import DEFAULT, SYSTEM, TenantRow
 from wheelsched.node import Node
 from wheelsched.runtime.pacer import paced
@@ -38,13 +38,27 @@ def _name(request: Request) -> str:
     return request.name
 
 
-async def put(node: Node, request: Request) -> Response:
-    name = _name(request)
-    if name == SYSTEM:
+def _changeable_name(request: Request) -> str:
+    if (name := _name(request)) == SYSTEM:
         raise InvalidRequest(f"the tenant name {SYSTEM} is reserved; choose another name")
+    return name
+
+
+async def put(node: Node, request: Request) -> Response:
+    name = _changeable_name(request)
     row = TENANT_SETTINGS.to_row(strict_json.decode(TenantPut, request.body))
     is_new = await node.tenants.put(name, row, author=request.author)
     return await _changed(node, 201 if is_new else 200, _render(node, name, row))
+
+
+async def patch(node: Node, request: Request) -> Response:
+    name = _changeable_name(request)
+    strict_json.decode(TenantPatch, request.body)
+
+    def change(current: TenantRow) -> TenantRow:
+        return TENANT_SETTINGS.to_row(merge_settings(TenantPut, TENANT_SETTINGS.to_info(current, node.upgrade.format), request.body))
+
+    return await _changed(node, 200, _render(node, name, await node.tenants.update(name, change, author=request.author)))
 
 
 async def get(node: Node, request: Request) -> Response:

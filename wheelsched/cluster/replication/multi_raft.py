@@ -349,6 +349,11 @@ class MultiRaft:
         """
         return self._leaderships.leads(self._replicas[group])
 
+    def has_unapplied(self, group: int) -> bool:
+        """Return whether any command that was proposed to the group on this node, or is in its log, has yet to be applied."""
+        replica = self._replicas[group]
+        return bool(replica.inbox) or replica.state.applied_index < replica.raft.log.last_index
+
     def watch_grace(self, on_grace: Callable[[int, bool], None]) -> None:
         """Call `on_grace(group, True)` when a group's leader lease lapses without `on_follow`, and with False if it is renewed in time."""
         self._leaderships.on_grace = on_grace

@@ -116,6 +116,10 @@ class QueuePut(RequestModel, kw_only=True):
     # fmt: on
 
 
+class QueuePatch(QueuePut, kw_only=True):
+    """Changes to a queue's settings. Omitted settings are kept, also within `weights` and `retry`, and `null` restores a default."""
+
+
 class PauseRequest(RequestModel, kw_only=True):
     note: (
         Annotated[str, Meta(max_length=limits.NOTE_LENGTH_MAX, description="The reason for the pause, shown to other operators.")]

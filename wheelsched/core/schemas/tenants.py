@@ -178,6 +178,10 @@ class TenantPut(RequestModel, kw_only=True):
     # fmt: on
 
 
+class TenantPatch(TenantPut, kw_only=True):
+    """Changes to a tenant's settings. Omitted settings are kept, and `null` restores a default."""
+
+
 class TenantSettings(ResponseModel, kw_only=True):
     # BEGIN GENERATED settings: `make generate` writes this from `TenantPut`.
     weight: int

@@ -19,7 +19,8 @@ from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, CreateToken, DropTenant, PutTenant, Reply, RevokeToken, RotateToken, WipeTenant
 from wheelsched.model.tenants import TenantRow, TokenRow
 from wheelsched.runtime.pacer import paced_writes
-from wheelsched.services.tenants.auth import AccessControl
+from wheelsched.services.settings_updates import SettingsUpdater
+from wheelsched.services.tenants.auth import AccessControl, no_tenant
 from wheelsched.store import Store
 
 CHECK_INTERVAL_S: Final = 1.0
@@ -40,11 +41,18 @@ class TenantService:
     """
 
     def __init__(
-        self, store: Store, access: AccessControl, leaders: LeaderRouter, sweep_blobs: Callable[[str, int], Awaitable[object]], clock: Clock
+        self,
+        store: Store,
+        access: AccessControl,
+        leaders: LeaderRouter,
+        updater: SettingsUpdater,
+        sweep_blobs: Callable[[str, int], Awaitable[object]],
+        clock: Clock,
     ) -> None:
         self._store = store
         self._access = access
         self._leaders = leaders
+        self._updater = updater
         self._sweep_blobs = sweep_blobs
         self._clock = clock
         self._group_count = leaders.group_count
@@ -123,6 +131,23 @@ class TenantService:
         reply = await self._propose(PutTenant(tenant, author, settings))
         await self.wait_known()
         return reply.count == 1
+
+    async def update(self, tenant: str, change: Callable[[TenantRow], TenantRow], *, author: AuditAuthor) -> TenantRow:
+        """Store and return the settings that `change` returns for the current ones. This node must lead the meta group."""
+        settings = TenantRow()
+
+        def make_command(row: bytes | None) -> PutTenant:
+            nonlocal settings
+            if row is None and tenant != tenants.DEFAULT:
+                raise no_tenant(tenant)
+            settings = change(TenantRow() if row is None else tenants.decode_tenant(row))
+            return PutTenant(tenant, author, settings)
+
+        reply = await self._updater.update(tenants.tenant_key(tenant), make_command)
+        if reply.refusal:
+            raise refusal(reply)
+        await self.wait_known()
+        return settings
 
     async def delete(self, tenant: str, *, author: AuditAuthor = NOBODY) -> None:
         """Mark a tenant as deleted, which takes effect at once. `run` removes its data in the background."""

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import structlog
 
-from wheelsched.client import AsyncClient, Backoff
+from wheelsched.client import AsyncClient, Backoff, RetryPolicy
 from wheelsched.core.errors import Forbidden, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.worker.tasks.task import Task
 
@@ -61,7 +61,10 @@ async def _store(client: AsyncClient, queue: str, wanted: Mapping[str, Any]) -> 
             return
     except NotFound:
         pass
-    await client.queues.set(queue, **wanted)
+    changes = dict(wanted)
+    if (retry := wanted.get("retry")) is not None:  # the declared policy is complete, so what it omits must not stay
+        changes["retry"] = dict.fromkeys(RetryPolicy.__struct_fields__) | retry
+    await client.queues.set(queue, **changes)
 
 
 async def _store_patiently(client: AsyncClient, queue: str, wanted: Mapping[str, Any], backoff: Backoff, *, is_quiet: bool = False) -> None:

@@ -1465,6 +1465,46 @@ export interface QueuePage {
   nextCursor: string | null;
 }
 
+/** Changes to a queue's settings. Omitted settings are kept, also within `weights` and `retry`, and `null` restores a default. */
+export interface QueuePatch {
+  /** How many jobs may run at once, across all workers. */
+  maxConcurrency?: number | null | undefined;
+  /** How many jobs with the same `jobKey` may run at once, across all workers. */
+  maxConcurrencyPerKey?: number | null | undefined;
+  /** How many jobs may start per second, across all workers. The lowest rate is one a day. */
+  ratePerS?: number | null | undefined;
+  /** How many jobs with the same `jobKey` may start per second. Their starts are evenly spaced, and other keys are not delayed. */
+  ratePerKeyPerS?: number | null | undefined;
+  /** How many jobs may start at once under `ratePerS`, which it requires. With 1, starts are evenly spaced. */
+  rateBurst?: number | null | undefined;
+  /** The length of a lease if the claim does not specify one. */
+  leaseS?: number | undefined;
+  /** How long finished jobs are kept. */
+  retentionS?: number | undefined;
+  /** The share of claims for each of the priorities `critical`, `default` and `bulk`. */
+  weights?: Weights | undefined;
+  /** How long a job may be overdue before the queue reports `late`, `no-worker` or `key-blocked`. */
+  lateAfterS?: number | undefined;
+  /** Show payloads, results, progress and errors only to tokens with the `operate` scope. */
+  private?: boolean | undefined;
+  retry?: Retry | null | undefined;
+  /** Additional 4xx statuses after which the queue's callbacks are retried, including those that are already waiting. */
+  retryOn?: ReadonlyArray<number> | null | undefined;
+  /** Make every response to a callback use an attempt, even a 502 or 503 to a circuit breaker's probe. */
+  countEveryResponse?: boolean | undefined;
+  /** Connect to a callback's host only when the job is due, and never ahead of a crowded second. */
+  connectWhenDue?: boolean | undefined;
+  /** Let the job keys that have due jobs take turns, so that one key's backlog does not delay the others. */
+  fairKeys?: boolean | undefined;
+  /** Run one job of each job key at a time, and let no other overtake it while it waits for a retry. */
+  orderedKeys?: boolean | undefined;
+  /**
+   * Rules that send the queue's callbacks to other URLs, including those that are already waiting. Each has `from`, `to` and
+   * optionally `secretHeaders`.
+   */
+  callbackRewrites?: ReadonlyArray<CallbackRewrite> | null | undefined;
+}
+
 export interface QueuePauseRequest {
   /** The reason for the pause, shown to other operators. */
   note?: string | undefined;
@@ -2010,6 +2050,24 @@ export interface TenantInfo {
 export interface TenantPage {
   tenants: Array<TenantInfo>;
   nextCursor: string | null;
+}
+
+/** Changes to a tenant's settings. Omitted settings are kept, and `null` restores a default. */
+export interface TenantPatch {
+  /** The tenant's share of request processing and callback slots when tenants compete for them. */
+  weight?: number | undefined;
+  /** How many of the tenant's jobs may run at once, including callbacks. */
+  maxConcurrency?: number | null | undefined;
+  /** How many jobs the tenant may create per second. */
+  createsPerS?: number | null | undefined;
+  /** How many unfinished jobs the tenant may have before creates are rejected. */
+  maxPending?: number | null | undefined;
+  /** How many bytes the tenant's jobs may occupy, including finished ones, before creates are rejected. */
+  maxStoredBytes?: number | null | undefined;
+  /** How many jobs the tenant may create for any one UTC minute. */
+  maxDuePerMinute?: number | null | undefined;
+  /** Reject payloads, labels, headers, checkpoints and broadcasts with an obvious credential. */
+  rejectCredentials?: boolean | undefined;
 }
 
 /** A tenant's settings. Omitted settings return to their defaults. Limits apply across the cluster, and `null` means no limit. */

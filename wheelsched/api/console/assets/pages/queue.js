@@ -81,20 +81,21 @@ function parseRewrites(text) {
   }
 }
 
+const RETRY_FIELDS = ["max_attempts", "for_s", "initial_backoff_s", "max_backoff_s"];
+
 function Settings({ name, settings }) {
-  const [save, error] = useAction(async ({ callback_rewrites, ...texts }) => {
-    const values = Object.fromEntries(Object.entries(texts).map(([key, text]) => [key, valueOf(key, text)]));
-    const { critical, default: normal, bulk, max_attempts, initial_backoff_s, max_backoff_s, for_s, ...rest } = values;
-    const retry = Object.entries({ max_attempts, initial_backoff_s, max_backoff_s, for_s }).filter(([, value]) => value !== null);
-    const wanted = {
-      ...settings,
-      ...rest,
-      weights: { critical, default: normal, bulk },
-      retry: retry.length ? Object.fromEntries(retry) : null,
-      callback_rewrites: parseRewrites(callback_rewrites),
-    };
-    // An omitted setting has its default. During a rolling upgrade, an older node would reject a new one even as null.
-    await send("PUT", `queues/${name}`, Object.fromEntries(Object.entries(wanted).filter(([, value]) => value !== null)));
+  // Only what was edited is sent, so that a change which somebody else has made meanwhile stays.
+  const [save, error] = useAction(async (texts) => {
+    const changes = {};
+    for (const [key, text] of Object.entries(texts)) {
+      const part = key in settings.weights ? "weights" : RETRY_FIELDS.includes(key) ? "retry" : null;
+      const value = key === "callback_rewrites" ? parseRewrites(text) : valueOf(key, text);
+      const shown = (part ? settings[part] : settings)?.[key];
+      if (JSON.stringify(value ?? false) === JSON.stringify(shown ?? false)) continue;
+      if (part) changes[part] = { ...changes[part], [key]: value };
+      else changes[key] = value;
+    }
+    await send("PATCH", `queues/${name}`, changes);
     return `Saved the settings of ${name}.`;
   });
   function field(label, key, { value = settings[key], ...rest }) {
