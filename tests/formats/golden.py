@@ -139,6 +139,10 @@ class Writer:
         if self._format > 7:
             self._replace_within_a_task()
             self._change_selected()
+            self._redrive_cancelled_work()
+            self._discard_a_flow()
+            self._discard_parents()
+            self._delete_a_limited_schedule()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -260,6 +264,55 @@ class Writer:
             self._create_in_fan_out(inner)
             self._now_ms += 1_000
             self.enter(DATA, c.Fire(self._now_ms, [(inner, 1)]), c.Cancel(inner if cancels_inner else outer, "a"), c.CancelChildren(b"", 6))
+
+    def _start_flow(self, queue: str) -> tuple[bytes, bytes]:
+        """Create a flow with one task in `queue`, and return the ids of the flow and of the task's job."""
+        flow_id, graph = self._rng.randbytes(16), encode_graph([FlowTaskDefinition("a", queue, encode_spec(JobSpec()))])
+        self.enter(DATA, c.CreateFlow(flow_id, "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec(graph=graph)), b"1"))
+        (task,) = [job.job_id for job in self._jobs(Status.QUEUED) if job.queue == queue]
+        return flow_id, task
+
+    def _redrive_cancelled_work(self) -> None:
+        """Redrive the task of a dead flow that was cancelled, and the child of a cancelled parent that has been purged."""
+        flow_id, task = self._start_flow("cancelled")
+        self._run(task, Outcome.FATAL_FAILURE)
+        self.enter(DATA, c.Cancel(flow_id, "a"), c.Redrive(task, "a"))
+        parent = self._create_in_fan_out(close_within_ms=MINUTE_MS, queue="purged")
+        self._run(child := self._create_in_fan_out(parent), Outcome.FATAL_FAILURE)
+        self.enter(DATA, c.Cancel(parent, "a"), c.PurgeFinishedJobs("a", "purged", Status.CANCELLED, self._now_ms + 1))
+        self.enter(DATA, c.Redrive(child, "a"))
+        self.enter(DATA, c.DiscardJob(child, "a"))
+
+    def _discard_a_flow(self) -> None:
+        """Discard a flow whose task has had two jobs."""
+        flow_id, task = self._start_flow("twice")
+        self._run(task, Outcome.SUCCEEDED)
+        self.enter(DATA, c.ClearTasks(flow_id, "a", tasks=["a"]))
+        (task,) = [job.job_id for job in self._jobs(Status.QUEUED) if job.queue == "twice"]
+        self._run(task, Outcome.SUCCEEDED)
+        self.enter(DATA, c.DiscardJob(flow_id, "a", finished=True))
+
+    def _discard_parents(self) -> None:
+        """Discard a dead parent whose child is waiting, and a cancelled one whose grandchild is still running."""
+        dead = self._create_in_fan_out(close_within_ms=1_000)
+        self._create_in_fan_out(dead)
+        self._now_ms += 1_000
+        self.enter(DATA, c.Fire(self._now_ms, [(dead, 1)]), c.DiscardJob(dead, "a"))
+        outer = self._create_in_fan_out(close_within_ms=MINUTE_MS)
+        lease = self._start(self._create_in_fan_out(self._create_in_fan_out(outer, MINUTE_MS)))
+        self.enter(DATA, c.Cancel(outer, "a"), c.DiscardJob(outer, "a", finished=True))
+        self.enter(DATA, c.CancelChildren(b"", 100))
+        self.enter(DATA, c.Complete(*lease, Outcome.CANCELLED, 0), c.CancelChildren(b"", 100))
+
+    def _delete_a_limited_schedule(self) -> None:
+        """Delete a schedule while one of its flows runs and one waits for its `max_concurrency`, and then delete both."""
+        spec = encode_spec(JobSpec(graph=encode_graph([FlowTaskDefinition("a", "retired", encode_spec(JobSpec()))])))
+        definition = Definition(b"r" * 16, "a", "retired", "q", spec=spec, max_concurrency=1)
+        runs = [self._rng.randbytes(16) for _ in range(2)]
+        self.enter(DATA, c.PutSchedule(encode_row(definition), NextOccurrence()), *(c.StartManualRun(run, "a", "retired") for run in runs))
+        self.enter(DATA, c.DropSchedule("a", "retired"))
+        for run in runs:
+            self.enter(DATA, c.Cancel(run, "a"), c.DiscardJob(run, "a", finished=True))
 
     def _change_input(self) -> None:
         """Rerun the task before one that has a checkpoint. (`_checkpoint_and_log` changes the payload of such a job.)"""

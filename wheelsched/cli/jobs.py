@@ -353,7 +353,7 @@ def discard(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -
 @click.argument("job_id")
 @_job_options
 @click.option("--if-version", type=click.IntRange(min=1), help="Only if the job still has this version.")
-@click.option("--unset", type=click.Choice(["labels"]), help="Remove the job's labels, except those given with --label.")
+@click.option("--unset", type=click.Choice(["labels"]), help="Remove the job's labels, except its task and any --label.")
 @remote_options
 def set_(session: CommandContext, job_id: str, if_version: int | None, unset: str | None, **options: Any) -> None:
     """Change the given fields of a SCHEDULED job.

@@ -62,7 +62,9 @@ def _count(context: ApplyContext, command: ChangeSelected, job: JobState, effect
 def _count_deferred(context: ApplyContext, tally: BulkTally, job: JobState, effects: list[Effect]) -> None:
     """Note if `job` is a parent whose descendants have not all been visited yet."""
     parent_count = sum(isinstance(effect, ParentCancelled) for effect in effects)
-    if parent_count > 1 or (parent_count and context.txn.get(keys.SCHEDULES, cancellation_key(context.group, job)) is not None):
+    if parent_count > 1 or (
+        parent_count and context.txn.get(keys.SCHEDULES, cancellation_key(context.group, job.job_id, job.serial)) is not None
+    ):
         tally.deferred += 1
 
 

@@ -23,6 +23,7 @@ from wheelsched.model.fan_out import link_of
 from wheelsched.model.flows import flow_key, is_flow
 from wheelsched.model.idempotency import is_extended, is_same_request
 from wheelsched.model.job_logs import attempt_log_key
+from wheelsched.model.retired_limits import retired_limit_key
 from wheelsched.model.rows import (
     AttemptRow,
     FinishedJobRow,
@@ -233,12 +234,29 @@ class ApplyContext:
         for fencing in decode_spec(spec).attempt_data.logs:
             delete_log(self.txn, attempt_log_key(self.group, before.job_id, fencing))
         self.drop_run(before)
+        if before.run is not None and self.group_state.format >= 8:
+            fan_out_index.remember_cancellation(self.txn, before, self.last_serial(before))
+            self._drop_retired_limit(before.tenant, before.run)
         if is_flow(before):
             self.txn.delete(keys.SCHEDULES, flow_key(self.group, before.job_id))
         counts = self.txn.counts(before.tenant, before.queue)
         counts.cells[before.status * _PRIORITIES + before.priority] -= 1
         counts.stored_bytes -= before.stored_bytes
         self.effects.append(JobsChanged(cause, [before], []))
+
+    def _drop_retired_limit(self, tenant: str, run: Run) -> None:
+        """Delete the limit that a deleted schedule has left behind, if its last run is gone now."""
+        if run.schedule_id:
+            key = retired_limit_key(self.group, tenant, run.schedule, run.schedule_id)
+            if self.txn.get(keys.SCHEDULES, key) is not None and not self.has_runs(run.schedule_id):
+                self.txn.delete(keys.SCHEDULES, key)
+
+    def has_runs(self, schedule_id: bytes) -> bool:
+        return self.txn.has_any(keys.SCHEDULES, keys.runs_prefix(self.group, schedule_id))
+
+    def last_serial(self, job: JobState) -> int:
+        """Return the highest serial number that a job in this one's partition can have so far."""
+        return serial_of(self.group_state.order, job.job_id)
 
     def put_job(self, state: JobState, spec: bytes, payload: bytes) -> None:
         """Write a job's "job row" (its spec and payload) and its row in its queue's index.
@@ -331,7 +349,7 @@ class ApplyContext:
 
     def cancel_descendants(self, job: JobState, actor: str) -> None:
         """Request the cancellation of a job's unfinished children, at any depth. Do nothing if the job is not a parent."""
-        if link_of(job).stage and fan_out_index.request_cancellation(self.txn, job, serial_of(self.group_state.order, job.job_id), actor):
+        if link_of(job).stage and fan_out_index.request_cancellation(self.txn, job, self.last_serial(job), actor):
             self.effects.append(ParentCancelled())
 
     def done_row(self, state: JobState) -> FinishedJobRow:

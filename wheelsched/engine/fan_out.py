@@ -1,4 +1,4 @@
-"""The rules that take a parent from open to closed to due, and that cancel its children in bounded steps.
+"""The rules that take a parent from open to closed to due, and that cancel or discard its children in bounded steps.
 
 `fan_out_create.py` creates parents and children, and `fan_out_index.py` counts the children. The rules in `jobs.py` call this module
 wherever a parent differs from other jobs.
@@ -14,12 +14,14 @@ from wheelsched.core.ids import format_job_id
 from wheelsched.engine import key_order, schedules
 from wheelsched.engine.attempt_data import drop_checkpoint
 from wheelsched.engine.context import CANCEL_REQUESTED, DEAD, SUCCEEDED, ApplyContext, finished, not_found, placed
-from wheelsched.engine.fan_out_index import counts_of, note_nested_parent, parent_row
+from wheelsched.engine.discards import discard_job
+from wheelsched.engine.fan_out_index import counts_of, is_cancelled, note_nested_parent, parent_row, request_late_discard
 from wheelsched.engine.fan_out_moves import at_stage, move
 from wheelsched.engine.rules import rule
 from wheelsched.engine.stable_keys import is_repeatable, with_key_at, with_key_of
 from wheelsched.model import fan_out, keys
 from wheelsched.model.commands import CancelChildren, CloseParent, CreateInFanOut, Reply
+from wheelsched.model.effects import ParentCancelled
 from wheelsched.model.fan_out import CLOSED, OPEN, RELEASED, is_closed_parent, is_open_parent, is_waiting_parent, link_of, with_link
 from wheelsched.model.rows import SCHEDULER, JobState, decode_spec, is_final, split_job
 from wheelsched.model.schedules import FanOutLink
@@ -76,6 +78,8 @@ def child_ended(context: ApplyContext, child: JobState) -> None:
     """
     parent_id = link_of(child).parent
     row = parent_row(context.txn, parent_id)
+    if (row is None or row.serial > child.serial) and request_late_discard(context.txn, child):
+        context.effects.append(ParentCancelled())
     if row is not None and row.serial < child.serial and child.status == SUCCEEDED and context.group_state.format >= 4:
         parent = context.txn.state(parent_id)
         drop_checkpoint(context, parent if parent is not None and parent.fencing else None)
@@ -143,7 +147,18 @@ def refuse_run_now(parent: JobState) -> Reply:
 
 
 def refuse_discard(context: ApplyContext, job: JobState) -> Reply | None:
-    """Return a rejection if a job is the child of an unfinished parent, which may still read it. Otherwise return None."""
+    """Return a rejection if a job is the child of an unfinished parent, which may still read it. Otherwise return None.
+
+    From format 8 on, a parent takes its children along, so it is also kept while one of them is at work that nobody has cancelled.
+    """
+    if (
+        context.group_state.format >= 8
+        and link_of(job).stage
+        and counts_of(context.txn, job).unfinished
+        and not is_cancelled(context.txn, job)
+    ):
+        detail = f"{format_job_id(job.job_id)} has unfinished children, which would be discarded with it; wait, or cancel it to stop them"
+        return Reply("parent-unfinished", detail, job)
     parent_id = link_of(job).parent
     parent = context.txn.state(parent_id) if parent_id else None
     if parent is None or is_final(parent) or not fan_out.needs_child(parent, job):
@@ -162,9 +177,9 @@ def has_abandoned_children(context: ApplyContext, job: JobState) -> bool:
 
 
 def cancel_first_children(context: ApplyContext, parent: JobState) -> None:
-    """Take the first step of cancelling the children of a job that has just been cancelled, so that a small fan-out needs no other."""
+    """Take the first step of cancelling the children of a job that has just been cancelled or discarded. A small fan-out needs no other."""
     if link_of(parent).stage:
-        key = fan_out.cancellation_key(context.group, parent)
+        key = fan_out.cancellation_key(context.group, parent.job_id, parent.serial)
         if (row := context.txn.get(keys.SCHEDULES, key)) is not None:
             _cancel_children(context, key, row, limits.CHILDREN_CANCELLED_AT_ONCE)
 
@@ -191,7 +206,7 @@ def _cancel_children(context: ApplyContext, key: bytes, row: bytes, work_max: in
     """Cancel the unfinished ones among a parent's next children, and return the work done, in jobs visited.
 
     A child that is a parent itself only gets its own cancellation row, so the depth of the tree does not matter. From format 4 it gets
-    one even if it has finished, because its own children may not have.
+    one even if it has finished, because its own children may not have. A discarded parent's row has its finished children discarded.
     """
     txn, parent_id, pending = context.txn, fan_out.parent_id_in(key), fan_out.decode_cancellation_row(row)
     start, end = (fan_out.child_key(context.group, parent_id, serial + 1) for serial in (pending.after, pending.until))
@@ -200,11 +215,15 @@ def _cancel_children(context: ApplyContext, key: bytes, row: bytes, work_max: in
     for _, entry in children:
         child = txn.state(fan_out.decode_child_id(entry))
         assert child is not None and child.run is not None
-        if not is_final(child) and context.visible_status(child) != CANCEL_REQUESTED:
-            schedules.cancel_job(context, child, actor=pending.actor, detail="its parent was cancelled")
-            work += child.run.flow_size
-        elif context.group_state.format >= 4:
+        size = child.run.flow_size
+        if pending.cancels and not is_final(child) and context.visible_status(child) != CANCEL_REQUESTED:
+            work += size
+            child = schedules.cancel_job(context, child, actor=pending.actor, detail="its parent was cancelled")
+        elif pending.cancels and context.group_state.format >= 4:
             context.cancel_descendants(child, pending.actor)
+        if pending.discards and is_final(child):
+            discard_job(context, child, pending.actor)
+            work += size
         work += 1
         pending = replace(pending, after=child.serial)
         if work >= work_max:

@@ -14,10 +14,12 @@ from wheelsched.model import fan_out, keys
 from wheelsched.model.fan_out import ChildCancellationRow, ParentRow, link_of
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import ChildCounts
-from wheelsched.model.states import FINAL
+from wheelsched.model.states import FINAL, Status
 
 # The field of `ChildCounts` for each final status. A child with any other status is unfinished.
 _COUNT_OF: Final = {int(status): status.name.lower() for status in FINAL}
+# Parents can be nested to any depth, but a command's work must be bounded.
+_ANCESTORS_MAX: Final = 100
 
 
 def parent_row(txn: Transaction, parent_id: bytes) -> ParentRow | None:
@@ -77,8 +79,65 @@ def request_cancellation(txn: Transaction, parent: JobState, last_serial: int, a
     if children is None or not children.may_have_work:
         return False
     row = ChildCancellationRow(parent.serial, last_serial, actor)
-    txn.put(keys.SCHEDULES, fan_out.cancellation_key(txn.group, parent), fan_out.encode(row))
+    txn.put(keys.SCHEDULES, fan_out.cancellation_key(txn.group, parent.job_id, parent.serial), fan_out.encode(row))
     return True
+
+
+def request_discard(txn: Transaction, parent: JobState, last_serial: int, actor: str) -> bool:
+    """Note that the children of a discarded parent must be discarded too. Return False if it has none."""
+    if not txn.has_any(keys.SCHEDULES, fan_out.children_prefix(txn.group, parent.job_id)):
+        return False
+    key = fan_out.cancellation_key(txn.group, parent.job_id, parent.serial)
+    cancels = is_cancelled(txn, parent) or txn.get(keys.SCHEDULES, key) is not None
+    row = fan_out.encode(ChildCancellationRow(parent.serial, last_serial, actor, discards=True, cancels=cancels))
+    txn.put(keys.SCHEDULES, key, row)
+    if cancels:
+        txn.put(keys.SCHEDULES, fan_out.cancelled_parent_key(txn.group, parent.job_id), row)
+    return True
+
+
+def request_late_discard(txn: Transaction, child: JobState) -> bool:
+    """Have a child discarded that was still stopping when its cancelled parent was discarded. Return whether it is such a child."""
+    row = _cancelled_parent_row(txn, child)
+    if row is None or not row.discards:
+        return False
+    key, after = fan_out.cancellation_key(txn.group, link_of(child).parent, row.after), child.serial - 1
+    if (pending := txn.get(keys.SCHEDULES, key)) is not None:
+        after = min(after, fan_out.decode_cancellation_row(pending).after)
+    txn.put(keys.SCHEDULES, key, fan_out.encode(replace(row, after=after)))
+    return True
+
+
+def is_cancelled(txn: Transaction, job: JobState) -> bool:
+    """Return whether a job or one of its ancestors has been cancelled, even if that ancestor has been deleted since (format 8)."""
+    for _ in range(_ANCESTORS_MAX):
+        if job.status in (Status.CANCELLED, Status.CANCEL_REQUESTED):
+            return True
+        if not (parent_id := link_of(job).parent):
+            return False
+        parent = txn.state(parent_id)
+        if parent is None or parent.status == Status.DISCARDED or parent.serial > job.serial:
+            return _cancelled_parent_row(txn, job) is not None
+        job = parent
+    return False
+
+
+def _cancelled_parent_row(txn: Transaction, child: JobState) -> ChildCancellationRow | None:
+    stored = txn.get(keys.SCHEDULES, fan_out.cancelled_parent_key(txn.group, link_of(child).parent))
+    row = None if stored is None else fan_out.decode_cancellation_row(stored)
+    return row if row is not None and row.after < child.serial <= row.until else None
+
+
+def remember_cancellation(txn: Transaction, deleted: JobState, last_serial: int) -> None:
+    """Record that a deleted parent was cancelled, and forget that again when its last child is deleted (format 8)."""
+    group, link = txn.group, link_of(deleted)
+    if link.stage and txn.has_any(keys.SCHEDULES, fan_out.children_prefix(group, deleted.job_id)) and is_cancelled(txn, deleted):
+        key = fan_out.cancelled_parent_key(group, deleted.job_id)
+        if (row := txn.get(keys.SCHEDULES, key)) is None or fan_out.decode_cancellation_row(row).after != deleted.serial:
+            txn.put(keys.SCHEDULES, key, fan_out.encode(ChildCancellationRow(deleted.serial, last_serial, "")))
+    key, siblings = fan_out.cancelled_parent_key(group, link.parent), fan_out.children_prefix(group, link.parent)
+    if link.parent and txn.get(keys.SCHEDULES, key) is not None and not txn.has_any(keys.SCHEDULES, siblings):
+        txn.delete(keys.SCHEDULES, key)
 
 
 def with_current_counts(txn: Transaction, state: JobState) -> JobState:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
+from wheelsched.model.retired_limits import decode_retired_limit, retired_limit_key
 from wheelsched.model.rows import FORMAT, JobState, decode_definition, encode_body, place_of, row_body
 from wheelsched.model.schedules import FLOW_IDLE, FLOW_PARKED
 
@@ -64,16 +65,21 @@ class ScheduleFlowConcurrencyLimiter:
     def __init__(self, context: ApplyContext, tenant: str, name: str, schedule_id: bytes) -> None:
         self._context = context
         self._definition_key = keys.definition_key(context.group, tenant, name)
+        self._retired_key = retired_limit_key(context.group, tenant, name, schedule_id)
         self._schedule_id = schedule_id
         self._key = keys.group_prefix(context.group) + b"g" + schedule_id
 
     def free_count(self) -> int:
-        """Return how many more flows may start. A deleted schedule has no limit."""
+        """Return how many more flows may start."""
+        return _NO_LIMIT if (limit := self._limit()) < 0 else max(limit - self._counts().running, 0)
+
+    def _limit(self) -> int:
+        """Return the schedule's limit, or -1 for none. A schedule that was deleted before format 8 has none."""
         row = self._context.txn.get(keys.SCHEDULES, self._definition_key)
-        definition = None if row is None else decode_definition(row)
-        if definition is None or definition.schedule_id != self._schedule_id or definition.max_concurrency < 0:
-            return _NO_LIMIT
-        return max(definition.max_concurrency - self._counts().running, 0)
+        if row is not None and (definition := decode_definition(row)).schedule_id == self._schedule_id:
+            return definition.max_concurrency
+        row = self._context.txn.get(keys.SCHEDULES, self._retired_key)
+        return -1 if row is None else decode_retired_limit(row).max_concurrency
 
     def take(self, flow: JobState) -> None:
         """Give a concurrency slot to a flow that is starting. If more slots are free, wake some of the waiting flows."""

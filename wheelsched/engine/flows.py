@@ -38,7 +38,18 @@ from wheelsched.model.flows import (
     flow_row,
     is_flow,
 )
-from wheelsched.model.rows import JobSpec, JobState, decode_attempt, decode_spec, encode_spec, idempotency_instant_ms, is_final, split_job
+from wheelsched.model.rows import (
+    JobSpec,
+    JobState,
+    decode_attempt,
+    decode_spec,
+    done_key_of,
+    encode_row,
+    encode_spec,
+    idempotency_instant_ms,
+    is_final,
+    split_job,
+)
 from wheelsched.model.schedules import FLOW_CANCELLING, FLOW_IDLE, FLOW_PARKED, FLOW_RUNS, NO_RUN, ScheduleRunPhase
 from wheelsched.model.states import Status
 
@@ -146,6 +157,16 @@ def cancel(context: ApplyContext, state: JobState, *, actor: str, detail: str) -
     else:
         flow.move("cancel", flow.staged(FLOW_CANCELLING), actor=actor, detail=detail)
     return flow.state
+
+
+def cancel_dead(context: ApplyContext, before: JobState, *, actor: str) -> JobState:
+    """Make a DEAD flow CANCELLED, so that redriving dead letters does not resume it. Its tasks stay as they are."""
+    after = replace(before, status=CANCELLED, version=before.version + 1, updated_at_ms=context.time_ms, finished_at_ms=context.time_ms)
+    done = context.take_done(before)
+    context.txn.put(keys.DONE, done_key_of(context.group, after), encode_row(replace(done, state=after)))
+    context.record_event("cancel", before, after, actor=actor)
+    context.change("cancel", before, after)
+    return after
 
 
 def next_status(task: FlowTaskDefinition, before: set[int]) -> int:

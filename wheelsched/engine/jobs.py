@@ -6,7 +6,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, spread_hash
 from wheelsched.engine import fan_out, flow_rerun, flows, key_order, schedules
 from wheelsched.engine.blobs import free_blobs, refuse_old_blobs
@@ -23,8 +22,9 @@ from wheelsched.engine.context import (
     not_found,
     placed,
 )
+from wheelsched.engine.discards import discard_job
+from wheelsched.engine.fan_out_index import is_cancelled
 from wheelsched.engine.fan_out_moves import child_revived
-from wheelsched.engine.purge import drop_attempts
 from wheelsched.engine.quotas import count_due, minute_of
 from wheelsched.engine.rules import rule
 from wheelsched.engine.stable_keys import is_repeatable, with_key_at, with_key_of
@@ -48,18 +48,7 @@ from wheelsched.model.commands import (
 from wheelsched.model.effects import JobsChanged, WatermarkAdvanced
 from wheelsched.model.fan_out import is_open_parent, is_waiting_parent, link_of
 from wheelsched.model.flows import awaits_slot, is_flow
-from wheelsched.model.rows import (
-    FinishedJobRow,
-    JobSpec,
-    JobState,
-    decode_spec,
-    done_key_of,
-    due_at_ms,
-    encode_row,
-    encode_spec,
-    is_final,
-    split_job,
-)
+from wheelsched.model.rows import JobSpec, JobState, decode_spec, done_key_of, due_at_ms, encode_spec, is_final, split_job
 from wheelsched.model.schedules import ScheduleRunCause, ScheduleRunPhase
 from wheelsched.model.states import Status
 
@@ -262,6 +251,8 @@ def _changed_state(context: ApplyContext, before: JobState, spec: JobSpec, new_s
 def cancel(context: ApplyContext, command: Cancel) -> Reply:
     """Make a waiting job CANCELLED, or a running job CANCEL_REQUESTED. A DEAD parent stays DEAD, and only its children are cancelled.
 
+    From format 8 on, a DEAD flow becomes CANCELLED.
+
     If a cancellation races with the job's completion, their order in the log decides the outcome.
     """
     before = context.find(command.job_id, command.tenant)
@@ -271,14 +262,16 @@ def cancel(context: ApplyContext, command: Cancel) -> Reply:
         return not_found(command.job_id)
     if context.visible_status(before) in (CANCEL_REQUESTED, CANCELLED):
         return Reply(state=before, replayed=True)
-    if is_final(before) and not fan_out.has_abandoned_children(context, before):
+    is_dead_flow = before.status == DEAD and is_flow(before) and context.group_state.format >= 8
+    if is_final(before) and not is_dead_flow and not fan_out.has_abandoned_children(context, before):
         return finished(before, "cancelled")
     if command.if_version and command.if_version != before.version:
         return _other_version(before, command.if_version)
     if is_final(before):
-        context.cancel_descendants(before, command.actor)
-        fan_out.cancel_first_children(context, before)
-        return Reply(state=before)
+        after = flows.cancel_dead(context, before, actor=command.actor) if is_dead_flow else before
+        context.cancel_descendants(after, command.actor)
+        fan_out.cancel_first_children(context, after)
+        return Reply(state=after)
     if schedules.is_ahead(context, before):
         before = schedules.detach_ahead(context, before, _NEXT)
     elif not schedules.take_away(context, before, command.successor):
@@ -372,6 +365,8 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
         return Reply(state=before, replayed=True)
     if before.status != DEAD:
         return finished(before, "redriven")
+    if context.group_state.format >= 8 and (refusal := _refuse_cancelled_work(context, before)) is not None:
+        return refusal
     if is_flow(before):
         return flow_rerun.clear(context, ClearTasks(before.job_id, before.tenant, author=command.author, dedup_id=command.dedup_id))
     after = replace(context.waiting_again(before, context.stamp_ms + command.delay_ms), change=command.dedup_id)
@@ -390,12 +385,27 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
     return Reply(state=after)
 
 
+def _refuse_cancelled_work(context: ApplyContext, job: JobState) -> Reply | None:
+    """Return a rejection if redriving this job would continue a flow or a fan-out that has been cancelled, or None."""
+    if job.run is None:
+        return None
+    name, member, copy = format_job_id(job.job_id), job, "to run it by itself, copy it"
+    if job.run.flow_run:
+        flow, flow_name = context.find(job.run.flow_run, job.tenant), format_job_id(job.run.flow_run)
+        # A flow with a dead task is deleted before that task only if it was cancelled, or discarded in an earlier format.
+        if flow is None or not is_flow(flow) or flow.created_at_ms > job.created_at_ms:
+            return Reply("job-finished", f"{name} is a task of {flow_name}, which has been deleted; {copy}", job)
+        if flow.status == CANCELLED or context.visible_status(flow) == CANCEL_REQUESTED:
+            return Reply("job-finished", f"{name} is a task of {flow_name}, which was cancelled; to continue that flow, clear it", job)
+        member = flow
+    if is_cancelled(context.txn, member):
+        return Reply("job-finished", f"{name} belongs to a parent that was cancelled; {copy}", job)
+    return None
+
+
 @rule(DiscardJob)
 def discard(context: ApplyContext, command: DiscardJob) -> Reply:
-    """Delete a DEAD job, or any finished job if `command.finished` is set.
-
-    A job with an idempotency key leaves a tombstone, which rejects that key for up to 24 hours.
-    """
+    """Delete a DEAD job, or any finished job if `command.finished` is set."""
     before = context.find(command.job_id, command.tenant)
     if before is None or command.queue not in ("", before.queue):
         return not_found(command.job_id)
@@ -406,19 +416,8 @@ def discard(context: ApplyContext, command: DiscardJob) -> Reply:
         return finished(before, 'discarded without "finished": true' if is_final(before) else "discarded")
     if (refusal := fan_out.refuse_discard(context, before)) is not None:
         return refusal
-    done = context.take_done(before)
-    drop_attempts(context, before)
-    context.forget("discard", before, done.job, actor=command.author.name)
-    if before.fingerprint:
-        tombstone = replace(
-            before,
-            status=DISCARDED,
-            version=before.version + 1,
-            updated_at_ms=context.time_ms,
-            finished_at_ms=context.time_ms,
-            keep_until_ms=context.stamp_ms + limits.KEEP_KEYED_MS,
-        )
-        context.txn.put_state(before.job_id, tombstone)
-        context.txn.put(keys.DONE, done_key_of(context.group, tombstone), encode_row(FinishedJobRow(tombstone, b"")))
+    discard_job(context, before, command.author.name)
+    if context.group_state.format >= 8:
+        fan_out.cancel_first_children(context, before)
     context.record_audit(command.author, before.tenant, format_job_id(before.job_id))
     return Reply(state=before)

@@ -205,6 +205,10 @@ class Transaction:
         own = self.writes[family]
         return [key for key, _ in rows if own.get(key, b"") is not None and not self._is_cleared(family, key)]
 
+    def has_any(self, family: str, prefix: bytes) -> bool:
+        """Return whether any key starts with `prefix`. It looks at the newest key first, because the oldest are deleted first."""
+        return bool(self.newest(family, prefix, 1) or self.scan(family, prefix, keys.prefix_end(prefix), 1))
+
     def finish(self) -> None:
         """Encode the buffered queue counts and schedule progress rows into `writes`. Call this once, before the store gets `writes`."""
         group = self.group

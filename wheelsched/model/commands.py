@@ -369,9 +369,9 @@ class RedriveInOrder(Redrive, frozen=True, tag="redrive-ordered"):
     spread_ms: int = 0  # if set, a job with a key is delayed by its key's share of this period instead of by `delay_ms`
 
 
-@traits(RepeatSafety.SAFE, one_job=True, constant_work=True)
+@traits(RepeatSafety.SAFE, one_job=True)
 class DiscardJob(Command, frozen=True, tag="w"):
-    """Delete a DEAD job and its history. If `finished` is set, any finished job may be deleted."""
+    """Delete a DEAD job and its history. If `finished` is set, any finished job may be deleted. See `engine/discards.py`."""
 
     job_id: bytes
     tenant: str

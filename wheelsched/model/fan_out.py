@@ -8,7 +8,8 @@ The other rows are in the family `schedules`, behind the group:
 
 p parent id                 ParentRow, for as long as the parent exists
 m parent id, child serial   the child's id, for as long as the child exists
-y parent id, parent serial  ChildCancellationRow, until all children of a cancelled parent have been visited
+y parent id, parent serial  ChildCancellationRow, until all children of a cancelled or discarded parent have been visited
+z parent id                 ChildCancellationRow: a deleted parent was cancelled, for as long as it has children (format 8)
 
 An idempotency key can give a later job the id of a purged parent. That job's serial is higher than those of the old parent's children,
 which is how the two sets of children are told apart.
@@ -49,11 +50,17 @@ class ParentRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class ChildCancellationRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The children that a cancelled parent has yet to cancel: those whose serial numbers are above `after` and at most `until`."""
+    """The children that a cancelled parent has yet to cancel: those whose serial numbers are above `after` and at most `until`.
+
+    From format 8 on, a discarded parent has such a row too. It `discards` its finished children, and `cancels` the others only if it had
+    been cancelled.
+    """
 
     after: int
     until: int
     actor: str
+    discards: bool = False
+    cancels: bool = True
 
 
 def link_of(state: JobState) -> FanOutLink:
@@ -97,15 +104,23 @@ def parent_key(group: int, parent_id: bytes) -> bytes:
 
 def child_key(group: int, parent_id: bytes, serial: int) -> bytes:
     """Return the key of a child's entry in its parent's list of children, which is in order of creation."""
-    return b"%bm%b%b" % (keys.group_prefix(group), parent_id, serial.to_bytes(_SERIAL_BYTES))
+    return children_prefix(group, parent_id) + serial.to_bytes(_SERIAL_BYTES)
 
 
 def cancellations_prefix(group: int) -> bytes:
     return keys.group_prefix(group) + b"y"
 
 
-def cancellation_key(group: int, parent: JobState) -> bytes:
-    return cancellations_prefix(group) + parent.job_id + parent.serial.to_bytes(_SERIAL_BYTES)
+def cancellation_key(group: int, parent_id: bytes, serial: int) -> bytes:
+    return cancellations_prefix(group) + parent_id + serial.to_bytes(_SERIAL_BYTES)
+
+
+def children_prefix(group: int, parent_id: bytes) -> bytes:
+    return keys.group_prefix(group) + b"m" + parent_id
+
+
+def cancelled_parent_key(group: int, parent_id: bytes) -> bytes:
+    return keys.group_prefix(group) + b"z" + parent_id
 
 
 def parent_id_in(key: bytes) -> bytes:
@@ -122,7 +137,9 @@ _decode_cancellation: Final = msgspec.msgpack.Decoder(ChildCancellationRow).deco
 
 
 def encode(row: ParentRow | ChildCancellationRow | bytes) -> bytes:
-    return FORMAT + encode_body(used_fields(row, "counts") if isinstance(row, ParentRow) else row)
+    if isinstance(row, bytes):
+        return FORMAT + encode_body(row)
+    return FORMAT + encode_body(used_fields(row, "counts" if isinstance(row, ParentRow) else "actor"))
 
 
 def decode_child_id(row: bytes) -> bytes:

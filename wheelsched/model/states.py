@@ -104,6 +104,7 @@ FLOW_MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     (Status.RUNNING, "ended", Status.SUCCEEDED),
     (Status.RUNNING, "ended", Status.DEAD),
     (Status.RUNNING, "cancel", Status.CANCELLED),
+    (Status.DEAD, "cancel", Status.CANCELLED),
     (Status.CANCEL_REQUESTED, "ended", Status.SUCCEEDED),
     *((before, "redrive", Status.RUNNING) for before in (Status.RUNNING, *sorted(FINAL))),
     *((before, "redrive", after) for before in (Status.CANCELLED, Status.SKIPPED) for after in (Status.SCHEDULED, Status.QUEUED)),

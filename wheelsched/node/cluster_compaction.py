@@ -79,6 +79,7 @@ class ClusterCompactor:
 
     async def _compact(self, info: CompactionInfo) -> None:
         await self._wait_for_wipes(info)
+        await self._wait_for_children(info)
         await self._sweep_leftover_blobs(info)
         members, targets = await self._find_targets()
         info.state, info.nodes = "running", [NodeCompaction(node=member.name) for member in members]
@@ -100,6 +101,21 @@ class ClusterCompactor:
         for name, _ in sorted(deleted):
             detail = f"tenant {name} is still being deleted; wait until `wheelsched tenants list` no longer shows it"
             info.kept.append(KeptData(code="tenant-being-deleted", detail=detail))
+
+    async def _wait_for_children(self, info: CompactionInfo) -> None:
+        """Wait until the children of discarded parents are gone, because most of them are removed in the background."""
+        if self._node.upgrade.format < 8:
+            return
+        loop = asyncio.get_running_loop()
+        until_s = loop.time() + WIPE_WAIT_S
+        try:
+            while await self._node.children.are_being_discarded():
+                if loop.time() >= until_s:
+                    info.kept.append(KeptData(code="children-left", detail="the children of a discarded parent are still being deleted"))
+                    return
+                await asyncio.sleep(POLL_S)
+        except WheelschedError as error:
+            info.kept.append(KeptData(code="no-leader", detail=f"the children of a discarded parent may remain: {error.detail}"))
 
     async def _sweep_leftover_blobs(self, info: CompactionInfo) -> None:
         """Delete the blobs on the nodes' disks that a tenant's deletion had to leave, for example because the backup was unreachable."""

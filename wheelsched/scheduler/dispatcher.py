@@ -37,6 +37,7 @@ from wheelsched.model.effects import (
 )
 from wheelsched.model.flows import decode_flow, flow_key
 from wheelsched.model.rate_limit_rows import last_start_key, latest_start_ms
+from wheelsched.model.retired_limits import decode_retired_limit, retired_limit_key
 from wheelsched.model.rows import (
     QUEUE_NUMBER_MAX,
     TIMER_BYTES,
@@ -644,9 +645,13 @@ class Dispatcher:
 
     def _read_limit(self, tenant: str, schedule: str) -> int:
         """Return how many runs of a schedule may be leased at once, or -1 for no limit."""
-        row = self._store.get(keys.SCHEDULES, keys.definition_key(self.group_of_schedule(tenant, schedule), tenant, schedule))
-        definition = None if row is None else decode_definition(row)
-        if definition is None or definition.max_concurrency < 0:
+        group = self.group_of_schedule(tenant, schedule)
+        row = self._store.get(keys.SCHEDULES, keys.definition_key(group, tenant, schedule))
+        if row is None:
+            rows = scan_rows(self._store, keys.SCHEDULES, retired_limit_key(group, tenant, schedule), size=100)
+            limits = [decode_retired_limit(retired) for _, retired in rows]
+            return min((limit.max_concurrency for limit in limits if not limit.counts_flows), default=-1)
+        if (definition := decode_definition(row)).max_concurrency < 0:
             return -1
         # The limit of a schedule of flows counts flows (`engine/flow_concurrency.py`), not the leases of their tasks.
         return -1 if decode_spec(definition.spec).graph else definition.max_concurrency

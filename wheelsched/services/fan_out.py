@@ -10,17 +10,19 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.ids import group_of, parse_job_id
 from wheelsched.model import keys
-from wheelsched.model.fan_out import child_key, decode_child_id, serial_in
+from wheelsched.model.fan_out import cancellations_prefix, child_key, decode_cancellation_row, decode_child_id, serial_in
 from wheelsched.model.rows import place_of
-from wheelsched.runtime.pacer import pace
+from wheelsched.runtime.pacer import pace, paced
 from wheelsched.services.jobs import SCANNED_MAX, JobService
 from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
+from wheelsched.store.scanning import scan_rows
 
 _CHILDREN_AT_ONCE: Final = 50
 _SERIAL_MAX: Final = 2**64 - 1
 
 LIST_CHILDREN: Final[Rpc[JobPage]] = Rpc("list_children", tuple[JobFilter, int, bytes | None, int], JobPage, is_safe=True)
+DISCARDING: Final[Rpc[bool]] = Rpc("discarding_children", tuple[list[int]], bool, is_safe=True)
 
 
 class ChildLister:
@@ -32,6 +34,19 @@ class ChildLister:
         self._jobs = jobs
         self._leaders = leaders
         leaders.serve(LIST_CHILDREN, self._page_here)
+        leaders.serve(DISCARDING, self._are_being_discarded_here)
+
+    async def are_being_discarded(self) -> bool:
+        """Return whether a discarded parent's children have yet to be deleted. Raise `Unavailable` if a group has no leader."""
+        return any(await self._leaders.ask_all(DISCARDING, lambda groups: (groups,)))
+
+    async def _are_being_discarded_here(self, groups: list[int]) -> bool:
+        self._leaders.require(*groups)
+        rows = (row for group in groups for _, row in scan_rows(self._store, keys.SCHEDULES, cancellations_prefix(group), size=100))
+        async for row in paced(rows):
+            if decode_cancellation_row(row).discards:
+                return True
+        return False
 
     async def page(self, wanted: JobFilter, *, cursor: bytes | None, limit: int) -> JobPage:
         """Return the next children of `wanted.parent` after `cursor` that match the rest of the filter."""

@@ -1,8 +1,8 @@
 """Changes part of a queue's or a tenant's settings without losing a concurrent change.
 
-The commands that store settings replace all of them. So the meta group's leader reads the row and proposes the merged settings in one step,
-at a moment when every earlier command has been applied. No other write can then come between the two. If the leader is replaced, the command
-is either in the new leader's log before that reads anything, or is dropped. This works in any format.
+The commands that store settings replace all of them. So the meta group's leader reads the row and proposes the merged settings in one
+step, at a moment when every earlier command has been applied. No other write can then come between the two. If the leader is replaced, the
+command is either in the new leader's log before that reads anything, or is dropped. This works in any format.
 """
 
 from __future__ import annotations

@@ -140,7 +140,7 @@ async def test_a_forwarded_request_whose_response_is_lost_takes_effect_once(rout
 
         async def lose_first_response(node: Any, sender: int, name: str, data: bytes) -> bytes:
             answer = await handle(node, sender, name, data)
-            if name == "request" and not after_first:
+            if name in ("request", "new_request") and not after_first:
                 after_first.append(None)
                 after_first[0] = await observe(cluster)
                 raise OutcomeUnknown("the connection was lost")

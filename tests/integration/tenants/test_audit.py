@@ -17,6 +17,7 @@ SCHEDULE = {"cron": "0 9 * * *", "job_template": {"queue": "mail", "payload": "a
 # (method, path, body, object on record): in this order, each changes something. `*`: of the answer before it.
 CALLS: list[tuple[str, str, Any, str]] = [
     ("PUT", "/v1/queues/mail", {"max_concurrency": 3}, "mail"),
+    ("PATCH", "/v1/queues/mail", {"lease_s": 30}, "mail"),
     ("POST", "/v1/queues/mail:pause", None, "mail"),
     ("POST", "/v1/queues/mail:resume", None, "mail"),
     ("PUT", "/v1/queues/unused", {"max_concurrency": 3}, "unused"),
@@ -45,6 +46,7 @@ CALLS: list[tuple[str, str, Any, str]] = [
     ("POST", "/v1/tokens/*:rotate", None, "*"),
     ("DELETE", "/v1/tokens/*", None, "*"),
     ("PUT", "/v1/tenants/new", {"weight": 3}, "new"),
+    ("PATCH", "/v1/tenants/new", {"weight": 4}, "new"),
     ("DELETE", "/v1/tenants/new", None, "new"),
     ("POST", "/v1/time-zones:reload", None, "ZONES"),
     ("POST", "/v1/clock:advance", {"by_s": 1}, ""),

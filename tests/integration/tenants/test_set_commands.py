@@ -94,8 +94,8 @@ async def test_jobs_and_schedules_set_change_only_what_they_are_given(run, noun,
 
 async def test_a_schedules_labels_can_be_replaced_or_removed(run):
     await run(f"schedules put s --queue q {WORK}")
-    assert (await run("schedules set s --unset labels --label b=2"))["job_template"]["labels"] == {"b": "2"}
-    assert not (await run("schedules set s --unset labels"))["job_template"].get("labels")
+    assert (await run("schedules set s --unset labels --label b=2"))["job_template"]["labels"] == {"task": "send", "b": "2"}
+    assert (await run("schedules set s --unset labels"))["job_template"]["labels"] == {"task": "send"}
 
 
 async def test_jobs_set_replaces_or_removes_labels_when_asked(run):

@@ -28,7 +28,8 @@ from wheelsched.model import keys
 from wheelsched.model.audit import PauseAuditInfo
 from wheelsched.model.commands import ApplyTimeZoneUpdate, DropSchedule, PauseSchedule, PutSchedule, Reply
 from wheelsched.model.effects import ScheduleChanged
-from wheelsched.model.rows import decode_definition, encode_row
+from wheelsched.model.retired_limits import RetiredLimitRow, encode_retired_limit, retired_limit_key
+from wheelsched.model.rows import decode_definition, decode_spec, encode_row
 from wheelsched.model.schedules import Course, Definition, NextOccurrence, SkipReason, same_definition, same_timing
 
 
@@ -136,7 +137,8 @@ def _store(context: ApplyContext, definition: Definition, course: Course, follow
 def drop_schedule(context: ApplyContext, command: DropSchedule) -> Reply:
     """Delete a schedule.
 
-    Runs that have already fired continue. Runs that a user scheduled for a specific time still fire at that time.
+    Runs that have already fired continue. Runs that a user scheduled for a specific time still fire at that time. From
+    format 8 on, they all keep the schedule's `max_concurrency`.
     """
     definition = load_definition(context, command.tenant, command.name)
     if definition is None:
@@ -148,6 +150,10 @@ def drop_schedule(context: ApplyContext, command: DropSchedule) -> Reply:
         # Cancel the buffered run instead of withdrawing it, because a user may have requested it and been given its id.
         cancel_job(context, load_run(context, course.buffered), actor=command.author.name, detail="its schedule was deleted")
     forget_schedule(context, definition)
+    if context.group_state.format >= 8 and definition.max_concurrency >= 0 and context.has_runs(definition.schedule_id):
+        limit = RetiredLimitRow(definition.max_concurrency, counts_flows=bool(decode_spec(definition.spec).graph))
+        key = retired_limit_key(context.group, command.tenant, command.name, definition.schedule_id)
+        context.txn.put(keys.SCHEDULES, key, encode_retired_limit(limit))
     _wake_parked_flows(context, definition)
     context.record_audit(command.author, command.tenant, command.name)
     return Reply()

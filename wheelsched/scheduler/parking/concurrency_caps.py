@@ -138,7 +138,7 @@ class ConcurrencyLimitRegistry:
     Methods that free capacity return the queues that have ready jobs again.
 
     Args:
-        read_limit: Returns the `max_concurrency` of (tenant, schedule), or -1 if it has none or was deleted.
+        read_limit: Returns the `max_concurrency` of (tenant, schedule), or -1 if it has none. A deleted schedule keeps its limit.
         count_runs: Returns how many runs of (tenant, schedule) are leased, or None while that is not known.
         new_key_cap: Makes the cap of a job's key.
     """
