@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from wheelsched.cli.options import TIME, CommandContext, remote_options
+from wheelsched.cli.options import TIME, CommandContext, limit_option, remote_options
 
 
 @click.command()
@@ -14,9 +14,9 @@ from wheelsched.cli.options import TIME, CommandContext, remote_options
 @click.option("--to", type=TIME, help="Show changes before this time.")
 @click.option("--actor", metavar="NAME", help="Only changes made with this token (by name or id), or by this person.")
 @click.option("--action", help="Only this action, such as `queues_pause`.")
-@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
+@limit_option(100)
 @remote_options
-def audit(session: CommandContext, limit: int, **wanted: str | None) -> None:
+def audit(session: CommandContext, limit: int | None, **wanted: str | None) -> None:
     """Show the audit log, newest first.
 
     With --json, each entry includes the details of the change.

@@ -321,7 +321,11 @@ def describe_existing(existing: Counter[str]) -> str:
     return f", {existing.total()} already existed ({statuses})" if existing else ""
 
 
+def count_failed(existing: Counter[str]) -> int:
+    return sum(existing[status] for status in ("CANCELLED", "CANCEL_REQUESTED", "DEAD", "SKIPPED"))
+
+
 def warn_of_failed(existing: Counter[str], remedy: str) -> None:
     """Warn if a command has found jobs under its idempotency keys that will never do their work."""
-    if failed := sum(existing[status] for status in ("CANCELLED", "CANCEL_REQUESTED", "DEAD", "SKIPPED")):
+    if failed := count_failed(existing):
         print_notice(f"warning: {failed} of the existing jobs will not run; {remedy}")

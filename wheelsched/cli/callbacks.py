@@ -6,7 +6,7 @@ from typing import Any, Final, get_args
 
 import click
 
-from wheelsched.cli.options import DURATION, CommandContext, remote_options
+from wheelsched.cli.options import DURATION, CommandContext, limit_option, remote_options
 from wheelsched.cli.output import short
 from wheelsched.core.schemas.enums import TargetStateName
 
@@ -26,9 +26,9 @@ def targets() -> None:
 
 @targets.command("list")
 @click.option("--state", type=click.Choice(get_args(TargetStateName)), help="Only targets in this state.")
-@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
+@limit_option(1_000)
 @remote_options
-def list_(session: CommandContext, state: TargetStateName | None, limit: int) -> None:
+def list_(session: CommandContext, state: TargetStateName | None, limit: int | None) -> None:
     """List recently called and failing targets.
 
     \b

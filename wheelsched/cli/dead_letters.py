@@ -12,7 +12,7 @@ import click
 from wheelsched.cli.bulk_preview import count_selected, job_count, show_preview
 from wheelsched.cli.errors import NOT_FOUND, OK, CommandFailed, exit_code_of
 from wheelsched.cli.jobs import COLUMNS, job_cells
-from wheelsched.cli.options import DURATION, KEY, CommandContext, remote_options, require_confirmation
+from wheelsched.cli.options import DURATION, KEY, CommandContext, limit_option, remote_options, require_confirmation
 from wheelsched.client.calls import given
 from wheelsched.client.insight import BulkResult
 from wheelsched.core import exact_json
@@ -37,9 +37,9 @@ def dead_letters() -> None:
 
 @dead_letters.command("list")
 @click.argument("queue")
-@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
+@limit_option(100)
 @remote_options
-def list_(session: CommandContext, queue: str, limit: int) -> None:
+def list_(session: CommandContext, queue: str, limit: int | None) -> None:
     """List DEAD jobs with their last error.
 
     \b

@@ -46,9 +46,7 @@ _BULK_KEY_LENGTH_MAX: Final = 200
     metavar="JSON",
     help="With one id, the copy's whole payload. Use @FILE for a file, or @- for stdin.",
 )
-@click.option(
-    "--discard/--no-discard", default=None, help="With one id, whether to delete a DEAD original. It is kept unless you agree at a prompt."
-)
+@click.option("--discard/--no-discard", default=None, help="Whether to delete DEAD originals. They are kept unless you agree at a prompt.")
 @click.option("--idempotency-key", "--key", "key", type=KEY, help="Identifies this request, so that repeating it creates no second job.")
 @click.option("--keep-time", is_flag=True, help="Make each copy due when its original is or was, instead of now.")
 @partial(filter_options, payload_flag="--payload-contains")
@@ -71,7 +69,7 @@ def copy(
     until the copy has succeeded. If the copy would lack any fields, the command names them.
 
     With several ids, a filter, or any option from --keep-time to --yes, it is a bulk copy, which is safe to repeat. Without --status,
-    a filter selects CANCELLED, DEAD and SKIPPED jobs or, with --source-url, unfinished ones. The command names each job that it cannot
+    a filter selects CANCELLED and SKIPPED jobs or, with --source-url, unfinished ones. The command names each job that it cannot
     reproduce, and then exits with 1.
 
     \b
@@ -86,15 +84,18 @@ def copy(
     if len(job_ids) == 1 and not is_bulk:
         _copy_one(session, job_ids[0], new_payload, discard, key)
         return OK
-    if new_payload is not None or discard:
-        raise click.UsageError("--payload and --discard need one job id and no option of a bulk copy; to search, use --payload-contains")
-    return _copy_many(session, job_ids, key, **options)
+    if discard and options["source_url"] is not None:
+        raise click.UsageError("--discard cannot be combined with --source-url, which is only read")
+    if new_payload is not None:
+        raise click.UsageError("--payload needs one job id and no option of a bulk copy; to search, use --payload-contains")
+    return _copy_many(session, job_ids, key, discard, **options)
 
 
 def _copy_many(
     session: CommandContext,
     job_ids: tuple[str, ...],
     key: str | None,
+    discard: bool | None,
     *,
     keep_time: bool,
     source_url: str | None,
@@ -125,7 +126,7 @@ def _copy_many(
     if len(key or "") > _BULK_KEY_LENGTH_MAX:
         raise click.UsageError(f"--key of a bulk copy may have up to {_BULK_KEY_LENGTH_MAX} characters, because each job's id is added")
     bulk = BulkCopy(session, CopyRules(statuses, keep_time, key or DEFAULT_KEY, has_source), source_url, access)
-    return bulk.run(CopySelection(job_ids, chosen, start, end), dry_run=dry_run, yes=yes)
+    return bulk.run(CopySelection(job_ids, chosen, start, end), dry_run=dry_run, yes=yes, discard=discard)
 
 
 def _copy_one(session: CommandContext, job_id: str, payload: bytes | None, discard: bool | None, key: str | None) -> None:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
+import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any, Final
+
+import click
 
 from wheelsched.cli.batch_requests import BatchSendResult, concurrently, describe_existing, is_rejection, send, warn_of_failed
 from wheelsched.cli.blob_transfer import download_payload, upload_again
@@ -21,11 +25,12 @@ from wheelsched.cli.options import CommandContext, require_confirmation
 from wheelsched.cli.output import advancer, print_notice, printable
 from wheelsched.cli.short_ids import full_id
 from wheelsched.client.access import AccessOptions
-from wheelsched.core.errors import NotFound, WheelschedError
+from wheelsched.core.errors import JobFinished, NotFound, WheelschedError
 from wheelsched.core.ids import parse_job_id
 from wheelsched.core.instants import format_instant, parse_instant
 
-_FAILED: Final = ("CANCELLED", "DEAD", "SKIPPED")
+# DEAD is not among these, because a redrive runs such a job again without leaving an original behind.
+_NOT_RUN: Final = ("CANCELLED", "SKIPPED")
 _UNFINISHED: Final = ("SCHEDULED", "QUEUED", "RETRYING", "RUNNING")
 _GROUPS_SHOWN: Final = 20
 _BLOBS_REMEMBERED: Final = 1_024
@@ -60,6 +65,7 @@ class BulkCopy:
         self._session, self._rules = session, rules
         self._tenant = _check_access(session.remote, "read", "produce")
         self._source = session.remote
+        self._guards = cache(self._read_guards)
         if source_url is not None:
             with self._naming_source():
                 self._source = NodeConnection(source_url, {**source_access, "tenant": self._tenant}, is_source=True)
@@ -76,7 +82,10 @@ class BulkCopy:
             hint = "\n--source-url gets only the token in --source-token-file" if failure.code == "unauthenticated" else ""
             raise CommandFailed(f"at the source: {failure.message}{hint}", exit_code=failure.exit_code, code=failure.code) from error
 
-    def run(self, selection: CopySelection, *, dry_run: bool, yes: bool) -> int:
+    def run(self, selection: CopySelection, *, dry_run: bool, yes: bool, discard: bool | None) -> int:
+        """Copy the jobs and return the exit code. `discard` says whether to delete dead originals, and None leaves that to a prompt."""
+        if discard:
+            _check_access(self._session.remote, "operate")
         with temporary_plan() as plan:
             plan.fill(self._read(selection))
             if plan.is_empty() and not selection.is_whole_tenant:
@@ -84,6 +93,7 @@ class BulkCopy:
             count = plan.counts("copy").total()
             self._show_preview(plan, count)
             self._check_queues(plan)
+            self._check_key_order(plan)
             sent: BatchSendResult[str] = BatchSendResult()
             if count and not dry_run:
                 require_confirmation(yes or bool(selection.job_ids), f"copy {count} jobs")
@@ -99,14 +109,17 @@ class BulkCopy:
                     is_done=lambda _, result: result.status == 201,
                     total=count,
                 )
-            return self._report(plan, sent, count if dry_run else None)
+            code = self._report(plan, sent, count if dry_run else None)
+            if not dry_run:
+                self._settle_dead_originals(plan, discard, may_ask=not yes)
+            return code
 
     # Planning.
 
     @property
     def _statuses(self) -> tuple[str, ...]:
         """The statuses that a filter selects."""
-        return self._rules.statuses or (_UNFINISHED if self._rules.has_source else _FAILED)
+        return self._rules.statuses or (_UNFINISHED if self._rules.has_source else _NOT_RUN)
 
     def _no_match_error(self, selection: CopySelection) -> CommandFailed:
         *others, last = self._statuses
@@ -153,8 +166,9 @@ class BulkCopy:
 
     def _decide(self, job: OriginalJob, own_copy: str, *, is_named: bool) -> CopyPlanEntry:
         job_id, status = job["job_id"], job["status"]
+        is_dead_here = status == "DEAD" and not self._rules.has_source
         if (copy := _fetch(self._session.remote, own_copy)) is not None:
-            return CopyPlanEntry(job_id, "existing", copy["status"])
+            return CopyPlanEntry(job_id, "existing", copy["status"], is_dead_here=is_dead_here and copy["status"] not in _NOT_RUN)
         original = _fetch(self._session.remote, job_id) if self._rules.has_source else None
         if not is_named and (original or job).was_replaced:  # Its copy would run after the newer job, with an older payload.
             return CopyPlanEntry(job_id, "left_out", "replaced by newer jobs")
@@ -164,19 +178,23 @@ class BulkCopy:
             if original["status"] != "CANCELLED" and not has_same_outcome:
                 return CopyPlanEntry(job_id, "left_out", f"{original['status']} at the destination")
         if reason := self._rules.obstacle(job) or self._celery_obstacle(job):
-            remark = f" (schedule {job['schedule']}, due {job.due_at})" if "schedule" in job else ""
+            remark = f" (schedule {job['schedule']}, due {job.due_at()})" if "schedule" in job else ""
             return CopyPlanEntry(job_id, "refused", f"it is {reason}", remark)
+        is_ordered = "job_key" in job and any("ordered_keys" in guards for guards in self._guards(job["queue"]))
+        due_at = job.due_at(is_ordered=is_ordered)
         return CopyPlanEntry(
             job_id,
             "copy",
             status,
             queue=job["queue"],
             task=job["labels"].get("task"),
-            due_ms=parse_instant(job.due_at),
+            due_ms=parse_instant(due_at),
             fire_ms=parse_instant(job["fire_at"]),
             created_ms=parse_instant(job["created_at"]),
             payload_ref=job["payload_ref"],
-            request=self._rules.request(job),
+            request=self._rules.request(job, due_at),
+            ordered_key=job["job_key"] if is_ordered else None,
+            is_dead_here=is_dead_here,
         )
 
     def _celery_obstacle(self, job: OriginalJob) -> str | None:
@@ -204,13 +222,46 @@ class BulkCopy:
     def _check_queues(self, plan: CopyPlan) -> None:
         """Raise `Forbidden` if the token may not use one of the queues, and warn of those that would treat the copies differently."""
         for queue in plan.queues():
-            here = _guards_of(self._session.remote, queue)
-            with self._naming_source():
-                there = _guards_of(self._source, queue) if self._rules.has_source else here
+            here, there = self._guards(queue)
             if lacking := there - here:
                 print_notice(f"warning: queue {queue} has these only at the source: {', '.join(sorted(lacking))}")
 
+    def _read_guards(self, queue: str) -> tuple[set[str], set[str]]:
+        """Return the names of a queue's restraining settings at the destination, and at the source."""
+        here = _guards_of(self._session.remote, queue)
+        with self._naming_source():
+            return here, _guards_of(self._source, queue) if self._rules.has_source else here
+
+    def _check_key_order(self, plan: CopyPlan) -> None:
+        """Warn of ordered keys that already have other jobs, because a copy cannot be placed before a job that is due."""
+
+        def unfinished_jobs(place: tuple[str, str]) -> tuple[str, list[str]]:
+            queue, key = place
+            return key, [job.job_id for job in self._session.client.jobs.list(queue=queue, job_key=key, view="basic").items]
+
+        taken = (key for key, job_ids in concurrently(unfinished_jobs, plan.ordered_keys()) if not all(map(plan.is_copy, job_ids)))
+        if (first := next(taken, None)) is not None:
+            count = 1 + sum(1 for _ in taken)
+            print_notice(f"warning: {count} ordered job keys, such as {printable(first)}, have other jobs, which may run before the copies")
+
     # Copying.
+
+    def _settle_dead_originals(self, plan: CopyPlan, discard: bool | None, *, may_ask: bool) -> None:
+        """Discard the dead letters that have a copy if the user wants that, as after a single copy."""
+        if not (count := sum(1 for _ in plan.dead_originals())):
+            return
+        if discard is None and may_ask and sys.stdin.isatty() and sys.stdout.isatty():
+            discard = click.confirm(f"discard the {count} dead originals?", err=True)
+        if discard:
+            self._session.output.say(f"{sum(concurrently(self._discard, plan.dead_originals()))} dead originals discarded")
+        elif discard is None:
+            print_notice(f"{count} dead originals are kept, so a redrive would run them again; repeat the command with --discard")
+
+    def _discard(self, job_id: str) -> bool:
+        with suppress(NotFound, JobFinished):  # somebody else has discarded or redriven it
+            self._session.client.jobs.discard(job_id)
+            return True
+        return False
 
     def _requests(self, plan: CopyPlan) -> Iterator[tuple[str, bytes]]:
         """Yield each job's id and the request for its copy, after uploading its blob if it has one."""
@@ -277,7 +328,7 @@ def _fetch(remote: NodeConnection, job_id: str) -> OriginalJob | None:
 
 def _guards_of(remote: NodeConnection, name: str) -> set[str]:
     try:
-        queue = remote.get(f"/v1/queues/{name}")
+        queue = json.loads(remote.client.request("GET", f"/v1/queues/{name}"))
     except NotFound:
         return set()
     return {

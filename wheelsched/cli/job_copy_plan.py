@@ -23,6 +23,8 @@ class CopyPlanEntry(NamedTuple):
         detail: The job's status for `copy`, its copy's status for `existing`, and otherwise the reason.
         remark: What follows the reason where this one job is named.
         request: The JSON that creates the copy, without the `payload_ref`.
+        ordered_key: The job's key, if its queue has `ordered_keys`.
+        is_dead_here: Whether the job is a dead letter of the destination, so that a redrive would repeat its copy's work.
     """
 
     job_id: str
@@ -36,6 +38,8 @@ class CopyPlanEntry(NamedTuple):
     created_ms: int = 0
     payload_ref: str | None = None
     request: bytes = b""
+    ordered_key: str | None = None
+    is_dead_here: bool = False
 
 
 class CopyPlan:
@@ -70,6 +74,18 @@ class CopyPlan:
 
     def queues(self) -> Iterator[str]:
         return (queue for (queue,) in self._database.execute("SELECT DISTINCT queue FROM jobs WHERE action = 'copy'"))
+
+    def ordered_keys(self) -> Iterator[tuple[str, str]]:
+        """Yield the queue and the key of each ordered job key that gets copies."""
+        return self._database.execute("SELECT DISTINCT queue, ordered_key FROM jobs WHERE action = 'copy' AND ordered_key IS NOT NULL")
+
+    def is_copy(self, job_id: str) -> bool:
+        return self._database.execute("SELECT 1 FROM copy_ids WHERE job_id = ?", (job_id,)).fetchone() is not None
+
+    def dead_originals(self) -> Iterator[str]:
+        """Yield the dead letters that have a copy. Call this once all copies have been sent."""
+        query = "SELECT job_id FROM jobs WHERE is_dead_here AND action != 'left_out' AND job_id NOT IN (SELECT job_id FROM failures)"
+        return (job_id for (job_id,) in self._database.execute(query))
 
     def largest_groups(self, limit: int) -> list[tuple[int, str, str | None, str, int, int]]:
         """Return the count, queue, task, status and first and last due time of the largest groups of jobs to copy."""

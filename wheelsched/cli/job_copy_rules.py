@@ -48,10 +48,13 @@ class OriginalJob:
         error = self["last_error"]
         return self["status"] == "CANCELLED" and isinstance(error, dict) and error.get("type") == "replaced"
 
-    @property
-    def due_at(self) -> str:
-        """The `run_at` that makes a copy due when this job is or was. The `fire_at` of a flexible job is a point inside its window."""
-        return str(self["next_attempt_at"] or self["run_at" if self["timing"]["class"] == "flexible" else "fire_at"])
+    def due_at(self, *, is_ordered: bool = False) -> str:
+        """Return the `run_at` that makes a copy due when this job is or was. A flexible job's `fire_at` is a point inside its window.
+
+        If the job `is_ordered` within its key, its copy does not wait for the next attempt, because a job that is not due holds no key.
+        """
+        first = self["run_at" if self["timing"]["class"] == "flexible" else "fire_at"]
+        return str(first if is_ordered else self["next_attempt_at"] or first)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,11 +79,11 @@ class CopyRules:
             return "in a private queue; use a token with the operate scope"
         return None
 
-    def request(self, job: OriginalJob) -> bytes:
+    def request(self, job: OriginalJob, due_at: str) -> bytes:
         """Return the batch item that creates a job's copy. It lacks the `payload_ref`, because a blob must be uploaded again."""
         item: dict[str, object] = {name: job.raw[name] for name in _KEPT if name in job}
         if self.keep_time:
-            item["run_at"] = job.due_at
+            item["run_at"] = due_at
         if "start_deadline_s" in job and "started_at" not in job:  # a job that has started has met its deadline
             item["start_deadline_s"] = job.raw["start_deadline_s"]
             if self.keep_time:

@@ -10,13 +10,12 @@ from typing import IO, Any, Final, get_args
 import click
 
 from wheelsched.cli import flows, job_copy, job_logs
-from wheelsched.cli.batch_requests import each, lines_of, once, report_lines, send
+from wheelsched.cli.batch_requests import count_failed, each, lines_of, once, report_lines, send
 from wheelsched.cli.bulk import change_many, choice_options, filter_of, filter_options
 from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
 from wheelsched.cli.job_rows import arguments_of, error_of
-from wheelsched.cli.node_client import BatchItemResult
-from wheelsched.cli.options import DURATION, KEY, TIME, CommandContext, given_options, remote_options, work_options
+from wheelsched.cli.options import DURATION, KEY, TIME, CommandContext, given_options, limit_option, remote_options, work_options
 from wheelsched.cli.output import print_notice, short, short_error
 from wheelsched.cli.short_ids import full_id, in_any_tenant
 from wheelsched.client import JobFailed
@@ -123,16 +122,19 @@ def _create_many(session: CommandContext, source: IO[bytes], key: str | None, pa
         (line, _with_defaults(text, job, {"idempotency_key": f"{run}-{line}", **shared})) for line, text, job in lines_of(source, "a queue")
     )
 
-    def is_created(_line: int, result: BatchItemResult) -> bool:
-        # A retry finds the jobs that its first try created, if only the response was lost.
-        return result.status == 201 or (session.remote.was_batch_retried and "conflict" not in result.job)
-
     resume_hint = f"repeat the command with --key {run} to continue without creating duplicates"
     sent = send(
-        session, "/v1/jobs:batch", "jobs", items, doing="creating jobs", done="jobs created", resume_hint=resume_hint, is_done=is_created
+        session,
+        "/v1/jobs:batch",
+        "jobs",
+        items,
+        doing="creating jobs",
+        done="jobs created",
+        resume_hint=resume_hint,
+        is_done=lambda _, result: result.status == 201,
     )
     report_lines(session, sent, "jobs created", key=run)
-    return FAILURE if sent.refused else OK
+    return FAILURE if sent.refused or count_failed(sent.existing) else OK
 
 
 def _with_defaults(text: bytes, job: dict[str, Any], defaults: dict[str, str]) -> bytes:
@@ -223,11 +225,13 @@ def why(session: CommandContext, job_id: str) -> None:
 @filter_options
 @click.option("--newest-first", is_flag=True, help="List the newest jobs first.")
 @click.option("--recent", is_flag=True, help="List the jobs that changed most recently first.")
-@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
+@limit_option(100)
 @click.option("--all", "everything", is_flag=True, help="Show all, ignoring --limit.")
 @click.option("--wide", is_flag=True, help="Also show each job's task and arguments.")
 @remote_options
-def list_(session: CommandContext, newest_first: bool, recent: bool, limit: int, everything: bool, wide: bool, **chosen: Any) -> None:
+def list_(
+    session: CommandContext, newest_first: bool, recent: bool, limit: int | None, everything: bool, wide: bool, **chosen: Any
+) -> None:
     """List jobs by due time, oldest first.
 
     \b

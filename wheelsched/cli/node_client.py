@@ -138,7 +138,6 @@ class NodeConnection:
         except ValueError as error:
             raise CommandFailed(str(error), exit_code=USAGE, code="usage") from None
         self._given, self._is_source = (url, access), is_source
-        self.was_batch_retried = False  # by the last `send_batch`
         self._calls = Calls(self._transport, auto_idempotency=False)
         self.client = Client(transport=self._transport)
 
@@ -236,10 +235,7 @@ class NodeConnection:
 
         Raise if the whole request fails.
         """
-        sent_before = self._transport.sent_count
-        results = finished(self._calls.send_batch(path, member, items, BatchItemResult))
-        self.was_batch_retried = self._transport.sent_count > sent_before + 1
-        return results
+        return finished(self._calls.send_batch(path, member, items, BatchItemResult))
 
     def in_key_order(self, verb: str, job_ids: Sequence[str]) -> Sequence[str]:
         """Sort the ids of jobs that are changed one by one, so that no ordered key is reordered and no cancelled job starts."""

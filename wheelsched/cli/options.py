@@ -220,3 +220,20 @@ def labels_of(_ctx: click.Context, _param: click.Parameter, values: tuple[str, .
             raise click.BadParameter(f"{value!r} is not KEY=VALUE")
         labels[key] = text
     return labels
+
+
+def limit_option(default: int) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return the `--limit` of a listing, to be placed above `remote_options`. With `--json` it defaults to None, which means all.
+
+    A program cannot see the hint that follows a table which was cut short.
+    """
+
+    def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(command)
+        def with_default(*args: Any, limit: int | None, **options: Any) -> Any:
+            return command(*args, limit=limit or (None if options["as_json"] else default), **options)
+
+        text = f"The maximum number to show. The default is {default:,}, or all with --json."
+        return click.option("--limit", type=click.IntRange(min=1), help=text)(with_default)
+
+    return decorate

@@ -14,7 +14,7 @@ import click
 from wheelsched.cli.batch_requests import each
 from wheelsched.cli.callback_options import parse_statuses
 from wheelsched.cli.errors import OK
-from wheelsched.cli.options import DURATION, CommandContext, JsonValue, ParamType, remote_options
+from wheelsched.cli.options import DURATION, CommandContext, JsonValue, ParamType, limit_option, remote_options
 from wheelsched.cli.output import print_notice
 from wheelsched.cli.setting_options import setting_options
 from wheelsched.core.errors import WheelschedError
@@ -39,9 +39,9 @@ def queues() -> None:
 
 @queues.command("list")
 @click.option("--prefix", help="Only queues whose names start with this.")
-@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
+@limit_option(1_000)
 @remote_options
-def list_(session: CommandContext, prefix: str | None, limit: int) -> None:
+def list_(session: CommandContext, prefix: str | None, limit: int | None) -> None:
     """List queues with their depth and lateness.
 
     \b

@@ -16,8 +16,8 @@ from wheelsched.cli.errors import OK, USAGE, CommandFailed
 from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
-from wheelsched.cli.options import DURATION, JSON, KEY, TIME, CommandContext, given_options, remote_options, work_options
-from wheelsched.cli.output import Output, print_notice
+from wheelsched.cli.options import DURATION, JSON, KEY, TIME, CommandContext, given_options, limit_option, remote_options, work_options
+from wheelsched.cli.output import Output
 from wheelsched.cli.schedule_export import print_export
 from wheelsched.cli.schedule_files import put_from_file
 from wheelsched.client.schedule_warnings import suppressing_warnings
@@ -273,14 +273,16 @@ def _both(found: Mapping[str, Any], index: int) -> str:
 @schedules.command("list")
 @click.option("--queue", help="Only schedules that use this queue.")
 @click.option("--prefix", help="Only schedules whose names start with this.")
-@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
+@limit_option(100)
 @click.option("--all", "everything", is_flag=True, help="Show all, ignoring --limit.")
 @click.option("--recent", type=click.IntRange(0, RECENT_RUNS_MAX), default=0, help="Also show this many recent runs of each schedule.")
 @click.option(
     "--export", is_flag=True, help="Like --all --json, but include blobs, and fail unless `put --from` can reproduce each schedule."
 )
 @remote_options
-def list_(session: CommandContext, queue: str | None, prefix: str | None, recent: int, limit: int, everything: bool, export: bool) -> None:
+def list_(
+    session: CommandContext, queue: str | None, prefix: str | None, recent: int, limit: int | None, everything: bool, export: bool
+) -> None:
     """List schedules by name.
 
     \b
@@ -297,8 +299,6 @@ def list_(session: CommandContext, queue: str | None, prefix: str | None, recent
         return
     if session.output.as_json:
         session.output.document({"schedules": found})
-        if len(found) == most:
-            print_notice(f"warning: these may be only the first {limit} schedules; use --all or --export for all of them")
         return
     session.output.table(COLUMNS, map(schedule_cells, found))
     if recent:
@@ -407,9 +407,9 @@ def _instant(text: str, field: str) -> int:
 
 @schedules.command()
 @click.argument("name")
-@click.option("--limit", type=click.IntRange(min=1), default=50, show_default=True, help="The maximum number of runs to show.")
+@limit_option(50)
 @remote_options
-def runs(session: CommandContext, name: str, limit: int) -> None:
+def runs(session: CommandContext, name: str, limit: int | None) -> None:
     """List a schedule's runs and skips, newest first.
 
     \b
@@ -441,7 +441,7 @@ def runs(session: CommandContext, name: str, limit: int) -> None:
 def delete(session: CommandContext, names: tuple[str, ...]) -> int:
     """Delete schedules.
 
-    Upcoming runs are removed. Running jobs continue, and the history is kept.
+    Upcoming runs are removed. Runs that are due or running continue, within the schedule's max_concurrency. The history is kept.
 
     \b
     Example:

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from wheelsched.cli.options import DURATION, CommandContext, remote_options, require_confirmation
+from wheelsched.cli.options import DURATION, CommandContext, limit_option, remote_options, require_confirmation
 from wheelsched.cli.queues import change_parsing
 from wheelsched.cli.setting_options import setting_options
 from wheelsched.core.errors import WheelschedError
@@ -112,9 +112,9 @@ def get(session: CommandContext, name: str) -> None:
 
 
 @tenants.command("list")
-@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
+@limit_option(1_000)
 @remote_options
-def list_(session: CommandContext, limit: int) -> None:
+def list_(session: CommandContext, limit: int | None) -> None:
     """List tenants with their usage and limits.
 
     \b

@@ -6,7 +6,7 @@ from typing import Any, Final, get_args
 
 import click
 
-from wheelsched.cli.options import DURATION, TIME, CommandContext, json_option, remote_options
+from wheelsched.cli.options import DURATION, TIME, CommandContext, json_option, limit_option, remote_options
 from wheelsched.cli.output import Output, printable
 from wheelsched.core.schemas.enums import ScopeName
 from wheelsched.core.tokens import new_token
@@ -97,9 +97,9 @@ def _show(session: CommandContext, made: dict[str, Any]) -> None:
 
 
 @tokens.command("list")
-@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
+@limit_option(1_000)
 @remote_options
-def list_(session: CommandContext, limit: int) -> None:
+def list_(session: CommandContext, limit: int | None) -> None:
     """List tokens, without their secret values.
 
     \b

@@ -6,13 +6,13 @@ from typing import Any
 
 import click
 
-from wheelsched.cli.options import CommandContext, remote_options
+from wheelsched.cli.options import CommandContext, limit_option, remote_options
 
 
 @click.command()
-@click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
+@limit_option(1_000)
 @remote_options
-def workers(session: CommandContext, limit: int) -> None:
+def workers(session: CommandContext, limit: int | None) -> None:
     """List the named workers seen in the last 10 minutes.
 
     \b
