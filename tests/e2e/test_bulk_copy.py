@@ -168,7 +168,7 @@ def test_each_job_that_cannot_be_reproduced_is_named_and_the_others_are_copied(c
 def test_a_job_that_has_succeeded_is_copied_only_on_request_and_its_copy_is_not_copied_again(client, copy):
     client.jobs.create("mail", job_key="k")
     finish(client, "mail", "succeeded")
-    assert "no CANCELLED, DEAD or SKIPPED job" in copy("--queue", "mail", "--yes", code=3)
+    assert "no CANCELLED or SKIPPED job" in copy("--queue", "mail", "--yes", code=3)
     arguments = ("--queue", "mail", "--status", "SUCCEEDED", "--yes", "--json")
     assert copy(*arguments)["copied"] == 1
     finish(client, "mail", "succeeded")
@@ -214,6 +214,27 @@ def test_a_retry_keeps_its_time_and_a_missed_deadline_stays_missed(client, sourc
     jobs = {job.queue: job for job in client.jobs.iterate()}
     assert (jobs["snoozed"].fire_at, jobs["snoozed"].start_deadline_s) == (retrying.next_attempt_at, None)
     assert (jobs["late"].status, jobs["missed"].status) == ("QUEUED", "SKIPPED")
+
+
+def test_the_copy_of_a_retrying_job_still_holds_its_ordered_key(client, source, sites, copy):
+    for side in (source, client):
+        side.queues.set("ledger", ordered_keys=True)
+    source.jobs.create_many([{"queue": "ledger", "payload": number, "job_key": "ada"} for number in range(4)])
+    source.complete(source.claim("ledger", wait_s=30)[0].lease_token, "retryable_failure", error="later", retry_after_s=3_000)
+    assert "warning" not in copy(*sites[1].as_source, "--keep-time", "--yes")
+    assert [client.jobs.get(finish(client, "ledger", "succeeded")).payload for _ in range(4)] == [0, 1, 2, 3]
+    client.jobs.create("ledger", "newer", job_key="ada")
+    assert "1 ordered job keys, such as ada, have other jobs" in copy(*sites[1].as_source, "--key", "again", "--dry-run")
+
+
+def test_dead_letters_are_copied_only_on_request_and_can_then_be_discarded(client, copy):
+    client.jobs.create_many([{"queue": "mail"}] * 2)
+    for _ in range(2):
+        finish(client, "mail")
+    copy("--queue", "mail", "--yes", code=3)
+    assert "2 dead originals are kept" in copy("--queue", "mail", "--status", "DEAD", "--yes")
+    assert "2 dead originals discarded" in copy("--queue", "mail", "--status", "DEAD", "--yes", "--discard")
+    assert [job.status for job in client.jobs.iterate()] == ["QUEUED"] * 2
 
 
 def test_a_private_job_is_never_copied_without_its_content(client, copy, tmp_path):

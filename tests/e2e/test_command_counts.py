@@ -54,7 +54,7 @@ def test_loading_a_file_again_reports_its_cancelled_jobs_instead_of_counting_the
     client.jobs.change_many("cancel", labels={"n": "0"})
     write_lines(tmp_path / "jobs", jobs)
     code, out, err = call(*command)
-    assert (code, out) == (0, "1 jobs created, 0 rejected, 4 already existed (2 CANCELLED, 2 SCHEDULED)\n")
+    assert (code, out) == (1, "1 jobs created, 0 rejected, 4 already existed (2 CANCELLED, 2 SCHEDULED)\n")
     assert "2 of the existing jobs will not run" in err and "jobs copy" in err
     report = json.loads(call(*command, "--json")[1])
     assert (report["created"], report["existing"]) == (0, {"CANCELLED": 2, "SCHEDULED": 3})
@@ -112,3 +112,11 @@ def test_other_counts_leave_out_what_had_been_done_before(call, node, client):
     backfill = ("schedules", "backfill", "daily", "--from", "2026-01-01T00:00:00Z", "--to", "2026-01-03T00:00:00Z")
     assert [run(*backfill)["created"] for _ in range(2)] == [2, 0]
     assert [run("schedules", "delete", "daily")["deleted"] for _ in range(2)] == [["daily"], []]
+
+
+def test_a_listing_as_json_is_complete_unless_it_is_given_a_limit(call, node, client):
+    client.jobs.create_many([{"queue": "many", "delay_s": 600}] * 120)
+    command = ("jobs", "list", "--url", node.url, "--queue", "many")
+    assert len(json.loads(call(*command, "--json")[1])["jobs"]) == 120
+    assert len(json.loads(call(*command, "--json", "--limit", "100")[1])["jobs"]) == 100
+    assert "showing the first 100" in call(*command)[1]

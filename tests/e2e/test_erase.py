@@ -314,3 +314,36 @@ def test_a_backup_in_a_new_location_lacks_what_was_erased(tmp_path):
     with restored_from(new, tmp_path) as node:
         assert neighbours_jobs(node.url) == expected
         assert files_with(KEPT_MARKER, node.data_dir) and not kinds_in(node.data_dir)
+
+
+def test_erasing_a_customer_by_label_leaves_nothing_in_tasks_children_or_runs(tmp_path):
+    node, label = NodeProcess(tmp_path / "node", settings={"cluster.group_count": 2}), {"customer": "4711"}
+    markers = [MARKERS[kind] for kind in ("flow", "payload", "schedule")]
+    try:
+        url = node.start()
+        with Client(url) as client, Http(url) as http:
+            flow = client.jobs.create("flows", markers[0], labels=label, tasks={"a": {}, "b": {"after": ["a"]}})
+            for _ in range(2):
+                client.complete(client.claim("flows", wait_s=30)[0].lease_token, "succeeded")
+            assert client.jobs.get(flow.job_id).status == "SUCCEEDED"
+            parent = client.jobs.create("parents", markers[1], labels=label, wait_for_children=True)
+            client.jobs.create_many([NewJob("children", markers[1], parent=parent.job_id)] * 350)
+            client.schedules.put("nightly", "runs", markers[2], every_s=86_400, max_concurrency=1, labels=label, tasks={"a": {}})
+            for _ in range(2):
+                client.schedules.run("nightly")
+            kept = client.jobs.create("kept", KEPT_MARKER)
+            assert compact(url) == {} and kinds_in(node.data_dir) == {"flow", "payload", "schedule"}
+            for command in (
+                "schedules delete nightly",
+                "jobs cancel --label customer=4711 --yes",
+                "jobs discard --label customer=4711 --finished --yes",
+                "cluster compact",
+            ):
+                code, output = run_command(url, *command.split())
+                assert code == 0, output
+            assert [job.job_id for job in client.jobs.iterate()] == [kept.job_id]
+            responses = json.dumps([http.get(f"/v1/{path}") for path in ("jobs", "schedules", "events?limit=1000", "audit", "overview")])
+            assert [marker for marker in markers if marker in responses] == []
+            assert kinds_in(node.data_dir) == set() and files_with(KEPT_MARKER, node.data_dir)
+    finally:
+        node.kill()

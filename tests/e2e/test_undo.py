@@ -135,8 +135,8 @@ def test_the_guide_brings_back_exactly_the_work_that_three_mistakes_lost(site):
     reader.find_mistake("jobs_cancel_many")
     shown = reader.paste("--finished-from", exit_code=1)
     assert "would copy 41 jobs, 1 not copied" in shown and "41 jobs copied, 1 not copied" in shown and "(schedule digest, due" in shown
-    reader.facts["NAME"] = "digest"
-    reader.paste("current.json &&")
+    reader.facts |= {"NAME": "digest", "DUE": re.search(r"schedule digest, due (\S+)\)", shown)[1]}
+    reader.paste("schedules run NAME")
     assert "0 jobs copied, 1 not copied, 41 already existed" in reader.paste("--finished-from", exit_code=1)
     assert waiting_work(acme) == work
 

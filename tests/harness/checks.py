@@ -15,6 +15,7 @@ from wheelsched.model import keys
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.flows import flow_key, is_flow, is_parked_flow, is_running_flow
 from wheelsched.model.job_logs import LOG_LETTER, attempt_log_key, chunk_key, decode_attempt_log
+from wheelsched.model.retired_limits import retired_limit_key
 from wheelsched.model.rows import (
     JobState,
     decode_attempt,
@@ -172,6 +173,11 @@ def check_schedules(store: Store, group_count: int) -> None:
             assert len(skips) == course.skip_row_count, f"{name} counts {course.skip_row_count} records, there are {len(skips)}"
             wanted |= {key, definition_key, *skips}
     wanted |= _check_flow_slots(rows[keys.SCHEDULES], runs, group_count)
+    # A deleted schedule may have left its limit behind, but only for as long as it has runs.
+    deleted = [
+        (group_of(s.job_id, group_count), s.tenant, s.run.schedule, s.run.schedule_id) for s in runs if s.run.schedule_id not in known
+    ]
+    wanted |= {retired_limit_key(*schedule) for schedule in deleted} & rows[keys.SCHEDULES].keys()
     _same("schedules", rows[keys.SCHEDULES], wanted)
     for state in runs:
         assert state.run is not None

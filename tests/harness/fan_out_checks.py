@@ -13,7 +13,7 @@ from wheelsched.model.fan_out import link_of
 from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.states import Status
 
-FAN_OUT_LETTERS = (b"m", b"p", b"y")
+FAN_OUT_LETTERS = (b"m", b"p", b"y", b"z")
 
 
 def check_fan_out_index(
@@ -29,6 +29,7 @@ def check_fan_out_index(
             children[parent_id].append(job)
             entries[fan_out.child_key(group_of(parent_id, group_count), parent_id, job.serial)] = fan_out.encode(job.job_id)
     assert {key: row for key, row in schedule_rows.items() if key[2:3] == b"m"} == entries
+    assert {key[3:] for key in schedule_rows if key[2:3] == b"z"} <= children.keys(), "a cancelled parent outlived its last child"
     parents = {fan_out.parent_key(group_of(job.job_id, group_count), job.job_id): job for job in jobs if link_of(job).stage}
     assert {key for key in schedule_rows if key[2:3] == b"p"} == parents.keys()
     for key, parent in parents.items():

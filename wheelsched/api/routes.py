@@ -493,7 +493,7 @@ ROUTES: Final = (
           handler=jobs.delete, tag="jobs", operation_id="jobs_delete", summary="Cancel a job.",
           responses={200: Job, 202: Job}, errors=(404, 409, 412), headers=(_IF_MATCH,), group=_of_job,
           description="A waiting job becomes CANCELLED, with 200. A running job becomes CANCEL_REQUESTED, with 202, and its worker finds "
-                      "out from its next heartbeat. A job that has finished in another way gets 409 `job-finished`."),
+                      "out from its next heartbeat. A DEAD flow becomes CANCELLED. Any other finished job gets 409 `job-finished`."),
     Route(method="GET", path="/v1/jobs/{job_id}/attempts", scope=_READ, check_queue_scope=token_queue_scope.check_job,
           handler=jobs.attempts, tag="jobs", operation_id="jobs_attempts", summary="List a job's attempts.",
           responses={200: Attempts}, errors=(404,), group=_of_job,
@@ -537,7 +537,7 @@ ROUTES: Final = (
           handler=jobs.redrive, tag="jobs", operation_id="jobs_redrive", summary="Run a DEAD job again.",
           body=Nothing, body_optional=True, responses={200: Job}, errors=(404, 409, 415), group=_of_job,
           description="The job keeps its id, idempotency key and history. Its attempt numbers continue, but `max_attempts` counts from "
-                      "the redrive."),
+                      "the redrive. A job of a cancelled flow or parent gets 409 `job-finished`."),
     Route(method="POST", path="/v1/jobs/{job_id}:clear", scope=_OPERATE, check_queue_scope=token_queue_scope.check_job,
           handler=jobs.clear, tag="jobs", operation_id="jobs_clear", summary="Rerun tasks of a flow.",
           body=FlowClear, body_optional=True, responses={200: Job}, errors=(404, 409, 413, 415), group=_of_job,
@@ -547,7 +547,8 @@ ROUTES: Final = (
           handler=jobs.discard, tag="jobs", operation_id="jobs_discard", summary="Delete a DEAD job, or any finished job.",
           body=DiscardRequest, body_optional=True, responses={200: Discarded}, errors=(404, 409, 413, 415),
           description="With `finished`, a SUCCEEDED, CANCELLED or SKIPPED job is deleted too. Any other status gets 409 `job-finished`, "
-                      "and for 24 hours so does a create with the deleted job's idempotency key."),
+                      "and for 24 hours so does a create with the deleted job's idempotency key. A flow's tasks and a parent's "
+                      "children are deleted with it."),
     Route(method="POST", path="/v1/jobs:cancel", scope=_OPERATE, lesser_scope=_PRODUCE, check_queue_scope=token_queue_scope.by_handler,
           handler=bulk.cancel_many, tag="jobs", operation_id="jobs_cancel_many", summary="Cancel up to 1,000 jobs, or count the matches.",
           body=BulkRequest, responses={200: BulkResult}, errors=(413, 415), is_long=True,
@@ -755,7 +756,7 @@ ROUTES: Final = (
           summary="Delete a schedule and its next run, keeping past runs.", responses={204: None}, errors=(404,),
           group=_of_schedule, is_safe=False,
           description="The SCHEDULED job of the next occurrence is removed, not marked CANCELLED. Runs that have already started "
-                      "continue."),
+                      "continue, and all remaining runs keep the schedule's `max_concurrency`."),
     Route(method="POST", path="/v1/schedules/{schedule}:pause", scope=_OPERATE, check_queue_scope=token_queue_scope.check_schedule,
           handler=schedules.pause, tag="schedules", operation_id="schedules_pause", summary="Pause a schedule.",
           body=PauseRequest, body_optional=True, responses={200: Schedule}, errors=(404, 413, 415), group=_of_schedule,

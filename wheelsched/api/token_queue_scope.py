@@ -20,7 +20,8 @@ from wheelsched.services.linked_jobs import JobChange
 # Any other change to a job is checked like a cancellation, which reaches furthest.
 _JOB_CHANGES: Final[dict[object, JobChange]] = {
     **dict.fromkeys((jobs.patch, jobs.run, jobs.close), JobChange.EDIT),
-    **dict.fromkeys((jobs.redrive, jobs.clear, jobs.discard), JobChange.RERUN),
+    **dict.fromkeys((jobs.redrive, jobs.clear), JobChange.RERUN),
+    jobs.discard: JobChange.DISCARD,
 }
 
 

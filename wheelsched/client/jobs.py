@@ -385,7 +385,7 @@ class Jobs:
         return await self._calls.ask("POST", _path(job_id) + ":run", Job)
 
     async def redrive(self, job_id: str) -> Job:
-        """Run the DEAD job `job_id` again. Raises `JobFinished` if it has any other status."""
+        """Run the DEAD job `job_id` again. Raises `JobFinished` if it has any other status, or its flow or parent was cancelled."""
         # Repeated after an unknown outcome it would be refused: the job is no longer DEAD.
         return await self._calls.ask("POST", _path(job_id) + ":redrive", Job, repeat=Repeat.REFUSED)
 
@@ -424,7 +424,7 @@ class Jobs:
             return None
 
     async def discard(self, job_id: str, *, finished: bool = False) -> None:
-        """Permanently delete a DEAD job, with its payload, result and history. Raises `JobFinished` if it has any other status.
+        """Permanently delete a DEAD job, with its payload, history, tasks and children. Raises `JobFinished` if it has any other status.
 
         Args:
             job_id: The job's id.

@@ -374,7 +374,7 @@ class Schedules:
         return Page(items=tuple(map(schedule_of, page.schedules)), next_cursor=page.next_cursor)
 
     async def delete(self, name: str) -> None:
-        """Delete the schedule `name` and cancel its next run. Runs that are already due or running continue. Raises `NotFound`."""
+        """Delete the schedule `name` and cancel its next run. Due and running ones continue, within its limit. Raises `NotFound`."""
         await self._calls.transport.call("DELETE", _path(name), echo=NotFound)
 
     async def pause(self, name: str, *, note: str | None = None) -> Schedule:

@@ -39,8 +39,9 @@ class JobChange(Enum):
     """A kind of change to a job. Each reaches further than the one before it."""
 
     EDIT = "edit"  # updating, running or closing it, which affects a flow's tasks
-    RERUN = "rerun"  # redriving, clearing or discarding it, which also affects the flow or parent that it belongs to
+    RERUN = "rerun"  # redriving or clearing it, which also affects the flow or parent that it belongs to
     CANCEL = "cancel"  # this also affects its unfinished descendants
+    DISCARD = "discard"  # from format 8 on, this also affects its finished descendants
 
 
 class LinkQuery(msgspec.Struct, frozen=True):
@@ -114,6 +115,7 @@ class _LinkWalk:
         self._jobs = jobs
         self._group_count = leaders.group_count
         self._query = query
+        self._discards = query.change is JobChange.DISCARD
         self._children_left = CHILDREN_CHECKED_MAX
 
     async def obstacle(self, job: JobState) -> str:
@@ -130,8 +132,8 @@ class _LinkWalk:
             self._children_left -= 1
             if self._children_left < 0:
                 return f"has too many children for their queues to be checked (at most {CHILDREN_CHECKED_MAX:,} in a request)"
-            if not is_final(child) and self._is_outside(child):
-                return f"has an unfinished child {_OUTSIDE}"
+            if (self._discards or not is_final(child)) and self._is_outside(child):
+                return f"has {'a' if is_final(child) else 'an unfinished'} child {_OUTSIDE}"
         return ""
 
     def _is_outside(self, job: JobState) -> bool:
@@ -150,12 +152,12 @@ class _LinkWalk:
             yield parent
 
     async def _descendants(self, job: JobState) -> AsyncIterator[JobState]:
-        """Yield a job's children at every depth, apart from those of a parent under which everything has finished."""
+        """Yield a job's children at every depth, but for a cancellation none under which everything has finished."""
         group, parents = group_of(job.job_id, self._group_count), [job] if link_of(job).stage else []
         while parents:
             parent = parents.pop()
             row = self._store.get(keys.SCHEDULES, parent_key(group, parent.job_id))
-            if row is None or not decode_parent_row(row).may_have_work:
+            if row is None or not (self._discards or decode_parent_row(row).may_have_work):
                 continue
             async for child in paced(self._jobs.children_here(parent), job.tenant):
                 yield child

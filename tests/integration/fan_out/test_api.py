@@ -198,8 +198,7 @@ async def test_a_parent_that_reuses_an_id_has_none_of_the_old_children(api):
     parent = (await api.ok("POST", "/v1/jobs", body, Idempotency_Key="daily"))["job_id"]
     old = await api.child(parent)
     await api.node.advance(s=3_600)
-    await api.ok("POST", f"/v1/jobs/{parent}:discard")
-    await api.node.advance(s=2 * DAY_S)
+    await api.node.advance(s=91 * DAY_S)  # the dead parent expires
     assert (await api.ok("POST", "/v1/jobs", body, Idempotency_Key="daily"))["job_id"] == parent
     new = await api.child(parent, "other")
     await api.close(parent)

@@ -3,7 +3,9 @@
 import pytest
 
 from tests.integration.fan_out.conftest import open_api
+from wheelsched.core.ids import parse_job_id
 from wheelsched.model import keys
+from wheelsched.services.linked_jobs import JobChange, LinkQuery
 
 pytestmark = pytest.mark.slow
 
@@ -153,3 +155,12 @@ async def test_the_runs_of_a_deleted_schedule_keep_its_limit(template, restarts)
         for run in runs:
             await discard(api, run)
         assert api.node.store.scan(keys.SCHEDULES, b"", b"", 10) == []
+
+
+async def test_a_restricted_token_cannot_discard_children_in_another_queue_through_their_parent(api):
+    parent = await api.parent()
+    await api.child(parent)
+    await api.cancel(parent)
+    job_id, linked_jobs = parse_job_id(parent), api.node.node.linked_jobs
+    assert await linked_jobs.obstacles(LinkQuery("default", ("parents",), JobChange.CANCEL), [job_id]) == {}
+    assert "has a child" in (await linked_jobs.obstacles(LinkQuery("default", ("parents",), JobChange.DISCARD), [job_id]))[job_id]

@@ -495,12 +495,12 @@ async def test_a_task_that_waits_for_an_end_is_not_redriven_while_the_task_befor
     assert await statuses(api, path) == "RUNNING: QUEUED DEAD"
 
 
-async def test_redriving_a_dead_task_of_a_cancelled_flow_continues_the_flow(api: Scheduling) -> None:
+async def test_redriving_a_dead_task_of_a_cancelled_flow_is_skipped(api: Scheduling) -> None:
     path = await create(api, tasks={"extract": {}, "load": {"after": ["extract"]}, "other": {}})
     await end(api, (await claim_tasks(api))["extract"], "fatal_failure")
     await api.good("DELETE", path)
     await api.good("POST", "/v1/jobs:redrive", {"filter": {"status": ["DEAD"]}})
-    assert await statuses(api, path) == "RUNNING: QUEUED BLOCKED CANCELLED"
+    assert await statuses(api, path) == "CANCELLED: DEAD UPSTREAM_FAILED CANCELLED"
 
 
 async def test_the_client_has_short_names_for_flows(api: Scheduling) -> None:

@@ -91,7 +91,7 @@ async def test_a_single_task_cannot_be_redriven_past_the_limit(api: Scheduling) 
     assert (await api.good("POST", "/v1/schedules/etl/runs"))["status"] == "SCHEDULED"
 
 
-@pytest.mark.parametrize(("limit", "running"), [(9, 9), (None, 12), ("deleted", 12)])
+@pytest.mark.parametrize(("limit", "running"), [(9, 9), (None, 12), ("deleted", 2)])
 async def test_a_new_limit_counts_running_flows_and_a_higher_one_starts_waiting_flows(api: Scheduling, limit: Any, running: int) -> None:
     paths = await start(api, 2) + await start(api, 10, max_concurrency=2)
     assert (await states(api, paths)).count("RUNNING") == 2

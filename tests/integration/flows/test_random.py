@@ -140,8 +140,9 @@ def story(rng: random.Random) -> None:
             place = statuses.index(Status.DEAD)
             before = {statuses[earlier] for earlier in graph[place].after}
             is_in_order = not before & {BLOCKED, STARTED} and (graph[place].when_ended or before <= {Status.SUCCEEDED})
-            assert group.do(Redrive(tasks[place].job_id, "acme")).refusal == ("" if is_in_order else "task-running")
-            if is_in_order:
+            refusal = "job-finished" if flow.status == Status.CANCELLED else "" if is_in_order else "task-running"
+            assert group.do(Redrive(tasks[place].job_id, "acme")).refusal == refusal
+            if not refusal:
                 model.known[place] = STARTED
                 model.withdraw()
         elif started and rng.random() < 0.2:

@@ -58,6 +58,8 @@ async def job_errors(node: Node, request: Request, job_ids: list[bytes], change:
     """Return an error, by job id, for each job whose change would reach a queue that the token lacks."""
     if not applies(node, request):
         return {}
+    if change is JobChange.DISCARD and node.upgrade.format < 8:  # the children stay, and the leader may not know this kind of change
+        change = JobChange.RERUN
     obstacles = await node.linked_jobs.obstacles(_query(request, change), job_ids)
     return {job_id: _forbidden(f"{format_job_id(job_id)} {obstacle}") for job_id, obstacle in obstacles.items()}
 

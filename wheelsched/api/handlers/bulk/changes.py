@@ -59,8 +59,8 @@ CANCEL: Final = BulkAction(
 )
 RUN: Final = BulkAction("run", JobChange.EDIT, _TIMED, (Status.QUEUED, Status.RUNNING))
 REDRIVE: Final = BulkAction("redrive", JobChange.RERUN, frozenset({Status.DEAD}))
-DISCARD: Final = BulkAction("discard", JobChange.RERUN, frozenset({Status.DEAD}))
-DISCARD_FINISHED: Final = BulkAction("discard", JobChange.RERUN, FINAL)
+DISCARD: Final = BulkAction("discard", JobChange.DISCARD, frozenset({Status.DEAD}))
+DISCARD_FINISHED: Final = BulkAction("discard", JobChange.DISCARD, FINAL)
 
 
 class Condition(NamedTuple):

@@ -69,9 +69,20 @@ function Actions({ job }) {
   return html`
     ${job.close_by && html`<${CloseButton} id=${job_id} />`}
     ${status === "SCHEDULED" && !waitsForChildren(job) && html`<${Button} needs="produce" onClick=${reschedule}>Reschedule…<//>`}
+    ${job.tasks && status === "DEAD" && html`<${CancelDeadFlowButton} id=${job_id} />`}
     <${CopyJobButton} job=${job} />
     ${verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${selection} what=${what(verb)} />`)}
   `;
+}
+
+function CancelDeadFlowButton({ id }) {
+  async function cancel() {
+    await send("DELETE", `jobs/${id}`);
+    return "Cancelled the flow.";
+  }
+  const text = "A redrive of dead letters will then skip this flow and its tasks. You can still retry its tasks from this page.";
+  const ask = () => openDialog(html`<${Confirm} title="Cancel this flow" verb="Cancel the flow" action=${cancel}><p>${text}</p><//>`);
+  return html`<${Button} needs="produce" onClick=${ask}>Cancel flow…<//>`;
 }
 
 function Reschedule({ job }) {
