@@ -324,7 +324,7 @@ def test_erasing_a_customer_by_label_leaves_nothing_in_tasks_children_or_runs(tm
         with Client(url) as client, Http(url) as http:
             flow = client.jobs.create("flows", markers[0], labels=label, tasks={"a": {}, "b": {"after": ["a"]}})
             for _ in range(2):
-                client.complete(client.claim("flows", wait_s=30)[0].lease_token, "succeeded")
+                client.complete(client.claim(["a", "b"], wait_s=30)[0].lease_token, "succeeded")
             assert client.jobs.get(flow.job_id).status == "SUCCEEDED"
             parent = client.jobs.create("parents", markers[1], labels=label, wait_for_children=True)
             client.jobs.create_many([NewJob("children", markers[1], parent=parent.job_id)] * 350)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import uuid
+from collections.abc import Iterator
 from functools import partial
 from typing import IO, Any, Final, get_args
 
@@ -117,21 +118,25 @@ def _conflict_words(job: dict[str, Any]) -> str:
 def _create_many(session: CommandContext, source: IO[bytes], key: str | None, parent: str | None) -> int:
     run = key or uuid.uuid4().hex
     shared = {} if parent is None else {"parent": parent}
-    # The key ensures that neither a retry nor a repeated command creates a job twice.
-    items = (
-        (line, _with_defaults(text, job, {"idempotency_key": f"{run}-{line}", **shared})) for line, text, job in lines_of(source, "a queue")
-    )
+    lines = lines_of(source, "a queue")
+    reusable_lines: set[int] = set()  # the lines in flight that an earlier command may have created
+
+    def items() -> Iterator[tuple[int, bytes]]:
+        for line, text, job in lines:
+            if key or "idempotency_key" in job:
+                reusable_lines.add(line)
+            # The key ensures that neither a retry nor a repeated command creates a job twice.
+            yield line, _with_defaults(text, job, {"idempotency_key": f"{run}-{line}", **shared})
+
+    def is_created(line: int, result: BatchItemResult) -> bool:
+        # Only this command knows its random key, so a job with that key comes from a try whose response was lost.
+        is_own = line not in reusable_lines and "conflict" not in result.job
+        reusable_lines.discard(line)
+        return result.status == 201 or is_own
 
     resume_hint = f"repeat the command with --key {run} to continue without creating duplicates"
     sent = send(
-        session,
-        "/v1/jobs:batch",
-        "jobs",
-        items,
-        doing="creating jobs",
-        done="jobs created",
-        resume_hint=resume_hint,
-        is_done=lambda _, result: result.status == 201,
+        session, "/v1/jobs:batch", "jobs", items(), doing="creating jobs", done="jobs created", resume_hint=resume_hint, is_done=is_created
     )
     report_lines(session, sent, "jobs created", key=run)
     return FAILURE if sent.refused or count_failed(sent.existing) else OK

@@ -13,6 +13,7 @@ from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.meta_gate import MetaGate
 from wheelsched.cluster.routing.router import LeaderRouter, Request, nobody
+from wheelsched.cluster.routing.settings_updates import SettingsUpdater
 from wheelsched.cluster.transport.stats import PeerStatistics
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.settings import Settings
@@ -71,7 +72,6 @@ from wheelsched.services.queue_deletion import QueueDeleter
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_waiter import ResultWaiter
 from wheelsched.services.schedules import ScheduleService
-from wheelsched.services.settings_updates import SettingsUpdater
 from wheelsched.services.tenants.audit import AuditLog
 from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.services.tenants.quotas import QuotaEnforcer

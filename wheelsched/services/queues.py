@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
+from wheelsched.cluster.routing.settings_updates import SettingsUpdater
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, QuotaExceeded
 from wheelsched.core.ids import group_of
@@ -29,7 +30,6 @@ from wheelsched.services.error_summary import cause_pattern
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queue_problems import LIMIT_GRACE_MS, DetectedProblem, QueueBacklogReport, trouble_of
 from wheelsched.services.result_types import QueueView
-from wheelsched.services.settings_updates import SettingsUpdater
 from wheelsched.store import Store
 
 Result = TypeVar("Result")

@@ -238,10 +238,9 @@ def test_wrong_usage_is_exit_code_2_and_says_why(call: Call, arguments: tuple[st
 
 
 def test_queue_set_keeps_what_is_not_named(fake: ScriptedNode, call: Call) -> None:
-    fake.answers["GET", "/v1/queues/mail"] = (200, {"name": "mail", "settings": {"lease_s": 45, "rate_per_s": 5, "max_concurrency": None}})
-    fake.answers["PUT", "/v1/queues/mail"] = (200, {"name": "mail"})
+    fake.answers["PATCH", "/v1/queues/mail"] = fake.answers["PUT", "/v1/queues/mail"] = (200, {"name": "mail"})
     assert call("queues", "set", "mail", "--max-concurrency", "20", "--rate", "none", "--url", fake.url)[0] == 0
-    assert fake.asked[-1][2] == {"lease_s": 45, "max_concurrency": 20}
+    assert fake.asked[-1][2] == {"max_concurrency": 20, "rate_per_s": None}
     assert call("queues", "set", "mail", "--reset", "--lease", "30s", "--url", fake.url)[0] == 0
     assert fake.asked[-1][2] == {"lease_s": 30.0}
 

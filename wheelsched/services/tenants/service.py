@@ -10,6 +10,7 @@ from typing import Final
 
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
+from wheelsched.cluster.routing.settings_updates import SettingsUpdater
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, QuotaExceeded, WheelschedError
 from wheelsched.core.schemas.problem import refusal
@@ -19,7 +20,6 @@ from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, CreateToken, DropTenant, PutTenant, Reply, RevokeToken, RotateToken, WipeTenant
 from wheelsched.model.tenants import TenantRow, TokenRow
 from wheelsched.runtime.pacer import paced_writes
-from wheelsched.services.settings_updates import SettingsUpdater
 from wheelsched.services.tenants.auth import AccessControl, no_tenant
 from wheelsched.store import Store
 
