@@ -16,6 +16,7 @@ from wheelsched.cli.bulk import change_many, choice_options, filter_of, filter_o
 from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
 from wheelsched.cli.job_rows import arguments_of, error_of
+from wheelsched.cli.node_client import BatchItemResult
 from wheelsched.cli.options import DURATION, KEY, TIME, CommandContext, given_options, limit_option, remote_options, work_options
 from wheelsched.cli.output import print_notice, short, short_error
 from wheelsched.cli.short_ids import full_id, in_any_tenant
