@@ -143,6 +143,7 @@ class Writer:
             self._discard_a_flow()
             self._discard_parents()
             self._delete_a_limited_schedule()
+            self._backfill_deleted_runs()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -390,6 +391,20 @@ class Writer:
         third = create("send")
         self.enter(DATA, c.Complete(*first, Outcome.RETRYABLE_FAILURE, 0), c.Complete(*second, Outcome.RETRYABLE_FAILURE, 0))
         self._run(third, Outcome.SUCCEEDED)
+
+    def _backfill_deleted_runs(self) -> None:
+        """Delete an occurrence's run and a backfilled one, and backfill both, first without `again`."""
+        at_ms = self._now_ms + MINUTE_MS
+        definition = Definition(b"f" * 16, "a", "invoice", "invoice", every_ms=MINUTE_MS, spec=encode_spec(JobSpec()))
+        self.enter(DATA, c.PutSchedule(encode_row(definition), NextOccurrence(at_ms)))
+        self._now_ms = at_ms
+        backfill = c.BackfillSchedule("a", "invoice", 1, [(at_ms - DAY_MS, at_ms - DAY_MS - MINUTE_MS, ""), (at_ms, at_ms - MINUTE_MS, "")])
+        self.enter(DATA, c.ProcessOccurrence("a", "invoice", 1, at_ms, NextOccurrence(at_ms + DAY_MS), [(at_ms, "")]), backfill)
+        self.enter(DATA, c.Fire(self._now_ms))
+        for job_id in [job.job_id for job in self._jobs(Status.QUEUED) if job.queue == "invoice"]:
+            self._run(job_id, Outcome.SUCCEEDED)
+        self.enter(DATA, c.PurgeFinishedJobs("a", "invoice", Status.SUCCEEDED, self._now_ms + 1), backfill)
+        self.enter(DATA, msgspec.structs.replace(backfill, again=True))
 
     def _repair_flow(self) -> None:
         """Redrive a task while its failure handler waits, and try to purge the tasks of the running flow."""

@@ -513,9 +513,10 @@ def run(session: CommandContext, name: str, key: str | None, **options: Any) -> 
 @click.argument("name")
 @click.option("--from", "from_", type=TIME, required=True, help="The start of the range, inclusive.")
 @click.option("--to", type=TIME, default=None, help="The end of the range, exclusive.  [default: now]")
+@click.option("--again", is_flag=True, help="Also repeat the runs that have been deleted.")
 @click.option("--dry-run", is_flag=True, help="Count the runs without creating them.")
 @remote_options
-def backfill(session: CommandContext, name: str, from_: str, to: str | None, dry_run: bool) -> None:
+def backfill(session: CommandContext, name: str, from_: str, to: str | None, again: bool, dry_run: bool) -> None:
     """Create the missing runs for a time range.
 
     \b
@@ -523,7 +524,7 @@ def backfill(session: CommandContext, name: str, from_: str, to: str | None, dry
       wheelsched schedules backfill report --from 2026-01-01T00:00:00Z --to 2026-02-01T00:00:00Z
     """
     until = to or datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    counts = session.remote.call_json(session.client.schedules.backfill, name, from_, until, dry_run=dry_run)
+    counts = session.remote.call_json(session.client.schedules.backfill, name, from_, until, again=again, dry_run=dry_run)
     if session.output.as_json:
         session.output.document(counts)
     else:

@@ -437,16 +437,20 @@ class Schedules:
         warn_if_untyped(job, payload.get("payload"))
         return as_sent(job, payload.get("payload"))
 
-    async def backfill(self, name: str, from_at: datetime | str, to_at: datetime | str, *, dry_run: bool = False) -> Backfilled:
-        """Create the missing runs for a time range. Occurrences that already have a job are left alone. Raises `NotFound`.
+    async def backfill(
+        self, name: str, from_at: datetime | str, to_at: datetime | str, *, again: bool = False, dry_run: bool = False
+    ) -> Backfilled:
+        """Create the missing runs for a time range. Occurrences that have or had a job are left alone. Raises `NotFound`.
 
         Args:
             name: The schedule's name.
             from_at: The start of the range.
             to_at: The end of the range, exclusive.
+            again: Also repeat the runs that have been deleted.
             dry_run: Count the runs without creating them.
         """
-        body = encode_object({"from": format_instant(from_at), "to": format_instant(to_at), **given(dry_run=dry_run or None)})
+        flags = given(again=again or None, dry_run=dry_run or None)
+        body = encode_object({"from": format_instant(from_at), "to": format_instant(to_at), **flags})
         # Repeated it makes nothing twice, but would count what the first one made as existing.
         return await self._calls.ask(
             "POST", _path(name) + ":backfill", Backfilled, body=body, repeat=Repeat.REFUSED, timeout_s=self._calls.long_s

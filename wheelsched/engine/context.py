@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, order_at, serial_of, spread_hash
 from wheelsched.core.invariants import invariant
-from wheelsched.engine import fan_out_index
+from wheelsched.engine import deleted_runs, fan_out_index
 from wheelsched.engine.blobs import free_blobs, keep_blobs
 from wheelsched.engine.job_key_index import JobKeyIndexUpdater
 from wheelsched.engine.job_logs import delete_log
@@ -229,6 +229,8 @@ class ApplyContext:
             if before.job_key:
                 self.key_index().on_change(before, None)
             fan_out_index.on_delete(self.txn, before)
+            if is_final(before) and self.group_state.format >= 8:
+                deleted_runs.on_delete(self.txn, before)
         spec = split_job(job_row)[0]
         free_blobs(self.txn, before.job_id, spec)
         for fencing in decode_spec(spec).attempt_data.logs:

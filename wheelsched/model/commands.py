@@ -615,6 +615,7 @@ class BackfillSchedule(Command, frozen=True, tag="B"):
     version: int
     instants: list[tuple[int, int, str]]
     author: AuditAuthor = NOBODY
+    again: bool = False  # repeat the runs that have been deleted, as every backfill does before format 8
 
 
 @traits(RepeatSafety.SAFE)

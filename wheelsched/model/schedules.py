@@ -206,6 +206,9 @@ class Course(msgspec.Struct, array_like=True, gc=False):
     skip_reason: int = 0
     first_from_ms: int = -1  # where the interval of the first run begins
     ahead: EarlyOccurrenceJobRecord | None = None  # the run before `next_job`, if it was decided ahead of its time (format 2)
+    # The occurrences whose jobs have been deleted (`deleted_runs.py`, format 8). A range is its first and last time.
+    deleted_runs: tuple[int, ...] | None = None  # empty for none, and None if the schedule is older than this record
+    deleted_backfills: tuple[tuple[int, int], ...] = ()
 
     def note_time(self, now_ms: int) -> bool:
         """Update the schedule's progress for the passage of time up to `now_ms`, and return whether anything changed.

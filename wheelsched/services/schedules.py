@@ -26,6 +26,7 @@ from wheelsched.core.ids import group_of, keyed_run_id, new_run_id, new_schedule
 from wheelsched.core.schemas.problem import refusal
 from wheelsched.cron import ScheduleTiming
 from wheelsched.cron.descriptions import in_words
+from wheelsched.engine.deleted_runs import find_deleted
 from wheelsched.engine.schedules import OCCURRENCE_DUE, OUTDATED, backfill_room
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, AuditAuthor
@@ -365,10 +366,11 @@ class ScheduleService:
         return await self._propose(self._group(tenant, name), replace(command, minute_max=minute_max))
 
     async def backfill(
-        self, tenant: str, name: str, *, from_ms: int, to_ms: int, dry_run: bool = False, author: AuditAuthor = NOBODY
+        self, tenant: str, name: str, *, from_ms: int, to_ms: int, again: bool = False, dry_run: bool = False, author: AuditAuthor = NOBODY
     ) -> BackfillCounts:
         """Create a run for each past occurrence in [from_ms, to_ms) that has no job, and return the counts.
 
+        Runs that have been deleted count as existing, unless `again` is set.
         Raises `NotFound` if the schedule does not exist, and `InvalidRequest` if the range has too many occurrences.
         """
         group = self._group(tenant, name)
@@ -386,12 +388,12 @@ class ScheduleService:
                 detail = f"the range has {count} occurrences, but the limit is {BACKFILL_MAX}; backfill it in parts"
                 raise InvalidRequest(detail, errors=({"pointer": "/to", "detail": detail},))
             if dry_run:
-                return await self._count_backfill(*found, from_ms, until_ms)
+                return await self._count_backfill(*found, from_ms, until_ms, again=again)
             instants = self._slice(timing, from_ms, done_ms, until_ms)
             if not instants:
                 return BackfillCounts(*totals)
             try:
-                reply = await self._propose(group, BackfillSchedule(tenant, name, definition.version, instants, author))
+                reply = await self._propose(group, BackfillSchedule(tenant, name, definition.version, instants, author, again))
             except Unavailable as error:
                 if not totals[0]:
                     raise
@@ -407,11 +409,13 @@ class ScheduleService:
                 author = NOBODY  # the audit record is written; do not write one per slice
             done_ms = instants[-1][0]
 
-    async def _count_backfill(self, definition: Definition, course: Course, from_ms: int, until_ms: int) -> BackfillCounts:
-        timing = self._timetable.timing(definition)
+    async def _count_backfill(self, definition: Definition, course: Course, from_ms: int, until_ms: int, *, again: bool) -> BackfillCounts:
+        timing, group = self._timetable.timing(definition), self._group(definition.tenant, definition.name)
         existing, done_ms = 0, from_ms - 1
         while instants := self._slice(timing, from_ms, done_ms, until_ms):
-            existing += sum(self._timetable.has_job(definition, at_ms) for at_ms, _, _ in instants)
+            times = [at_ms for at_ms, _, _ in instants]
+            deleted = () if again else find_deleted(self._store, group, definition, course, times)
+            existing += sum(at_ms in deleted or self._timetable.has_job(definition, at_ms) for at_ms in times)
             done_ms = instants[-1][0]
             await pace(definition.tenant)
         wanted = timing.count(from_ms, until_ms) - existing

@@ -105,7 +105,7 @@ export class Schedules {
     return this.#transport.json("GET", `${pathOf(name)}/runs`, { query });
   }
 
-  /** Creates a run for each occurrence in a time range that has none. */
+  /** Creates a run for each occurrence in a time range that has never had one. `again` also repeats deleted runs. */
   async backfill(name: string, range: api.BackfillRequest): Promise<api.BackfillInfo> {
     const timeoutS = this.#transport.longTimeoutS;
     return this.#transport.json("POST", `${pathOf(name)}:backfill`, { body: encode(range), repeat: "if-rejected", timeoutS });

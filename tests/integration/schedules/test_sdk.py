@@ -502,3 +502,16 @@ def test_usage_is_told_before_a_node_is_asked(words: tuple[str, ...], told: str)
     result = CliRunner().invoke(cli, ["schedules", *words])
     assert result.exit_code == 2
     assert told in result.output
+
+
+async def test_a_backfill_repeats_a_deleted_run_only_with_again():
+    async with served() as (node, client):
+        await client.schedules.put("report", "reports", cron="0 * * * *")
+        await node.advance(s=3_600)
+        (claimed,) = await client.claim("reports")
+        await client.request("POST", f"/v1/attempts/{claimed.lease_token}:complete", {"outcome": "fatal_failure"})
+        await client.jobs.discard(claimed.job_id)
+        period = ("2026-01-05T11:00:00Z", "2026-01-05T12:00:00Z")
+        for dry_run in (True, False):
+            assert await client.schedules.backfill("report", *period, dry_run=dry_run) == Backfilled(created=0, skipped=0, existing=1)
+        assert "1 runs created" in (await run(node, "backfill", "report", "--from", period[0], "--to", period[1], "--again")).output

@@ -191,6 +191,7 @@ class RunCreate(RequestModel, kw_only=True):
 class BackfillRequest(Interval, kw_only=True):
     null_means_omitted = False
 
+    again: Annotated[bool, Meta(description="Also repeat the runs that have been deleted.")] | UnsetType = UNSET
     dry_run: Annotated[bool, Meta(description="Only count the runs, without creating them.")] | UnsetType = UNSET
 
 

@@ -105,7 +105,7 @@ def _create(context: ApplyContext, command: PutSchedule, wanted: Definition) -> 
         return schedule_not_found(wanted.name)
     pause = PauseAuditInfo(context.time_ms, command.author.name) if command.paused == 1 else None
     definition = replace(wanted, version=1, created_at_ms=context.time_ms, updated_at_ms=context.time_ms, paused=bool(pause), pause=pause)
-    course = Course(definition.schedule_id, 1, context.stamp_ms)
+    course = Course(definition.schedule_id, 1, context.stamp_ms, deleted_runs=() if context.group_state.format >= 8 else None)
     _store(context, definition, course, command.next)
     context.record_audit(command.author, definition.tenant, definition.name)
     return Reply(count=1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.deleted_runs import find_deleted
 from wheelsched.engine.rules import rule
 from wheelsched.engine.schedules.early_decisions import undo_ahead
 from wheelsched.engine.schedules.next_occurrence import insert_successor, take_next
@@ -58,7 +59,7 @@ def occur(context: ApplyContext, command: ProcessOccurrence) -> Reply:
 
 @rule(BackfillSchedule)
 def backfill(context: ApplyContext, command: BackfillSchedule) -> Reply:
-    """Create a run for each given time that has no job yet, subject to the overlap policy.
+    """Create a run for each given time that has never had a job, subject to the overlap policy.
 
     The reply's `counts` is (runs created, occurrences skipped, occurrences that already had a job).
     """
@@ -67,8 +68,11 @@ def backfill(context: ApplyContext, command: BackfillSchedule) -> Reply:
         return schedule_not_found(command.name) if load_definition(context, command.tenant, command.name) is None else Reply(OUTDATED)
     undo_ahead(context, definition, course)  # the backfill may cover a part of that run's interval
     made = left_out = had = 0
+    deleted: set[int] = set()
+    if context.group_state.format >= 8 and not command.again:
+        deleted = find_deleted(context.txn, context.group, definition, course, [at_ms for at_ms, _, _ in command.instants])
     for at_ms, from_ms, nominal in command.instants:
-        if has_job(context, definition.schedule_id, at_ms):
+        if at_ms in deleted or has_job(context, definition.schedule_id, at_ms):
             had += 1
         elif offer_run(context, definition, course, None, at_ms, nominal, BACKFILL, from_ms=from_ms) is None:
             left_out += 1

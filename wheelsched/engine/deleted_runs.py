@@ -1,0 +1,39 @@
+"""Keeps each schedule's record of its deleted runs (`model/deleted_runs.py`), and reads it for a backfill."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from wheelsched.engine.transaction import StateReader, Transaction
+from wheelsched.model import keys
+from wheelsched.model.deleted_runs import deleted_among, note_deleted
+from wheelsched.model.rows import JobState, decode_definition, decode_skip
+from wheelsched.model.schedules import SKIP_ROWS_MAX, Course, Definition, SkipRow
+
+
+def on_delete(txn: Transaction, job: JobState) -> None:
+    """Record that a finished job is being deleted, if it is an occurrence of a schedule that still exists."""
+    run = job.run
+    if run is None or not run.schedule_id or run.scheduled_for_ms < 0:
+        return
+    course = txn.course(job.tenant, run.schedule)
+    if course is None or course.schedule_id != run.schedule_id:
+        return
+
+    def definition() -> Definition:
+        row = txn.get(keys.SCHEDULES, keys.definition_key(txn.group, job.tenant, run.schedule))
+        assert row is not None
+        return decode_definition(row)
+
+    note_deleted(course, run, definition)
+    txn.put_course(job.tenant, run.schedule, course)
+
+
+def find_deleted(rows: StateReader | Transaction, group: int, definition: Definition, course: Course, times: Sequence[int]) -> set[int]:
+    """Return those of a schedule's occurrences `times` that have had a job, if they have none now."""
+
+    def skips() -> Iterator[SkipRow]:
+        prefix = keys.skips_prefix(group, definition.schedule_id)
+        return (decode_skip(row) for _, row in rows.scan(keys.SCHEDULES, prefix, keys.prefix_end(prefix), SKIP_ROWS_MAX))
+
+    return deleted_among(definition, course, times, skips)
