@@ -11,11 +11,6 @@ from . import provider, settings
 from .app import app, customers, engine, prices
 from .payments import charge
 
-
-class InvoicesMissing(Fatal):
-    """Some invoices are dead letters. Redrive them, and then the summary."""
-
-
 FIXED_PAST_TIME = datetime(2000, 1, 1, tzinfo=UTC)
 
 
@@ -58,9 +53,7 @@ async def invoice(customer_id: int, month: date, cents: int) -> int:
 
 @app.function("summaries", name="summary", timeout_s=settings.TIMEOUT_S)
 def send_summary(month: date) -> None:
-    """Mail the month's total. This runs once all its invoices have finished, even if some have failed."""
+    """Mail the month's total. If an invoice dies, so does this job. Redrive the invoice, and then the summary."""
     job = current_job(or_local=True)
-    if job.children is not None and job.children.dead:
-        raise InvoicesMissing(f"{job.children.dead} invoices have failed; redrive them, and then this job")
-    cents = sum(child.result for child in job.iterate_children_blocking(int, status="SUCCEEDED"))
+    cents = sum(child.result for child in job.iterate_children_blocking(int))
     provider.post("mail", f"summary-{month:%Y-%m}", cents, key=job.idempotency_key)

@@ -376,7 +376,7 @@ async def blob(trial: Trial) -> None:
 async def fan_out(trial: Trial) -> None:
     await trial.connect()
     await trial.start_worker()
-    parent = await trial.enqueue({"action": "echo", "value": "parent"}, wait_for_children=True)
+    parent = await trial.enqueue({"action": "echo", "value": "parent"}, wait_for_children=True, when="ended")
     succeeding = await trial.enqueue({"action": "echo", "value": "child"}, parent=parent)
     failing = await trial.enqueue({"action": "fatal", "message": "no file"}, parent=parent)
     await trial.client.jobs.close(parent)

@@ -221,6 +221,8 @@ def dead_letters_are_deserved(evidence: Evidence) -> Iterator[Finding]:
         is_over_quota |= death.queue == "celery" and _RETRY_OVER_QUOTA.match(death.error) is not None
         # docs/guarantees.md warns that a single attempt can be used up by any one failure.
         is_unlucky = death.max_attempts == 1 or (death.timeouts or 0) >= OVERLOAD_TIMEOUTS
+        # A summary dies with its invoices, whose own deaths are judged here too.
+        is_lost |= death.queue == "summaries" and "children did not succeed" in death.error
         if not (has_faulty_handler or is_lost or is_over_quota or is_unlucky or _OWN_FATAL_ERRORS.search(errors)):
             yield Finding(f"a correct handler's job died in {death.queue}", death.job, death.error)
 

@@ -144,6 +144,7 @@ class Writer:
             self._discard_parents()
             self._delete_a_limited_schedule()
             self._backfill_deleted_runs()
+            self._fail_with_children()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -405,6 +406,14 @@ class Writer:
             self._run(job_id, Outcome.SUCCEEDED)
         self.enter(DATA, c.PurgeFinishedJobs("a", "invoice", Status.SUCCEEDED, self._now_ms + 1), backfill)
         self.enter(DATA, msgspec.structs.replace(backfill, again=True))
+
+    def _fail_with_children(self) -> None:
+        """Let a parent die of its child, and redrive it before and after the child."""
+        parent = self._create_in_fan_out(close_within_ms=MINUTE_MS, spec=encode_spec(JobSpec(needs_child_success=True)))
+        self._run(child := self._create_in_fan_out(parent), Outcome.FATAL_FAILURE)
+        self.enter(DATA, c.CloseParent(parent, "a"), c.Fire(self._now_ms, [(parent, 2)]))
+        self.enter(DATA, c.Redrive(parent, "a"), c.Redrive(child, "a"), c.Redrive(parent, "a"))
+        self._run(child, Outcome.SUCCEEDED)
 
     def _repair_flow(self) -> None:
         """Redrive a task while its failure handler waits, and try to purge the tasks of the running flow."""

@@ -117,7 +117,7 @@ def write_story(api: Caller, format_version: int, tree: Path | None, *, halfway:
     if format_version >= 2:
         _write_format_2(api, held, keyed)
     if format_version >= 3:
-        _write_format_3(api, held)
+        _write_format_3(api, held, format_version)
         api.run_application("start", tree)
     if format_version >= 4:
         _write_format_4(api, held)
@@ -205,10 +205,11 @@ def _write_format_2(api: Caller, held: dict[str, Any], keyed: Callable[[str, str
     api.ok("PUT", "/v1/schedules/workdays", held["puts"]["workdays"])
 
 
-def _write_format_3(api: Caller, held: dict[str, Any]) -> None:
+def _write_format_3(api: Caller, held: dict[str, Any], format_version: int) -> None:
     parents = held["parents"] = {}
+    options = {"wait_for_children": True, "close_within_s": 86_400} | ({"when": "ended"} if format_version >= 8 else {})
     for stage in ("open", "closed", "due"):
-        parent = parents[stage] = api.create(f"{stage}-parent", f"parent-{stage}", wait_for_children=True, close_within_s=86_400)
+        parent = parents[stage] = api.create(f"{stage}-parent", f"parent-{stage}", **options)
         for number in range(3):
             api.create(f"{stage}-children", f"child-{number}", parent=parent, payload=number)
         first, second = api.claim(f"{stage}-children", 2)

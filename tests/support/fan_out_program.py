@@ -32,7 +32,7 @@ if __name__ == "__main__":
     if sys.argv[1] == "work":
         app.run()
     else:
-        with Client(retries=100) as client, client.jobs.fan_out("parents", retry=RETRY) as block:
+        with Client(retries=100) as client, client.jobs.fan_out("parents", retry=RETRY, when="ended") as block:
             print(block.job_id, flush=True)
             block.add(NewJob("gate"))
             block.add_many(map(child.new, range(int(sys.argv[2]))))

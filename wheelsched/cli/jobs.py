@@ -22,7 +22,7 @@ from wheelsched.cli.output import print_notice, short, short_error
 from wheelsched.cli.short_ids import full_id, in_any_tenant
 from wheelsched.client import JobFailed
 from wheelsched.core.errors import Forbidden
-from wheelsched.core.schemas.enums import BulkVerb, OnConflictName
+from wheelsched.core.schemas.enums import BulkVerb, OnConflictName, ParentWhenName
 
 COLUMNS: Final = ("JOB", "QUEUE", "STATUS", "FIRE AT", ">ATTEMPT", "PRIORITY", "~LAST ERROR")
 _WIDE_COLUMNS: Final = (*COLUMNS[:-1], "TASK", "~ARGUMENTS", "~LAST ERROR")
@@ -71,6 +71,7 @@ def _job_options(command: Any) -> Any:
 @click.option("--parent", metavar="JOB_ID", help="Make it a child of this job. With --from, this applies to every job in the file.")
 @click.option("--wait-for-children", is_flag=True, default=None, help="Make it a parent, which runs after `jobs close` and its children.")
 @click.option("--close-within", "close_within_s", type=DURATION, help="How soon a parent must be closed. The default is 1h.")
+@click.option("--when", type=click.Choice(get_args(ParentWhenName)), help="With ended, a parent runs even if children did not succeed.")
 @click.option("--idempotency-key", "--key", "key", type=KEY, help="Identifies this request, so that repeating it creates no second job.")
 @click.option(
     "--from",

@@ -16,7 +16,7 @@ from wheelsched.client.calls import given
 from wheelsched.client.codec import Codec
 from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, wrong_argument
-from wheelsched.core.schemas.enums import OnConflictName, PriorityName
+from wheelsched.core.schemas.enums import OnConflictName, ParentWhenName, PriorityName
 
 log = logging.getLogger("wheelsched.client")
 
@@ -79,6 +79,7 @@ class JobOptions(WorkOptions, total=False):
         parent: Makes the job a child of the job with this id. Its `idempotency_key` is then scoped to that parent.
         wait_for_children: Makes the job a parent, which is due once it is closed and none of its children is unfinished.
         close_within_s: A parent becomes DEAD unless it is closed within this many seconds. The default is 3,600.
+        when: A parent runs if all its children have `succeeded`, and otherwise becomes DEAD. With `ended`, it runs in any case.
     """
 
     run_at: datetime | str | None
@@ -90,6 +91,7 @@ class JobOptions(WorkOptions, total=False):
     parent: str | None
     wait_for_children: bool | None
     close_within_s: Seconds | None
+    when: ParentWhenName | None
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):
@@ -116,6 +118,7 @@ class _TimedWork(Work, frozen=True, kw_only=True):
     parent: str | None = None
     wait_for_children: bool | None = None
     close_within_s: Seconds | None = None
+    when: ParentWhenName | None = None
 
 
 class NewJob(_TimedWork, frozen=True):
@@ -164,8 +167,10 @@ class NewJob(_TimedWork, frozen=True):
             members |= time_of(self.run_at, self.delay_s)
         if self.job_key is not None or self.on_conflict is not None or self.max_delay_s is not None:
             members |= given(job_key=self.job_key, on_conflict=self.on_conflict, max_delay_s=self.max_delay_s)
-        if self.parent is not None or self.wait_for_children or self.close_within_s is not None:
-            members |= given(parent=self.parent, wait_for_children=self.wait_for_children, close_within_s=self.close_within_s)
+        if self.parent is not None or self.wait_for_children or self.close_within_s is not None or self.when is not None:
+            members |= given(
+                parent=self.parent, wait_for_children=self.wait_for_children, close_within_s=self.close_within_s, when=self.when
+            )
         if (work := _work_values(self)) != _NO_WORK:
             options = {name: value for name, value in zip(WORK, work, strict=True) if value is not None}
             if self.target is not None or self.tasks is not None:

@@ -32,7 +32,7 @@ from wheelsched.engine.context import (
     ApplyContext,
 )
 from wheelsched.engine.fan_out_index import with_current_counts
-from wheelsched.engine.fan_out_moves import wait_again
+from wheelsched.engine.fan_out_moves import fail_for_children, wait_again
 from wheelsched.engine.fast_path import claim_batch
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
@@ -109,8 +109,8 @@ def _claim_one(context: ApplyContext, job_id: bytes, version: int, command: Clai
     if start_deadline_passed(context, before):
         skip(context, before)
         return None
-    if before.run is not None and wait_again(context, before):
-        return None  # one of its children was redriven during its previous attempt
+    if before.run is not None and (wait_again(context, before) or fail_for_children(context, before)):
+        return None  # one of its children was redriven during its previous attempt, or has failed
     group_state, now_ms = context.group_state, context.time_ms
     group_state.fencing += 1
     after = replace(

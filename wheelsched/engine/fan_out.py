@@ -6,7 +6,6 @@ wherever a parent differs from other jobs.
 
 from __future__ import annotations
 
-import msgspec
 from msgspec.structs import replace
 
 from wheelsched.core import limits
@@ -16,7 +15,7 @@ from wheelsched.engine.attempt_data import drop_checkpoint
 from wheelsched.engine.context import CANCEL_REQUESTED, DEAD, SUCCEEDED, ApplyContext, finished, not_found, placed
 from wheelsched.engine.discards import discard_job
 from wheelsched.engine.fan_out_index import counts_of, is_cancelled, note_nested_parent, parent_row, request_late_discard
-from wheelsched.engine.fan_out_moves import at_stage, move
+from wheelsched.engine.fan_out_moves import at_stage, failed_children, make_dead, move
 from wheelsched.engine.rules import rule
 from wheelsched.engine.stable_keys import is_repeatable, with_key_at, with_key_of
 from wheelsched.model import fan_out, keys
@@ -91,7 +90,13 @@ def child_ended(context: ApplyContext, child: JobState) -> None:
 
 
 def _released(context: ApplyContext, stored: JobState, closed: JobState) -> JobState:
-    """Return a closed parent's state as an ordinary job, whose start window begins now or at its own time if that is later."""
+    """Return a closed parent's state as an ordinary job, whose start window begins now or at its own time if that is later.
+
+    A parent that cannot run because of its children gets a timer instead, which makes it DEAD. Doing that here would end its own parent
+    in turn, and so on to any depth, in one log entry.
+    """
+    if failed_children(context, stored):
+        return replace(at_stage(closed, RELEASED), fire_at_ms=context.stamp_ms, held=True)
     window_ms = decode_spec(split_job(context.job_row(stored))[0]).window_ms
     if key_order.is_ordered(context, closed):
         return key_order.place_released(context, at_stage(closed, RELEASED), window_ms)
@@ -106,11 +111,7 @@ def miss_close_deadline(context: ApplyContext, before: JobState) -> None:
     seconds, milliseconds = divmod(link_of(before).close_within_ms, 1_000)
     limit = f"{seconds}.{milliseconds:03d}".rstrip("0").rstrip(".")
     message = f"not closed within close_within_s {limit}; its producer may have crashed before it had added every child"
-    error = msgspec.json.encode({"code": "close_deadline", "message": message})
-    now_ms = context.time_ms
-    after = replace(before, status=DEAD, version=before.version + 1, held=False, finished_at_ms=now_ms, updated_at_ms=now_ms)
-    context.record_event("close_deadline", before, after, actor=SCHEDULER, error=error)
-    context.finish("close_deadline", before, after, error=error)
+    make_dead(context, before, "close_deadline", message)
 
 
 # What the commands for all jobs do differently to a parent or a child.
@@ -138,11 +139,17 @@ def redriven(context: ApplyContext, state: JobState) -> JobState:
     return state
 
 
+def refuse_redrive(context: ApplyContext, job: JobState) -> Reply | None:
+    """Return a rejection if a DEAD job is a closed parent that would die of its children again. Otherwise return None."""
+    if link_of(job).stage == OPEN or not (failed := failed_children(context, job)):
+        return None
+    remedy = 'redrive the dead ones first, or create the fan-out again; a parent with when "ended" runs regardless'
+    return Reply("parent-unfinished", f"{format_job_id(job.job_id)} cannot run, because {failed}; {remedy}", job)
+
+
 def refuse_run_now(parent: JobState) -> Reply:
     what = "waits to be closed" if is_open_parent(parent) else "waits for its children"
-    detail = (
-        f"{format_job_id(parent.job_id)} {what}, so it cannot be run now; close it, and cancel any children that it should not wait for"
-    )
+    detail = f"{format_job_id(parent.job_id)} {what}, so it cannot be run now; close it, and let its children finish"
     return Reply("parent-unfinished", detail, parent)
 
 

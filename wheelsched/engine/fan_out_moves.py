@@ -1,13 +1,14 @@
-"""Moves a parent between its stages, and makes it wait again when one of its children is redriven."""
+"""Moves a parent between its stages, makes it wait again for a redriven child, and makes it DEAD if a child has failed."""
 
 from __future__ import annotations
 
+import msgspec
 from msgspec.structs import replace
 
-from wheelsched.engine.context import RETRYING, SCHEDULED, ApplyContext
+from wheelsched.engine.context import DEAD, RETRYING, SCHEDULED, ApplyContext
 from wheelsched.engine.fan_out_index import counts_of
 from wheelsched.model.fan_out import CLOSED, RELEASED, link_of, with_link
-from wheelsched.model.rows import SCHEDULER, JobState, due_at_ms, idempotency_instant_ms, split_job
+from wheelsched.model.rows import SCHEDULER, JobState, decode_spec, due_at_ms, idempotency_instant_ms, is_final, split_job
 
 
 def at_stage(parent: JobState, stage: int) -> JobState:
@@ -53,3 +54,36 @@ def wait_again(context: ApplyContext, job: JobState) -> bool:
     )
     move(context, "child_redriven", job, after, SCHEDULER)
     return True
+
+
+def failed_children(context: ApplyContext, job: JobState) -> str:
+    """Describe the children that keep a parent from running although all have finished. Return an empty string if there are none."""
+    if not link_of(job).stage or context.group_state.format < 8:
+        return ""
+    counts = counts_of(context.txn, job)
+    if counts.unfinished or counts.succeeded == counts.total:
+        return ""
+    row = context.done_row(job).job if is_final(job) else context.job_row(job)
+    if not decode_spec(split_job(row)[0]).needs_child_success:
+        return ""
+    by_status = {"DEAD": counts.dead, "CANCELLED": counts.cancelled, "SKIPPED": counts.skipped}
+    statuses = ", ".join(f"{count:,} {status}" for status, count in by_status.items() if count)
+    return f"{counts.total - counts.succeeded:,} of {counts.total:,} children did not succeed ({statuses})"
+
+
+def fail_for_children(context: ApplyContext, job: JobState) -> bool:
+    """Make a parent DEAD if it is due, but needs children that did not succeed. Return whether it does."""
+    if link_of(job).stage != RELEASED or not (failed := failed_children(context, job)):
+        return False
+    message = f'{failed}; redrive the dead ones and then this job. A parent with when "ended" runs regardless'
+    make_dead(context, job, "children_failed", message)
+    return True
+
+
+def make_dead(context: ApplyContext, parent: JobState, cause: str, message: str) -> None:
+    """Make a waiting parent DEAD, with `cause` as the code of its error."""
+    error, now_ms = msgspec.json.encode({"code": cause, "message": message}), context.time_ms
+    after = replace(parent, status=DEAD, version=parent.version + 1, held=False, finished_at_ms=now_ms, updated_at_ms=now_ms)
+    after = replace(after, next_attempt_at_ms=0)
+    context.record_event(cause, parent, after, actor=SCHEDULER, error=error)
+    context.finish(cause, parent, after, error=error)

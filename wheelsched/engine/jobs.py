@@ -24,7 +24,7 @@ from wheelsched.engine.context import (
 )
 from wheelsched.engine.discards import discard_job
 from wheelsched.engine.fan_out_index import is_cancelled
-from wheelsched.engine.fan_out_moves import child_revived
+from wheelsched.engine.fan_out_moves import child_revived, fail_for_children
 from wheelsched.engine.quotas import count_due, minute_of
 from wheelsched.engine.rules import rule
 from wheelsched.engine.stable_keys import is_repeatable, with_key_at, with_key_of
@@ -314,6 +314,8 @@ def _fire_held(context: ApplyContext, before: JobState) -> None:
         if is_open_parent(before):
             fan_out.miss_close_deadline(context, before)
         return
+    if fail_for_children(context, before):
+        return
     after = replace(before, held=False)
     context.mark_held(before, after)
     context.txn.put_state(after.job_id, after)
@@ -369,6 +371,8 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
         return refusal
     if is_flow(before):
         return flow_rerun.clear(context, ClearTasks(before.job_id, before.tenant, author=command.author, dedup_id=command.dedup_id))
+    if (refusal := fan_out.refuse_redrive(context, before)) is not None:
+        return refusal
     after = replace(context.waiting_again(before, context.stamp_ms + command.delay_ms), change=command.dedup_id)
     if isinstance(command, RedriveInOrder) and before.job_key:
         after = key_order.place_redriven(context, command, after)

@@ -2,7 +2,7 @@
 
 A parent and its children share a partition, so the command that ends the last child also makes the parent due. Both have a `FanOutLink`
 in their state. A waiting parent is held and stored as SCHEDULED. While it is open, its `fire_at` is the deadline for closing it, so its
-ordinary timer enforces that deadline. Once it is closed it has no timer.
+ordinary timer enforces that deadline. Once it is closed it has no timer, until its children have finished.
 
 The other rows are in the family `schedules`, behind the group:
 

@@ -141,6 +141,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
     graph: bytes = b""  # a flow's encoded tasks (`model/flows.py`)
     attempt_data: AttemptData = AttemptData()  # since format 3
     retry_for_ms: int = -1  # retry for this long after the first attempt, if `max_attempts` is `RETRY_PERIOD_ATTEMPTS`; since format 3
+    needs_child_success: bool = False  # a parent becomes DEAD instead of running if a child did not succeed; since format 8
 
 
 class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -115,6 +115,7 @@ PARENT_MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     *((Status.SCHEDULED, cause, after) for cause in ("close", "children_finished") for after in (Status.SCHEDULED, Status.QUEUED)),
     *((before, "child_redriven", Status.SCHEDULED) for before in (Status.SCHEDULED, Status.QUEUED, Status.RETRYING)),
     (Status.SCHEDULED, "close_deadline", Status.DEAD),
+    *((before, "children_failed", Status.DEAD) for before in (Status.SCHEDULED, Status.QUEUED)),
 )
 
 LEGAL: Final = frozenset((before, after) for before, _cause, after in MOVES)

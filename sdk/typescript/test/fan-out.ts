@@ -32,6 +32,6 @@ if (process.argv[2] === "work") {
       await parent.add("gate", null);
       await parent.addMany(numbers(Number(process.argv[3])));
     },
-    { retry },
+    { retry, when: "ended" },
   );
 }

@@ -63,7 +63,7 @@ async def test_an_attempt_whose_input_changes_while_it_runs_leaves_no_checkpoint
         if kind == "flow":
             await client.jobs.create("flow", tasks={"source": {}, "sum": {"after": ["source"], "when": "ended"}})
         else:
-            parent = await client.jobs.create("sum", wait_for_children=True)
+            parent = await client.jobs.create("sum", wait_for_children=True, when="ended")
             await client.jobs.create("source", parent=parent.job_id)
             await client.jobs.close(parent.job_id)
         (source,) = await client.claim("source")

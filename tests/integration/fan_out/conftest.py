@@ -15,7 +15,8 @@ from wheelsched.api.app import Api
 
 class FanOutApi(Callers):
     async def parent(self, queue="parents", **fields):
-        return (await self.ok("POST", "/v1/jobs", {"queue": queue, "wait_for_children": True} | fields))["job_id"]
+        """Create a parent that runs however its children end. With `when=None`, it has the default instead."""
+        return (await self.ok("POST", "/v1/jobs", {"queue": queue, "wait_for_children": True, "when": "ended"} | fields))["job_id"]
 
     async def child(self, parent, queue="children", **fields):
         return (await self.ok("POST", "/v1/jobs", {"queue": queue, "parent": parent} | fields))["job_id"]

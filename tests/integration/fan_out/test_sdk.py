@@ -31,7 +31,7 @@ async def total(job: Job[str]) -> list:
 
 @app.task("starts")
 async def start(job: Job[list[int]]) -> str:
-    async with total.fan_out("from a handler") as parent:
+    async with total.fan_out("from a handler", when="ended") as parent:
         await parent.add_many(map(square.new, job.payload))
     return parent.job_id
 
@@ -131,7 +131,7 @@ def test_the_command_line_creates_explains_closes_and_lists(call, tmp_path):
             assert code == 0, err
             return out + err
 
-        created = jobs("create", "sums", "--wait-for-children", "--close-within", "5m")
+        created = jobs("create", "sums", "--wait-for-children", "--close-within", "5m", "--when", "ended")
         parent = created.split()[0]
         assert "must be closed by" in created
         jobs("create", "squares", "--parent", parent[-12:])

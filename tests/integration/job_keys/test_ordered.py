@@ -81,7 +81,7 @@ async def test_a_dead_job_frees_its_key_and_waits_for_the_holder_if_it_is_redriv
 
 async def test_a_job_that_is_not_due_holds_nothing_and_neither_does_a_waiting_parent(api):
     await enqueue(api, "a0", delay_s=3_600)
-    (parent,) = await enqueue(api, "a1", wait_for_children=True)
+    (parent,) = await enqueue(api, "a1", wait_for_children=True, when="ended")
     (child,) = await enqueue(api, "-1", parent=parent["job_id"])
     await api.good("POST", f"/v1/jobs/{parent['job_id']}:close")
     await enqueue(api, "a2")

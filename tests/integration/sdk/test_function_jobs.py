@@ -84,7 +84,7 @@ def test_children_have_results_of_the_declared_type(node, kind):
     def plain(job):
         seen.extend([list(job.iterate_children_blocking(*kinds)) for kinds in ([Decimal], [Decimal | None], [])])
 
-    with app.task("parents")(with_await if kind == "async" else plain).fan_out_blocking() as parent:
+    with app.task("parents")(with_await if kind == "async" else plain).fan_out_blocking(when="ended") as parent:
         for amount in ("0.10", "0.20", "0"):
             parent.add(invoice.new(Decimal(amount)))
     node.work_off(app)

@@ -177,7 +177,7 @@ async def test_the_deployment_guides_worker_token_runs_schedules_fan_outs_and_ho
 
     @app.task("monthly", cron="0 0 1 * *")
     async def monthly(job: Job) -> None:
-        async with report.fan_out(None) as parent:
+        async with report.fan_out(None, when="ended") as parent:
             await parent.add(part.new(None))
 
     @app.on_dead

@@ -576,9 +576,11 @@ class FanOut(Feature):
         await add_queue(self.story, "children", SHORT_RETENTION)
         await add_queue(self.story, "doomed", {})
         self.is_parent_first = cycle((False, True))
+        self.strict: set[str] = set()  # the names of the parents that need their children to succeed
 
     def _parent_options(self) -> dict[str, Any]:
-        return {"wait_for_children": True, "close_within_s": delay_s(self.rng.choice((10, 80)))}
+        close_within_s = delay_s(self.rng.choice((10, 80)))
+        return {"wait_for_children": True, "close_within_s": close_within_s} | ({"when": "ended"} if self.story.step % 2 else {})
 
     def vary(self, body: dict[str, Any]) -> None:
         if not self.story.has_format(3):
@@ -587,6 +589,10 @@ class FanOut(Feature):
             body |= self._parent_options()
         if self.rng.random() < 0.3 and "job_key" not in body and (parent := self.story.pick(is_waiting_parent)):
             body.setdefault("parent", parent["job_id"])
+
+    def on_create(self, body: dict[str, Any], job: Job, response: dict[str, Any]) -> None:
+        if body.get("wait_for_children") and "when" not in body and "conflict" not in response and self.story.has_format(8):
+            self.strict.add(job.name)
 
     @action(1.5)
     async def create(self) -> None:
@@ -609,7 +615,7 @@ class FanOut(Feature):
         plain = {"queue": "doomed", "retry": RETRY}
         if not story.has_format(3) or story.select(lambda job: job["queue"] == "doomed" and not job.is_finished):
             return None
-        if not (parent := await story.create(plain | {"payload": f"doomed_{story.step}", "wait_for_children": True})):
+        if not (parent := await story.create(plain | {"payload": f"doomed_{story.step}", "wait_for_children": True, "when": "ended"})):
             return None
         child = await story.create(plain | {"payload": f"doomed_child_{story.step}", "parent": parent["job_id"]})
         await story.act_on(parent, "POST", ":close")
@@ -698,6 +704,8 @@ class FanOut(Feature):
         if job["children"]:
             unfinished = [child.name for child in self.story.children_of(job) if not child.is_finished]
             self.story.expect("a parent starts only when no child is unfinished", not unfinished and not job["close_by"], job.name)
+            has_succeeded = job["children"]["succeeded"] == job["children"]["total"]
+            self.story.expect("a parent starts only if its children have succeeded", has_succeeded or job.name not in self.strict, job.name)
             self.story.expect("a parent's claim has its counts", claimed["children"] == job["children"], job.name)
             listed = (await self.story.call("GET", f"/v1/jobs?parent={job['job_id']}"))["jobs"]
             wanted = {child["job_id"] for child in self.story.select(lambda child: child["parent"] == job["job_id"])}

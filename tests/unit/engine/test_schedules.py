@@ -970,12 +970,12 @@ def test_an_occurrence_that_a_backfill_made_is_passed_over_when_its_time_comes(g
     assert group.course().next_at_ms == at(4)
 
 
-def test_a_run_that_has_been_purged_can_be_backfilled_again(group: ScheduleGroup) -> None:
+def test_a_run_that_has_been_purged_is_not_backfilled_again(group: ScheduleGroup) -> None:
     group.put()
     ended(group, group.started())
     group.advance(1_000)
     assert group.do(PurgeFinishedJobs(TENANT, "mail", int(Status.SUCCEEDED), group.now_ms)).count == 1
-    assert group.backfill(1) == (1, 0, 0)
+    assert group.backfill(1) == (0, 0, 1)
 
 
 # --- time-zone data -------------------------------------------------------------------------------------------------------------

@@ -5,13 +5,14 @@ from __future__ import annotations
 from msgspec import UNSET, UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api.codec.job_spec import ValidatedJobCreate
+from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate
 from wheelsched.api.context.request import Request
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.core.schemas.base import given, ms_of
 from wheelsched.core.schemas.jobs import JobCreate, check_fan_out, check_parent_id
 from wheelsched.model.commands import Create, CreateInFanOut
+from wheelsched.model.rows import encode_spec
 from wheelsched.node import Node
 
 
@@ -21,6 +22,15 @@ def checked_filter(parent: str | UnsetType, pointer: str) -> str:
         return ""
     check_parent_id(parent, pointer)
     return parent
+
+
+def with_parent_rule(node: Node, model: JobCreate, spec: ParsedJobSpec) -> ParsedJobSpec:
+    """Return a job's options with its `when`, if it is a parent. On format 7, every parent runs however its children have ended."""
+    if model.wait_for_children is not True or model.when == "ended" or (model.when is UNSET and node.upgrade.format < 8):
+        return spec
+    node.upgrade.require(8, 'when "succeeded"')
+    changed = replace(spec.spec, needs_child_success=True)
+    return spec._replace(row=encode_spec(changed), spec=changed)
 
 
 def with_fan_out(model: JobCreate, command: Create, idempotency_key: str) -> Create:

@@ -11,6 +11,7 @@ FINAL: Final[frozenset[StatusName]] = frozenset({"SUCCEEDED", "DEAD", "CANCELLED
 
 TaskStatusName = Literal[StatusName, "BLOCKED", "UPSTREAM_FAILED"]  # the status of a flow's task
 WhenName = Literal["succeeded", "ended", "failed"]
+ParentWhenName = Literal["succeeded", "ended"]
 
 # The outcomes that a worker can report, followed by all outcomes that an attempt can show.
 OutcomeName = Literal["succeeded", "retryable_failure", "fatal_failure", "cancelled"]

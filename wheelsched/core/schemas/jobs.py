@@ -25,7 +25,16 @@ from wheelsched.core.schemas.base import (
     TimeoutS,
     batch_item,
 )
-from wheelsched.core.schemas.enums import MethodName, OnConflictName, PriorityName, StatusName, TaskStatusName, TriggerName, WhenName
+from wheelsched.core.schemas.enums import (
+    MethodName,
+    OnConflictName,
+    ParentWhenName,
+    PriorityName,
+    StatusName,
+    TaskStatusName,
+    TriggerName,
+    WhenName,
+)
 from wheelsched.core.schemas.nulls import NULL
 from wheelsched.core.schemas.problem import Fault, invalid
 from wheelsched.core.schemas.strict_json import shown
@@ -239,6 +248,13 @@ class JobCreate(JobTemplate, kw_only=True):
         ]
         | UnsetType
     ) = UNSET
+    when: (
+        Annotated[
+            ParentWhenName,
+            Meta(description="A parent runs if all its children have `succeeded` (the default), or however they have `ended`."),
+        ]
+        | UnsetType
+    ) = UNSET
 
 
 def check_max_delay(job: JobCreate) -> None:
@@ -251,6 +267,8 @@ def check_fan_out(job: JobCreate) -> None:
     """Raise `InvalidRequest` if a parent or a child has fields that cannot be combined, or its `parent` is not a job id."""
     if job.wait_for_children is not True and job.close_within_s is not UNSET:
         raise invalid("/close_within_s", "close_within_s applies only to a parent; add wait_for_children, or remove it")
+    if job.wait_for_children is not True and job.when is not UNSET:
+        raise invalid("/when", "when applies only to a parent or a flow's task; add wait_for_children, or remove it")
     if job.wait_for_children is True and job.tasks is not UNSET:
         raise invalid("/wait_for_children", "a flow cannot wait for children; let a parent without tasks create the flow when it runs")
     if job.parent is not UNSET:

@@ -475,6 +475,8 @@ _CHOICES: Final[dict[str, Sequence[object]]] = {
 
 
 def _choices(steps: Sequence[str], value: object) -> str:
+    if list(steps) == ["when"] and value == "failed":  # a flow's task may have this value, and a parent may not
+        return f"; expected one of {', '.join(get_args(enums.ParentWhenName))}"
     # For an item of a list, use the choices of the list's field.
     choices = next((_CHOICES.get(step) for step in reversed(steps) if not step.isdecimal()), None)
     return f"; expected one of {', '.join(map(str, choices))}" if choices else ""

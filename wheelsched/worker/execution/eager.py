@@ -8,7 +8,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
-from typing import Any, Final, NoReturn
+from typing import Any, Final, Literal, NoReturn
 
 import msgspec
 from msgspec.structs import replace
@@ -36,6 +36,7 @@ class Eager:
         self.tasks, self.hooks = tasks, hooks
         self.finished: dict[str, client.Job] = {}
         self.open_parents: dict[str, ClaimedJob] = {}
+        self.strict_parents: set[str] = set()  # the open parents that run only if their children succeed
         self.children: dict[str, list[client.Job]] = {}  # by the id of a parent that has not finished
 
     def __call__(self, is_blocking: bool) -> Any:
@@ -61,6 +62,8 @@ class _EagerClient:
         if not new.wait_for_children:
             return await self._finish(claimed)
         self._eager.open_parents[claimed.job_id], self._eager.children[claimed.job_id] = claimed, []
+        if new.when != "ended":
+            self._eager.strict_parents.add(claimed.job_id)
         return client.Job(job_id=claimed.job_id, queue=queue, status="SCHEDULED", fire_at=datetime.now(UTC), children=Children())
 
     async def create_many(self, jobs: Iterable[NewJob | Mapping[str, Any]], **_: Any) -> tuple[client.Job, ...]:
@@ -73,13 +76,18 @@ class _EagerClient:
         statuses = [child.status for child in self._eager.children[job_id]]
         counts = Children(total=len(statuses), succeeded=statuses.count("SUCCEEDED"), dead=statuses.count("DEAD"))
         try:
+            if counts.dead and job_id in self._eager.strict_parents:
+                error = {"code": "children_failed", "message": f"{counts.dead} of {counts.total} children did not succeed"}
+                return self._store(replace(claimed, children=counts), "DEAD", None, error)
             return await self._finish(replace(claimed, children=counts))
         finally:
+            self._eager.strict_parents.discard(job_id)
             del self._eager.children[job_id]
 
     async def cancel(self, job_id: str) -> None:
         self._eager.open_parents.pop(job_id, None)
         self._eager.children.pop(job_id, None)
+        self._eager.strict_parents.discard(job_id)
 
     async def list(self, *, parent: str, status: str | None, queue: str | None, **_: Any) -> client.Page[client.Job]:
         children = (job for job in self._eager.children[parent] if status in (None, job.status) and queue in (None, job.queue))
@@ -92,14 +100,17 @@ class _EagerClient:
             end = succeeded(claimed.lease_token, await self._run(task, job))
         finally:
             CURRENT.reset(token)
+        return self._store(claimed, "SUCCEEDED" if end.outcome == "succeeded" else "DEAD", end.result, end.error)
+
+    def _store(self, claimed: ClaimedJob, status: Literal["SUCCEEDED", "DEAD"], result: Any, error: Any) -> client.Job:
         finished = self._eager.finished
-        finished[job.job_id] = done = client.Job(
+        finished[claimed.job_id] = done = client.Job(
             **{name: getattr(claimed, name) for name in ("job_id", "queue", "attempt", "fire_at", "payload_raw", "labels", "job_key")},
             parent=claimed.parent,
             children=claimed.children,
-            status="SUCCEEDED" if end.outcome == "succeeded" else "DEAD",
-            result_raw=msgspec.Raw(encode_json(end.result)),
-            last_error_raw=msgspec.Raw(encode_json(end.error)),
+            status=status,
+            result_raw=msgspec.Raw(encode_json(result)),
+            last_error_raw=msgspec.Raw(encode_json(error)),
         )
         if claimed.parent in self._eager.children:
             self._eager.children[claimed.parent].append(done)

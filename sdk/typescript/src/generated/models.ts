@@ -92,6 +92,8 @@ export interface BackfillRequest {
   from: Date | string;
   /** Exclusive. */
   to: Date | string;
+  /** Also repeat the runs that have been deleted. */
+  again?: boolean | undefined;
   /** Only count the runs, without creating them. */
   dryRun?: boolean | undefined;
 }
@@ -188,6 +190,8 @@ export interface BatchJob {
   waitForChildren?: boolean | undefined;
   /** A parent becomes DEAD unless it is closed this soon. The default is one hour. */
   closeWithinS?: number | undefined;
+  /** A parent runs if all its children have `succeeded` (the default), or however they have `ended`. */
+  when?: "ended" | "succeeded" | undefined;
   /** 1 to 255 visible ASCII characters, or a placed key. */
   idempotencyKey?: string | undefined;
 }
@@ -1092,6 +1096,8 @@ export interface JobCreate {
   waitForChildren?: boolean | undefined;
   /** A parent becomes DEAD unless it is closed this soon. The default is one hour. */
   closeWithinS?: number | undefined;
+  /** A parent runs if all its children have `succeeded` (the default), or however they have `ended`. */
+  when?: "ended" | "succeeded" | undefined;
 }
 
 /** A job's transition. `from` is null if the job was created, and `to` is null if it was removed. */

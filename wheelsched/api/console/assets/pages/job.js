@@ -170,6 +170,7 @@ function eventText({ at, from, to, attempt, actor, detail }, following, job) {
     children_finished: "its last child finished",
     child_redriven: "waits again for a redriven child",
     close_deadline: "dead: it was not closed in time",
+    children_failed: "dead: some of its children did not succeed",
     run: `made due${by}`,
     redrive: `redriven${by}`,
     cancel: `${to === "CANCELLED" ? "cancelled" : "asked to stop"}${by}`,
