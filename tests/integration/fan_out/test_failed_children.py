@@ -64,11 +64,11 @@ async def test_when_needs_a_parent(api):
 @pytest.mark.blocking_allowed
 def test_eager_mode_follows_the_same_rule():
     app = App()
-    report, unstorable = app.function(name="report")(lambda: "ran"), app.function(name="child")(lambda: object())
+    report, failing = app.function(name="report")(lambda: "ran"), app.function(name="child")(lambda: (each for each in ()))
     with app.running_eagerly():
         for when in ("ended", None):
             with report.options(when=when).fan_out_blocking() as parent:
-                parent.add(unstorable.new())
+                parent.add(failing.new())
             if when:
                 assert report.wait_blocking(parent.job) == "ran"
         with pytest.raises(JobFailed, match="children did not succeed"):

@@ -328,9 +328,15 @@ class JobKeys(Feature):
             is_closed_parent = replaced["status"] == "SCHEDULED" and not replaced["close_by"] and story.children_of(replaced)
             has_started = replaced["status"] in ("RUNNING", "CANCEL_REQUESTED") or is_closed_parent
             story.expect("a job that has started is not replaced", not has_started, replaced.name)
+            story.expect("only a job of the same task is replaced", self._conflicts(body, replaced), replaced.name)
         if body.get("on_conflict") == "keep":
             busy = story.select(lambda other: other is not job and (other["queue"], other["job_key"]) == key and is_waiting_parent(other))
+            busy = [other for other in busy if self._conflicts(body, other)]
             story.expect("keep makes no second parent while one waits", "conflict" in response or not busy, job.name)
+
+    def _conflicts(self, body: dict[str, Any], other: Job) -> bool:
+        tasks = {labels.get("task") for labels in (body.get("labels", {}), other["labels"] or {})}
+        return None in tasks or len(tasks) == 1 or not self.story.has_format(8)
 
     @action(8)
     async def create(self) -> None:
@@ -886,7 +892,8 @@ class NamedTasks(Feature):
     """The list of tasks, for jobs of every other feature that have a `task` label."""
 
     def vary(self, body: dict[str, Any]) -> None:
-        body["labels"] = body.get("labels", {}) | {"task": f"task-{sum(body['payload'].encode()) % 3}"}
+        task_count = 1 if body["queue"] in ("throttled", "debounced") else 3  # those features follow the requests of one task
+        body["labels"] = body.get("labels", {}) | {"task": f"task-{sum(body['payload'].encode()) % task_count}"}
 
     async def on_step(self) -> None:
         if self.story.step % 5:
