@@ -110,6 +110,32 @@ async def test_the_preview_and_the_result_include_children_and_tasks(child_count
         assert (result.changed, result.stopping, result.linked, result.is_exact) == (4, 3, min(child_count, 100) + 1, child_count < 100)
 
 
+@pytest.mark.parametrize(("wanted", "counts"), [({"queue": "q"}, (2, 6)), ({"status": "CANCELLED"}, (8, 0))])
+async def test_a_discard_counts_each_child_and_task_once(wanted, counts):
+    async with open_test_node() as node:
+        jobs = node.client.jobs
+        async with jobs.fan_out("q") as parent:
+            await parent.add_many([{"queue": "children"}] * 5)
+        await jobs.create("q", tasks={"load": {"queue": "tasks"}})
+        await jobs.change_many("cancel", queue="q")
+        counted = await jobs.change_many("discard", finished=True, dry_run=True, preview=True, **wanted)
+        result = await jobs.change_many("discard", finished=True, start_cursor=counted.start_cursor, **wanted)
+        assert (counted.matched, counted.preview["linked"]) == (result.changed, result.linked) == counts
+        assert result.is_exact and not result.refused and not (await jobs.list()).items
+
+
+async def test_a_redrive_skips_the_dead_task_of_a_cancelled_flow():
+    async with open_test_node() as node:
+        client = node.client
+        flow = await client.jobs.create("flows", tasks={"load": {"queue": "q"}, "wait": {"queue": "idle"}})
+        task = await fail(client)
+        await client.jobs.cancel(flow.job_id)
+        await add_dead(client, 2)
+        result = await client.jobs.change_many("redrive", queue="q")
+        assert (result.changed, result.refused, await client.dead_letters.redrive("q", "all")) == (2, {"job-finished": 1}, 0)
+        assert (await client.jobs.get(task)).status == "DEAD"
+
+
 @on_both_formats
 async def test_a_filter_leaves_upcoming_runs_alone_unless_it_asks_for_them(settings):
     async with open_test_node(settings=settings) as node:
