@@ -16,7 +16,8 @@ def files() -> GeneratedFiles:
     rows = [
         [
             "A payload, result or checkpoint, as JSON",
-            f"{_size(limits.PAYLOAD_BYTES_DEFAULT)}. `limits.payload_bytes` can raise it to {_size(limits.PAYLOAD_BYTES_MAX)}.",
+            f"{_size(limits.PAYLOAD_BYTES_DEFAULT)}. `limits.payload_bytes` can raise it to {_size(limits.PAYLOAD_BYTES_MAX)}. "
+            "The SDKs store a larger payload or result as a blob.",
         ],
         [
             "A result or checkpoint that a [codec](worker.md#encrypting-payloads) has encoded",

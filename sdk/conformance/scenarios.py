@@ -14,9 +14,9 @@ from typing import Final
 from sdk.conformance.proxy import RETRY_AFTER_S, Effect
 from sdk.conformance.rules import Rule, RuleBroken, require
 from sdk.conformance.trial import Timing, Trial
+from wheelsched.client.lost_results import RESULT_REFUSED
 from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
 from wheelsched.core.errors import JobFinished, StaleLease
-from wheelsched.leasing.report import RESULT_REFUSED
 
 Play = Callable[[Trial], Awaitable[None]]
 
@@ -399,7 +399,12 @@ async def oversized_result(trial: Trial) -> None:
     await trial.start_worker()
     for is_unencodable in (False, True):
         job = await trial.wait_final(rule, await trial.enqueue({"action": "large", "length": 300_000, "unencodable": is_unencodable}))
-        require(job.result is None, rule, f"the job has the result {job.result!r:.60}, which is not what the handler returned")
+        stored = bytes(job.result_raw)
+        if job.result_size is not None and not is_unencodable:
+            whole = (await trial.client.jobs.get(job.job_id)).result
+            require(isinstance(whole, str) and len(whole) == 300_000, rule, f"the job has the result {whole!r:.60}, which is not whole")
+            continue
+        require(stored == b"null", rule, f"the job has the result {stored!r:.60}, which is not what the handler returned")
         is_explained = isinstance(job.last_error, dict) and job.last_error.get("type") == RESULT_REFUSED
         require(is_explained, rule, f"the job has no result, and its error is {job.last_error!r:.200} instead of a {RESULT_REFUSED}")
     await trial.echo(Rule.KEEP_CLAIMING)

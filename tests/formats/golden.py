@@ -145,6 +145,7 @@ class Writer:
             self._delete_a_limited_schedule()
             self._backfill_deleted_runs()
             self._fail_with_children()
+            self._succeed_with_blobs()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -188,6 +189,15 @@ class Writer:
             lease = self._start()
             self.enter(DATA, c.Acknowledge(*lease), c.ExpireAttempt(*lease, Outcome.LEASE_EXPIRED, 0))
             self.enter(DATA, end(lease), end(lease))
+
+    def _succeed_with_blobs(self) -> None:
+        """Store results as blobs, on time and late, and reject an old blob. Repeat each report, then discard one job and purge another."""
+        ref, leases = f"blob_{self._now_ms:012x}{0:020x}", [self._start() for _ in range(3)]
+        self.enter(DATA, c.Acknowledge(*leases[2]), c.ExpireAttempt(*leases[2], Outcome.LEASE_EXPIRED, 0))
+        for lease in leases:
+            self.enter(DATA, *(c.SucceedWithBlob(*lease, each, 70_000, "a") for each in ("blob_" + "0" * 32, ref, ref[:-1] + "1")))
+        self.enter(DATA, c.DiscardJob(leases[0][0], "a", finished=True))
+        self.enter(DATA, c.PurgeFinishedJobs("a", "q", Status.SUCCEEDED, self._now_ms + 1))
 
     def _store_blobs(self) -> None:
         """Store a whole blob and part of another, and delete both, sending each command twice."""

@@ -16,6 +16,8 @@ from hypothesis import strategies as st
 
 from tests.support.builders import NOW_MS, EngineGroup, a_create, an_id
 from wheelsched.core.limits import KEEP_KEYED_MS
+from wheelsched.model import keys
+from wheelsched.model.blobs import make_ref, naming_key
 from wheelsched.model.commands import (
     AnyCommand,
     Cancel,
@@ -31,6 +33,7 @@ from wheelsched.model.commands import (
     ReleaseLease,
     Reply,
     RunNow,
+    SucceedWithBlob,
     UpdateJob,
     decode_entry,
     encode_entry,
@@ -64,6 +67,7 @@ class ModelJob:
     outcome: Outcome = Outcome.NONE
     finished: int = 0
     keep: int = 0
+    result_blob: str = ""
     seen_tokens: list[tuple[int, int]] = field(default_factory=list)
 
 
@@ -384,7 +388,13 @@ class Story:
         outcomes = (Outcome.SUCCEEDED, Outcome.RETRYABLE_FAILURE, Outcome.FATAL_FAILURE, Outcome.RETRYABLE_FAILURE, Outcome.CANCELLED)
         outcome, jitter = outcomes[step.number % 5], JITTERS[step.number % 3]
         retry_after = 1_500 if step.number > 48 else -1
+        leased = self.model.leased(step.job, token)
         expected = self.model.end_attempt(step.job, token, outcome, jitter, retry_after)
+        if outcome is Outcome.SUCCEEDED and step.number % 2:
+            ref = make_ref(self.now_ms, bytes([step.number]) * 10)
+            if leased:
+                leased.result_blob = ref
+            return SucceedWithBlob(job_id, *token, ref, 70_000, ""), expected
         return Complete(job_id, *token, int(outcome), jitter, b'"e"', b"", retry_after), expected
 
     def _expire(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
@@ -478,6 +488,9 @@ class Story:
                 assert state.next_attempt_at_ms == job.due
             if job.status in LEASED:
                 live_tokens.append(job.fencing)
+        group, alive = self.group.group, {name: job for name in JOBS if (job := self.model.find(name))}
+        references = {key for key in self.group.reader.families[keys.META] if key.startswith(naming_key(group, "blob_"))}
+        assert references == {naming_key(group, job.result_blob, self.ids[name]) for name, job in alive.items() if job.result_blob}
         assert len(set(live_tokens)) == len(live_tokens), "one_live_lease"
 
 

@@ -28,6 +28,7 @@ from wheelsched.api.handlers import (
     diagnostics,
     job_logs,
     jobs,
+    large_results,
     queues,
     schedule_runs,
     schedules,
@@ -515,9 +516,10 @@ ROUTES: Final = (
                       "queue, this needs the `operate` scope."),
     Route(method="GET", path="/v1/jobs/{job_id}/result", scope=_READ, check_queue_scope=token_queue_scope.check_job,
           handler=diagnostics.result, tag="jobs", operation_id="jobs_result", summary="Download a job's result, byte for byte.",
-          responses={200: msgspec.Raw}, errors=(404,), group=_of_job,
-          description="Returns the result as an attachment, or 404 if the job has none. In a private queue, this needs the `operate` "
-                      "scope."),
+          responses={200: msgspec.Raw}, errors=(404, 409), group=_of_job,
+          lesser_scope=_WORK, check_lease=lease_scope.check_job, headers=(_LEASE,),
+          description="Returns the result as an attachment, also if it is a blob, or 404 if the job has none. In a private queue, this "
+                      "needs the `operate` scope."),
     Route(method="GET", path="/v1/jobs/{job_id}/waiting", scope=_READ, check_queue_scope=token_queue_scope.by_handler,
           handler=diagnostics.waiting, tag="jobs", operation_id="jobs_waiting", summary="Explain why a job is not running.",
           responses={200: Waiting}, errors=(404,), is_long=True,
@@ -686,6 +688,12 @@ ROUTES: Final = (
           summary="Complete an attempt.", body=Completion, responses={200: CompletionInfo}, errors=(409, 413, 415),
           description="Reports the outcome. If the job will be retried, the response has `next_attempt_at`. Repeating the same outcome "
                       "returns the same response until a newer attempt exists." + _STALE_LEASE_NOTE),
+    Route(method="POST", path="/v1/attempts/{lease_token}:succeed", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
+          handler=large_results.succeed, tag="attempts", operation_id="attempts_succeed", lane=RequestCategory.COMPLETIONS, is_long=True,
+          summary="Complete an attempt with a result of up to 64 MiB.", body=bytes, body_bytes_max=limits.BLOB_BYTES_MAX,
+          responses={200: CompletionInfo}, errors=(409, 413, 415),
+          description="The body is the result as JSON, and the outcome is `succeeded`. A result above the payload limit is stored as a "
+                      "blob. After a 413, complete the attempt without its result. This is safe to repeat." + _STALE_LEASE_NOTE),
     Route(method="POST", path="/v1/attempts/{lease_token}:release", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
           handler=attempts.release, tag="attempts", operation_id="attempts_release", lane=RequestCategory.COMPLETIONS,
           summary="Return a job to its queue, now or after a delay, without counting the attempt.", body=ReleaseRequest,

@@ -9,19 +9,19 @@ from wheelsched.cli.node_client import TIMEOUT_S, NodeConnection
 from wheelsched.client.transport import Repeat
 from wheelsched.core import exact_json
 
-_TRANSFER_S: Final = 4 * TIMEOUT_S
+TRANSFER_S: Final = 4 * TIMEOUT_S
 _TAIL_LENGTH: Final = 20
 
 
 def download_payload(remote: NodeConnection, job_id: str) -> bytes:
     """Return a job's payload or blob. Unlike a download by reference, this does not need the `work` scope."""
-    return remote.client.request("GET", f"/v1/jobs/{job_id}/payload", timeout_s=_TRANSFER_S)
+    return remote.client.request("GET", f"/v1/jobs/{job_id}/payload", timeout_s=TRANSFER_S)
 
 
 def upload_again(remote: NodeConnection, blob: bytes) -> str:
     """Upload a blob and return its reference. It is named by its content, so that a repeated create still matches its idempotency key."""
     headers, query = {"Content-Type": "application/octet-stream"}, {"by_content": "true"}
-    response = remote.client.request("POST", "/v1/blobs", blob, query=query, headers=headers, timeout_s=_TRANSFER_S, repeat=Repeat.ALWAYS)
+    response = remote.client.request("POST", "/v1/blobs", blob, query=query, headers=headers, timeout_s=TRANSFER_S, repeat=Repeat.ALWAYS)
     return str(exact_json.read(response)["payload_ref"])
 
 

@@ -29,4 +29,4 @@ def error_of(job: dict[str, Any]) -> str | None:
     reason = job.get("retry_reason", retry_reason(exact_json.encode(job.get("result"))))
     if reason is not None:
         return short(f"Celery retries it: {reason}", 100)
-    return short(job.get("error_summary"), 100) or short_error(job.get("last_error"), 100)
+    return short(job.get("error_summary"), 100) or (None if "result_size" in job else short_error(job.get("last_error"), 100))

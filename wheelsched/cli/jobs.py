@@ -15,6 +15,7 @@ from wheelsched.cli.batch_requests import count_failed, each, lines_of, once, re
 from wheelsched.cli.bulk import change_many, choice_options, filter_of, filter_options
 from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
+from wheelsched.cli.job_results import show_succeeded, with_result
 from wheelsched.cli.job_rows import arguments_of, error_of
 from wheelsched.cli.node_client import BatchItemResult
 from wheelsched.cli.options import DURATION, KEY, TIME, CommandContext, given_options, limit_option, remote_options, work_options
@@ -181,6 +182,7 @@ def get(session: CommandContext, job_id: str) -> None:
       wheelsched jobs get job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
     job = session.remote.call_json(session.client.jobs.get, full_id(session, job_id), fetch_blob=False)
+    job = with_result(session, job)
     tasks = None if session.output.as_json else job.pop("tasks", None)
     session.output.document(job)
     if tasks:
@@ -195,18 +197,19 @@ def get(session: CommandContext, job_id: str) -> None:
 def wait(session: CommandContext, job_id: str, timeout_s: float | None) -> None:
     """Wait for a job to finish, and show it.
 
-    The exit code is 0 if the job succeeded, and 1 if it finished in another way.
+    The exit code is 0 if the job succeeded, and 1 if it finished in another way or its result could not be stored.
 
     \b
     Example:
       wheelsched jobs wait job_01j9x2m4r8t6v0c3e5g7k9n1p4 --timeout 5m
     """
     try:
-        session.output.document(session.remote.call_json(session.client.jobs.wait, full_id(session, job_id), timeout_s=timeout_s))
+        done = session.remote.call_sdk(session.client.jobs.wait, full_id(session, job_id), timeout_s=timeout_s)
     except JobFailed as error:
         raise CommandFailed(error.detail, code=error.code) from None
     except TimeoutError as error:
         raise CommandFailed(f"{error}; the job was not cancelled", exit_code=TIMED_OUT, code="still-unfinished") from None
+    show_succeeded(session, done)
 
 
 @jobs.command()

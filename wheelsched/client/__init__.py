@@ -32,6 +32,7 @@ from wheelsched.client.fan_out import FanOut
 from wheelsched.client.insight import BulkResult, DeadLetterGroup, DeadLetterSummary, History, JobMatches, Overview, Trouble, Waiting
 from wheelsched.client.job_options import JobOptions, NewJob, RetryPolicy
 from wheelsched.client.jobs import JobFailed
+from wheelsched.client.lost_results import ResultUnavailable
 from wheelsched.client.schedules import NewSchedule
 from wheelsched.client.sync import Client
 from wheelsched.client.tasks import TaskDuration, TaskSummary
@@ -125,6 +126,7 @@ __all__ = [
     "QueueForecast",
     "QueueSettings",
     "RecentRun",
+    "ResultUnavailable",
     "RetryPolicy",
     "RunningAttempt",
     "Runs",

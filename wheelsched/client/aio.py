@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
@@ -43,8 +44,8 @@ from wheelsched.client.types import (
 from wheelsched.client.workers import Workers
 from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
 from wheelsched.core.envelopes import is_envelope
-from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
-from wheelsched.core.limits import CLAIM_JOBS_MAX, WORKER_SLOTS_HEADER
+from wheelsched.core.errors import OutcomeUnknown, PayloadTooLarge, StaleLease, Unavailable, WheelschedError
+from wheelsched.core.limits import BLOB_BYTES_MAX, CLAIM_JOBS_MAX, PAYLOAD_BYTES_DEFAULT, WORKER_SLOTS_HEADER
 from wheelsched.core.masking import hides_frames
 from wheelsched.core.schemas.enums import EventTypeName, OutcomeName, ReleaseReason
 
@@ -166,6 +167,11 @@ def _sealed(completion: Completion, codec: Codec | None) -> Completion:
         if codec is None or completion.result is None
         else replace(completion, result=seal(codec, encode_json(completion.result)))
     )
+
+
+def _needs_upload(body: Mapping[str, Any]) -> bool:
+    """Return whether the fields of a completion have a result that needs a request of its own."""
+    return bool(body["outcome"] == "succeeded" and len(body.get("result", b"")) > PAYLOAD_BYTES_DEFAULT)
 
 
 def _marked_if_undecoded(job: ClaimedJob) -> ClaimedJob:
@@ -393,6 +399,11 @@ class AsyncClient:
             slots: The most jobs that the named worker runs at once, which the list of workers shows.
         """
         ends = msgspec.Raw(b"[%b]" % b",".join(_encode_completions(completions, self._calls.codec)))
+        if len(ends) > PAYLOAD_BYTES_DEFAULT and any(_needs_upload(_sealed(each, self._calls.codec).body()) for each in completions):
+            results = await self.complete_many(completions)
+            return results, await self.claim(
+                queues, jobs_max=jobs_max, lease_s=lease_s, wait_s=wait_s, worker=worker, fetch_blobs=fetch_blobs, slots=slots
+            )
         answer = await self._claim(queues, jobs_max, wait_s, slots, given(lease_s=lease_s, worker=worker, completions=ends))
         claimed = decoded(answer, _EndedAndClaimed)
         results, jobs = tuple(values_of(claimed.results, len(completions))), await self._claimed(claimed.jobs, fetch_blobs)
@@ -495,17 +506,41 @@ class AsyncClient:
             token: The `lease_token` of the claimed job.
             outcome: `succeeded`, `retryable_failure`, `fatal_failure` or `cancelled`.
             error: Text or a JSON object that describes a failure.
-            result: Any JSON value to store as the job's result.
+            result: Any JSON value of up to 64 MiB, to store as the job's result. A large one becomes a blob.
             retry_after_s: For a retryable failure, seconds until the next attempt. The default is the job's backoff.
             log: Lines to add to the attempt's log.
         """
         body = _sealed(Completion(token, outcome, error, result, retry_after_s, log), self._calls.codec).body()
+        if _needs_upload(body):
+            return await self._succeed(token, bytes(body["result"]), log)
         del body["token"]
         return await self._calls.ask("POST", _attempt_path(token) + ":complete", Completed, body=encode_object(body))
 
+    async def _succeed(self, token: str, result: bytes, log: Sequence[LogLine]) -> Completed:
+        """Report a success with a large result. That is the request's whole body, so the log goes first."""
+        if len(result) > BLOB_BYTES_MAX:
+            raise PayloadTooLarge(f"the result has {len(result)} bytes and the limit is {BLOB_BYTES_MAX}; return a URL instead")
+        if log:
+            with suppress(StaleLease):  # The success may be a repeat, or late.
+                await self.heartbeat(token, log=log)
+        return await self._calls.ask("POST", _attempt_path(token) + ":succeed", Completed, body=result, timeout_s=self._calls.long_s)
+
     async def complete_many(self, completions: Iterable[Completion]) -> tuple[Completed | WheelschedError, ...]:
         """Report `completions` in requests of up to 1,000. Return a `Completed` or an error for each, in order."""
-        return await self._attempts_batch("complete", "completions", _encode_completions(completions, self._calls.codec), _Ended)
+        completions = [*completions]
+        items = _encode_completions(completions, self._calls.codec)
+        if max(map(len, items), default=0) <= PAYLOAD_BYTES_DEFAULT:
+            return await self._attempts_batch("complete", "completions", items, _Ended)
+        bodies = [_sealed(each, self._calls.codec).body() for each in completions]
+        small = [item for item, body in zip(items, bodies, strict=True) if not _needs_upload(body)]
+        responses = iter(await self._attempts_batch("complete", "completions", small, _Ended))
+        results: list[Completed | WheelschedError] = []
+        for each, body in zip(completions, bodies, strict=True):
+            try:
+                results.append(await self._succeed(each.token, bytes(body["result"]), each.log) if _needs_upload(body) else next(responses))
+            except WheelschedError as error:
+                results.append(error)
+        return tuple(results)
 
     async def _attempts_batch(
         self, verb: str, member: str, items: Sequence[bytes], kind: type[Valued[R]]

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Raw
 
 from wheelsched.client.encoding import decode, decode_json, encode_json
-from wheelsched.core.envelopes import ENVELOPE, MARK, is_envelope
+from wheelsched.core.envelopes import ENVELOPE, MARK, RESULT_PLACEHOLDER, is_envelope
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.masking import hides_frames
 
@@ -73,7 +73,7 @@ def unseal(codec: Codec | None, stored: bytes) -> bytes:
 
 def unseal_or_keep(codec: Codec | None, stored: bytes, *, is_json: bool = True) -> bytes:
     """Decode a value of a response, or leave it to fail when it is read. The request has succeeded, and other jobs may share it."""
-    if codec is None or not is_envelope(stored):
+    if codec is None or stored == RESULT_PLACEHOLDER or not is_envelope(stored):
         return stored
     try:
         data = unseal(codec, stored)

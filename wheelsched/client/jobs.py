@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 
 import msgspec
+from msgspec.structs import replace
 
 from wheelsched import tracing
 from wheelsched.client import bulk
@@ -26,7 +27,7 @@ from wheelsched.client.fan_out import FanOut
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
 from wheelsched.client.job_options import JobOptions, NewJob, RetryPolicy, encode_payload, job_from_fields, time_of, work_of
 from wheelsched.client.transport import Repeat
-from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page, SearchProgress
+from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page, SearchProgress, lacks_result_blob
 from wheelsched.core.attempt_headers import LEASE_HEADER
 from wheelsched.core.error_line import error_line
 from wheelsched.core.errors import IdempotencyKeyReused, NotFound, OutcomeUnknown, Unavailable, WheelschedError
@@ -292,13 +293,23 @@ class Jobs:
 
         Args:
             job_id: The job's id.
-            fetch_blob: Also download the payload if it is a blob.
-            lease_token: A running attempt's token. With it, the scope `work` can read that job, its children and its flow, but no blob.
+            fetch_blob: Also download the payload and the result if they are blobs.
+            lease_token: A running attempt's token. With it, the scope `work` can read that job, its children and its flow, but no payload
+                that is a blob.
         """
         job = await self._calls.ask("GET", _path(job_id), Job, headers=_lease_headers(lease_token))
-        if not job.payload_ref or not fetch_blob:
+        if not fetch_blob:
             return job
-        return holding(job, unseal_or_keep(self._calls.codec, await self._stored_payload(job_id), is_json=False))
+        if job.payload_ref:
+            job = holding(job, unseal_or_keep(self._calls.codec, await self._stored_payload(job_id), is_json=False))
+        return await self._with_result(job, lease_token)
+
+    async def _with_result(self, job: Job, lease_token: str | None = None) -> Job:
+        """Return `job` with its result downloaded, if that is a blob."""
+        if not lacks_result_blob(job):
+            return job
+        stored = await self._stored_result(job.job_id, lease_token)
+        return replace(job, result_raw=msgspec.Raw(unseal_or_keep(self._calls.codec, stored)), last_error_raw=msgspec.Raw(b"null"))
 
     async def wait(self, job: Job | str, *, timeout_s: Seconds | None = None) -> Job:
         """Wait until a job has succeeded and return it, with its `result`. A payload that is a blob is not downloaded.
@@ -308,7 +319,8 @@ class Jobs:
 
         Args:
             job: The job, or its id.
-            timeout_s: How long to wait. If no node responds, the wait ends at most 2 seconds later. The default is no limit.
+            timeout_s: How long to wait. If no node responds, the wait ends at most 2 seconds later. The default is no limit. The download
+                of a large result may take longer.
         """
         timeout_s = seconds(timeout_s)
         try:
@@ -333,12 +345,17 @@ class Jobs:
                 raise
             raise TimeoutError(f"the status of {job_id} is still unknown after {timeout_s:g} s: {error.detail}") from error
         failures = 0
-        while not current.is_final:
+        while not current.is_final or lacks_result_blob(current):
             wait_s = min(until_s - time.monotonic(), _WAIT_STEP_S)
-            if wait_s <= 0:
+            if wait_s <= 0 and not current.is_final:
                 raise TimeoutError(f"{job_id} is still {current.status} after {timeout_s:g} s")
+            if wait_s <= 0 and failures:
+                raise TimeoutError(f"{job_id} has succeeded, but its result could not be downloaded within {timeout_s:g} s")
             try:
-                current = await get(query=[("wait_s", f"{wait_s:.3f}")], timeout_s=wait_s + transport.timeout_s)
+                if current.is_final:
+                    current = await self._with_result(current)
+                else:
+                    current = await get(query=[("wait_s", f"{wait_s:.3f}")], timeout_s=wait_s + transport.timeout_s)
                 failures = 0
             except (Unavailable, OutcomeUnknown) as error:
                 if (failures := failures + 1) == _WAIT_FAILURES_BEFORE_WARNING:
@@ -405,6 +422,7 @@ class Jobs:
         """Return the result of a flow's task, or None if it has none.
 
         Raises `NotFound` for an unknown flow or task, and if the task succeeded but its job has been deleted or the token lacks its queue.
+        Raises `ResultUnavailable` if the result was not stored.
 
         Args:
             flow_run: The id of the flow's job.
@@ -416,7 +434,7 @@ class Jobs:
         if found.job_id is None or found.finished_at is None:
             return None
         try:
-            return (await self.get(found.job_id, fetch_blob=False)).result
+            return (await self._with_result(await self.get(found.job_id, fetch_blob=False))).result
         except NotFound:
             if found.status == "SUCCEEDED":
                 causes = f"its job and result have been deleted, or the token cannot access queue {found.queue}"
@@ -496,7 +514,11 @@ class Jobs:
 
     async def result(self, job_id: str) -> bytes:
         """Return the result of the job `job_id` as the bytes that were sent. Raises `NotFound` if it has no result."""
-        return unseal(self._calls.codec, (await self._calls.raw_transport.call("GET", _path(job_id) + "/result")).body)
+        return unseal(self._calls.codec, await self._stored_result(job_id))
+
+    async def _stored_result(self, job_id: str, lease_token: str | None = None) -> bytes:
+        path, headers = _path(job_id) + "/result", _lease_headers(lease_token)
+        return (await self._calls.raw_transport.call("GET", path, headers=headers, timeout_s=self._calls.long_s)).body
 
     async def attempts(self, job_id: str) -> tuple[Attempt, ...]:
         """Return the attempts of the job `job_id`, oldest first."""

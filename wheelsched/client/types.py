@@ -16,11 +16,14 @@ from msgspec import field
 
 from wheelsched.client.codec import require_decoded, value_of
 from wheelsched.client.encoding import decode_json
+from wheelsched.client.lost_results import ResultUnavailable, lost_result_reason
+from wheelsched.core.envelopes import RESULT_PLACEHOLDER
 from wheelsched.core.schemas.enums import FINAL
 
 T = TypeVar("T")
 
 _NULL: Final = msgspec.Raw(b"null")
+_RESULT_PLACEHOLDER: Final = msgspec.Raw(RESULT_PLACEHOLDER)
 _first_byte: Final = struct.Struct("c").unpack_from
 
 
@@ -81,6 +84,8 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
         fire_at: When the job actually becomes due, after applying any window or jitter.
         version: Increases with every change. Pass it to `jobs.set` as `if_version`.
         attempt: The number of the current or last attempt, or 0 before the first.
+        idempotency_key: The key that the job's handler or callback gets, or None until its first claim.
+        result_size: The size in bytes of a result that is stored as a blob.
         error_summary: A short form of the last error, in listings with `view="basic"`.
         retry_reason: Why Celery retries this task in another job, in listings with `view="basic"`.
         worker: The worker that is running the job, in listings with `view="preview"`.
@@ -138,6 +143,8 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
     close_by: datetime | None = None
     retry_reason: str | None = None
     worker: str | None = None
+    idempotency_key: str | None = None
+    result_size: int | None = None
 
     @property
     def payload(self) -> Any:
@@ -146,8 +153,8 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
 
     @property
     def result(self) -> Any:
-        """The decoded result, or None if there is none."""
-        return value_of(self.result_raw)
+        """The decoded result, or None if there is none. Raises `ResultUnavailable` if it was not stored, or is a blob in a listing."""
+        return value_of(stored_result(self))
 
     @property
     def progress(self) -> Any:
@@ -168,6 +175,20 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
     def is_final(self) -> bool:
         """True if the job has finished and will not run again unless it is redriven."""
         return self.status in FINAL
+
+
+def stored_result(job: Job) -> msgspec.Raw:
+    """Return the JSON of a job's result. Raise `ResultUnavailable` if it was not stored, or is a blob that was not downloaded."""
+    if lacks_result_blob(job):
+        raise ResultUnavailable(f"the result of {job.job_id} is a blob of {job.result_size} bytes; download it with client.jobs.get")
+    if job.status == "SUCCEEDED" and (reason := lost_result_reason(job.last_error)) is not None:
+        raise ResultUnavailable(f"{job.job_id} succeeded, but its result was not stored: {reason}")
+    return job.result_raw
+
+
+def lacks_result_blob(job: Job) -> bool:
+    """Return whether a job's result is a blob that has not been downloaded."""
+    return job.result_size is not None and job.result_raw == _RESULT_PLACEHOLDER
 
 
 class Attempt(_Record, frozen=True, kw_only=True):

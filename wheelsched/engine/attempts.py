@@ -36,6 +36,7 @@ from wheelsched.engine.fan_out_moves import fail_for_children, wait_again
 from wheelsched.engine.fast_path import claim_batch
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
+from wheelsched.model.blobs import NAMED_WITHIN_MS, ResultBlob, naming_key, uploaded_at_ms
 from wheelsched.model.commands import (
     Acknowledge,
     AppendLog,
@@ -46,6 +47,7 @@ from wheelsched.model.commands import (
     ReleaseLease,
     Reply,
     SaveCheckpoint,
+    SucceedWithBlob,
 )
 from wheelsched.model.fan_out import link_of
 from wheelsched.model.rate_limit_rows import encode_last_start, last_start_key
@@ -192,6 +194,18 @@ def complete(context: ApplyContext, command: Complete) -> Reply:
         context, before, outcome, command.jitter, error=command.error, result=command.result, retry_after_ms=command.retry_after_ms
     )
     return Reply(state=after)
+
+
+@rule(SucceedWithBlob)
+def succeed_with_blob(context: ApplyContext, command: SucceedWithBlob) -> Reply:
+    """End an attempt as `complete` does for a success. The job references the blob only if this command has stored the result."""
+    if context.stamp_ms >= (uploaded_at_ms(command.ref) or 0) + NAMED_WITHIN_MS:
+        return Reply("invalid-request", "the result was uploaded more than 24 hours ago; check the nodes' clocks")
+    result = ResultBlob(command.ref, command.size).encode()
+    reply = complete(context, Complete(command.job_id, command.attempt, command.fencing, _O_SUCCEEDED, 0, b"", result, -1, command.tenant))
+    if not reply.refusal and not reply.replayed:
+        context.txn.put(keys.META, naming_key(context.group, command.ref, command.job_id), b"")
+    return reply
 
 
 def _lost(context: ApplyContext, command: Complete | ReleaseLease) -> JobState | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import keys
-from wheelsched.model.blobs import NAMED_WITHIN_MS, cannot_be_named, named_by, naming_key, uploaded_at_ms
+from wheelsched.model.blobs import NAMED_WITHIN_MS, cannot_be_named, named_by, naming_key, result_blob, uploaded_at_ms
 from wheelsched.model.commands import Reply
 
 
@@ -18,6 +18,12 @@ def free_blobs(txn: Transaction, owner: bytes, spec: bytes) -> None:
     """Delete the rows which record that the job or schedule with the id `owner` references the blobs in `spec`."""
     for ref in named_by(spec):
         txn.delete(keys.META, naming_key(txn.group, ref, owner))
+
+
+def free_result_blob(txn: Transaction, job_id: bytes, result: bytes) -> None:
+    """Delete the row which records that a job references the blob in its stored `result`, if that is one."""
+    if (blob := result_blob(result)) is not None:
+        txn.delete(keys.META, naming_key(txn.group, blob.ref, job_id))
 
 
 def refuse_old_blobs(stamp_ms: int, spec: bytes, *, before: bytes = b"", under: str = "") -> Reply | None:

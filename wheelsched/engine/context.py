@@ -11,7 +11,7 @@ from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, order_at, serial_of, spread_hash
 from wheelsched.core.invariants import invariant
 from wheelsched.engine import deleted_runs, fan_out_index
-from wheelsched.engine.blobs import free_blobs, keep_blobs
+from wheelsched.engine.blobs import free_blobs, free_result_blob, keep_blobs
 from wheelsched.engine.job_key_index import JobKeyIndexUpdater
 from wheelsched.engine.job_logs import delete_log
 from wheelsched.engine.transaction import Transaction
@@ -362,8 +362,9 @@ class ApplyContext:
         return decode_done(row)
 
     def take_done(self, state: JobState) -> FinishedJobRow:
-        """Delete and return the `FinishedJobRow` of a finished job."""
+        """Delete and return the `FinishedJobRow` of a finished job. The job no longer references a result that is a blob."""
         done = self.done_row(state)
+        free_result_blob(self.txn, state.job_id, done.result)
         self.txn.delete(keys.DONE, done_key_of(self.group, state))
         return done
 

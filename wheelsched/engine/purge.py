@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from wheelsched.engine.blobs import free_result_blob
 from wheelsched.engine.context import DISCARDED, SUCCEEDED, ApplyContext
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
@@ -86,6 +87,8 @@ def forget_finished(context: ApplyContext, done: FinishedJobRow) -> None:
         context.txn.put_state(state.job_id, None)
         return
     drop_attempts(context, state)
+    if done.result:
+        free_result_blob(context.txn, state.job_id, done.result)
     context.forget("purge", state, done.job)
 
 

@@ -15,10 +15,10 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.client import CodecError, Completion
+from wheelsched.client.lost_results import RESULT_REFUSED
 from wheelsched.core.errors import CredentialInPayload, InvalidRequest, MethodNotAllowed, PayloadTooLarge, WheelschedError
 from wheelsched.leasing.lease import is_lost
 
-RESULT_REFUSED: Final = "ResultRefused"
 _REASON_LENGTH_MAX: Final = 1_000
 # The request itself is at fault. A proxy's own 400, 404 or 405 is none of these.
 _FINAL_ERRORS: Final = (InvalidRequest, PayloadTooLarge, CredentialInPayload, MethodNotAllowed, CodecError)

@@ -10,12 +10,14 @@ from typing import Final, Protocol, TypeVar
 
 from wheelsched.client import Backoff, Completed, Completion
 from wheelsched.core.errors import WheelschedError
+from wheelsched.core.limits import PAYLOAD_BYTES_DEFAULT
 from wheelsched.leasing.report import OutcomeReport, Resend, judge_report, take_batch
 
 BATCH_MAX: Final = 100
 LINGER_S: Final = 0.005
 # A batch takes as long as its slowest group. With several in flight, a group without a leader does not delay the others.
 BATCHES_IN_FLIGHT_MAX: Final = 4
+UPLOADS_IN_FLIGHT_MAX: Final = 2
 # A report whose lease has ended is dropped this long after its submission, because pending reports hold up claims from healthy groups too.
 BEYOND_LEASE_S: Final = 300.0
 
@@ -31,6 +33,10 @@ class ReportOwner(Protocol):
 
     def on_reported(self, reported: Reported) -> None:
         """Receive outcomes with their final responses. A response is None if the reporter has given up."""
+
+
+def _is_large(completion: Completion) -> bool:
+    return type(completion.result) is bytes and len(completion.result) > PAYLOAD_BYTES_DEFAULT
 
 
 class _ReportQueue:
@@ -76,6 +82,8 @@ class Reporter:
         self._new = _ReportQueue(BATCHES_IN_FLIGHT_MAX, batch_max)
         # Retries have their own queue, because those for a group that has lost its majority are slow and keep coming back.
         self._retries = _ReportQueue(1, batch_max)
+        # So have large results, whose uploads would delay a claim and the other reports in it.
+        self._large = _ReportQueue(UPLOADS_IN_FLIGHT_MAX, 1)
         self._settled = asyncio.Event()
         self._settled.set()
         self.pending = 0
@@ -86,7 +94,8 @@ class Reporter:
             self._settled.clear()
             self._now_s = asyncio.get_running_loop().time
         self.pending += 1
-        self._new.put(OutcomeReport(completion, self._now_s()))
+        queue = self._large if completion.result is not None and _is_large(completion) else self._new
+        queue.put(OutcomeReport(completion, self._now_s()))
 
     @property
     def has_unsent(self) -> bool:
@@ -111,7 +120,7 @@ class Reporter:
     async def run(self) -> None:
         """Send reports until cancelled."""
         async with asyncio.TaskGroup() as sending:
-            for queue in (self._new, self._retries):
+            for queue in (self._new, self._retries, self._large):
                 sending.create_task(self._run(queue, sending), name="reports")
 
     async def _run(self, queue: _ReportQueue, sending: asyncio.TaskGroup) -> None:
@@ -138,12 +147,14 @@ class Reporter:
         for report, response in zip(batch, responses, strict=True):
             if type(response) is Completed or (resend := judge_report(report, response, responses)) is None:
                 reported.append((report.completion, response))
-            elif resend is Resend.NOW:
-                self._retries.put(report)
+                continue
+            queue = self._large if _is_large(report.completion) else self._retries
+            if resend is Resend.NOW:
+                queue.put(report)
             else:
                 assert isinstance(response, WheelschedError)
                 wait_s = self._backoff.wait_s(report.failures, self._rng, retry_after_s=response.retry_after_s)
-                asyncio.get_running_loop().call_later(wait_s, self._retries.put, report)
+                asyncio.get_running_loop().call_later(wait_s, queue.put, report)
         if reported:
             self._end(reported)
 

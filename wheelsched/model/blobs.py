@@ -7,7 +7,7 @@ can appear later. A new job therefore never loses its blob, and no locking is ne
 from __future__ import annotations
 
 import re
-from typing import Final
+from typing import Final, NamedTuple
 
 from wheelsched.model import keys
 from wheelsched.model.flows import decode_graph
@@ -38,6 +38,25 @@ def named_by(spec: bytes) -> dict[str, str]:
     tasks = decode_graph(job.graph).tasks if job.graph else ()
     named = {ref: f"/tasks/{task.name}{pointer}" for task in tasks for ref, pointer in named_by(task.spec).items()}
     return named | {job.payload_ref: "/payload_ref"} if job.payload_ref else named
+
+
+class ResultBlob(NamedTuple):
+    """A result that is too large for its job's row. No response shows its reference, so it can be read only through its job."""
+
+    ref: str
+    size: int
+
+    def encode(self) -> bytes:
+        """Return what `FinishedJobRow.result` holds in place of JSON, which cannot begin in this way."""
+        return b"%b %d" % (self.ref.encode(), self.size)
+
+
+def result_blob(stored: bytes) -> ResultBlob | None:
+    """Return the blob that a stored result refers to, or None if the result is JSON or empty."""
+    if stored[:5] != b"blob_":
+        return None
+    ref, size = stored.split()
+    return ResultBlob(ref.decode(), int(size))
 
 
 def naming_key(group: int, ref: str, owner: bytes = b"") -> bytes:

@@ -273,6 +273,18 @@ class Complete(Command, frozen=True, tag="d"):
     tenant: str = ""
 
 
+@traits(RepeatSafety.SAFE, one_job=True, since=8)
+class SucceedWithBlob(Command, frozen=True, tag="dblob"):
+    """Report a success whose result is the blob `ref`, of `size` bytes. The job keeps that blob from being swept."""
+
+    job_id: bytes
+    attempt: int
+    fencing: int
+    ref: str
+    size: int
+    tenant: str
+
+
 @traits(RepeatSafety.SAFE, one_job=True, constant_work=True)
 class ExtendLease(Command, frozen=True, tag="e"):
     """Change the length of a job's lease.

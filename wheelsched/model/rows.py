@@ -191,7 +191,7 @@ class FinishedJobRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     state: JobState
     job: bytes
     error: bytes = b""  # JSON, empty: none
-    result: bytes = b""  # JSON, empty: none
+    result: bytes = b""  # JSON or, from format 8 on, a `ResultBlob`; empty: none
 
 
 class QueueCounts(msgspec.Struct, array_like=True, gc=False):

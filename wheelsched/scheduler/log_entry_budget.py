@@ -53,7 +53,7 @@ _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
     c.SaveCheckpoint: lambda _: 2,  # it rewrites the job's payload too
     c.AppendLog: lambda _: _SCAN,  # it writes up to 800 lines
 }
-_ENDS: Final = (c.Complete, c.ExpireAttempt, c.ReleaseLease)
+_ENDS: Final = (c.Complete, c.SucceedWithBlob, c.ExpireAttempt, c.ReleaseLease)
 _OF_ONE_JOB: Final = ONE_JOB - CONSTANT_WORK
 _OF_A_SCHEDULE: Final = (c.StartManualRun, c.BackfillSchedule, c.ProcessOccurrence)
 WEIGHED: Final = frozenset(

@@ -30,11 +30,12 @@ Read `app.py` first, then `tasks/task.py` and `running/runner.py`, which starts 
 `execution`, `tasks`, `attempt`, `payloads` and `host`, and each imports only from those after it.
 """
 
+from wheelsched.client import ResultUnavailable
 from wheelsched.worker.app import App, load_app
 from wheelsched.worker.attempt.current import current_job
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.log_capture import JobLogHandler
-from wheelsched.worker.outcomes import Fatal, InvalidPayload, ResultUnavailable, Retry, Snooze, SoftTimeout, Stopped
+from wheelsched.worker.outcomes import Fatal, InvalidPayload, Retry, Snooze, SoftTimeout, Stopped
 from wheelsched.worker.payloads.results import Child
 from wheelsched.worker.running.runner import RestartNeeded, WorkerStatistics
 from wheelsched.worker.tasks.function import Function

@@ -13,9 +13,10 @@ from typing import Any, Final
 from wheelsched.client import Completion
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json, wrong_argument
+from wheelsched.client.lost_results import RESULT_REFUSED
 from wheelsched.client.values import to_plain
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
-from wheelsched.leasing.report import RESULT_REFUSED, without_result
+from wheelsched.leasing.report import without_result
 
 # Of the 4 KiB the server keeps of an error; the traceback gets what is left.
 _MESSAGE_LENGTH_MAX: Final = 1_000
@@ -107,10 +108,6 @@ class ArgumentsMismatch(ValueError):
     """A function cannot take a call's arguments. The job is retried, because another version of the app may take them."""
 
 
-class ResultUnavailable(LookupError):
-    """A job succeeded, but its result was not stored or does not match the expected type."""
-
-
 class WorkerProcessDied(Exception):
     """The process a handler ran in ended without a result."""
 
@@ -199,11 +196,6 @@ def encode_result(result: Any) -> bytes:
         return encode_json(result)
     except TypeError:
         return encode_json(to_plain(result))  # a set as a list and nested bytes as base64, which a return annotation converts back
-
-
-def lost_result_reason(error: Any) -> str | None:
-    """Return why a job that succeeded with this `error` has no result, or None if the error does not say so."""
-    return str(error.get("message")) if isinstance(error, Mapping) and error.get("type") == RESULT_REFUSED else None
 
 
 def failed(token: str, error: BaseException) -> Completion:

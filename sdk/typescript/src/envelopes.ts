@@ -6,6 +6,7 @@
 
 import { CodecError } from "./errors.js";
 import { parse, stringify } from "./json.js";
+import { guardResults } from "./lost-results.js";
 
 /** Converts data on its way to and from the server, usually to encrypt it. Both functions must be synchronous. */
 export interface Codec {
@@ -116,11 +117,13 @@ export function sendsPayload({ target }: Work): boolean {
 
 /** Decodes a response's jobs and schedules in place. The request has succeeded, so a value that fails throws only when it is read. */
 export function unsealResponse<T>(codec: Codec | undefined, response: T): T {
-  if (!codec || typeof response !== "object" || response === null) return response;
+  if (typeof response !== "object" || response === null) return response;
+  guardResults(response);
+  if (!codec) return response;
   const fields = response as Record<string, unknown>;
   for (const name of ["payload", "result", "checkpoint"]) {
     try {
-      if (isEnvelope(fields[name])) fields[name] = unseal(codec, fields[name]);
+      if (isEnvelope(Object.getOwnPropertyDescriptor(fields, name)?.value)) fields[name] = unseal(codec, fields[name]);
     } catch (error) {
       failOnRead(fields, name, error);
     }

@@ -16,8 +16,8 @@ import { withNameLabels } from "./job-names.js";
 import type { AnyPayloads, Job, JobOptions, JobStatus, NewJob } from "./job-types.js";
 import { parse } from "./json.js";
 import { KeyOrder, type KeyPlace } from "./key-order.js";
+import { lacksResultBlob, withResult } from "./large-results.js";
 import { performance } from "./real-time.js";
-import { storedResult } from "./results.js";
 import { SiblingReads } from "./sibling-reads.js";
 import { atVersion, type CallOptions, checkKey, checkRange, segment, type Transport } from "./transport.js";
 
@@ -192,7 +192,7 @@ export class Jobs<Payloads = AnyPayloads> {
     return this.#transport.json("POST", `${pathOf(parent)}:close`);
   }
 
-  /** Returns a job's current state. A payload that is a JSON blob is downloaded too, unless `fetchBlob` is false. */
+  /** Returns a job's current state. A payload or result that is a JSON blob is downloaded too, unless `fetchBlob` is false. */
   async get<Payload = unknown, Result = unknown>(
     job: JobRef,
     options: { fetchBlob?: boolean } & LeaseOptions = {},
@@ -208,7 +208,7 @@ export class Jobs<Payloads = AnyPayloads> {
         // A blob can have any format. The job then has only its `payloadRef`.
       }
     }
-    return found;
+    return options.fetchBlob === false ? found : withResult(this.#transport, found, { headers: leaseHeaders(options.leaseToken) });
   }
 
   /** Returns a job's payload as the bytes that were sent. */
@@ -240,11 +240,14 @@ export class Jobs<Payloads = AnyPayloads> {
       throw new WaitTimeoutError((typeof job === "string" ? { jobId: job } : job) as Job, timeoutS);
     });
     let failures = 0;
-    while (!FINAL_STATUSES.has(current.status)) {
+    while (!FINAL_STATUSES.has(current.status) || lacksResultBlob(current)) {
+      const isFinal = FINAL_STATUSES.has(current.status);
       const waitS = Math.min(Math.ceil(untilMs - performance.now()) / 1000, WAIT_STEP_S);
-      if (waitS <= 0) throw new WaitTimeoutError(current, timeoutS);
+      if (waitS <= 0 && (!isFinal || failures > 0)) throw new WaitTimeoutError(current, timeoutS);
       try {
-        current = await get({ query: { waitS }, timeoutS: waitS + transport.timeoutS });
+        current = await (isFinal
+          ? withResult(transport, current, { signal })
+          : get({ query: { waitS }, timeoutS: waitS + transport.timeoutS }));
         failures = 0;
       } catch (error) {
         if (!(error instanceof UnavailableError || error instanceof OutcomeUnknownError)) throw error;
@@ -321,7 +324,8 @@ export class Jobs<Payloads = AnyPayloads> {
     const found = Object.hasOwn(tasks, task) ? tasks[task] : undefined;
     if (!found) throw new RangeError(`${jobId} has no task ${JSON.stringify(task)}; it has [${Object.keys(tasks).join(", ")}]`);
     if (found.jobId === null || found.status !== "SUCCEEDED") return undefined;
-    return storedResult(await this.get<unknown, Result>(found.jobId, { ...options, fetchBlob: false }));
+    const job = await this.get<unknown, Result>(found.jobId, { ...options, fetchBlob: false });
+    return (await withResult(this.#transport, job, { headers: leaseHeaders(options.leaseToken) })).result;
   }
 
   /** Returns a job's attempts, oldest first. */
@@ -356,7 +360,7 @@ export class Jobs<Payloads = AnyPayloads> {
   }
 }
 
-function leaseHeaders(leaseToken: string | undefined): Record<string, string> | undefined {
+export function leaseHeaders(leaseToken: string | undefined): Record<string, string> | undefined {
   return leaseToken === undefined ? undefined : { "Wheelsched-Lease": leaseToken };
 }
 

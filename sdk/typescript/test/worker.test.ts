@@ -109,7 +109,7 @@ test("a huge error with broken text is cut to what the server keeps", async (t) 
 test("a result that cannot be stored leaves the job succeeded, and spoils no other", async (t) => {
   const circular: { self?: unknown } = {};
   circular.self = circular;
-  const results = [circular, () => {}, "x".repeat(300_000), "poison", "fine"];
+  const results = [circular, () => {}, "x".repeat(64 * 1024 * 1024), "poison", "fine"];
   const jobs = results.map((_, payload) => ({ payload }));
   const intercept = ({ text }: Received) => (text.includes("poison") ? problem(400, "invalid-request") : undefined);
   const { outcomes, problems } = await work(t, jobs, (job) => results[job.payload as number], { intercept });

@@ -143,11 +143,10 @@ class TasksApi(WithNode, TestCase):
         self.node.advance(s=3600)
         self.assertEqual((self.finish(result).status, divide.get_result(result.id).task.priority), ("SUCCESSFUL", -3))
 
-    def test_a_return_value_that_was_not_stored_raises(self):
+    def test_a_large_return_value_is_kept(self):
         result = self.finish(repeat.enqueue(70_000))
         self.assertEqual(result.status, "SUCCESSFUL")
-        with self.assertRaisesRegex(ResultUnavailable, "was not stored"):
-            _ = result.return_value
+        self.assertEqual(len(result.return_value), 70_000)
 
     def test_a_return_value_that_is_not_json_does_not_repeat_the_task(self):
         with override_settings(TASKS={"default": {"BACKEND": "wheelsched.django.Backend", "OPTIONS": {"retry": {"max_attempts": 4}}}}):

@@ -16,10 +16,10 @@ from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit, check_depth, check_listing, check_rows, check_schedules
 from tests.harness.node import DirectNode
 from tests.support.scheduling import Scheduling, scheduling
+from wheelsched.client import ResultUnavailable
 from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.model import events as feed
 from wheelsched.model import keys
-from wheelsched.worker.outcomes import ResultUnavailable
 from wheelsched.worker.payloads.results import upstream_result
 from wheelsched.worker.payloads.schema import Schema
 

@@ -294,16 +294,16 @@ async def test_a_payload_names_its_function_whatever_its_size(codec):
                     await hang.wait(await client.jobs.create("q", {"task": "hang", "args": [text]}, retry={"max_attempts": 1}))
 
 
-async def test_a_result_that_cannot_be_encoded_or_is_then_too_large_costs_only_that_result():
+async def test_a_result_that_cannot_be_encoded_costs_only_that_result():
     async with served() as (node, client, _):
         app = App(node.url, wait_s=0.1, codec=Codec(lambda data: 1 / 0 if data == b'"bad"' else KEY.encrypt(data), KEY.decrypt))
         task = app.task("q")(lambda job: job.payload)
         bad, large, good = await client.jobs.create_many(NewJob("q", payload) for payload in ("bad", 2 * LARGE, CARD))
         async with working(app), asyncio.timeout(60):
             assert await task.wait(good) == CARD
-            for job in (bad, large):
-                with pytest.raises(ResultUnavailable):
-                    await task.wait(job)
+            assert await task.wait(large) == 2 * LARGE
+            with pytest.raises(ResultUnavailable):
+                await task.wait(bad)
 
 
 @pytest.mark.slow

@@ -101,7 +101,8 @@ async def test_waiting_for_results_leaves_the_threads_free_for_other_calls():
             assert await asyncio.gather(*waits) == [None] * 40
 
 
-async def test_a_job_with_an_oversized_result_succeeds_and_its_waiter_is_told(caplog):
+async def test_a_job_with_an_oversized_result_succeeds_and_its_waiter_is_told(caplog, monkeypatch):
+    monkeypatch.setattr("wheelsched.client.aio.BLOB_BYTES_MAX", 100_000)
     async with served() as (node, client, app):
         task = app.task("report")(lambda job: "x" * 100_000)
         jobs = [await task.create()]

@@ -85,15 +85,18 @@ async def test_every_node_reports_undecodable_jobs_until_their_snoozes_end(monke
                 assert sum(each.get("queue_problem_jobs default q undecodable", 0) for each in scrapes) == 1
 
 
-async def test_a_result_that_was_not_stored_reads_as_none_unless_it_is_typed():
+async def test_a_result_that_was_not_stored_raises_wherever_it_is_read():
     async with served() as (node, client, app):
-        app.task("large")(lambda job: list(range(20_000)))
+        app.task("large")(lambda job: object())
 
         @app.task("parents")
         def report(job):
             with pytest.raises(ResultUnavailable):
                 _ = next(job.iterate_children_blocking(list[int])).result
-            return [(child.result, child.last_error["type"]) for child in job.iterate_children_blocking()]
+            (child,) = job.iterate_children_blocking()
+            with pytest.raises(ResultUnavailable):
+                _ = child.result
+            return child.last_error["type"]
 
         flow = await client.jobs.create("flows", tasks={"large": {}})
         async with client.jobs.fan_out("parents", retry={"max_attempts": 1}) as parent:
@@ -101,13 +104,18 @@ async def test_a_result_that_was_not_stored_reads_as_none_unless_it_is_typed():
         await node.work_off(app)
         await node.advance(s=1)
         await node.work_off(app)
-        assert (await client.jobs.get(parent.job_id)).result == [[None, "ResultRefused"]]
-        assert await client.jobs.task_result(flow.job_id, "large") is None
+        assert (await client.jobs.get(parent.job_id)).result == "ResultRefused"
+        with pytest.raises(ResultUnavailable, match="not JSON"):
+            await client.jobs.task_result(flow.job_id, "large")
+        for job in (await client.jobs.list(queue="large")).items:
+            for read in (job, await client.jobs.wait(job)):
+                with pytest.raises(ResultUnavailable, match="not JSON"):
+                    _ = read.result
 
 
 async def test_a_parent_can_encode_a_child_whose_result_was_not_stored():
     async with served() as (node, client, app):
-        app.task("large")(lambda job: list(range(20_000)))
+        app.task("large")(lambda job: object())
         app.task("parents")(lambda job: msgspec.json.encode(list(job.iterate_children_blocking())))
         async with client.jobs.fan_out("parents") as parent:
             await parent.add(NewJob("large"))

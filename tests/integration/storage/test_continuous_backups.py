@@ -18,8 +18,9 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import SettingsError, StoreSettings
 from wheelsched.model import keys, tenants
+from wheelsched.model.blobs import result_blob
 from wheelsched.model.promotion import PROMOTION_LETTER
-from wheelsched.model.rows import decode_state
+from wheelsched.model.rows import decode_done, decode_state
 from wheelsched.runtime.config import load_settings
 from wheelsched.services.backup.continuous import layout, rebuild, service
 from wheelsched.services.backup.continuous.timelines import read_timelines
@@ -83,6 +84,21 @@ def test_the_recorded_backup_is_restored_to_the_chosen_time(recorded, restore, t
     assert code == 0 and out.startswith(f"restored to {at(second or 31)}\n"), error
     assert [decode_state(row).queue for _, row in restored_rows(tmp_path)] == ["q"] * count
     assert [blob.stat().st_size for blob in tmp_path.glob("data/blobs/*/*/*")] == [70_002] * (second is None)
+
+
+@pytest.mark.slow
+@pytest.mark.blocking_allowed
+async def test_a_large_result_is_restored_with_its_blob(restore, tmp_path):
+    async with backed_up((tmp_path / "backup").as_uri(), cluster={"group_count": 2}) as node:
+        await node.client.jobs.create("q")
+        (claimed,) = await node.client.claim("q", wait_s=10)
+        await node.client.complete(claimed.lease_token, result="x" * 100_000)
+        await wait_current(node)
+    code, _, error = await asyncio.to_thread(restore, tmp_path / "backup")
+    assert code == 0, error
+    (blob,) = tmp_path.glob("data/blobs/*/*/*")
+    ((_, row),) = restored_rows(tmp_path, keys.DONE)
+    assert result_blob(decode_done(row).result) == (blob.name, blob.stat().st_size)
 
 
 @pytest.mark.slow

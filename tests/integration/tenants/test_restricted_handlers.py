@@ -4,9 +4,8 @@ import pytest
 
 from tests.harness.callers import ADMIN
 from tests.harness.node import open_test_node
-from wheelsched.client import AsyncClient
+from wheelsched.client import AsyncClient, ResultUnavailable
 from wheelsched.core.errors import Forbidden, NotFound
-from wheelsched.worker.outcomes import ResultUnavailable
 from wheelsched.worker.payloads.results import upstream_result
 from wheelsched.worker.payloads.schema import Schema
 

@@ -15,10 +15,14 @@ from wheelsched.model import keys
 from wheelsched.model.rows import decode_attempt
 from wheelsched.model.states import FINAL, LEGAL, Status
 
+SUCCESS_WITH_BLOB = [Step("create", "a", 0, 0, True), Step("claim", "a", 0, 0, False), Step("complete", "a", 0, 5, False)]
+
 
 @pytest.mark.slow
 @settings(max_examples=share(400), deadline=None)
 @given(steps=STEPS)
+@example(steps=[*SUCCESS_WITH_BLOB, Step("complete", "a", 0, 25, False), Step("discard", "a", 0, 0, False)])
+@example(steps=[*SUCCESS_WITH_BLOB, *(Step("purge", "a", 700, number, False) for number in range(5))])
 def test_the_machine_does_what_the_obvious_model_does(steps: list[Step]) -> None:
     """Method: statuses, versions, attempts, tokens, refusals after every entry (`token_grows`, `one_live_lease`, `never_early`);
     rows of all families and counts by `EngineGroup.check`; every change of a seen status by the table of moves."""

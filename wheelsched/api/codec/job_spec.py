@@ -151,7 +151,8 @@ def payload_of(node: Node, model: CommonJobRequestFields | JobPatch | RunCreate)
 def too_large(field: str, size: int, most: int) -> PayloadTooLarge:
     """Return the error for a field of `size` bytes whose limit is `most`."""
     as_blob = "upload it with POST /v1/blobs and send payload_ref (above 4 MiB, a cluster needs the blobs.url setting)"
-    way_out = as_blob if field == "payload" else "store it elsewhere and send a reference"
+    ways_out = {"payload": as_blob, "result": "send it with POST /v1/attempts/{lease_token}:succeed"}
+    way_out = ways_out.get(field, "store it elsewhere and send a reference")
     detail = f"{field} has {size} bytes, but the limit is {most}; {way_out}"
     return PayloadTooLarge(detail, errors=({"pointer": "/" + field.replace(".", "/"), "detail": detail},))
 

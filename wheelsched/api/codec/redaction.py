@@ -82,6 +82,7 @@ def job(node: Node, request: Request, record: JobRecord, *, view: str = "full") 
     if is_hidden or view != "full":
         for name in content.JOB_FIELDS:
             setattr(rendered, name, UNSET)
+        rendered.result_size = UNSET
         if record.spec.target:
             rendered.target = responses.target_of(record.spec, has_content=False, is_private=is_hidden)
         if is_hidden:

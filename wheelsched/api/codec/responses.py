@@ -14,6 +14,7 @@ from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import asdict
 
 from wheelsched.api.codec.settings import QUEUE_SETTINGS
+from wheelsched.core.envelopes import RESULT_PLACEHOLDER
 from wheelsched.core.ids import format_job_id, format_schedule_id, format_token
 from wheelsched.core.instants import format_instant, to_seconds
 from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX
@@ -26,6 +27,7 @@ from wheelsched.core.schemas.queues import LatenessInfo, PauseInfo, Queue
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.cron.holidays import format_day
 from wheelsched.model.audit import PauseAuditInfo
+from wheelsched.model.blobs import result_blob
 from wheelsched.model.fan_out import is_open_parent, link_of
 from wheelsched.model.flows import (
     BLOCKED,
@@ -66,6 +68,11 @@ _TRIGGER_NAMES: Final = cast(tuple[TriggerName, ...], tuple(cause.name.lower() f
 _SHOWN_STATUSES: Final = tuple(status for status in Status if status is not Status.DISCARDED)
 
 _TASK: Final = Raw(b'{"type":"task"}')
+# A reader that does not know `result_size` learns from this error that `result` is not the job's result.
+_RESULT_NOT_INCLUDED: Final = Raw(
+    b'{"type":"ResultRefused","message":"the result is too large to include in the job; '
+    b'read it with an SDK of 0.10.0 or later, or with GET /v1/jobs/{job_id}/result"}'
+)
 
 
 # --- jobs -----------------------------------------------------------------------------------------------------------------------
@@ -76,7 +83,9 @@ def job(record: JobRecord) -> Job:
     rendered = job_of(record.state, STATUS_NAMES[record.status], record.spec, record.payload)
     if record.error:
         rendered.last_error = Raw(record.error)
-    if record.result:
+    if (blob := result_blob(record.result)) is not None:
+        rendered.result, rendered.result_size, rendered.last_error = Raw(RESULT_PLACEHOLDER), blob.size, _RESULT_NOT_INCLUDED
+    elif record.result:
         rendered.result = Raw(record.result)
     if record.progress:
         rendered.progress = Raw(record.progress)
@@ -105,6 +114,7 @@ def job_of(state: JobState, status: StatusName, spec: JobSpec, payload: bytes) -
         started_at=_instant_if(state.first_started_at_ms),
         finished_at=_instant_if(state.finished_at_ms),
         next_attempt_at=format_instant(state.next_attempt_at_ms) if status == "RETRYING" else UNSET,
+        idempotency_key=_idempotency_key(state) if state.fencing else UNSET,
         **_content(spec, payload),
         **_option_fields(spec),
         **_origin_fields(state),
@@ -130,6 +140,10 @@ def _in_graph(graph: FlowTaskGraph, task: FlowTaskDefinition) -> dict[str, Any]:
     """Return the response fields for a task's dependencies and queue."""
     after = [graph.tasks[index].name for index in task.after]
     return {"after": after, "when": "failed" if task.when_failed else "ended" if task.when_ended else "succeeded", "queue": task.queue}
+
+
+def _idempotency_key(state: JobState) -> str:
+    return f"{format_job_id(state.job_id)}@{format_instant(idempotency_instant_ms(state))}"
 
 
 def _instant_if(ms: int) -> str | UnsetType:
@@ -282,14 +296,13 @@ def claimed_job_json(item: ClaimedJob) -> bytes:
 def claimed_fields(item: ClaimedJob) -> dict[str, Any]:
     """Return the fields of `ClaimedJobInfo` for a claimed job."""
     state, spec = item.state, item.spec
-    job_id = format_job_id(state.job_id)
     return {
-        "job_id": job_id,
+        "job_id": format_job_id(state.job_id),
         "queue": state.queue,
         "attempt": state.attempt,
         "lease_token": format_token(state.job_id, state.attempt, state.fencing),
         "lease_expires_at": format_instant(state.lease_expires_at_ms),
-        "idempotency_key": f"{job_id}@{format_instant(idempotency_instant_ms(state))}",
+        "idempotency_key": _idempotency_key(state),
         "fencing_token": state.fencing,
         "run_at": format_instant(state.run_at_ms),
         "fire_at": format_instant(state.fire_at_ms),

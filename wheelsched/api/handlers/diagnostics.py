@@ -24,6 +24,7 @@ from wheelsched.core.schemas.diagnostics import WorkerInfo, WorkerPage
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.schedules import Forecast, MinuteDue, QueueDue
 from wheelsched.core.schemas.strict_json import encode
+from wheelsched.model.blobs import result_blob
 from wheelsched.node import Node
 from wheelsched.runtime.pacer import paced
 from wheelsched.scheduler.ready.queue_stats import STEP_MS
@@ -76,7 +77,9 @@ async def payload(node: Node, request: Request) -> Response:
 
 
 async def result(node: Node, request: Request) -> Response:
-    return _attachment(request, "result", (await _readable_record(node, request)).result)
+    stored = (await _readable_record(node, request)).result
+    blob = result_blob(stored)
+    return _attachment(request, "result", stored) if blob is None else _attachment(request, "result", b"", blob.ref)
 
 
 async def _readable_record(node: Node, request: Request) -> JobRecord:
@@ -92,7 +95,8 @@ async def _readable_record(node: Node, request: Request) -> JobRecord:
 def _attachment(request: Request, what: str, content: bytes, payload_ref: str = "") -> Response:
     if not content and not payload_ref:
         raise NotFound(f"{request.name} has no {what}")
-    disposition = f'Content-Disposition: attachment; filename="{request.name}-{what}.{"bin" if payload_ref else "json"}"\r\n'
+    extension = "bin" if payload_ref and what == "payload" else "json"
+    disposition = f'Content-Disposition: attachment; filename="{request.name}-{what}.{extension}"\r\n'
     return Response(200, content, headers=(disposition.encode(),), payload_ref=payload_ref)
 
 

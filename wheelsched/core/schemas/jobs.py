@@ -376,11 +376,18 @@ class Job(ResponseModel, kw_only=True):
     started_at: Instant | UnsetType = UNSET
     finished_at: Instant | UnsetType = UNSET
     next_attempt_at: Instant | UnsetType = UNSET
+    idempotency_key: (
+        Annotated[str, Meta(description="The key that handlers and callbacks get. Absent until the job is first claimed.")] | UnsetType
+    ) = UNSET
     last_error: Json | UnsetType = UNSET
     error_summary: Annotated[str, Meta(description="With `view=basic`: the first line of `last_error`.")] | UnsetType = UNSET
     retry_reason: Annotated[str, Meta(description="With `view=basic`: why Celery retries this task in another job.")] | UnsetType = UNSET
     worker: Annotated[str, Meta(description="With `view=preview`: the worker that is running the job.")] | UnsetType = UNSET
     result: Json | UnsetType = UNSET
+    result_size: (
+        Annotated[int, Meta(description="The bytes of a result that is a blob. Download it, because `result` is only a placeholder.")]
+        | UnsetType
+    ) = UNSET
     progress: Json | UnsetType = UNSET
     checkpoint: Json | UnsetType = UNSET
     schedule: str | UnsetType = UNSET

@@ -13,9 +13,10 @@ from types import TracebackType
 from typing import Any, Final
 
 from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
+from wheelsched.client.lost_results import lost_result_reason
 from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.core.tracebacks import without_variables
-from wheelsched.worker.outcomes import GiveBack, Retry, Snooze, Stopped, deciding_error, describe, lost_result_reason
+from wheelsched.worker.outcomes import GiveBack, Retry, Snooze, Stopped, deciding_error, describe
 
 log = logging.getLogger("wheelsched.worker")
 

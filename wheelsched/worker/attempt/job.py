@@ -560,7 +560,7 @@ class Job(Generic[P_co]):
             producer, call = self._next_children(status, queue, page)
             page = await producer.call(call)
             for child in page.items:
-                yield as_child(child, schema)
+                yield as_child(await producer.call(self._download(child)) if child.result_size else child, schema)
 
     @overload
     def iterate_children_blocking(self, *, status: str | None = None, queue: str | None = None) -> Iterator[client.Job]: ...
@@ -572,7 +572,12 @@ class Job(Generic[P_co]):
         while page is None or page.next_cursor is not None:
             producer, call = self._next_children(status, queue, page)
             page = producer.call_blocking("iterate_children", call)
-            yield from (as_child(child, schema) for child in page.items)
+            for child in page.items:
+                yield as_child(producer.call_blocking("iterate_children", self._download(child)) if child.result_size else child, schema)
+
+    def _download(self, child: client.Job) -> Call[client.Job]:
+        """Return a call that downloads a child's large result. A page's results together might not fit in memory."""
+        return self._patient(lambda sdk: sdk.jobs._with_result(child, self.lease_token))
 
     def _next_children(
         self, status: str | None, queue: str | None, previous: client.Page[client.Job] | None

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any, Final, NoReturn
 
+from wheelsched.client import ResultUnavailable
 from wheelsched.client.encoding import encode_json
-from wheelsched.worker.outcomes import ResultUnavailable
 from wheelsched.worker.payloads.annotations import fields_of, is_record
 
 _MASK: Final = "**********"

@@ -8,11 +8,12 @@ from typing import Any, Generic, TypeVar
 import structlog
 from msgspec.structs import asdict
 
-from wheelsched.client import AsyncClient, Job
+from wheelsched.client import AsyncClient, Job, ResultUnavailable
 from wheelsched.client.codec import require_decoded
+from wheelsched.client.types import stored_result
 from wheelsched.client.values import to_plain
 from wheelsched.core.errors import NotFound
-from wheelsched.worker.outcomes import ResultUnavailable, encode_result, lost_result_reason
+from wheelsched.worker.outcomes import encode_result
 from wheelsched.worker.payloads.masked_secrets import disable_masked_secrets, find_masked_secret
 from wheelsched.worker.payloads.schema import Schema
 
@@ -87,9 +88,7 @@ def step_result(name: str, raw: bytes, schema: Schema) -> Any:
 
 def result_of(job: Job, schema: Schema) -> Any:
     """Return the result of a job that has succeeded. Raise `ResultUnavailable` if it was not stored or does not match `schema`."""
-    if (reason := lost_result_reason(job.last_error)) is not None:
-        raise ResultUnavailable(f"{job.job_id} succeeded, but its result was not stored: {reason}")
-    require_decoded(job.result_raw)
+    require_decoded(stored_result(job))
     try:
         return schema.decode(bytes(job.result_raw), reject_ambiguous=True)
     except ValueError as error:
@@ -103,7 +102,8 @@ async def upstream_result(client: AsyncClient, flow_run: str, task: str, schema:
         raise NotFound(f"the flow {flow_run} has no task {task!r}; it has {', '.join(tasks)}")
     if found.job_id is not None and found.status == "SUCCEEDED":
         try:
-            return result_of(await client.jobs.get(found.job_id, fetch_blob=False, lease_token=lease_token), schema)
+            job = await client.jobs.get(found.job_id, fetch_blob=False, lease_token=lease_token)
+            return result_of(await client.jobs._with_result(job, lease_token), schema)
         except NotFound:
             causes = f"its job has been deleted, or the token cannot access queue {found.queue}"
             raise ResultUnavailable(f"task {task!r} of the flow {flow_run} succeeded, but {causes}") from None

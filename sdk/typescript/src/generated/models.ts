@@ -1017,6 +1017,8 @@ export interface Job {
   finishedAt?: string;
   /** An RFC 3339 timestamp with an offset or Z. */
   nextAttemptAt?: string;
+  /** The key that handlers and callbacks get. Absent until the job is first claimed. */
+  idempotencyKey?: string;
   /** Any JSON value. It is returned byte for byte. */
   lastError?: unknown;
   /** With `view=basic`: the first line of `lastError`. */
@@ -1027,6 +1029,8 @@ export interface Job {
   worker?: string;
   /** Any JSON value. It is returned byte for byte. */
   result?: unknown;
+  /** The bytes of a result that is a blob. Download it, because `result` is only a placeholder. */
+  resultSize?: number;
   /** Any JSON value. It is returned byte for byte. */
   progress?: unknown;
   /** Any JSON value. It is returned byte for byte. */

@@ -5,7 +5,7 @@ import { encode } from "../codec.js";
 import { shareErrors } from "../copies.js";
 import { type Codec, sealBytes } from "../envelopes.js";
 import { CodecError } from "../errors.js";
-import { BACKOFF_S_MAX, ERROR_BYTES_MAX, PAYLOAD_BYTES_MAX } from "../generated/limits.js";
+import { BACKOFF_S_MAX, BLOB_BYTES_MAX, ERROR_BYTES_MAX, PAYLOAD_BYTES_DEFAULT } from "../generated/limits.js";
 import type { BatchCompletion } from "../generated/models.js";
 import { stringify } from "../json.js";
 import { checkRange } from "../transport.js";
@@ -67,6 +67,8 @@ export interface Outcome {
   readonly token: string;
   readonly kind: BatchCompletion["outcome"];
   readonly json: string;
+  /** The JSON of a large result. It is sent in a request of its own, after the log in `json`. */
+  readonly largeResult?: string;
   /** Why the job will have no result although it succeeded. */
   readonly resultRefused?: string;
   /** If this has a log, the same outcome without it. */
@@ -86,7 +88,8 @@ export function succeeded(token: string, result: unknown, codec?: Codec): Outcom
     return withoutResult(token, `the handler's result is not JSON: ${describe(error).message}`);
   }
   const size = Buffer.byteLength(text);
-  if (size > PAYLOAD_BYTES_MAX) return withoutResult(token, `the result has ${size} bytes, which is above the server's payload limit`);
+  if (size > BLOB_BYTES_MAX) return withoutResult(token, `the result has ${size} bytes and the limit is ${BLOB_BYTES_MAX}`);
+  if (size > PAYLOAD_BYTES_DEFAULT) return { token, kind: "succeeded", json: JSON.stringify({ token }), largeResult: text };
   return { token, kind: "succeeded", json: `{"token":${JSON.stringify(token)},"outcome":"succeeded"${text && `,"result":${text}`}}` };
 }
 

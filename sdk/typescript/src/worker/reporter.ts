@@ -10,7 +10,7 @@ import { backoffMs } from "../backoff.js";
 import { WheelschedError } from "../error.js";
 import type { CompletionResult, CompletionResults } from "../generated/models.js";
 import { clearTimeout, performance, setImmediate, setTimeout } from "../real-time.js";
-import { bodyOf, type Transport } from "../transport.js";
+import { bodyOf, segment, type Transport } from "../transport.js";
 import { type Outcome, reduced } from "./outcomes.js";
 import { isTemporary } from "./retries.js";
 
@@ -79,6 +79,8 @@ export class Reporter {
 
   #enqueue(queue: Report[], report: Report): void {
     if (this.#closing.signal.aborted) return;
+    const { largeResult } = report.outcome;
+    if (largeResult !== undefined) return void this.#upload(report, largeResult);
     queue.push(report);
     // On a busy event loop the timer can fire before a claim that is already scheduled. `setImmediate` lets that claim go first.
     this.#timer ??= setTimeout(() => setImmediate(() => this.#flush()), LINGER_MS);
@@ -97,7 +99,7 @@ export class Reporter {
       const response = await transport.call("POST", "/v1/attempts:complete", { body, retries: 0, signal: this.#closing.signal });
       results = transport.itemsOf(response.url, bodyOf<CompletionResults>(response).results, reports.length);
     } catch (cause) {
-      const error = cause instanceof WheelschedError ? cause : new WheelschedError(String(cause), { cause });
+      const error = asError(cause);
       if (isUnacceptable(error) && reports.length > 1) {
         // One of them spoils the whole request. Sent alone, each shows whether it is the one.
         for (const report of reports) await this.#send([report]);
@@ -106,6 +108,22 @@ export class Reporter {
       results = reports.map(() => error);
     }
     this.onResults(reports, results);
+  }
+
+  /** Reports a success with a large result. That is the request's whole body, so the log goes first, in a heartbeat. */
+  async #upload(report: Report, body: string): Promise<void> {
+    const transport = this.#transport;
+    const { token, json, withoutLog } = report.outcome;
+    const options = { retries: 0, signal: this.#closing.signal };
+    let result: CompletionResult | WheelschedError = { status: 200 };
+    try {
+      if (withoutLog) await transport.call("POST", "/v1/attempts:heartbeat", { ...options, body: `{"heartbeats":[${json}]}` });
+      const path = `/v1/attempts/${segment(token)}:succeed`;
+      await transport.uploads.run(() => transport.call("POST", path, { ...options, body, timeoutS: transport.longTimeoutS }));
+    } catch (cause) {
+      result = asError(cause);
+    }
+    this.#onResult(report, result);
   }
 
   #onResult(report: Report, result: CompletionResult | WheelschedError): void {
@@ -144,6 +162,10 @@ function takeBatch(queue: Report[]): Report[] {
     count++;
   }
   return queue.splice(0, count);
+}
+
+function asError(cause: unknown): WheelschedError {
+  return cause instanceof WheelschedError ? cause : new WheelschedError(String(cause), { cause });
 }
 
 function isUnacceptable(error: WheelschedError): boolean {

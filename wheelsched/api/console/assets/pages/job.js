@@ -110,17 +110,17 @@ function Body({ job, waiting, events, attempts }) {
     ${job.tasks && html`<${FlowGraph} tasks=${job.tasks} />`}
     ${job.children && html`<${Children} parent=${job} />`}
     ${job.progress != null && html`<${Card} title="Progress"><${Progress} of=${job.progress} /><//>`}
-    ${job.last_error != null && html`<${Card} title="Last error"><${Failure} of=${job.last_error} /><//>`}
+    ${job.last_error != null && !job.result_size && html`<${Card} title="Last error"><${Failure} of=${job.last_error} /><//>`}
     ${attempts.length > 0 && !job.target?.url && html`<${JobLog} id=${job.job_id} isCelery=${isCeleryMessage(job.payload)} />`}
     <div class="columns">
       <div class="stack">
         <${Card} title="What happened"><${Timeline} job=${job} events=${events} /><//>
         ${job.checkpoint != null && html`<${Checkpoint} of=${job.checkpoint} />`}
-        ${job.result != null && html`<${Bytes} title="Result" job=${job} part="result" />`}
+        ${job.result != null && html`<${Bytes} title="Result" job=${job} part="result" blob=${job.result_size && `${count(job.result_size, "byte")}, which is too large to show.`} />`}
       </div>
       <div class="stack">
         <${Payload} job=${job} />
-        <${Details} job=${job} events=${events} />
+        <${Details} job=${job} />
       </div>
     </div>
     ${job.tasks && html`<${Tasks} flow=${job} />`}
@@ -261,7 +261,7 @@ function Bytes({ title, job, part, blob }) {
 
   function save(bytes) {
     const href = URL.createObjectURL(bytes);
-    Object.assign(document.createElement("a"), { href, download: `${job.job_id}-${part}.${blob ? "bin" : "json"}` }).click();
+    Object.assign(document.createElement("a"), { href, download: `${job.job_id}-${part}.${blob && part === "payload" ? "bin" : "json"}` }).click();
     URL.revokeObjectURL(href);
   }
 
@@ -277,10 +277,8 @@ function limitsOf({ retry: { max_attempts, for_s }, timeout_s }) {
   return for_s == null ? `${count(max_attempts, "attempt")} ${each}` : `attempts ${each}, retried for ${duration(for_s)}`;
 }
 
-function Details({ job, events }) {
+function Details({ job }) {
   const { job_id, timing, target, labels, data_interval: interval, tasks } = job;
-  // A redrive moves `fire_at`; the key keeps the instant at which the job was due first.
-  const firstDue = (job.attempt && events.find(({ to }) => to === "QUEUED")?.at) || job.fire_at;
   const facts = {
     Task: labels.task && html`<${TaskLink} name=${labels.task} queue=${job.queue} />`,
     Queue: html`<${QueueLink} name=${job.queue} />`,
@@ -294,7 +292,7 @@ function Details({ job, events }) {
     Calls: target?.url && html`<code>${target.method} ${target.url}</code>`,
     Limits: !tasks && limitsOf(job),
     Labels: Object.keys(labels).length && html`<${Labels} of=${labels} all />`,
-    "Idempotency key": !tasks && !waitsForChildren(job) && html`<code>${job_id}@${firstDue}</code>`,
+    "Idempotency key": job.idempotency_key && html`<code>${job.idempotency_key}</code>`,
     Trace: job.traceparent && html`<code>${job.traceparent.split("-")[1]}</code>`,
   };
   const copy = html`<${Copy} text=${curl(`jobs/${job_id}`)} what="command">Copy as curl<//>`;

@@ -1,0 +1,97 @@
+"""The handler that completes an attempt with a result of any size, and stores a large one as a blob.
+
+The upload and the completion are one request, so the blob's reference never leaves the cluster. The result can thus be read only through
+its job, under the rules of the job's queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Final
+
+import msgspec
+
+from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.api.handlers import attempts
+from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, WheelschedError
+from wheelsched.core.ids import format_job_id
+from wheelsched.core.limits import PAYLOAD_BYTES_MAX
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.attempts import CompletionInfo
+from wheelsched.model.commands import TRAITS, SucceedWithBlob
+from wheelsched.model.rows import JobState
+from wheelsched.model.states import LEASED, Outcome, Status
+from wheelsched.node import Node
+from wheelsched.services.lease_access import stale_lease
+
+# A failed upload is final this long before the attempt's timeout, or in its last quarter if that is shorter. The worker then has time to
+# report the success without its result, so that finished work does not run again.
+_LAST_TRY_MS: Final = 30_000
+
+
+async def succeed(node: Node, request: Request) -> Response:
+    assert request.pieces is not None
+    try:
+        return await _succeed(node, request.tenant, attempts.parse_token(request.name), request.pieces)
+    except WheelschedError:
+        await _discard(request.pieces)
+        raise
+
+
+async def _succeed(node: Node, tenant: str, token: attempts.Token, body: AsyncIterator[bytes]) -> Response:
+    head = await _read_beyond(body, PAYLOAD_BYTES_MAX)
+    if len(head) <= (most := attempts.row_bytes_max(node, head)):
+        (reply,) = await node.complete_many([(*token, int(Outcome.SUCCEEDED), b"", _checked_json(head), -1)], tenant=tenant)
+        return attempts.completed(reply)
+    # This is not the usual 503, because a worker would resend the result until its attempt timed out.
+    if node.upgrade.format < (since := TRAITS[SucceedWithBlob].since):
+        raise PayloadTooLarge(f"the result has more than {most} bytes, which is the limit until the cluster has switched to format {since}")
+    job = await node.lease_access.job_of(tenant, token)
+    if job.status == Status.SUCCEEDED:  # The response to an earlier request was lost.
+        await _discard(body)
+        return ok(CompletionInfo(job_id=format_job_id(job.job_id), status="SUCCEEDED"))
+    if job.status not in LEASED and job.status != Status.DEAD:  # The worker of an acknowledged attempt may report a success late.
+        raise stale_lease(job.job_id, job.attempt)
+    ref, size = await _store(node, job, _joined(head, body))
+    return attempts.completed(await node.propose(SucceedWithBlob(*token, ref, size, tenant)))
+
+
+async def _store(node: Node, job: JobState, result: AsyncIterator[bytes]) -> tuple[str, int]:
+    """Store a result as a blob, and return its reference and size. No quota applies, because the work has been done."""
+    try:
+        node.check_admission()
+        return await node.blobs.put(job.tenant, result)
+    except Unavailable as error:
+        left_ms = job.started_at_ms + job.timeout_ms - node.clock.wall_ms()
+        if left_ms > min(_LAST_TRY_MS, job.timeout_ms // 4):
+            raise
+        raise PayloadTooLarge(f"the result needs a blob, which could not be stored before the attempt's timeout: {error.detail}") from None
+
+
+def _checked_json(result: bytes) -> bytes:
+    strict_json.check_utf8(result)
+    strict_json.check_depth(result, around=1)
+    try:
+        return bytes(msgspec.json.decode(result, type=msgspec.Raw))
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"the body must be the result as JSON: {error}") from None
+
+
+async def _read_beyond(body: AsyncIterator[bytes], size: int) -> bytes:
+    """Read until the body ends or more than `size` bytes have arrived."""
+    head = bytearray()
+    while len(head) <= size and (piece := await anext(body, None)) is not None:
+        head += piece
+    return bytes(head)
+
+
+async def _joined(head: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    yield head
+    async for piece in rest:
+        yield piece
+
+
+async def _discard(body: AsyncIterator[bytes]) -> None:
+    """Read the rest of a body. A client that is still sending might otherwise miss the response, and send everything again."""
+    async for _ in body:
+        pass
