@@ -9,13 +9,17 @@ a NUL. Valid JSON has no raw NUL, so every loop that stops at an unexpected byte
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from cpython.mem cimport PyMem_Free, PyMem_Malloc, PyMem_Realloc
+from cpython.ref cimport Py_XDECREF, PyObject
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libc.stdlib cimport qsort
 from libc.string cimport memchr, memcmp, memcpy, strcspn, strlen, strncmp, strstr
 
 from fields cimport field
+
+cdef extern from "Python.h":
+    PyObject* new_buffer "PyBytes_FromStringAndSize"(const char* text, Py_ssize_t size) except NULL
+    int _PyBytes_Resize(PyObject** buffer, Py_ssize_t size) except -1
 
 ctypedef const unsigned char* Text
 
@@ -28,7 +32,11 @@ cdef enum:
     PLACED_TAIL_MAX = 128
     SPEC_KEY_BYTES_MAX = 512
     DEPTH_MAX = 126  # for one item, which is nested two levels deep in the body
-    SHORT_RUN_BYTES = 16
+    SHORT_RUN_BYTES = 8
+    FEW_MEMBERS = 8
+    FINGERPRINT_BYTES = 16
+    MINUTES_CACHED = 61  # a prime, so that whole hours apart get different slots
+    MINUTE_TEXT_BYTES = 17
     ZERO = 48  # the digit
 
 cdef const char* RETRY_KEY_PREFIX = "wheelsched-retry:"
@@ -37,10 +45,13 @@ cdef int64_t INSTANT_S_MAX = 253402300799
 cdef unsigned char[256] IN_STRING  # 1 for a byte that needs no special handling in a string
 cdef unsigned char[256] IN_NAME  # 1 for a byte that may occur in a name, 2 if it may also start one
 cdef unsigned char[256] IS_HEX
+cdef char[512] HEX_PAIRS  # the two digits of each byte
 
 cdef void fill_tables() noexcept:
     cdef int byte
+    cdef const char* digits = "0123456789abcdef"
     for byte in range(256):
+        HEX_PAIRS[2 * byte], HEX_PAIRS[2 * byte + 1] = digits[byte >> 4], digits[byte & 15]
         IN_STRING[byte] = byte >= 32 and byte != b'"' and byte != b"\\"
         if b"0" <= byte <= b"9" or b"A" <= byte <= b"Z" or b"a" <= byte <= b"z":
             IN_NAME[byte] = 2
@@ -220,33 +231,38 @@ cdef Text read_instant(Text at, int64_t* ms) noexcept nogil:
 # --- output buffer ----------------------------------------------------------------------------------------------------------------
 
 
+cdef int64_t[MINUTES_CACHED] CACHED_MINUTES
+cdef char[MINUTES_CACHED * MINUTE_TEXT_BYTES] MINUTE_TEXTS
+
+
 @cython.final
 cdef class Out:
     """A growable output buffer."""
 
+    cdef PyObject* buffer  # a bytes object that nothing else refers to, so that it can be resized
     cdef char* data
     cdef Py_ssize_t size
     cdef Py_ssize_t room
 
     def __cinit__(self, Py_ssize_t room):
-        self.data = <char*>PyMem_Malloc(room)
-        if self.data == NULL:
-            raise MemoryError
-        self.room = room
+        self.room = max(room, 2)  # shorter bytes objects are shared
+        self.buffer = new_buffer(NULL, self.room)
+        self.data = PyBytes_AS_STRING(<object>self.buffer)
 
     def __dealloc__(self):
-        PyMem_Free(self.data)
+        Py_XDECREF(self.buffer)
 
     cdef int need(self, Py_ssize_t more) except -1:
-        cdef char* grown
-        cdef Py_ssize_t room
         if self.size + more > self.room:
-            room = max(2 * self.room, self.size + more)
-            grown = <char*>PyMem_Realloc(self.data, room)
-            if grown == NULL:
-                raise MemoryError
-            self.data, self.room = grown, room
+            self.room = max(2 * self.room, self.size + more)
+            _PyBytes_Resize(&self.buffer, self.room)
+            self.data = PyBytes_AS_STRING(<object>self.buffer)
         return 0
+
+    cdef bytes finish(self):
+        """Return the output without copying it. The buffer cannot be used afterwards."""
+        _PyBytes_Resize(&self.buffer, self.size)
+        return <bytes>self.buffer
 
     cdef inline int add(self, const char* text, Py_ssize_t size) except -1:
         if self.size + size > self.room:
@@ -265,13 +281,11 @@ cdef class Out:
 
     cdef int add_hex(self, const char* raw, Py_ssize_t size) except -1:
         cdef Py_ssize_t place
-        cdef unsigned char byte
         cdef char* at
         self.need(2 * size)
         at = self.data + self.size
         for place in range(size):
-            byte = raw[place]
-            at[2 * place], at[2 * place + 1] = HEX[byte >> 4], HEX[byte & 15]
+            memcpy(at + 2 * place, &HEX_PAIRS[2 * <unsigned char>raw[place]], 2)
         self.size += 2 * size
         return 0
 
@@ -291,41 +305,15 @@ cdef class Out:
         return self.add(digits + place, 24 - place)
 
     cdef int add_instant(self, int64_t ms) except -1:
-        """Append an RFC 3339 timestamp in UTC, with milliseconds only if they are not zero (Hinnant's `civil_from_days`)."""
-        cdef int64_t seconds, days, era, day_of_era, year_of_era, day_of_year, month_from_march, year
-        cdef int month, day, rest, of_day
-        cdef char* at
-        seconds = ms // 1000
-        rest = <int>(ms - seconds * 1000)
-        if seconds > INSTANT_S_MAX:
-            seconds = INSTANT_S_MAX
+        """Append an RFC 3339 timestamp in UTC, with milliseconds only if they are not zero."""
         if ms < 0:
             raise ValueError("before 1970")
-        days = seconds // 86400
-        of_day = <int>(seconds - days * 86400)
-        days += 719468
-        era = days // 146097
-        day_of_era = days - era * 146097
-        year_of_era = (day_of_era - day_of_era // 1460 + day_of_era // 36524 - day_of_era // 146096) // 365
-        day_of_year = day_of_era - (365 * year_of_era + year_of_era // 4 - year_of_era // 100)
-        month_from_march = (5 * day_of_year + 2) // 153
-        day = <int>(day_of_year - (153 * month_from_march + 2) // 5 + 1)
-        month = <int>(month_from_march + 3 if month_from_march < 10 else month_from_march - 9)
-        year = year_of_era + era * 400 + (month <= 2)
+        cdef int64_t seconds = min(ms // 1000, INSTANT_S_MAX)
+        cdef int rest = <int>(ms % 1000)
         self.need(24)
-        at = self.data + self.size
-        put_two(at, <int>(year // 100))
-        put_two(at + 2, <int>(year % 100))
-        at[4] = b"-"
-        put_two(at + 5, month)
-        at[7] = b"-"
-        put_two(at + 8, day)
-        at[10] = b"T"
-        put_two(at + 11, of_day // 3600)
-        at[13] = b":"
-        put_two(at + 14, of_day // 60 % 60)
-        at[16] = b":"
-        put_two(at + 17, of_day % 60)
+        cdef char* at = self.data + self.size
+        memcpy(at, text_of_minute(seconds // 60), MINUTE_TEXT_BYTES)
+        put_two(at + 17, <int>(seconds % 60))
         if not rest:
             at[19] = b"Z"
             self.size += 20
@@ -336,6 +324,38 @@ cdef class Out:
         at[23] = b"Z"
         self.size += 24
         return 0
+
+
+cdef const char* text_of_minute(int64_t minute) noexcept:
+    """Return the date, hour and minute of a timestamp (Hinnant's `civil_from_days`). Most jobs of a response share theirs."""
+    cdef int64_t days = minute // 1440, era, day_of_era, year_of_era, day_of_year, month_from_march, year
+    cdef int month, day, of_day = <int>(minute % 1440)
+    cdef int slot = <int>(minute % MINUTES_CACHED)
+    cdef char* at = &MINUTE_TEXTS[slot * MINUTE_TEXT_BYTES]
+    if at[0] and CACHED_MINUTES[slot] == minute:
+        return at
+    CACHED_MINUTES[slot] = minute
+    days += 719468
+    era = days // 146097
+    day_of_era = days - era * 146097
+    year_of_era = (day_of_era - day_of_era // 1460 + day_of_era // 36524 - day_of_era // 146096) // 365
+    day_of_year = day_of_era - (365 * year_of_era + year_of_era // 4 - year_of_era // 100)
+    month_from_march = (5 * day_of_year + 2) // 153
+    day = <int>(day_of_year - (153 * month_from_march + 2) // 5 + 1)
+    month = <int>(month_from_march + 3 if month_from_march < 10 else month_from_march - 9)
+    year = year_of_era + era * 400 + (month <= 2)
+    put_two(at, <int>(year // 100))
+    put_two(at + 2, <int>(year % 100))
+    at[4] = b"-"
+    put_two(at + 5, month)
+    at[7] = b"-"
+    put_two(at + 8, day)
+    at[10] = b"T"
+    put_two(at + 11, of_day // 60)
+    at[13] = b":"
+    put_two(at + 14, of_day % 60)
+    at[16] = b":"
+    return at
 
 
 # --- the canonical form of a body -----------------------------------------------------------------------------------------------
@@ -471,7 +491,9 @@ cdef int by_name(const void* left, const void* right) noexcept nogil:
 
 cdef Text put_object(Out out, Text at, int depth, bint is_envelope) except? NULL:
     """Append the canonical form of an object, with its fields sorted by name. The result is as for `put_value`."""
-    cdef Out members = Out.__new__(Out, 8 * sizeof(Member))
+    cdef Member[FEW_MEMBERS] few
+    cdef Out many = None  # replaces `few` when that is full
+    cdef Py_ssize_t count = 0
     cdef Member member
     if not depth:
         return NULL
@@ -498,16 +520,23 @@ cdef Text put_object(Out out, Text at, int depth, bint is_envelope) except? NULL
             member.size = out.size - member.start
             if is_envelope and member.name_size == 17 and memcmp(out.data + member.start, '"idempotency_key"', 17) == 0:
                 out.size = member.start
+            elif count < FEW_MEMBERS:
+                few[count] = member
+                count += 1
             else:
-                members.add(<const char*>&member, sizeof(Member))
+                if many is None:
+                    many = Out(2 * sizeof(few))
+                    many.add(<const char*>&few[0], sizeof(few))
+                many.add(<const char*>&member, sizeof(Member))
+                count += 1
             at = skip_space(at)
             if at[0] == b"}":
                 break
             if at[0] != b",":
                 return NULL
             at = skip_space(at + 1)
-    if members.size:
-        sort_members(out, <Member*>members.data, members.size // sizeof(Member))
+    if count:
+        sort_members(out, &few[0] if many is None else <Member*>many.data, count)
         out.size -= 1  # the last comma
     out.add("}", 1)
     return at + 1
@@ -515,8 +544,21 @@ cdef Text put_object(Out out, Text at, int depth, bint is_envelope) except? NULL
 
 cdef int sort_members(Out out, Member* members, Py_ssize_t count) except -1:
     """Sort an object's fields in place. They must be the last bytes in `out`."""
-    cdef Py_ssize_t place, start = members[0].start, end = out.size
-    qsort(members, count, sizeof(Member), by_name)
+    cdef Py_ssize_t place = 1, unsorted, start = members[0].start, end = out.size
+    cdef Member member
+    while place < count and by_name(&members[place - 1], &members[place]) < 0:
+        place += 1
+    if place == count:
+        return 0
+    if count > FEW_MEMBERS:
+        qsort(members, count, sizeof(Member), by_name)
+    else:
+        for unsorted in range(place, count):
+            member, place = members[unsorted], unsorted
+            while place and by_name(&members[place - 1], &member) > 0:
+                members[place] = members[place - 1]
+                place -= 1
+            members[place] = member
     out.need(end - start)  # reserve space first, so that the buffer does not move during the copy
     for place in range(count):
         out.add(out.data + members[place].start, members[place].size)
@@ -531,7 +573,7 @@ def canonical(bytes body not None):
     at = put_object(out, at, DEPTH_MAX + 2, True) if at[0] == b"{" else put_value(out, at, DEPTH_MAX + 2)
     if at == NULL or skip_space(at) != <Text>PyBytes_AS_STRING(body) + PyBytes_GET_SIZE(body):
         raise ValueError("the body is no JSON")
-    return PyBytes_FromStringAndSize(out.data, out.size)
+    return out.finish()
 
 
 # --- decoded items ---------------------------------------------------------------------------------------------------------------
@@ -640,14 +682,14 @@ cdef inline int hex_value(unsigned char digit) noexcept nogil:
 
 
 cdef bytes keyed_job_id(tenant_hash, Text key, Py_ssize_t key_size):
-    """Return what `core.ids.keyed_job_id` returns. `tenant_hash` is the result of `core.ids.tenant_key_hash`."""
+    """Return what `core.ids.keyed_job_id` returns for a valid key. `tenant_hash` is the result of `core.ids.tenant_key_hash`."""
     cdef unsigned char[16] job_id
     cdef Text digit = key + PLACE_AT
     cdef int index
     hashing = tenant_hash.copy()
     hashing.update(PyBytes_FromStringAndSize(<const char*>key, key_size))
     cdef bytes hashed = hashing.digest()
-    if key_size <= PLACE_END or skip_placed_key(key) != key + key_size:
+    if key_size <= PLACE_END or key[PLACE_END] != b" ":
         return hashed
     if len(hashed) != 16:
         raise ValueError(f"the hash of a key has 16 bytes, not {len(hashed)}")
@@ -657,11 +699,16 @@ cdef bytes keyed_job_id(tenant_hash, Text key, Py_ssize_t key_size):
     return PyBytes_FromStringAndSize(<const char*>&job_id[0], 16)
 
 
-cdef bytes fingerprint_of(bytes form, sha256, digest):
-    """Return `digest(form)`, without calling it unless the form may name a blob."""
-    if strstr(PyBytes_AS_STRING(form), "blob_") != NULL or strlen(PyBytes_AS_STRING(form)) != <size_t>len(form):
-        return digest(form)
-    return (<bytes?>sha256(form).digest())[:16]
+cdef bytes fingerprint_of(Out form, sha256, digest, bytes mark):
+    """Return `digest(form) + mark`, without calling `digest` unless the form may name a blob."""
+    cdef bytes text = PyBytes_FromStringAndSize(form.data, form.size)
+    if strstr(PyBytes_AS_STRING(text), "blob_") != NULL or strlen(PyBytes_AS_STRING(text)) != <size_t>form.size:
+        return digest(text) + mark
+    cdef bytes hashed = sha256(text).digest()
+    form.size = 0
+    form.add(PyBytes_AS_STRING(hashed), min(len(hashed), FINGERPRINT_BYTES))
+    form.add_bytes(mark)
+    return PyBytes_FromStringAndSize(form.data, form.size)
 
 
 @cython.final
@@ -755,9 +802,8 @@ cdef class JobReader:
                     continue
                 text = <Text>PyUnicode_AsUTF8AndSize(key, &size)
                 job_id = keyed_job_id(tenant_hash, text, size)
-                fingerprint = fingerprint_of(PyBytes_FromStringAndSize(form.data, form.size), self.sha256, self.digest)
-                if strncmp(<const char*>text, RETRY_KEY_PREFIX, PLACE_AT) == 0:
-                    fingerprint += self.mark
+                mark = self.mark if strncmp(<const char*>text, RETRY_KEY_PREFIX, PLACE_AT) == 0 else b""
+                fingerprint = fingerprint_of(form, self.sha256, self.digest, mark)
             spec = tuple_of(cached)
             command = self.create_kind(
                 job_id, tenant, queue, priority, run_at_ms, delay_ms, spec[0], spread_ms, spec[1],
@@ -785,9 +831,6 @@ cdef inline tuple tuple_of(object spec):
 
 
 # --- responses --------------------------------------------------------------------------------------------------------------------
-
-
-cdef const char* HEX = "0123456789abcdef"
 
 
 cdef inline void put_two(char* at, int value) noexcept nogil:
@@ -863,6 +906,7 @@ def created_jobs(list drafts not None, list replies not None, create_kind, keyed
 
 cdef enum:
     TOKEN_BYTES = 28
+    SHORTEST_WITH_DUPLICATE = 100  # a token and an outcome take at least 94 bytes, and a repeated field at least 10 more
 
 
 cdef inline int nibble(unsigned char byte) noexcept nogil:
@@ -893,7 +937,7 @@ def read_completions(list bodies not None, decoding, dict outcomes not None, to_
     """Return each completion as (job id, attempt, fencing, outcome, error, result, retry_after ms), or unchanged if it is unusual."""
     cdef list items = bodies[:]
     cdef Py_ssize_t place, size, quote_count
-    cdef Span error, result
+    cdef Span body, error, result
     cdef Text text
     cdef unsigned char[TOKEN_BYTES] raw
     cdef uint64_t fencing
@@ -920,7 +964,8 @@ def read_completions(list bodies not None, decoding, dict outcomes not None, to_
             quote_count, result = quote_count + 2, span_of(field(end, "result"))
             if result.size > result_max or not is_shallow(result):
                 continue
-        if quotes_around(span_of(items[place]), result) != quote_count:
+        body = span_of(items[place])
+        if body.size >= SHORTEST_WITH_DUPLICATE and quotes_around(body, result) != quote_count:
             continue
         attempt = fencing = 0
         for index in range(16, 20):
@@ -959,7 +1004,7 @@ def ended_json(list replies not None, other, tuple status_names not None, int re
             out.add_instant(field(state, "next_attempt_at_ms"))
         out.add('"}', 2)
     out.add("]}", 2)
-    return PyBytes_FromStringAndSize(out.data, out.size)
+    return out.finish()
 
 
 # --- claimed jobs ---------------------------------------------------------------------------------------------------------------
@@ -1034,4 +1079,4 @@ def claimed_json(list jobs not None, words, others):
         out.add('",', 2)
         out.add_bytes(tail)
     out.add("]}", 2)
-    return PyBytes_FromStringAndSize(out.data, out.size)
+    return out.finish()

@@ -7,6 +7,7 @@ verifies.
 """
 
 cimport cython
+from cpython.bytearray cimport PyByteArray_AS_STRING
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
@@ -102,18 +103,6 @@ cdef bytes job_row(str tenant, str queue, int64_t version, int priority, int fla
     memcpy(at, PyBytes_AS_STRING(spec), spec_size)
     memcpy(at + spec_size, PyBytes_AS_STRING(payload), payload_size)
     return row
-
-
-cdef bytes index_row(int lane, int priority):
-    """Return the index row of a job at version 1."""
-    cdef bytes row = PyBytes_FromStringAndSize(NULL, 7)
-    cdef Bytes at = new_bytes(row)
-    at[0], at[1], at[2] = 1, <uint8_t>lane, <uint8_t>priority
-    put_u32(at + 3, 1)
-    return row
-
-
-cdef list INDEX_ROWS = [index_row(lane, priority) for lane in range(2) for priority in range(PRIORITIES)]
 
 
 cdef inline int partition_of(const char* job_id) noexcept nogil:
@@ -257,15 +246,21 @@ cdef class CompiledRules:
     """
 
     cdef object cached_kind, create_kind, keyed_kind, complete_kind, reply_kind, effect_kind, blank, copy
-    cdef object encode_body, decode_spec, queue_prefix, spread_hash, run_of_key
+    cdef object encode_body_into, decode_spec, queue_prefix, spread_hash, run_of_key
     cdef str jobs, states, index, done
+    # A new buffer would grow in several steps for each state. Threads can share this one, because no Python code runs while it is in use.
+    cdef bytearray buffer
+    cdef tuple index_rows  # the index row of a new job, by lane and priority
     cdef int64_t keep_keyed_ms, near_ms, overhead_bytes
 
-    def __cinit__(self, *, kinds, calls, families, bounds):
+    def __cinit__(self, *, kinds, calls, families, bounds, tuple index_rows not None):
         state_kind, self.cached_kind, self.create_kind, self.keyed_kind, self.complete_kind, self.reply_kind, self.effect_kind = kinds
-        self.encode_body, self.decode_spec, self.queue_prefix, self.spread_hash, self.run_of_key = calls
+        self.encode_body_into, self.decode_spec, self.queue_prefix, self.spread_hash, self.run_of_key = calls
         self.jobs, self.states, self.index, self.done = families
         self.keep_keyed_ms, self.near_ms, self.overhead_bytes = bounds
+        if len(index_rows) != 2 * PRIORITIES:
+            raise ValueError(f"there are {len(index_rows)} index rows for two lanes")
+        self.index_rows, self.buffer = index_rows, bytearray()
         self.blank = state_kind(b"", SCHEDULED, 1, "", "", 0, 0, 0, 0, 0)
         self.copy = state_kind.__copy__
 
@@ -347,7 +342,7 @@ cdef class CompiledRules:
             key = job_key(group, lane, fire_at_ms, serial, raw_id)
             index_key = place_key(prefix, fire_at_ms, serial, raw_id)
             job_rows[key] = row
-            index_rows[index_key] = INDEX_ROWS[lane * PRIORITIES + priority]
+            index_rows[index_key] = self.index_rows[lane * PRIORITIES + priority]
             state_rows[state_key(group, raw_id)] = self.state_row(state, encoded)
             if fire_at_ms <= now_ms + self.near_ms and free_bytes > 0:
                 by_id[job_id] = by_serial[field(state, "serial")] = self.cached_kind(state, row)
@@ -491,7 +486,9 @@ cdef class CompiledRules:
 
     cdef bytes state_row(self, state, dict encoded):
         """Encode a state row. Also append it, without the format byte, to its tenant's list in `encoded`."""
-        cdef bytes body = self.encode_body(state), row = PyBytes_FromStringAndSize(NULL, 1 + len(body))
+        self.encode_body_into(state, self.buffer)
+        cdef bytes body = PyBytes_FromStringAndSize(PyByteArray_AS_STRING(self.buffer), len(self.buffer))
+        cdef bytes row = PyBytes_FromStringAndSize(NULL, 1 + len(body))
         cdef list bodies = encoded.get(field(state, "tenant"))
         if bodies is None:
             bodies = encoded[field(state, "tenant")] = []

@@ -4,7 +4,7 @@ A load's name is its kind and size, and then any variants: `single16+token+label
 
 - `singleN`: N creates arrive at once, each on its own connection.
 - `batchN`: one request creates N jobs.
-- `drainN`: one request completes N jobs and claims the next N.
+- `drainN`: one request completes N jobs and claims the next N. Its count includes reading the lease tokens from the response.
 
 The variants are `token`, `labels` (as `@app.function` sends), `own-keys` (instead of placed ones), `job-keys`, `traces` and `10kB`.
 """
@@ -38,6 +38,17 @@ _ROUNDS_MAX: Final = 96
 _ADMIN_TOKEN: Final = "wst_" + "a" * 43
 
 
+class _ClaimedJob(msgspec.Struct, gc=False):
+    lease_token: msgspec.Raw
+
+
+class _Claimed(msgspec.Struct):
+    jobs: list[_ClaimedJob] = []
+
+
+_decode_claimed: Final = msgspec.json.Decoder(_Claimed).decode
+
+
 class _Socket(asyncio.Transport):
     """Stands in for a client's socket, and passes on what the node writes to it."""
 
@@ -68,7 +79,7 @@ class _Client:
         self.authorization = b""
         self._rng = random.Random(1)
         self._place = b"0" * 16
-        self._lease_tokens: list[bytes] = []
+        self._lease_tokens: list[msgspec.Raw] = []
         self._connections = [HttpConnection(server, asyncio.get_running_loop()) for _ in range(connection_count)]
         for connection in self._connections:
             connection.connection_made(_Socket(self))
@@ -84,8 +95,8 @@ class _Client:
     def build(self, kind: str, size: int, variants: list[str], *, is_due: bool) -> list[bytes]:
         """Return the requests of one round."""
         if kind == "drain":
-            ends = b",".join(b'{"token":"%b","outcome":"succeeded"}' % token for token in self._lease_tokens)
-            completions = b',"completions":[%b]' % ends if ends else b""
+            tokens = b',"outcome":"succeeded"},{"token":'.join(self._lease_tokens)
+            completions = b',"completions":[{"token":%b,"outcome":"succeeded"}]' % tokens if tokens else b""
             return [self.post(b"/v1/claims", b'{"max":%d,"worker":"w","queues":["drained"]%b}' % (size, completions))]
         jobs = [(self._job(variants, is_due=is_due), self._key(variants)) for _ in range(size)]
         if kind == "batch":
@@ -126,8 +137,9 @@ class _Client:
         for response in self.responses:
             if not response.startswith(b"HTTP/1.1 2") or b'"problem"' in response:
                 raise BenchmarkFailed(response.decode())
-        self._place = (re.findall(rb"Wheelsched-Place: (\w+)", self.responses[-1]) or [self._place])[0]
-        self._lease_tokens = re.findall(rb'"lease_token":"(\w+)', self.responses[-1])
+        head, _, body = self.responses[-1].partition(b"\r\n\r\n")
+        self._place = (re.findall(rb"Wheelsched-Place: (\w+)", head) or [self._place])[0]
+        self._lease_tokens = [job.lease_token for job in _decode_claimed(body).jobs]
 
 
 async def run_phases(folder: str, loads: list[str]) -> None:

@@ -65,6 +65,8 @@ def count_phases(module: str, arguments: str, *, stops_time: bool = False, packa
             "--tool=callgrind",
             "--instr-atstart=no",
             "--dump-before=getppid",
+            "--toggle-collect=__vsnprintf_internal",  # RocksDB formats its statistics on a timer, which may fire in any phase
+            "--collect-atstart=yes",
             f"--callgrind-out-file={folder}/count",
         ]
         loop = _STOPPED_LOOP if stops_time else "import uvloop as loop"

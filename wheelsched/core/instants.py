@@ -138,8 +138,7 @@ def to_ms(seconds: float) -> int:
     """Convert a non-negative duration to milliseconds, rounding up.
 
     A tiny excess over a whole millisecond is taken for floating-point error and ignored, so 0.1 + 0.2 gives 300 and not 301. The tolerance
-    is a millionth of a millisecond or two units in the float's last place, whichever is larger. `native/batches.pyx` must compute the same
-    result.
+    is a millionth of a millisecond or two units in the float's last place, whichever is larger.
     """
     exact = seconds * 1000
     return math.ceil(exact - max(1e-6, exact * 2.0**-51))

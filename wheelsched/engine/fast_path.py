@@ -19,15 +19,16 @@ from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, CreateWithKey, Reply
 from wheelsched.model.effects import JobsChanged
 from wheelsched.model.job_keys import run_of_key
-from wheelsched.model.rows import JobState, decode_spec, encode_body
+from wheelsched.model.rows import JobState, decode_spec, encode_body_into, encode_index
 
 _ROWS: Final = compiled("rows")
 # None if the extension is not available. Every command then goes to its Python handler.
 COMPILED_RULES = _ROWS and _ROWS.CompiledRules(
     kinds=(JobState, CachedJob, Create, CreateWithKey, Complete, Reply, JobsChanged),
-    calls=(encode_body, decode_spec, keys.queue_prefix, spread_hash, run_of_key),
+    calls=(encode_body_into, decode_spec, keys.queue_prefix, spread_hash, run_of_key),
     families=(keys.JOBS, keys.STATE, keys.INDEX, keys.DONE),
     bounds=(KEEP_KEYED_MS, NEAR_MS, OVERHEAD_BYTES),
+    index_rows=tuple(encode_index(lane, priority, 1) for lane in range(2) for priority in range(3)),
 )
 
 

@@ -922,11 +922,16 @@ class EntryPayload(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 _encode = msgspec.msgpack.Encoder().encode
+_encode_into = msgspec.msgpack.Encoder().encode_into
 _decode = msgspec.msgpack.Decoder(EntryPayload).decode
 
 
-def encode_entry(entry: EntryPayload) -> bytes:
-    return _encode(entry)
+def encode_entry(entry: EntryPayload, buffer: bytearray | None = None) -> bytes:
+    """Encode a log entry's payload. A `buffer` that the caller keeps for this purpose saves growing a new one in many steps."""
+    if buffer is None:
+        return _encode(entry)
+    _encode_into(entry, buffer)
+    return bytes(buffer)
 
 
 def entry_format(payload: bytes) -> int:

@@ -307,6 +307,7 @@ def encode_row(row: AnyRow) -> bytes:
 
 
 encode_body = _encode  # encodes a row without its format byte, for callers that add it themselves
+encode_body_into = msgspec.msgpack.Encoder().encode_into  # the same, into a bytearray
 
 
 def row_body(row: bytes) -> memoryview:

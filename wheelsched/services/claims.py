@@ -21,7 +21,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple, cast
+from operator import itemgetter
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -47,7 +48,11 @@ from wheelsched.services.attempts import AttemptService, End, Results, complete_
 from wheelsched.services.backlog_loading import CHECK_INTERVAL_MS, CHECKS_MAX, BacklogLoading, still_loading
 from wheelsched.services.queues import QueueService
 
+_ALL_PARSED: Final = frozenset({tuple})
+_job_id_of: Final[Any] = itemgetter(0)
+_outcome_of: Final[Any] = itemgetter(3)
 _SUCCEEDED: Final = int(Outcome.SUCCEEDED)
+_ALL_SUCCEEDED: Final = frozenset({_SUCCEEDED})
 # The least time that a claim with completions waits under a cluster-wide concurrency limit. The slot that it freed may first have to move
 # to the node that has the next job, which takes a few round trips.
 _SLOT_TRANSFER_MS: Final = 100
@@ -267,14 +272,9 @@ class ClaimService:
             ready += self._ready_count(queue)
         if ready < jobs_max:
             return False
-        lease_of = self._leases.get
-        for end in ends:
-            if type(end) is not tuple:
-                return False
-            job_id, _, _, outcome, _, _, _ = end
-            if outcome != _SUCCEEDED or (lease := lease_of(job_id)) is None or lease.state.run is not None:
-                return False
-        return True
+        if not _ALL_PARSED.issuperset(map(type, ends)) or not _ALL_SUCCEEDED.issuperset(map(_outcome_of, ends)):
+            return False
+        return self._leases.are_of_plain_jobs(map(_job_id_of, ends))
 
     async def _take_while_completing(
         self, take: Take, completing: Coroutine[None, None, AppliedCompletions]

@@ -116,9 +116,10 @@ class QueueService:
         """Register the queues of the jobs and flows that these commands create."""
         recorded = self._recorded
         for command in commands:
-            if type(command) is Create and command.queue not in recorded[command.tenant]:
-                self.note(command.tenant, command.queue)
-            elif type(command) is not Create and isinstance(command, CreateFlow):
+            if type(command) is Create:
+                if command.queue not in recorded[command.tenant]:
+                    self.note(command.tenant, command.queue)
+            elif isinstance(command, CreateFlow):
                 for name in (command.queue, *task_queues(command.spec)):
                     self.note(command.tenant, name)
 

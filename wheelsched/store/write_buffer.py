@@ -19,7 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from wheelsched.model.keys import RAFT_META, STATE_FAMILIES, group_prefix
+from wheelsched.model.keys import COUNTS, INDEX, RAFT_META, STATE_FAMILIES, group_prefix
 from wheelsched.store import Rows, StoreCursor
 
 # A flush holds the GIL for about 2 µs per row and 2 µs per KiB. These limits bound that to 2 ms for one group and 30 ms for all. With a
@@ -30,6 +30,8 @@ ROWS_MAX: Final = 15_000
 ROW_BYTES: Final = 1_024
 # Under light load, this limit keeps each flush short, and also the replay after a crash.
 ENTRIES_MAX: Final = 32
+# The rows of these families have a fixed, small size, so they need not be measured.
+_SMALL_ROW_FAMILIES: Final = frozenset({COUNTS, INDEX, RAFT_META})
 
 Changes = Mapping[str, Mapping[bytes, bytes | None]]
 
@@ -67,10 +69,11 @@ class WriteBufferedStore(ABC):
     def multiget(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
         if len(keys) == 1:
             return [self.get(family, keys[0])]
-        waiting = [self._waiting_rows(family, prefix) for prefix in {key[:2] for key in keys}]
+        is_one_group = bool(keys) and min(keys)[:2] == max(keys)[:2]
+        waiting = [self._waiting_rows(family, prefix) for prefix in ((keys[0][:2],) if is_one_group else {key[:2] for key in keys})]
         found = self._multiget(family, keys)
         for rows in waiting:
-            if not rows.keys().isdisjoint(keys):
+            if rows and not rows.keys().isdisjoint(keys):
                 found = [*map(rows.get, keys, found)]
         return found
 
@@ -113,13 +116,16 @@ class WriteBufferedStore(ABC):
     def write_behind(self, group: int, puts: Changes, fresh: Iterable[tuple[str, Iterable[bytes]]] = ()) -> None:
         prefix = group_prefix(group)
         waiting = self._waiting.get(prefix) or self._waiting.setdefault(prefix, _GroupBuffer())
-        grown = 0
+        buffered, grown = waiting.rows, 0
         for family, rows in puts.items():
             if rows:
-                own = waiting.rows.setdefault(family, {})
-                grown -= len(own)
+                if (own := buffered.get(family)) is None:
+                    own = buffered[family] = {}
+                before = len(own)
                 own.update(rows)
-                grown += len(own) + sum(map(len, filter(None, rows.values()))) // ROW_BYTES
+                grown += len(own) - before
+                if family not in _SMALL_ROW_FAMILIES:
+                    grown += sum(map(len, filter(None, rows.values()))) // ROW_BYTES
         waiting.fresh += fresh
         waiting.entry_count += 1
         waiting.size += grown

@@ -43,6 +43,7 @@ Draft = ValidatedJobCreate | WheelschedError
 # The number of items to process before yielding to the event loop. They take about a millisecond.
 ITEMS_AT_ONCE: Final = 100
 _LARGE_ITEM_BYTES: Final = 64 * 1024
+_UNPARSED: Final = frozenset({bytes})
 _BATCH_OPAQUE: Final = frozenset({"jobs"})
 # Caches recent specs by the JSON of the fields that they came from, so that each is decoded and encoded only once.
 _specs: dict[bytes, ParsedJobSpec] = {b"": PLAIN}
@@ -87,7 +88,7 @@ async def parse_jobs(node: Node, request: Request, group: JobGroup) -> list[Draf
         drafts = [b""] * len(drafts)
     if request.caller.queues is not None:
         _check_queue_names(request, drafts)
-    if bytes in map(type, drafts):
+    if not _UNPARSED.isdisjoint(map(type, drafts)):
         await _parse_unusual(node, request, group, drafts, order)
     if any(group.traceparents):
         _add_traces(drafts, group.traceparents)

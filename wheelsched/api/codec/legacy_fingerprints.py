@@ -40,7 +40,7 @@ def _number(text: str) -> tuple[str, str]:
 
 def has_reused_key(replies: Sequence[Reply]) -> bool:
     """Return whether any create was rejected because its idempotency key was already used with a different request body."""
-    return IdempotencyKeyReused.code in map(_refusal_of, replies)
+    return IdempotencyKeyReused.code in filter(None, map(_refusal_of, replies))
 
 
 async def replay_creates(

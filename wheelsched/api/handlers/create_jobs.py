@@ -167,7 +167,7 @@ async def create_batch(node: Node, request: Request) -> Response:
     replies, place = await _store(node, request, group.bodies, drafts, admits_each=admits_each, is_batch=True)
     jobs = fast_path.created_jobs(drafts, replies)
     if all(jobs):
-        return Response(200, b'{"results":[{"status":201,"job":%b}]}' % b'},{"status":201,"job":'.join(cast(Any, jobs)), headers=place)
+        return Response(200, _all_created(cast(list[bytes], jobs)), headers=place)
     results, existing = [], await _read_existing(node, request, drafts, replies)
     for index, (draft, reply, job) in enumerate(zip(drafts, replies, jobs, strict=True)):
         if job is not None:
@@ -178,6 +178,13 @@ async def create_batch(node: Node, request: Request) -> Response:
         if len(results) % ITEMS_AT_ONCE == 0 or (reply is not None and index not in existing and (reply.states or reply.others)):
             await asyncio.sleep(0)
     return Response(200, results_json(results), headers=place)
+
+
+def _all_created(jobs: list[bytes]) -> bytes:
+    """Return the response to a batch whose jobs were all created, copying them only once."""
+    jobs[0] = b'{"results":[{"status":201,"job":' + jobs[0]
+    jobs[-1] += b"}]}"
+    return b'},{"status":201,"job":'.join(jobs)
 
 
 async def _store(
@@ -203,7 +210,7 @@ async def _store(
     replies: list[Reply] = []
     if creates:
         if not admits_each:
-            await admit(node, request, _keyed_ids(creates), task_count)
+            await admit(node, request, map(_keyed_id, creates), len(creates) + task_count)
         creates = node.quotas.with_minute_max(tenant, creates)
         replies = await (_propose_in_chunks(node, creates) if is_batch and not are_plain else node.propose_many(creates))
         if legacy_fingerprints.has_reused_key(replies):
@@ -247,14 +254,14 @@ async def _admitted(node: Node, request: Request, draft: Draft) -> Draft:
     """Check one job against the tenant's quotas. Return it unchanged, or a `QuotaExceeded` error in its place."""
     if isinstance(draft, ValidatedJobCreate):
         try:
-            await admit(node, request, _keyed_ids([draft.command]), _task_count([draft.command]))
+            await admit(node, request, [_keyed_id(draft.command)], 1 + _task_count([draft.command]))
         except QuotaExceeded as error:
             return without_frames(error)
     return draft
 
 
-def _keyed_ids(creates: list[Create]) -> list[bytes | None]:
-    return [create.job_id if create.fingerprint else None for create in creates]
+def _keyed_id(create: Create) -> bytes | None:
+    return create.job_id if create.fingerprint else None
 
 
 def _task_count(creates: list[Create]) -> int:
@@ -262,18 +269,19 @@ def _task_count(creates: list[Create]) -> int:
     return sum([len(task_queues(create.spec)) for create in creates if type(create) is not Create])
 
 
-async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], task_count: int = 0) -> None:
+async def admit(node: Node, request: Request, keyed_ids: Iterable[bytes | None], job_count: int) -> None:
     """Raise `QuotaExceeded` if creating these jobs would exceed one of the tenant's quotas.
 
     A request is admitted anyway if all its idempotency keys are already in use, because it then creates nothing.
 
     Args:
         keyed_ids: For each job, the id derived from its idempotency key, or None if it has no key.
-        task_count: The number of tasks in the request's flows. Each counts as a job.
+        job_count: The number of jobs. Each task of a flow counts as one more.
     """
     try:
-        await node.quotas.admit(request.tenant, len(keyed_ids) + task_count)
+        await node.quotas.admit(request.tenant, job_count)
     except QuotaExceeded:
+        keyed_ids = [*keyed_ids]
         if None in keyed_ids:
             raise
         for job_id in keyed_ids:

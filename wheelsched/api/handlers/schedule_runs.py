@@ -46,7 +46,7 @@ async def start_run(node: Node, request: Request) -> Response:
         job_spec.check_queues(request, found.definition.queue, found.definition.spec)  # a flow's payload goes to its tasks
     if payload_ref := given(model.payload_ref, ""):
         await blob_ref_checks.check_ref(node, request.tenant, payload_ref)
-    await create_jobs.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None], _task_count(found))
+    await create_jobs.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None], 1 + _task_count(found))
     start = partial(
         node.schedules.start_run,
         request.tenant,

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Sequence
+from operator import attrgetter
 
 from wheelsched.cluster.replication.apply_queue import ApplyQueue
 from wheelsched.cluster.replication.leadership import LeadershipTracker
@@ -33,6 +34,7 @@ from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 
 # One pass handles the work that the previous pass made possible without an fsync. An uncontested election takes three.
 PASSES_MAX = 8
+_pending_of = attrgetter("pending")
 
 
 class RaftLogWriter:
@@ -104,7 +106,7 @@ class RaftLogWriter:
 
     def _handle(self, taken: Sequence[tuple[Replica, Ready]]) -> None:
         """Write the Raft cores' output in one batch. Pass on the parts that need no fsync now, and keep the rest until the fsync ends."""
-        puts: Puts = {RAFT_LOG: {}, RAFT_META: {}}
+        puts: Puts = {RAFT_META: {}, RAFT_LOG: {}}  # a small row after a large one would make RocksDB copy the batch
         ranges: Ranges = []
         written = []
         for replica, ready in taken:
@@ -238,7 +240,7 @@ class RaftLogWriter:
     def _on_synced(self, number: int) -> None:
         """Handle a finished fsync: report each waiting `Ready` with a write number up to `number` as durable, in order."""
         self.synced = max(self.synced, number)
-        for replica in self._replicas:
+        for replica in filter(_pending_of, self._replicas):
             pending = replica.pending
             # A Ready that needs no fsync of its own was waiting only for those ahead of it.
             while pending and (pending[0][0] <= number or not pending[0][1].must_sync):

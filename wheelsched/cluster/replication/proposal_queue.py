@@ -23,6 +23,7 @@ class ProposalQueues:
     def __init__(self) -> None:
         self.count = 0  # commands in inboxes
         self.bytes = 0
+        self._entry_buffer = bytearray()
         self.in_log_count = 0  # entries proposed here that are neither applied nor lost yet
         self.busy: dict[int, None] = {}  # groups with a non-empty inbox, in the order in which they are served
 
@@ -70,7 +71,7 @@ class ProposalQueues:
             version = max([version, *(command.format for command in commands if type(command) is RaiseFormat)])
         entry = EntryPayload(version, stamp_ms, commands, fires)
         raft = replica.raft
-        if raft.propose([encode_entry(entry)]) is not RaftRequestVerdict.ACCEPTED:
+        if raft.propose([encode_entry(entry, self._entry_buffer)]) is not RaftRequestVerdict.ACCEPTED:
             # A leadership transfer is in progress or too much is uncommitted. The commands stay queued until that passes.
             inbox.extendleft(reversed(proposals))
             return False

@@ -101,13 +101,31 @@ def decode_part(kind: type[T], body: bytes, opaque: frozenset[str] = OPAQUE) -> 
             raise refuse([explain(str(error), body, kind)]) from None
         else:
             model = _decode_with_halves(kind, decoder, body, error)
-    if opaque is not OPAQUE and encode(model) == body:
-        return model  # most batches are written just so, which is far quicker to see
+    if opaque is not OPAQUE and type(items := getattr(model, field := _items_field(kind, opaque))) is list:
+        if _colons_outside(body, field, items) != _colons(replace(model, **{field: []})):
+            check_duplicates(body, opaque)
+        return model
     # Every field has one colon, so colons that the decoded model does not explain suggest a duplicate, and the slow check runs. An escaped
     # colon in a string could hide the difference. The envelope around a batch's items has no strings to hide it in.
     if body.count(b":") != _colons(model) or (opaque is OPAQUE and _COLON_ESCAPED.search(body) is not None):
         check_duplicates(body, opaque)
     return model
+
+
+@cache
+def _items_field(kind: type[Struct], opaque: frozenset[str]) -> str:
+    return next(name for name in kind.__struct_fields__ if name in opaque)
+
+
+def _colons_outside(body: bytes, field: str, items: list[Raw]) -> int:
+    """Return the number of colons in a batch's body that are not in the items of `field`. This seldom has to read the items."""
+    if len(body) == len('{"":[]}') + len(field) + sum(map(len, items)) + len(items) - 1 and items:
+        return 1  # there is no room for another field
+    joined = b",".join(items)
+    start = body.find(joined[:32])
+    if start >= 0 and body.startswith(joined, start):
+        return body.count(b":", 0, start) + body.count(b":", start + len(joined))
+    return body.count(b":") - joined.count(b":")
 
 
 def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
@@ -119,7 +137,7 @@ def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
     Time and memory do not depend on how many JSON values the body holds, because it is only split into fields and items. The remaining
     fields are then decoded as a small body of their own.
     """
-    field = next(name for name in kind.__struct_fields__ if name in opaque)
+    field = _items_field(kind, opaque)
     decoder = _decoder(_outline_of(kind, field))
     try:
         outline = decoder.decode(body)
@@ -131,12 +149,12 @@ def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
         outline = _decode_with_halves(kind, decoder, body, error, field)
     members = {name: value for name in outline.__struct_fields__ if (value := getattr(outline, name)) is not UNSET}
     items = [*filter(None, astuple(members[field]))] if field in members else []
-    values = [*items, *(value for name, value in members.items() if name != field)]
+    others = [value for name, value in members.items() if name != field]
     # Every field has one colon, so an extra colon means that a field was given twice.
-    if encode(members | {field: items}) != body and body.count(b":") != len(members) + _colons(values):
+    if _colons_outside(body, field, items) != len(members) + _colons(others):
         for name in members:
             quoted = f'"{name}"'.encode()
-            if body.count(quoted) > 1 + sum(bytes(value).count(quoted) for value in values):
+            if body.count(quoted) > 1 + sum(bytes(value).count(quoted) for value in (*items, *others)):
                 raise refuse([_fault([name], f"{name} is given more than once; send it once")])
         raise InvalidRequest("a field is given more than once; send each once")
     if field not in members:
@@ -189,7 +207,6 @@ def _decode_with_halves(
         raise _malformed(other, body) from None
 
 
-_ALL_RAW: Final = frozenset({Raw})
 _COLON_ESCAPED: Final = re.compile(rb"\\u003[aA]")
 
 
@@ -207,7 +224,7 @@ def _colons(value: Any) -> int:
     if kind is dict:
         return sum(1 + key.count(":") + (item.count(":") if type(item) is str else _colons(item)) for key, item in value.items())
     if kind is list:
-        return b"".join(value).count(b":") if _ALL_RAW.issuperset(map(type, value)) else sum(map(_colons, value))
+        return sum(map(_colons, value))
     if not isinstance(value, Struct):
         return 0
     count = 1 if kind.__struct_config__.tag_field else 0

@@ -8,8 +8,9 @@ lease for a moment keeps the deadlines (`lease_deadline_stash.py`).
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 import msgspec
 
@@ -41,6 +42,7 @@ CALL_GRACE_VIRTUAL_MS = 366 * 86_400_000
 OUTDATED_MAX = 4_096
 # The lower threshold that applies when the next deadline is looked up, which would otherwise pop them one by one.
 OUTDATED_POPPED_MAX = 64
+_run_of = attrgetter("state.run")
 
 
 class Lease(msgspec.Struct, gc=False):
@@ -106,6 +108,11 @@ class LeaseTracker:
     def get(self, job_id: bytes) -> Lease | None:
         return self._leases.get(job_id)
 
+    def are_of_plain_jobs(self, job_ids: Iterable[bytes]) -> bool:
+        """Return whether all these jobs are leased, and none has a job key or belongs to a schedule, flow or parent."""
+        leases = [*map(self._leases.get, job_ids)]
+        return all(leases) and not any(map(_run_of, leases))
+
     def states(self) -> Iterator[JobState]:
         """Return the state of each running job as it was when claimed. Later changes are only in its stored row."""
         return (lease.state for lease in self._leases.values())
@@ -155,18 +162,22 @@ class LeaseTracker:
 
     def grant_many(self, states: Sequence[JobState]) -> None:
         """Start tracking the leases of a batch of newly claimed jobs. The batch must not contain runs of schedules."""
-        now_ms, leases, heap = self._clock.mono_ms(), self._leases, self._heap
+        now_ms, leases, heap, push = self._clock.mono_ms(), self._leases, self._heap, heapq.heappush
         first = heap[0] if heap else None
+        lease_ms = timeout_ms = deadline_ms = timeout_at_ms = check_at_ms = -1
+        is_callback = False
         for state in states:
-            job_id, fencing, lease_ms = state.job_id, state.fencing, state.lease_ms
-            deadline_ms, timeout_at_ms = now_ms + lease_ms, now_ms + state.timeout_ms
-            if state.callback:
-                deadline_ms, timeout_at_ms = deadline_ms + self._call_lease_ms, timeout_at_ms + self._call_timeout_ms
-            check_at_ms = deadline_ms if deadline_ms < timeout_at_ms else timeout_at_ms
+            # The jobs of a claim mostly have the same deadlines.
+            if state.lease_ms != lease_ms or state.timeout_ms != timeout_ms or state.callback is not is_callback:
+                lease_ms, timeout_ms, is_callback = state.lease_ms, state.timeout_ms, state.callback
+                deadline_ms = now_ms + lease_ms + self._call_lease_ms * is_callback
+                timeout_at_ms = now_ms + timeout_ms + self._call_timeout_ms * is_callback
+                check_at_ms = min(deadline_ms, timeout_at_ms)
+            job_id, fencing = state.job_id, state.fencing
             leases[job_id] = Lease(
                 job_id, state.attempt, fencing, lease_ms, lease_ms, deadline_ms, timeout_at_ms, False, state, b"", False, check_at_ms
             )
-            heapq.heappush(heap, (check_at_ms, job_id, fencing))
+            push(heap, (check_at_ms, job_id, fencing))
         if heap[0] is not first and heap[0][0] < now_ms + IDLE_MS:  # the loop never sleeps longer than that
             self.wakeup.wake()
 
