@@ -71,14 +71,16 @@ async def test_jobs_open_on_recent_activity_with_a_counted_tab_for_each_status(n
     await node.client.jobs.create("other", payload=4)
     await node.advance(s=1)
     await work(node, "mail", most=1)
-    user = await visit(page, node, "jobs", "All 5 Scheduled 2 Queued 2 Running 0 Retrying 0 Succeeded 1 Dead 0")
+    user = await visit(page, node, "jobs", "All 5 Waiting 4 Scheduled 2 Queued 2 Running 0 Retrying 0 Succeeded 1 Dead 0")
     await expect_previews(page, 0, 4, 3, 2, 1)
     await user.write("Queue", "mail", enter=True)
-    await user.sees("All 4 Scheduled 2 Queued 1")
+    await user.sees("All 4 Waiting 3 Scheduled 2 Queued 1")
     await expect_previews(page, 3, 0, 2, 1)
     await user.follow("Scheduled 2")
     await expect_previews(page, 2, 1)
     await expect(page.get_by_role("link", name="Scheduled 2")).to_have_attribute("aria-current", "true")
+    await user.follow("Waiting 3")
+    await expect(page.get_by_role("navigation", name="Statuses").locator("[aria-current]")).to_have_text("Waiting 3")
 
 
 async def test_pages_continue_from_the_jobs_that_are_due_to_the_upcoming_ones(node: TestNode, page: Page) -> None:

@@ -131,7 +131,7 @@ def test_the_guide_brings_back_exactly_the_work_that_three_mistakes_lost(site):
     acme.jobs.create_many([{"queue": "ledger", "payload": n, "job_key": "account"} for n in range(10)])
     work, others = waiting_work(acme), list(globex.jobs.iterate())
 
-    assert acme.jobs.change_many("cancel", queue="mail").changed == 42
+    assert acme.jobs.change_many("cancel", queue="mail", upcoming_runs=True).changed == 42
     reader.find_mistake("jobs_cancel_many")
     shown = reader.paste("--finished-from", exit_code=1)
     assert "would copy 41 jobs, 1 not copied" in shown and "41 jobs copied, 1 not copied" in shown and "(schedule digest, due" in shown
