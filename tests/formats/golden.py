@@ -315,6 +315,9 @@ class Writer:
         self.enter(DATA, c.Cancel(outer, "a"), c.DiscardJob(outer, "a", finished=True))
         self.enter(DATA, c.CancelChildren(b"", 100))
         self.enter(DATA, c.Complete(*lease, Outcome.CANCELLED, 0), c.CancelChildren(b"", 100))
+        outer = self._create_in_fan_out(close_within_ms=MINUTE_MS)
+        self._create_in_fan_out(inner := self._create_in_fan_out(outer, MINUTE_MS))
+        self.enter(DATA, c.Cancel(outer, "a"), c.DiscardJob(inner, "a", finished=True))  # before its own child has been cancelled
 
     def _delete_a_limited_schedule(self) -> None:
         """Delete a schedule while one of its flows runs and one waits for its `max_concurrency`, and then delete both."""

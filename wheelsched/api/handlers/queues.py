@@ -126,7 +126,7 @@ def _check_moving_callbacks(node: Node, request: Request, queue: str, settings: 
 
 async def put(node: Node, request: Request) -> Response:
     queue, model = queue_in_path(request), strict_json.decode(QueuePut, request.body)
-    settings = checked_settings(model)
+    settings = checked_settings(model, model)
     moves_callbacks = _check_moving_callbacks(node, request, queue, settings)
     view = await node.queues.put(request.tenant, queue, settings, author=_author(request, model))
     return await _changed(node, model, view, moves_callbacks)
@@ -138,7 +138,7 @@ async def patch(node: Node, request: Request) -> Response:
 
     def change(current: QueueSettings) -> QueueSettings:
         nonlocal moves_callbacks
-        settings = checked_settings(merge_settings(QueuePut, QUEUE_SETTINGS.to_info(current, node.upgrade.format), request.body))
+        settings = checked_settings(merge_settings(QueuePut, QUEUE_SETTINGS.to_info(current, node.upgrade.format), request.body), model)
         moves_callbacks = _check_moving_callbacks(node, request, queue, settings)
         return settings
 
@@ -157,15 +157,19 @@ async def _changed(node: Node, model: QueuePut, view: QueueView, moves_callbacks
     return ok(_render(node, view))
 
 
-def checked_settings(model: QueuePut) -> QueueSettings:
+def checked_settings(model: QueuePut, request: QueuePut) -> QueueSettings:
     """Return the settings to store, with the strict rate limiter turned on if the rate needs it.
 
     A queue has the strict limiter if its `rate_burst` is set, where 0 stands for the default size. A rate below one job per second needs
     that limiter even if the request gives no burst: with the ordinary one, a restart could let a job start too early.
+
+    `model` has all settings, and `request` those that the caller named. A value that an earlier release accepted does not block a change to
+    another setting.
     """
     faults: list[Fault] = []
-    check_retry(given(model.retry, Retry()), faults)
-    check_rewrites(model.callback_rewrites or [], faults)
+    if request.retry:
+        check_retry(given(model.retry, Retry()), faults)
+    check_rewrites(request.callback_rewrites or [], faults)
     if faults:
         raise refuse(faults)
     settings = QUEUE_SETTINGS.to_row(model)
