@@ -143,9 +143,9 @@ async def test_pause_a_queue_and_raise_a_cap(user: User, node: TestNode) -> None
     await user.write("Running at once", "20")
     await user.write("Attempts", "3")
     await user.write("Callback rewrites", '[{"from": "http://a.example", "to": "http://b.example"}]')
-    async with user.page.expect_request(lambda request: request.method == "PUT") as saving:
+    async with user.page.expect_request(lambda request: request.method == "PATCH") as saving:
         await user.press("Save settings")
-    assert "rate_burst" not in (await saving.value).post_data_json  # a node of the previous release would reject even null
+    assert (await saving.value).post_data_json.keys() == {"max_concurrency", "retry", "callback_rewrites"}
     await user.sees("4 of 20")
     assert (await node.client.queues.get("thumbnails")).paused
     assert (await node.client.queues.get("mail")).settings.retry == {"max_attempts": 3}

@@ -64,10 +64,10 @@ def test_schedules_set_changes_only_what_it_is_given(call: Call, fake: ScriptedN
 
 def test_queues_set_takes_retry_on(call: Call, fake: ScriptedNode) -> None:
     queue = {"name": "q", "settings": {"retry_on": [401]}}
-    fake.answers |= dict.fromkeys([("GET", "/v1/queues/q"), ("PUT", "/v1/queues/q")], (200, queue))
-    for options, statuses in (("--retry-on 404 --retry-on 409", [404, 409]), ("--retry-on none", []), ("--rate 5", [401])):
+    fake.answers["PATCH", "/v1/queues/q"] = (200, queue)
+    for options, statuses in (("--retry-on 404 --retry-on 409", [404, 409]), ("--retry-on none", []), ("--rate 5", None)):
         assert call("queues", "set", "q", *options.split(), "--url", fake.url)[0] == 0
-        assert fake.asked[-1][2]["retry_on"] == statuses
+        assert fake.asked[-1][2].get("retry_on") == statuses
 
 
 UNSENDABLE = TARGET | {"url": "http://a.example/", "method": "DELETE"}

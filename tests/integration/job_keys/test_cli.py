@@ -27,7 +27,7 @@ def test_cancel_by_key_sends_a_filter_of_only_the_queue_and_the_key(call: Call, 
 def test_the_options_for_debouncing_pacing_pausing_and_retrying_reach_the_node(call: Call, fake: ScriptedNode) -> None:
     queue = {"name": "q", "settings": {}, "pause": {"at": "2026-01-01T00:00:00Z", "until": "2026-01-01T00:10:00Z"}}
     fake.answers["POST", "/v1/jobs"] = (201, JOB)
-    fake.answers |= dict.fromkeys([("GET", "/v1/queues/q"), ("PUT", "/v1/queues/q"), ("POST", "/v1/queues/q:pause")], (200, queue))
+    fake.answers |= dict.fromkeys([("PATCH", "/v1/queues/q"), ("POST", "/v1/queues/q:pause")], (200, queue))
     for command, fields in (
         ("jobs create q --job-key k --on-conflict replace --max-delay 5m", {"max_delay_s": 300}),
         ("jobs create q --retry-for 1d", {"retry": {"for_s": 86_400}}),

@@ -222,7 +222,7 @@ async def test_a_worker_that_may_not_store_settings_runs_without_the_default_but
         asked.set()
         raise Forbidden("the token lacks the scope operate")
 
-    monkeypatch.setattr("wheelsched.client.queues.Queues.put", forbidden)
+    monkeypatch.setattr("wheelsched.client.queues.Queues.set", forbidden)
     async with served() as (_, client, app):
         mail = app.task("mail", retry=RetryPolicy(max_attempts=1))(lambda job: "sent")
         async with working(app):
