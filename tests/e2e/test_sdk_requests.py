@@ -1,7 +1,7 @@
 """What the SDKs add to requests and errors, against a real node: a large callback's content type, names, and the spelling of fields."""
 
+import base64
 import json
-import logging
 import subprocess
 import sys
 import threading
@@ -12,7 +12,9 @@ from sqlalchemy import create_engine
 
 from tests.harness.releases import release_tree
 from tests.harness.typescript import install_packed, need_node, run
-from wheelsched.client import Client, NewJob, callback_warnings
+from wheelsched.client import Client, NewJob
+from wheelsched.core.blob_refs import blob_id
+from wheelsched.core.errors import Unavailable
 from wheelsched.outbox import Outbox, Relay
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
@@ -34,8 +36,13 @@ def project(tmp_path_factory):
 
 
 @pytest.fixture
-def url(make_node):
-    return make_node(settings={"executor.allow_networks": '["127.0.0.0/8"]'}).start()
+def format_max():
+    return 0
+
+
+@pytest.fixture
+def url(make_node, format_max):
+    return make_node(settings={"executor.allow_networks": '["127.0.0.0/8"]', "cluster.format_max": str(format_max)}).start()
 
 
 @pytest.fixture
@@ -68,26 +75,13 @@ def target():
         server.shutdown()
 
 
-@pytest.fixture
-def take_warnings(caplog):
-    """Return a function that counts Python's warnings of a content type since its last call, and lets them be logged again."""
-
-    def take():
-        count = sum(OCTETS in record.getMessage() for record in caplog.records if record.levelno == logging.WARNING)
-        caplog.clear()
-        callback_warnings._warn_once.cache_clear()
-        return count
-
-    take()
-    return take
-
-
 def received_types(client, job_ids):
     jobs = [client.jobs.wait(job_id, timeout_s=120) for job_id in job_ids]
     return [job.result["body"] for parent in jobs for job in [client.jobs.get(each.job_id) for each in parent.tasks.values()] or [parent]]
 
 
-def test_a_large_callback_is_sent_as_json_by_both_sdks(url, target, in_node, take_warnings):
+@pytest.mark.parametrize("format_max", [0, 7])
+def test_a_large_callback_is_sent_as_json_by_both_sdks(url, target, in_node):
     typed = {**target, "headers": {"content-type": "text/json"}}
     from_node, warnings = in_node(f"""
         const target = {json.dumps(target)}, {{ jobs, schedules }} = client;
@@ -115,19 +109,18 @@ def test_a_large_callback_is_sent_as_json_by_both_sdks(url, target, in_node, tak
         ]
         for job_ids in (from_node, [job.job_id for job in from_python]):
             assert received_types(client, job_ids) == [*[JSON] * 5, "text/json", OCTETS]
-    assert (warnings, take_warnings()) == ([], 0)
+    assert warnings == []
 
 
 @pytest.mark.parametrize("headers", [{f"X-{number}": "x" for number in range(32)}, {"X-A": "x" * 4_090, "X-B": "x" * 4_090}])
-def test_a_large_callback_without_room_for_another_header_is_created_with_a_warning(url, target, in_node, take_warnings, headers):
+def test_a_large_callback_without_room_for_another_header_is_sent_as_json(url, target, in_node, headers):
     target["headers"] = headers
-    from_node, (warning,) = in_node(f'return (await client.jobs.create("q", large, {{ target: {json.dumps(target)} }})).jobId')
+    from_node, _ = in_node(f'return (await client.jobs.create("q", large, {{ target: {json.dumps(target)} }})).jobId')
     with Client(url) as client:
-        assert received_types(client, [from_node, client.jobs.create("q", LARGE, target=target).job_id]) == [OCTETS, OCTETS]
-    assert OCTETS in warning and take_warnings() == 1
+        assert received_types(client, [from_node, client.jobs.create("q", LARGE, target=target).job_id]) == [JSON, JSON]
 
 
-def test_a_large_keyed_callback_is_the_same_request_as_in_0_8_0_and_gets_a_warning(url, target, in_node, take_warnings):
+def test_a_large_keyed_callback_is_the_same_request_as_in_0_8_0_and_is_sent_as_json(url, target, in_node):
     def in_release():
         program = f"""if True:
             from wheelsched.client import Client
@@ -139,39 +132,68 @@ def test_a_large_keyed_callback_is_the_same_request_as_in_0_8_0_and_gets_a_warni
         return subprocess.check_output([sys.executable, "-c", program], cwd=release_tree("f177655f"), text=True).split()
 
     create = f'return (await client.jobs.create("q", large, {{ target: {json.dumps(target)}, idempotencyKey: "KEY" }})).jobId'
-    new_first, (warning,) = in_node(create.replace("KEY", "new-first"))
+    new_first, _ = in_node(create.replace("KEY", "new-first"))
     old_first, repeated = in_release()
-    assert OCTETS in warning and '"Content-Type": "application/json"' in warning
     assert (repeated, in_node(create.replace("KEY", "old-first"))[0]) == (new_first, old_first)
     with Client(url) as client:
-        assert (client.jobs.create("q", LARGE, target=target, idempotency_key="old-first").job_id, take_warnings()) == (old_first, 1)
+        assert client.jobs.create("q", LARGE, target=target, idempotency_key="old-first").job_id == old_first
         (job,) = client.jobs.create_many([{"queue": "q", "payload": LARGE, "target": target, "idempotency_key": "old-first"}])
-        assert (job.job_id, take_warnings()) == (old_first, 1)
-        assert (client.schedules.create("keyed", "q", LARGE, target=target, idempotency_key="schedule").version, take_warnings()) == (1, 1)
+        assert job.job_id == old_first
+        assert client.schedules.create("keyed", "q", LARGE, target=target, idempotency_key="schedule").version == 1
+        own_key = client.jobs.create("q", LARGE, target=target, idempotency_key="python").job_id
+        assert received_types(client, [new_first, own_key]) == [JSON, JSON]
 
 
-def test_the_outbox_sends_a_large_callback_as_any_keyed_create_does(url, target, take_warnings, tmp_path):
+def test_the_outbox_sends_a_large_callback_as_json(url, target, tmp_path):
     outbox = Outbox(engine := create_engine(f"sqlite:///{tmp_path}/outbox"))
     outbox.create_table()
     with engine.begin() as connection:
         outbox.add(connection, NewJob("q", LARGE, target=target))
     with Client(url) as client:
-        assert (Relay(outbox, client).flush(), take_warnings()) == (1, 1)
-        assert received_types(client, [job.job_id for job in client.jobs.list(queue="q")]) == [OCTETS]
+        assert Relay(outbox, client).flush() == 1
+        assert received_types(client, [job.job_id for job in client.jobs.list(queue="q")]) == [JSON]
     engine.dispose()
 
 
-def test_a_large_payload_for_a_stored_callback_gets_a_warning(url, target, in_node, take_warnings):
+def test_a_large_payload_for_a_stored_callback_is_sent_as_json(url, target, in_node):
     with Client(url) as client:
-        job = client.jobs.create("q", {}, target=target, delay_s=3600)
+        first, second = (client.jobs.create("q", {}, target=target, delay_s=3600).job_id for _ in range(2))
         client.schedules.put("small", "q", {}, target=target)
-        client.jobs.set(job.job_id, payload=LARGE)
-        assert take_warnings() == 1
-        client.schedules.run("small", payload=LARGE)
-        assert take_warnings() == 1
-    for call in (f'jobs.update("{job.job_id}",', 'schedules.run("small",'):
-        _, (warning,) = in_node(f"await client.{call} {{ payload: large }})")
-        assert OCTETS in warning
+        client.jobs.set(first, payload=LARGE, delay_s=0)
+        run, warnings = in_node(f"""
+            await client.jobs.update("{second}", {{ payload: large, delayS: 0 }});
+            return (await client.schedules.run("small", {{ payload: large }})).jobId;
+        """)
+        assert (received_types(client, [first, second, run]), warnings) == ([JSON] * 3, [])
+        assert received_types(client, [client.schedules.run("small", payload=LARGE).job_id]) == [JSON]
+
+
+def test_a_callback_sends_a_blob_with_the_media_type_of_its_upload(url, target, in_node):
+    data, media_type = json.dumps(LARGE).encode(), "application/ld+json; charset=utf-8"
+    from_node, _ = in_node(f'return client.blobs.put(JSON.stringify(large), {{ mediaType: "{media_type}" }})')
+    with Client(url) as client:
+        ref = client.put_blob(data, media_type=media_type)
+        unasked = client.request("POST", "/v1/blobs", data, headers={"Content-Type": "application/x-www-form-urlencoded"})
+        forged = blob_id(ref) + "." + base64.urlsafe_b64encode(b"a/b\r\nX-Added: 1").decode().rstrip("=")
+        refs = [from_node, ref, json.loads(unasked)["payload_ref"], forged]
+        jobs = [client.jobs.create("q", target=target, payload_ref=each).job_id for each in refs]
+        assert (received_types(client, jobs), client.get_blob(ref)) == ([media_type, media_type, OCTETS, OCTETS], data)
+
+
+@pytest.mark.parametrize("format_max", [7])
+def test_on_format_7_a_large_callback_gets_the_header_unless_it_has_a_key_or_no_room(url, target, in_node):
+    full = {**target, "headers": {f"X-{number}": "x" for number in range(32)}}
+    from_node, _ = in_node(f"""
+        const target = {json.dumps(target)}, all = [{{ target }}, {{ target, idempotencyKey: "node" }}, {{ target: {json.dumps(full)} }}];
+        return Promise.all(all.map(async (options) => (await client.jobs.create("q", large, options)).jobId));
+    """)
+    with Client(url) as client:
+        options = [{"target": target}, {"target": target, "idempotency_key": "python"}, {"target": full}]
+        for job_ids in (from_node, [client.jobs.create("q", LARGE, **each).job_id for each in options]):
+            assert received_types(client, job_ids) == [JSON, OCTETS, OCTETS]
+        ref = client.put_blob(b"1", media_type=JSON)
+        with Client(url, retries=0) as impatient, pytest.raises(Unavailable, match="format 8"):
+            impatient.jobs.create("q", payload_ref=ref + ".json")
 
 
 def test_typescript_names_runs_and_tasks_and_shows_a_schedules_warning(in_node):

@@ -114,7 +114,7 @@ _PATH_NAMES: Final[dict[str, dict[str, Any]]] = {
     "sink": {"schema": {"type": "string", "pattern": NAME_PATTERN}, "example": "oncall", "description": "A sink's name."},
     "node": {"schema": {"type": "string", "pattern": NAME_PATTERN}, "example": "n4", "description": "A node's id."},
     "group": {"schema": {"type": "string", "maxLength": 16}, "example": "7", "description": "A group's number, or meta."},
-    "payload_ref": {"schema": {"type": "string", "maxLength": 64}, "example": "blob_" + "0" * 32, "description": "A blob's reference."},
+    "payload_ref": {"schema": {"type": "string", "maxLength": 255}, "example": "blob_" + "0" * 32, "description": "A blob's reference."},
     "lease_token": {
         "schema": {"type": "string", "maxLength": 64},
         "example": _TOKEN,

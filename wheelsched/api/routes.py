@@ -855,8 +855,9 @@ ROUTES: Final = (
           summary="Upload a blob of up to 64 MiB, to use as payload_ref within 24 hours.",
           body=bytes, body_bytes_max=limits.BLOB_BYTES_MAX, responses={201: BlobInfo}, errors=(404, 413, 415),
           query=(_BY_CONTENT,), creates=True, is_long=True,
-          description="A blob is a payload that is too large to store with its job. The body may have any content type. The blob is kept "
-                      "for 48 hours, and for as long as a job or schedule references it. A cluster without `blobs.url` takes 4 MiB."),
+          description="A blob is a payload that is too large to store with its job. A callback sends it with the upload's `Content-Type`. "
+                      "The blob is kept for 48 hours, and for as long as a job or schedule references it. A cluster without "
+                      "`blobs.url` takes 4 MiB."),
     Route(method="GET", path="/v1/blobs/{payload_ref}", scope=_WORK, check_queue_scope=token_queue_scope.no_queue,
           handler=blobs.download, tag="blobs", operation_id="blobs_download",
           summary="Download a blob.", responses={200: bytes}, errors=(404,), is_long=True,

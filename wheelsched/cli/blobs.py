@@ -8,6 +8,7 @@ import click
 
 from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.output import printable_lines
+from wheelsched.core.blob_refs import OCTETS
 from wheelsched.core.limits import BLOB_BYTES_MAX
 
 
@@ -23,8 +24,9 @@ def blobs() -> None:
 
 @blobs.command()
 @click.argument("file", type=click.File("rb"))
+@click.option("--media-type", default=OCTETS, show_default=True, help="The Content-Type with which a callback sends the blob.")
 @remote_options
-def put(session: CommandContext, file: IO[bytes]) -> None:
+def put(session: CommandContext, file: IO[bytes], media_type: str) -> None:
     """Upload a file and print its reference.
 
     Use - for stdin. Attach the blob to a job with --payload-ref within 24 hours.
@@ -36,7 +38,7 @@ def put(session: CommandContext, file: IO[bytes]) -> None:
     data = file.read(BLOB_BYTES_MAX + 1)
     if len(data) > BLOB_BYTES_MAX:
         raise click.UsageError("FILE is larger than 64 MiB; store it elsewhere and put its URL in the payload")
-    made = session.remote.call_json(session.client.put_blob, data)
+    made = session.remote.call_json(session.client.put_blob, data, media_type=media_type)
     session.output.result(made, made["payload_ref"])
 
 

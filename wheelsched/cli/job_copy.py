@@ -160,7 +160,8 @@ def _copy_one(session: CommandContext, job_id: str, payload: bytes | None, disca
     except InvalidRequest:
         if "payload_ref" not in options:
             raise
-        job = create(**options | {"payload_ref": upload_again(session.remote, stored)})  # the original's blob is too old to attach
+        # The original's blob is too old to attach.
+        job = create(**options | {"payload_ref": upload_again(session.remote, stored, options["payload_ref"])})
     session.output.result(job, f"{job['job_id']} {job['status']} in queue {job['queue']}, as a copy of {job_id}")
     if asks:
         discard = click.confirm("discard the dead original?", err=True)

@@ -268,8 +268,8 @@ class BulkCopy:
         current = ""
 
         @lru_cache(maxsize=_BLOBS_REMEMBERED)
-        def new_ref(_old_ref: str) -> str:
-            return upload_again(self._session.remote, download_payload(self._source, current))
+        def new_ref(old_ref: str) -> str:
+            return upload_again(self._session.remote, download_payload(self._source, current), old_ref)
 
         for job in plan.to_copy():
             current, request = job.job_id, job.request

@@ -118,7 +118,7 @@ def _prepare(remote: NodeConnection, entry: _Entry) -> _Entry:
     try:
         for part in parts_with_blobs(exported.definition):
             ref = part["payload_ref"]
-            part["payload_ref"] = upload_again(remote, exported.blobs.get(ref) or _stored_blob(remote, ref))
+            part["payload_ref"] = upload_again(remote, exported.blobs.get(ref) or _stored_blob(remote, ref), ref)
         if exported.note and not entry.is_paused_there:
             template = {"queue": exported.definition["job_template"].get("queue"), "labels": {_PLACEHOLDER_LABEL: "true"}}
             with suppress(NameTaken):

@@ -43,6 +43,7 @@ from wheelsched.client.types import (
 )
 from wheelsched.client.workers import Workers
 from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
+from wheelsched.core.blob_refs import MEDIA_TYPE_LENGTH_MAX, OCTETS, is_media_type
 from wheelsched.core.envelopes import is_envelope
 from wheelsched.core.errors import OutcomeUnknown, PayloadTooLarge, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import BLOB_BYTES_MAX, CLAIM_JOBS_MAX, PAYLOAD_BYTES_DEFAULT, WORKER_SLOTS_HEADER
@@ -328,12 +329,18 @@ class AsyncClient:
         )
         return answer.body
 
-    async def put_blob(self, data: bytes) -> str:
+    async def put_blob(self, data: bytes, *, media_type: str = OCTETS) -> str:
         """Upload `data`, from 1 byte to 64 MiB in any format, and return its `payload_ref`.
 
         Attach the blob to a job or schedule within 24 hours. A cluster without `blobs.url` raises `PayloadTooLarge` above 4 MiB.
+
+        Args:
+            data: The blob's content.
+            media_type: The `Content-Type` with which a callback sends the blob.
         """
-        return await blobs.upload(self._calls, seal(self._calls.codec, data))
+        if not is_media_type(media_type):
+            raise ValueError(f"media_type {media_type[:200]!r} must be like image/png, with at most {MEDIA_TYPE_LENGTH_MAX} characters")
+        return await blobs.upload(self._calls, seal(self._calls.codec, data), media_type)
 
     async def get_blob(self, payload_ref: str) -> bytes:
         """Download the blob that `payload_ref` identifies. Raises `NotFound` if it does not exist."""

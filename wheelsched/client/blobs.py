@@ -3,36 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from wheelsched.client.callback_warnings import warn_of_octet_stream
 from wheelsched.client.calls import Calls, decoded
 from wheelsched.client.codec import Codec, sends_payload, unseal_or_keep
 from wheelsched.client.encoding import decode_json, encode_json, encode_object, path_segment
 from wheelsched.client.types import ClaimedJob, Job
+from wheelsched.core.blob_refs import JSON, media_type_of
 from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.core.limits import BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT, TARGET_HEADERS_BYTES_MAX, TARGET_HEADERS_MAX
 
 J = TypeVar("J", Job, ClaimedJob)
-
-_OCTETS: Final = "application/octet-stream"
 
 
 class _Uploaded(msgspec.Struct):
     payload_ref: str
 
 
-async def upload(calls: Calls, data: bytes, *, by_content: bool = False) -> str:
+async def upload(calls: Calls, data: bytes, media_type: str, *, by_content: bool = False) -> str:
     """A blob that a repetition makes in vain is swept."""
     if len(data) > BLOB_BYTES_MAX:
         raise PayloadTooLarge(f"the payload has {len(data)} bytes and the limit is {BLOB_BYTES_MAX}; store it elsewhere and send its URL")
     query = [("by_content", "true")] if by_content else []
     made = await calls.ask(
-        "POST", "/v1/blobs", _Uploaded, query=query, body=data, headers={"Content-Type": _OCTETS}, timeout_s=calls.long_s
+        "POST", "/v1/blobs", _Uploaded, query=query, body=data, headers={"Content-Type": media_type}, timeout_s=calls.long_s
     )
     return made.payload_ref
 
@@ -45,35 +43,33 @@ async def download(calls: Calls, payload_ref: str) -> bytes:
 async def by_reference(calls: Calls, body: bytes, *, has_key: bool = False) -> bytes:
     """Upload the large payloads of a job, a schedule or a change to one, and return its JSON with references in their place.
 
-    A callback whose payload becomes a blob gets the content type of JSON, unless the request `has_key`, an idempotency key of the
-    caller's. Such a request must stay the same in every version of the SDK, or its repeat would be rejected.
+    A cluster on format 7 does not keep a blob's media type, so there a callback gets a header with it. That is left out if the request
+    `has_key`, an idempotency key of the caller's, because such a request must stay the same or its repeat would be rejected.
     """
     if len(body) <= PAYLOAD_BYTES_DEFAULT:
         return body
-    return await _move_to_blobs(calls, body, has_key=has_key, inherits_blob=False)
+    return await _move_to_blobs(calls, body, has_key=has_key, inherits_untyped=False)
 
 
-async def _move_to_blobs(calls: Calls, body: bytes, *, has_key: bool, inherits_blob: bool) -> bytes:
-    """Do `by_reference` for one part of a request. `inherits_blob` says that this is a task of a flow whose payload has been moved."""
+async def _move_to_blobs(calls: Calls, body: bytes, *, has_key: bool, inherits_untyped: bool) -> bytes:
+    """Do `by_reference` for one part of a request. With `inherits_untyped`, it is a task of a flow whose new blob has no media type."""
     members = decoded(body, dict[str, Raw])
-    is_moved = inherits_blob and "payload" not in members and "payload_ref" not in members
+    is_untyped = inherits_untyped and "payload" not in members and "payload_ref" not in members
     if len(members.get("payload", b"")) > PAYLOAD_BYTES_DEFAULT and "payload_ref" not in members:
         # By content, so that a create that is made once more with its key is still the same one.
-        members["payload_ref"] = Raw(encode_json(await upload(calls, bytes(members.pop("payload")), by_content=True)))
-        is_moved = True
-    if is_moved and _lacks_content_type(target := decode_json(members.get("target", b"null"))):
-        headers = {**(target.get("headers") or {}), "Content-Type": "application/json"}
-        if has_key or not _are_within_limits(headers):
-            warn_of_octet_stream()
-        else:
+        ref = await upload(calls, bytes(members.pop("payload")), JSON, by_content=True)
+        members["payload_ref"], is_untyped = Raw(encode_json(ref)), media_type_of(ref) != JSON
+    if is_untyped and not has_key and _lacks_content_type(target := decode_json(members.get("target", b"null"))):
+        headers = {**(target.get("headers") or {}), "Content-Type": JSON}
+        if _are_within_limits(headers):
             members["target"] = Raw(encode_json({**target, "headers": headers}))
     if "job_template" in members:
         members["job_template"] = Raw(await by_reference(calls, bytes(members["job_template"]), has_key=has_key))
     if "tasks" in members:
         tasks = decoded(members["tasks"], dict[str, Raw])
         for name, task in tasks.items():
-            if len(task) > PAYLOAD_BYTES_DEFAULT or (is_moved and bytes(task).startswith(b"{")):
-                tasks[name] = Raw(await _move_to_blobs(calls, bytes(task), has_key=has_key, inherits_blob=is_moved))
+            if len(task) > PAYLOAD_BYTES_DEFAULT or (is_untyped and bytes(task).startswith(b"{")):
+                tasks[name] = Raw(await _move_to_blobs(calls, bytes(task), has_key=has_key, inherits_untyped=is_untyped))
         members["tasks"] = Raw(encode_object(tasks))
     return encode_object(members)
 
@@ -88,12 +84,6 @@ def _lacks_content_type(target: Any) -> bool:
 def _are_within_limits(headers: Mapping[str, Any]) -> bool:
     size = sum(len(name) + (len(value) if isinstance(value, str) else 0) for name, value in headers.items())
     return len(headers) <= TARGET_HEADERS_MAX and size <= TARGET_HEADERS_BYTES_MAX
-
-
-def warn_if_untyped(job: Job, payload: Any) -> None:
-    """Warn if `payload` has become a blob of `job`, which is a callback whose target the request could not change."""
-    if payload is not None and job.payload_ref is not None and _lacks_content_type(job.target):
-        warn_of_octet_stream()
 
 
 def holding(job: J, blob: bytes) -> J:

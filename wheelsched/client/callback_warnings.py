@@ -26,13 +26,6 @@ def warn_of_unsendable(work: Mapping[str, Any]) -> None:
         _warn_once("a secret header is sent only over https, so every attempt to call this http URL will fail; use an https URL")
 
 
-def warn_of_octet_stream() -> None:
-    _warn_once(
-        "a callback's payload is above 64 KiB, so it will be sent as application/octet-stream; "
-        'if the receiver expects JSON, give the target the header "Content-Type": "application/json"'
-    )
-
-
 @cache
 def _warn_once(message: str) -> None:
     """Log a message only once in a process, because a program may create millions of such jobs."""

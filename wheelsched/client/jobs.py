@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from wheelsched import tracing
 from wheelsched.client import bulk
-from wheelsched.client.blobs import as_sent, by_reference, holding, warn_if_untyped
+from wheelsched.client.blobs import as_sent, by_reference, holding
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, paging
 from wheelsched.client.codec import seal_request, unseal, unseal_or_keep
 from wheelsched.client.codec_repeats import original_job, resolve_repeats, seal_new_payload
@@ -380,7 +380,6 @@ class Jobs:
             self._calls, await seal_new_payload(self._calls, _path(job_id), encode_object({**body, **work_of(members)}))
         )
         job = await self._calls.ask("PATCH", _path(job_id), Job, body=sent, **at_version(if_version))
-        warn_if_untyped(job, changes.get("payload"))
         return as_sent(job, changes.get("payload"))
 
     async def cancel(self, job_id: str) -> Job:

@@ -9,7 +9,7 @@ from typing import Any, Final, TypedDict, Unpack
 import msgspec
 
 from wheelsched import tracing
-from wheelsched.client.blobs import as_sent, by_reference, warn_if_untyped
+from wheelsched.client.blobs import as_sent, by_reference
 from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import BatchFailed, Calls, at_version, decoded, given, item_error, paging
 from wheelsched.client.codec import seal_request
@@ -434,7 +434,6 @@ class Schedules:
             except IdempotencyKeyReused as error:
                 job = await original_job(self._calls, self._calls.codec, whole, error, send)
             tracing.created(job.job_id)
-        warn_if_untyped(job, payload.get("payload"))
         return as_sent(job, payload.get("payload"))
 
     async def backfill(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from multidict import CIMultiDict
 
 from wheelsched import tracing
+from wheelsched.core.blob_refs import JSON, media_type_of
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingWebhookRequest
 from wheelsched.core.schemas.executor import ClaimedCallback
@@ -42,7 +43,7 @@ def build_headers(
 def _default_content_type(job: OutgoingWebhookRequest) -> str:
     if isinstance(job.target.body, str):
         return "text/plain; charset=utf-8"
-    return "application/json" if job.payload_ref is None else "application/octet-stream"
+    return JSON if job.payload_ref is None else media_type_of(job.payload_ref)
 
 
 def _job_headers(job: ClaimedCallback) -> dict[str, str]:

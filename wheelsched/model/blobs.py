@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
+from wheelsched.core.blob_refs import blob_id
 from wheelsched.model import keys
 from wheelsched.model.flows import decode_graph
 from wheelsched.model.rows import decode_spec
@@ -31,13 +32,13 @@ def uploaded_at_ms(ref: str) -> int | None:
 
 
 def named_by(spec: bytes) -> dict[str, str]:
-    """Return the blob references in an encoded `JobSpec` and its tasks, each mapped to its JSON pointer in the request body."""
+    """Return the ids of the blobs in an encoded `JobSpec` and its tasks, each mapped to its JSON pointer in the request body."""
     if b"blob_" not in spec:
         return {}
     job = decode_spec(spec)
     tasks = decode_graph(job.graph).tasks if job.graph else ()
     named = {ref: f"/tasks/{task.name}{pointer}" for task in tasks for ref, pointer in named_by(task.spec).items()}
-    return named | {job.payload_ref: "/payload_ref"} if job.payload_ref else named
+    return named | {blob_id(job.payload_ref): "/payload_ref"} if job.payload_ref else named
 
 
 class ResultBlob(NamedTuple):

@@ -14,6 +14,7 @@ from typing import Final
 from msgspec import UNSET
 
 from wheelsched.core import instants, limits
+from wheelsched.core.blob_refs import PAYLOAD_REF
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.schemas.base import check_labels, check_name, given
 from wheelsched.core.schemas.callbacks import check_payload_allowed, store_target
@@ -23,7 +24,6 @@ from wheelsched.core.schemas.problem import Fault, inside, refuse
 from wheelsched.core.schemas.strict_json import decode, decode_part, shown
 
 _JOB_KEY: Final = re.compile(f"[^\x00-\x1f\x7f-\x9f\ud800-\udfff]{{1,{limits.JOB_KEY_LENGTH_MAX}}}")
-_BLOB_REF: Final = re.compile("blob_[0-9a-f]{32}")
 
 
 def check_job(body: bytes, now: datetime) -> None:
@@ -67,7 +67,7 @@ def _check_content(job: CommonJobRequestFields) -> None:
     if job.payload_ref is not UNSET:
         if payload is not None:
             raise InvalidRequest("payload and payload_ref cannot be combined; send only one of them")
-        if not _BLOB_REF.fullmatch(job.payload_ref):
+        if not PAYLOAD_REF.fullmatch(job.payload_ref):
             raise InvalidRequest(f"payload_ref {shown(job.payload_ref)} is not a reference that put_blob has returned")
         payload = b""
     if isinstance(job.target, HttpTarget):

@@ -8,7 +8,9 @@ import { BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT, TARGET_HEADERS_BYTES_MAX, TARGET
 import type { BlobInfo } from "./generated/models.js";
 import { stringify } from "./json.js";
 import { segment, type Transport } from "./transport.js";
-import { warnOnce } from "./warnings.js";
+
+const JSON_TYPE = "application/json";
+const MEDIA_TYPE = /^(?=.{1,150}$)[\w!#$&^.+-]+\/[\w!#$&^.+-]+( *;[ -~]*)?$/;
 
 /** Uploads and downloads blobs. Available as `client.blobs`. JSON payloads above 64 KiB become blobs without these methods. */
 export class Blobs {
@@ -18,9 +20,15 @@ export class Blobs {
     this.#transport = transport;
   }
 
-  /** Uploads 1 byte to 64 MiB in any format, and returns the `payloadRef`. Attach it to a job or schedule within 24 hours. */
-  async put(data: Uint8Array | string): Promise<string> {
-    return upload(this.#transport, sealBytes(this.#transport.codec, data));
+  /**
+   * Uploads 1 byte to 64 MiB in any format, and returns the `payloadRef`. Attach it to a job or schedule within 24 hours.
+   *
+   * A callback sends the blob with `mediaType` as its `Content-Type`.
+   */
+  async put(data: Uint8Array | string, options: { mediaType?: string | undefined } = {}): Promise<string> {
+    const { mediaType = "application/octet-stream" } = options;
+    if (!MEDIA_TYPE.test(mediaType)) throw new TypeError("mediaType must be like image/png, with at most 150 characters");
+    return upload(this.#transport, sealBytes(this.#transport.codec, data), mediaType);
   }
 
   async get(payloadRef: string, options: { signal?: AbortSignal | undefined } = {}): Promise<Buffer> {
@@ -36,8 +44,8 @@ export async function download(transport: Transport, payloadRef: string, signal?
 /**
  * Encodes a job, a schedule or a change to one, after uploading its large payloads as blobs.
  *
- * A callback whose payload becomes a blob gets the content type of JSON, unless the caller has given an idempotency key. Such a request
- * must stay the same in every version of the SDK, or its repeat would be rejected.
+ * A cluster on format 7 does not keep a blob's media type, so there a callback gets a header with it. That is left out if the caller has
+ * given an idempotency key, because such a request must stay the same or its repeat would be rejected.
  */
 export async function encodeWithBlobs(transport: Transport, body: object, idempotencyKey?: string): Promise<string> {
   warnOfUnsendable(body);
@@ -45,17 +53,10 @@ export async function encodeWithBlobs(transport: Transport, body: object, idempo
   if (Buffer.byteLength(text) <= PAYLOAD_BYTES_DEFAULT) return text;
   const copy = decode<Work>(text);
   for (const { target } of (await moveToBlobs(transport, copy)).filter(lacksContentType)) {
-    const headers = { ...target?.headers, "Content-Type": "application/json" };
-    if (idempotencyKey !== undefined || !areWithinLimits(headers)) warnOfOctetStream();
-    else if (target) target.headers = headers;
+    const headers = { ...target?.headers, "Content-Type": JSON_TYPE };
+    if (target && idempotencyKey === undefined && areWithinLimits(headers)) target.headers = headers;
   }
   return encode(copy);
-}
-
-/** Warns if `payload` has become a blob of `job`, which is a callback whose target the request could not change. */
-export function warnIfUntyped(job: object, payload: unknown): void {
-  const work: Work = job;
-  if (payload !== undefined && work.payloadRef !== undefined && lacksContentType(work)) warnOfOctetStream();
 }
 
 function lacksContentType(work: Work): boolean {
@@ -67,36 +68,30 @@ function areWithinLimits(headers: object): boolean {
   return texts.length <= TARGET_HEADERS_MAX && texts.join("").length <= TARGET_HEADERS_BYTES_MAX;
 }
 
-function warnOfOctetStream(): void {
-  warnOnce(
-    "a callback's payload is above 64 KiB, so it will be sent as application/octet-stream; " +
-      'if the receiver expects JSON, give the target the header "Content-Type": "application/json"',
-  );
-}
-
-/** Uploads the large payloads in `part`, and returns the jobs and tasks that now get their payload from one of those blobs. */
+/** Uploads the large payloads in `part`, and returns the jobs and tasks whose new blob has not kept its media type. */
 async function moveToBlobs(transport: Transport, part: Work): Promise<Work[]> {
-  const moved: Work[] = [];
+  const untyped: Work[] = [];
   const tasks = Object.values(part.tasks ?? {});
   const payload = stringify(part.payload ?? null);
   if (Buffer.byteLength(payload) > PAYLOAD_BYTES_DEFAULT && part.payloadRef === undefined) {
     // By content, so that a create which is repeated with its idempotency key still counts as the same one.
-    part.payloadRef = await upload(transport, payload, { byContent: true });
+    part.payloadRef = await upload(transport, payload, JSON_TYPE, { byContent: true });
     part.payload = undefined;
-    moved.push(part, ...tasks.filter((task) => task && task.payload === undefined && task.payloadRef === undefined));
+    if (!part.payloadRef.endsWith(".json"))
+      untyped.push(part, ...tasks.filter((task) => task && task.payload === undefined && task.payloadRef === undefined));
   }
   for (const inner of [part.jobTemplate, ...tasks]) {
-    if (inner) moved.push(...(await moveToBlobs(transport, inner)));
+    if (inner) untyped.push(...(await moveToBlobs(transport, inner)));
   }
-  return moved;
+  return untyped;
 }
 
-async function upload(transport: Transport, body: Uint8Array | string, query?: object): Promise<string> {
+async function upload(transport: Transport, body: Uint8Array | string, mediaType: string, query?: object): Promise<string> {
   const size = Buffer.byteLength(body);
   if (size > BLOB_BYTES_MAX) {
     throw new PayloadTooLargeError(`the payload has ${size} bytes and the limit is ${BLOB_BYTES_MAX}; store it elsewhere and send its URL`);
   }
-  const headers = { "content-type": "application/octet-stream" };
+  const headers = { "content-type": mediaType };
   const send = () => transport.json<BlobInfo>("POST", "/v1/blobs", { query, body, headers, timeoutS: transport.longTimeoutS });
   return (await transport.uploads.run(send)).payloadRef;
 }

@@ -1,7 +1,7 @@
 /** `client.jobs`: create, inspect and change jobs. */
 
 import { pause } from "./backoff.js";
-import { encodeWithBlobs, warnIfUntyped } from "./blobs.js";
+import { encodeWithBlobs } from "./blobs.js";
 import { type BulkFilter, type BulkOptions, type BulkTotals, type BulkVerb, changeMany } from "./bulk.js";
 import { encode } from "./codec.js";
 import { CreateBatcher } from "./create-batcher.js";
@@ -263,9 +263,7 @@ export class Jobs<Payloads = AnyPayloads> {
   /** Changes a SCHEDULED job. With `ifVersion`, throws `VersionMismatchError` unless the job still has that version. */
   async update(job: JobRef, changes: api.JobPatch, options: { ifVersion?: number } = {}): Promise<Job> {
     const body = await encodeWithBlobs(this.#transport, await sealNewPayload(this.#transport, pathOf(job), changes));
-    const updated = await this.#transport.json<Job>("PATCH", pathOf(job), { body, ...atVersion(options.ifVersion) });
-    warnIfUntyped(updated, changes.payload);
-    return updated;
+    return this.#transport.json<Job>("PATCH", pathOf(job), { body, ...atVersion(options.ifVersion) });
   }
 
   /** Cancels a job. It becomes CANCELLED, or CANCEL_REQUESTED if it is running. */

@@ -1,6 +1,6 @@
 /** `client.schedules`: jobs that run on a cron expression, at an interval or on demand. */
 
-import { encodeWithBlobs, warnIfUntyped } from "./blobs.js";
+import { encodeWithBlobs } from "./blobs.js";
 import { decode, encode } from "./codec.js";
 import { createOnce, sealNewPayload, sealSchedule } from "./envelope-repeats.js";
 import { sealWork } from "./envelopes.js";
@@ -95,9 +95,7 @@ export class Schedules {
     const headers = this.#transport.onceHeaders(idempotencyKey);
     const send = async (body: object) =>
       this.#transport.json<Job>("POST", `${pathOf(name)}/runs`, { body: await encodeWithBlobs(this.#transport, body), headers });
-    const job = await createOnce(this.#transport, await sealNewPayload(this.#transport, pathOf(name), run), send);
-    warnIfUntyped(job, run.payload);
-    return job;
+    return createOnce(this.#transport, await sealNewPayload(this.#transport, pathOf(name), run), send);
   }
 
   /** Returns one page of a schedule's runs, newest first. */

@@ -26,9 +26,9 @@ _KEY: Final = re.compile(KEY_PATTERN)
 _is_retry_key: Final = methodcaller("startswith", limits.RETRY_KEY_PREFIX)
 # A string as a structured header writes it (RFC 8941, 3.3.3), which is the form that the IETF draft gives for Idempotency-Key.
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
-# Matches the upload time in a blob reference. Without it, a blob uploaded `by_content` is identified by its bytes alone, and any other
-# reference is still unique.
-_UPLOADED_AT: Final = re.compile(rb'(?<="payload_ref":"blob_)[0-9a-f]{12}')
+# Matches the upload time and the media type in a blob reference, and captures the rest. Without them, a blob uploaded `by_content` is
+# identified by its bytes alone, and any other reference is still unique.
+_UPLOAD_DETAILS: Final = re.compile(rb'(?<="payload_ref":"blob_)[0-9a-f]{12}(?:([0-9a-f]{20})\.[\w-]+(?="))?')
 
 
 def header_key(request: Request) -> str:
@@ -101,7 +101,7 @@ def lifetime_mark(key: str) -> bytes:
 def digest(form: bytes) -> bytes:
     """Return the fingerprint of a body that is already in canonical form."""
     if form.find(b"blob_") >= 0:  # with `in`, or a longer pattern, the search would cost as much as the hash
-        form = _UPLOADED_AT.sub(b"", form)
+        form = _UPLOAD_DETAILS.sub(rb"\1", form)
     return hashlib.sha256(form).digest()[:16]  # SHA-256 is hardware-accelerated
 
 

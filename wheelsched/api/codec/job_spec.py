@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from wheelsched.api.codec import responses
 from wheelsched.api.context.request import Request
 from wheelsched.core import instants, limits
+from wheelsched.core.blob_refs import MEDIA_TYPES_SINCE, PAYLOAD_REF, blob_id
 from wheelsched.core.errors import PayloadTooLarge, RunAtTooFar
 from wheelsched.core.schemas import flows as flow_schemas
 from wheelsched.core.schemas import strict_json
@@ -25,7 +26,7 @@ from wheelsched.core.schemas.callbacks import check_payload_allowed, store_targe
 from wheelsched.core.schemas.jobs import CommonJobRequestFields, Flexible, HttpTarget, JobPatch, JobTemplate, Retry, check_retry
 from wheelsched.core.schemas.problem import Fault, inside, invalid, refuse
 from wheelsched.core.schemas.schedules import RunCreate
-from wheelsched.model.blobs import REF, cannot_be_named
+from wheelsched.model.blobs import cannot_be_named
 from wheelsched.model.commands import Create
 from wheelsched.model.flows import FlowTaskDefinition, encode_graph, task_queues
 from wheelsched.model.rows import JobSpec, RetryDefault, encode_spec
@@ -136,8 +137,10 @@ def payload_of(node: Node, model: CommonJobRequestFields | JobPatch | RunCreate)
     if not isinstance(model.payload_ref, UnsetType):
         if not isinstance(model.payload, UnsetType):
             raise invalid("/payload_ref", "payload and payload_ref cannot be combined; send only one of them")
-        if REF.fullmatch(model.payload_ref) is None:
+        if PAYLOAD_REF.fullmatch(model.payload_ref) is None:
             raise invalid("/payload_ref", cannot_be_named(strict_json.shown(model.payload_ref)[1:-1]))
+        if blob_id(model.payload_ref) != model.payload_ref:
+            node.upgrade.require(MEDIA_TYPES_SINCE, "a payload_ref with a media type")
         return b""
     if isinstance(model.payload, UnsetType):
         return None

@@ -15,6 +15,7 @@ import structlog
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
+from wheelsched.core.blob_refs import blob_id
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, WheelschedError
 from wheelsched.core.instants import INSTANT_MS_MAX, format_instant
@@ -151,6 +152,7 @@ class BlobService:
 
         The content is not fetched until the caller iterates over `BlobDownload.pieces`, so an unused result needs no closing.
         """
+        ref = blob_id(ref)
         at_ms = uploaded_at_ms(ref)
         if at_ms is None or at_ms > INSTANT_MS_MAX:
             return None
