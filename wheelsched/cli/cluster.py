@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import click
 
+from wheelsched import __version__
 from wheelsched.cli.compaction import compact
 from wheelsched.cli.copy_progress import MoveEstimate, describe_copy
 from wheelsched.cli.errors import OK, UNREACHABLE, CommandFailed
@@ -126,6 +127,10 @@ def _show_upgrade(session: CommandContext, found: Cluster) -> None:
     if (newest := max([NEWEST_FORMAT, *offers.values()])) > current:
         waiting_for = ", ".join(name for name, offer in offers.items() if offer < newest) or "the switch"
         session.output.say(f"The cluster uses format {current}. Format {newest} is waiting for {waiting_for}.")
+        if held := [
+            node["id"] for node in found["nodes"] if node["release"] == __version__ and 0 < offers.get(node["id"], 0) < NEWEST_FORMAT
+        ]:
+            session.output.say(f"To switch, remove cluster.format_max from {', '.join(held)}, and restart one node at a time.")
 
 
 def _node_cells(node: dict[str, Any]) -> tuple[object, ...]:

@@ -17,7 +17,8 @@ from wheelsched.core.schemas.nulls import NULL
 from wheelsched.core.schemas.strict_json import decode
 
 MODELS = {route.body.__name__: route.body for route in ROUTES if route.body not in (None, bytes)}
-PATCHES = {route.body.__name__ for route in ROUTES if route.method == "PATCH"}
+# In a change of settings, null resets a setting to its default.
+PATCHES = {route.body.__name__ for route in ROUTES if route.method == "PATCH"} - {"QueuePatch", "TenantPatch"}
 SELECTIONS = {"BackfillRequest", "BulkRequest", "BulkRedrive", "BulkDiscard", "DeadSelection", "DeadRedrive", "FlowClear"}
 
 

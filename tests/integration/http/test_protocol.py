@@ -44,7 +44,7 @@ async def test_an_unknown_path_is_a_404(path: str) -> None:
         ("PUT", "/v1/jobs", "GET, HEAD, POST"),
         ("POST", "/v1/jobs/x", "DELETE, GET, HEAD, PATCH"),
         ("GET", "/v1/jobs/x:run", "POST"),
-        ("POST", "/v1/queues/x", "DELETE, GET, HEAD, PUT"),
+        ("POST", "/v1/queues/x", "DELETE, GET, HEAD, PATCH, PUT"),
         ("GET", "/v1/queues/x:claim", "POST"),
         ("OPTIONS", "/v1/claims", "POST"),
         ("POST", "/livez", "GET, HEAD"),

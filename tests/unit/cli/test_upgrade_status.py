@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from wheelsched import __version__
 from wheelsched.cli.cluster import _show_upgrade
 from wheelsched.model.formats import NEWEST_FORMAT as NEW
 
@@ -16,6 +17,16 @@ OLD = NEW - 1
     ids=["postponed on all nodes", "one old node", "switching", "finished"],
 )
 def test_the_status_names_the_nodes_that_hold_the_format_back(current, offers, waiting_for):
-    lines, nodes = [], [{"id": f"n{number}", "format_max": offer, "lost": False} for number, offer in enumerate(offers, 1)]
+    lines, nodes = (
+        [],
+        [{"id": f"n{number}", "format_max": offer, "lost": False, "release": "0.1"} for number, offer in enumerate(offers, 1)],
+    )
     _show_upgrade(SimpleNamespace(output=SimpleNamespace(say=lines.append)), {"format": current, "nodes": nodes})
     assert lines == ([f"The cluster uses format {OLD}. Format {NEW} is waiting for {waiting_for}."] if waiting_for else [])
+
+
+def test_the_status_names_the_setting_if_it_holds_back_an_upgraded_node():
+    lines, releases = [], {"n1": __version__, "n2": "0.1"}
+    nodes = [{"id": name, "format_max": OLD, "lost": False, "release": release} for name, release in releases.items()]
+    _show_upgrade(SimpleNamespace(output=SimpleNamespace(say=lines.append)), {"format": OLD, "nodes": nodes})
+    assert lines[1] == "To switch, remove cluster.format_max from n1, and restart one node at a time."

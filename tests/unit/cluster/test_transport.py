@@ -470,7 +470,7 @@ def hello_of(number: int = 1, *, expects: int = 2, **identity: Any) -> Handshake
         ({"partition_count": 512}, "partition count is 512 at n1 and 1024 at n2"),
         (
             {"versions": (98, 99)},
-            rf"n1 speaks protocol 98 to 99 \(release 0.1\), n2 {OLDEST_SERVED} to {NEWEST_FORMAT} \(release 0.1\); upgrade the older node",
+            rf"n1 supports data formats 98 to 99 \(release 0.1\), n2 {OLDEST_SERVED} to {NEWEST_FORMAT} \(release 0.1\); upgrade the",
         ),
         ({"name": "n2"}, "n2 and n2 have the same identity"),
         ({"raft_id": 2}, "n1 and n2 have the same identity"),

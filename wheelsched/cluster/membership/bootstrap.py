@@ -423,7 +423,7 @@ class _Bootstrap:
             await self._clock.sleep_until(self._clock.mono_ms() + self._report_ms)
             reasons = {peer.node: peer.last_refusal for peer in self._transport.statistics().peers}
             missing = {name: reasons.get(node) or self._errors.get(node, "no response yet") for node, name in self._missing.items()}
-            advice = "start the missing nodes, or use --without to skip one that has never run"
+            advice = "see the reasons in `missing`; start any node that is down, or use --without to skip one that has never run"
             if not self._identity.may_found:
                 advice = "this node only joins an existing cluster; add it there, and list that cluster's nodes in cluster.nodes"
             log.info("bootstrap_waits", node=self._identity.name, missing=missing, advice=obstacle or advice)

@@ -155,7 +155,7 @@ def find_refusal(mine: HandshakeHello, theirs: HandshakeHello) -> HandshakeRefus
     if agreed_version(mine, theirs) is None:
         return HandshakeRefusal(
             "version",
-            f"{theirs.name} speaks protocol {theirs.protocol_min} to {theirs.protocol_max} (release {theirs.release or 'unknown'}), "
+            f"{theirs.name} supports data formats {theirs.protocol_min} to {theirs.protocol_max} (release {theirs.release or 'unknown'}), "
             f"{mine.name} {mine.protocol_min} to {mine.protocol_max} (release {mine.release or 'unknown'}); "
             "upgrade the older node, or raise its cluster.format_max",
         )
