@@ -42,6 +42,7 @@ def test_tables_and_lines_are_escaped(call: Call, fake: ScriptedNode) -> None:
     found = {"jobs": [JOB | {"payload_preview": TRICKY}], "is_exact": True, "next_cursor": None}
     fake.answers["GET", "/v1/jobs:search"] = (200, found)
     assert_harmless(call("jobs", "search", "key", "--url", fake.url)[1])
+    fake.answers["POST", "/v1/jobs:cancel"] = (200, {"matched": 2, "is_exact": True, "changed": 0, "refused": {}, "next_cursor": None})
     fake.answers["DELETE", "/v1/jobs/job_1"] = (409, problem("job-finished", 409, TRICKY))
     assert_harmless("".join(call("jobs", "cancel", "job_1", "job_2", "--url", fake.url)[1:]))
 
