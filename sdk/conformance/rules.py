@@ -33,6 +33,7 @@ class Rule(StrEnum):
     RESPECT_RETRY_AFTER = "respect-retry-after"
     FAIL_OVER = "fail-over"
     DRAIN_ON_SHUTDOWN = "drain-on-shutdown"
+    ABANDON_CLAIMS = "abandon-claims"
     RELEASE_ON_SHUTDOWN = "release-on-shutdown"
     IGNORE_REPEATED_SIGNAL = "ignore-repeated-signal"
 

@@ -232,6 +232,26 @@ async def drain(trial: Trial) -> None:
     await trial.wait_exit(rule)
 
 
+@scenario()
+async def abandoned_claim(trial: Trial) -> None:
+    rule = Rule.ABANDON_CLAIMS
+    await trial.connect()
+    trial.proxy.inject("claim", Effect.DELAY_RESPONSE)
+    job_id = await trial.enqueue({"action": "echo", "value": "unseen"})
+    await trial.start_worker(slots=1)
+
+    async def is_claimed() -> bool:
+        return (await trial.client.jobs.get(job_id)).attempt == 1
+
+    await trial.wait(Rule.KEEP_CLAIMING, "a claim for the job", is_claimed)
+    trial.send_sigterm()
+    await trial.wait_exit(rule)
+    deadline_s = time.monotonic() + trial.timing.patience_s
+    while (job := await trial.client.jobs.get(job_id)).status == "RUNNING" and time.monotonic() < deadline_s:  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
+    require(job.attempt == 0, rule, f"a job whose response never arrived has used an attempt, and is {job.status}")
+
+
 @scenario(THREE_TRIES)
 async def repeated_signal(trial: Trial) -> None:
     rule = Rule.IGNORE_REPEATED_SIGNAL

@@ -57,9 +57,9 @@ class Wire:
         await asyncio.get_running_loop().sock_connect(sock, (address.hostname, address.port))
         return cls(sock)
 
-    async def send(self, path: str, body: Any) -> None:
+    async def send(self, path: str, body: Any, header_lines: str = "") -> None:
         raw = json.dumps(body).encode()
-        head = f"POST {path} HTTP/1.1\r\nHost: node\r\nContent-Length: {len(raw)}\r\n\r\n"
+        head = f"POST {path} HTTP/1.1\r\nHost: node\r\n{header_lines}Content-Length: {len(raw)}\r\n\r\n"
         await self._loop.sock_sendall(self.sock, head.encode() + raw)
 
     async def receive(self) -> tuple[int, Any]:
@@ -165,7 +165,8 @@ async def hang_up_once(url: str, queue: str, hangup: Hangup) -> float:
     claim, take = f"/v1/queues/{queue}:claim", {"wait_s": 60, "lease_s": LEASE_S}
     async with Wire.open(url) as producer, Wire.open(url) as other:
         leaver = await Wire.connect(url)
-        await leaver.send(claim, {**take, "worker": "leaver"})
+        claim_id = queue.ljust(16, "-")
+        await leaver.send(claim, {**take, "worker": "leaver"}, f"Wheelsched-Claim-Id: {claim_id}\r\n")
         await asyncio.sleep(0.03)  # its claim waits now, or on a slow machine comes later: both are fair
         if hangup.next_waits:
             await other.send(claim, {**take, "worker": "other"})
@@ -174,6 +175,7 @@ async def hang_up_once(url: str, queue: str, hangup: Hangup) -> float:
         _, left_at = await asyncio.gather(
             make_ready(producer, queue, ready_at, timed=hangup.timed), leave(leaver, hangup.way, ready_at + hangup.at_ms / 1000)
         )
+        await producer.call("/v1/claims:abandon", {"claim_id": claim_id})
         if not hangup.next_waits:
             await other.send(claim, {**take, "worker": "other"})
         async with asyncio.timeout(HANDED_ON_S_MAX):
@@ -189,8 +191,8 @@ async def hang_up_once(url: str, queue: str, hangup: Hangup) -> float:
 @pytest.mark.slow
 @pytest.mark.timeout(120 + HANGUP_ROUNDS)
 async def test_hanging_up_while_a_job_becomes_ready_loses_nothing(node: NodeProcess, http: Http) -> None:
-    """Clients leave within 5 ms of a job becoming ready, by a close or by a reset with the answer unread. The job is with the next
-    client long before a lease could end, as attempt 1, and the story of each job has one counted attempt."""
+    """Clients leave within 5 ms of a job becoming ready, by a close or by a reset with the answer unread, and abandon the claim.
+    The job is with the next client long before a lease could end, as attempt 1, and the story of each job has one counted attempt."""
     seed = fresh_seed(10**6)
     print(f"seed {seed}")
     rng = random.Random(seed)

@@ -110,6 +110,7 @@ class FakeServer:
         app.router.add_delete("/v1/jobs/{job_id}", self._cancel)
         app.router.add_post("/v1/queues/{queue}:claim", self._claim)
         app.router.add_post("/v1/claims", self._claim)
+        app.router.add_post("/v1/claims:abandon", self._ready)
         app.router.add_post("/v1/queues/{queue}/dead-letters:redrive", self._redrive_all)
         app.router.add_get("/v1/queues/{queue}", self._queue)
         app.router.add_post("/v1/attempts:heartbeat", self._heartbeats)
@@ -295,8 +296,8 @@ class FakeServer:
             while not (ready := self._ready_jobs(queues)) and (left_s := deadline_s - time.monotonic()) > 0:
                 self.polls += 1
                 await self._changed()
-                async with self._news:
-                    await asyncio.wait_for(self._news.wait(), left_s)
+                async with asyncio.timeout(left_s), self._news:
+                    await self._news.wait()
         except TimeoutError:
             ready = []
         except asyncio.CancelledError:

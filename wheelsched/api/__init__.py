@@ -11,7 +11,7 @@ Read `routes.py` first. Each endpoint is one row there, and `/openapi.json` is g
 - `codec/`: parses requests and renders responses. The body schemas themselves are in `core/schemas/`.
 - `context/`: `Request`, `Response` and the state that requests share.
 - `server.py` and `connection.py`: the socket and HTTP/1.1. `gathering.py` lets simultaneous creates share their steps, and
-  `undelivered_claims.py` detects claim responses that never reached their worker.
+  `keepalive.py` detects hosts that vanish during a long poll.
 - `executor_api.py` and `executor_pool.py`: the private API of the processes that send HTTP callbacks, and their supervision.
 
 Imports run one way: from the modules at this level to `handlers/`, then `codec/`, then `context/`.

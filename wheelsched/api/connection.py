@@ -34,7 +34,7 @@ from multidict import CIMultiDict, MultiMapping
 
 from wheelsched._native import compiled
 from wheelsched.api.context.request import Response
-from wheelsched.api.undelivered_claims import JUDGE_AFTER_S, UnconfirmedClaims, came_through_proxy, probe_while_silent, was_reset
+from wheelsched.api.keepalive import probe_while_silent
 from wheelsched.core import limits
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, UnsupportedTransferCoding, WheelschedError
 from wheelsched.core.schemas.strict_json import shown
@@ -173,7 +173,6 @@ class HttpServerInterface(Protocol):
     arrive_s: float
     idle_s: float
     draining: bool
-    is_behind_proxy: bool
     body_bytes: Counter[str]
     creates: CreateGatherer | None
 
@@ -187,8 +186,6 @@ class HttpServerInterface(Protocol):
     def refuse_over_limit(self, method: str, target: str) -> Unavailable | None: ...
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None: ...
-
-    def give_back_unread(self, jobs: Sequence[ClaimedJob]) -> None: ...
 
     def date_line(self) -> bytes: ...
 
@@ -221,8 +218,8 @@ class HttpConnection(BaseProtocol):
         "_rest_bytes",
         "_server",
         "_tenant",
-        "_unconfirmed",
         "_unfinished_bytes",
+        "_unsent_jobs",
         "_upgrade_rest_bytes",
         "_waiter",
         "_waiting_bytes",
@@ -248,7 +245,7 @@ class HttpConnection(BaseProtocol):
         self._waiter: asyncio.Future[None] | None = None
         self._group: GatheredCreates | None = None  # the group that has the current request, if it is a gathered create
         self._gone: asyncio.Future[None] | None = None
-        self._unconfirmed = UnconfirmedClaims(server)
+        self._unsent_jobs: Sequence[ClaimedJob] | None = None  # those of a claim's response that is still being sent
         self._closing = False  # the current request is the last one
         self._ended = False  # the client sends no more
         self._error_queued = False
@@ -283,7 +280,6 @@ class HttpConnection(BaseProtocol):
         if self._discarding or self._error_queued or self._parser is None:
             return
         if data:
-            self._unconfirmed.arrived()
             if not self._rest_bytes and self._take_plain(data):
                 return
             self._rest_bytes -= len(data)
@@ -379,12 +375,8 @@ class HttpConnection(BaseProtocol):
         if self._gone is not None and not self._gone.done():
             self._gone.set_result(None)
         if self._is_tls:
-            # TLS has no half-close. `connection_lost` follows, and reports whether this was a reset.
+            # TLS has no half-close. `connection_lost` follows.
             return None
-        if self._unconfirmed:
-            # It is not yet known whether the client read the claim response. See case 4 in `undelivered_claims.py`.
-            self._loop.call_later(JUDGE_AFTER_S, self._judge)
-            return True
         if self.is_idle or self._is_poll:
             return None
         # The client half-closed the connection. Still respond to the requests that it sent.
@@ -393,12 +385,8 @@ class HttpConnection(BaseProtocol):
     def connection_lost(self, exc: BaseException | None) -> None:
         was_paused = self._paused
         super().connection_lost(exc)
-        if exc is not None:
-            self._unconfirmed.on_reset(self._loop.time())
-        elif was_paused:
-            self._unconfirmed.lost()
-        else:
-            self._unconfirmed.arrived()
+        if was_paused and self._unsent_jobs:  # The client cannot have the whole response.
+            self._server.give_back(self._unsent_jobs)
         self._parser = None
         self.deadline_s = 0.0
         if self._gone is not None and not self._gone.done():
@@ -451,7 +439,7 @@ class HttpConnection(BaseProtocol):
         except Exception:
             log.exception("connection_failed")
         finally:
-            if self.transport is not None and not self._unconfirmed:
+            if self.transport is not None:
                 self.transport.close()
 
     async def _next(self) -> bool:
@@ -493,8 +481,7 @@ class HttpConnection(BaseProtocol):
         self._is_poll = False
         if self._upgrade_rest_bytes < 0 and item.parsed is not None and item.parsed.upgrade:
             self._closing = True
-        # A client may close with a reset, which would release claimed jobs that it has received. Pipelined requests are served first.
-        if self.should_reconnect and not (response.claimed_jobs or self._unconfirmed or self._messages):
+        if self.should_reconnect and not self._messages:  # Pipelined requests are served first.
             self._closing = True
         is_last = self._closing or self._server.draining or not payload.is_eof()
         await self._write(response, request_id, is_last=is_last)
@@ -668,13 +655,11 @@ class HttpConnection(BaseProtocol):
         head = self._head(response, request_id, size, is_last)
         if message is not None and message.method == "HEAD":
             body, pieces = b"", None
-        if jobs:
-            self._unconfirmed.written(jobs, self._loop.time())
         transport.write(head + body)
         if self._paused:
+            self._unsent_jobs = jobs
             await self._drained()
-        if jobs and (self._server.is_behind_proxy or (message is not None and came_through_proxy(message.headers))):
-            self._unconfirmed.arrived()  # see case 6 in `undelivered_claims.py`
+            self._unsent_jobs = None
         if pieces is not None:
             await self._write_pieces(transport, pieces)
 
@@ -720,58 +705,29 @@ class HttpConnection(BaseProtocol):
         """Wait until the client has read most of the response."""
         self.deadline_s = self._loop.time() + READ_S
         try:
-            await self._drain_helper()
-        except ConnectionError:
-            self._unconfirmed.lost()
-        except asyncio.CancelledError:
-            self._unconfirmed.lost()
-            raise
+            with contextlib.suppress(ConnectionError):
+                await self._drain_helper()
         finally:
             self.deadline_s = 0.0
 
     async def _linger(self, *, is_read: bool) -> None:
         """Wait up to `LINGER_S` for the client to close the connection before the server does, and discard any further input.
 
-        There are two reasons to wait:
-
-        - Closing a socket that has unread input sends a TCP reset, which can destroy the last response.
-        - If the last response carried claimed jobs, a reset from the client shows that it never read them.
-
-        Return at once if the whole request has been read (`is_read`) and the delivery of no claimed job is in doubt.
+        Closing a socket that has unread input sends a TCP reset, which can destroy the last response. So return at once only if the
+        whole request has been read (`is_read`).
         """
         transport = self.transport
-        if transport is None or transport.is_closing() or self._ended:
+        if transport is None or transport.is_closing() or self._ended or is_read:
             return
-        if not self._unconfirmed:
-            if is_read:
-                return
-            with contextlib.suppress(OSError, NotImplementedError):
-                transport.write_eof()
-        # With unconfirmed claims we send no end of file, because the socket's state could then not distinguish a reset from a clean close.
+        with contextlib.suppress(OSError, NotImplementedError):
+            transport.write_eof()
         self._discarding = True
         self._gone = self._loop.create_future()
         if self._reading_paused or self._buffer_paused:
             self._resume_transport_reading()
-        try:
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LINGER_S):
                 await self._gone
-        except TimeoutError:
-            self._unconfirmed.arrived()
-
-    def _judge(self) -> None:
-        """Decide whether the client received the last claim response, and release its jobs if not.
-
-        A connection reset means that the response was not read; otherwise it counts as delivered. This runs `JUDGE_AFTER_S` after the
-        client has closed its side of the connection, so that a reset has had time to arrive.
-        """
-        if self.transport is None:
-            return
-        if was_reset(self.transport):
-            self._unconfirmed.lost()
-        else:
-            self._unconfirmed.arrived()
-        if not self._messages and self._message is None:
-            self.transport.close()
 
 
 def _is_http_1_0(message: RawRequestMessage | None) -> bool:

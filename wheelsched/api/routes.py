@@ -42,11 +42,13 @@ from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER, LEASE_HEAD
 from wheelsched.core.ids import group_of
 from wheelsched.core.placed_keys import KEY_PATTERN
 from wheelsched.core.schemas.attempts import (
+    AbandonedClaim,
     AcknowledgementBatch,
     AcknowledgementResults,
     AttemptInfo,
     Attempts,
     CheckpointRequest,
+    ClaimAbandonment,
     Claimed,
     ClaimMany,
     ClaimRequest,
@@ -430,6 +432,9 @@ _CHECKPOINT_NUMBER: Final = RouteParameter(
     {"type": "integer", "minimum": 1, "maximum": limits.CHECKPOINT_NUMBER_MAX},
     "A number that grows with each checkpoint of the attempt. A request whose number is not above all earlier ones changes nothing.",
 )
+_CLAIM_ID: Final = RouteParameter(
+    limits.CLAIM_ID_HEADER, {"type": "string", "pattern": limits.CLAIM_ID_PATTERN}, "A new random id, by which the claim can be abandoned."
+)
 _LEASE: Final = RouteParameter(
     LEASE_HEADER, _STRING, "A running attempt's `lease_token`. With it, the scope `work` can read that job, its children and its flow."
 )
@@ -658,13 +663,20 @@ ROUTES: Final = (
           handler=claims.claim_queue, tag="claims", operation_id="claims_claim_queue", summary="Claim jobs from a queue.",
           body=ClaimRequest, body_optional=True, responses={200: Claimed}, errors=(413, 415, 429), is_poll=True,
           body_bytes_max=limits.BATCH_BYTES_MAX,
+          headers=(_CLAIM_ID,),
           description="Leases up to `max` due jobs to the caller." + _CLAIM_NOTE),
     Route(method="POST", path="/v1/claims", scope=_WORK, check_queue_scope=token_queue_scope.by_handler,
           handler=claims.claim_queues, tag="claims", operation_id="claims_claim_queues",
           summary="Claim jobs from several queues, in order of preference.",
           body=ClaimMany, responses={200: Claimed}, errors=(413, 415, 429), is_poll=True,
           body_bytes_max=limits.BATCH_BYTES_MAX,
+          headers=(_CLAIM_ID,),
           description="Leases up to `max` due jobs to the caller, from any of `queues`." + _CLAIM_NOTE),
+    Route(method="POST", path="/v1/claims:abandon", scope=_WORK, check_queue_scope=token_queue_scope.by_handler,
+          handler=claims.abandon, tag="claims", operation_id="claims_abandon", lane=RequestCategory.COMPLETIONS,
+          summary="Give up a claim whose response will not be used.", body=ClaimAbandonment, responses={200: AbandonedClaim},
+          errors=(413, 415),
+          description="The claim's jobs return to their queues without using an attempt. Any node accepts this, and it is safe to repeat."),
     Route(method="POST", path="/v1/attempts/{lease_token}:heartbeat", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
           handler=attempts.heartbeat, tag="attempts", operation_id="attempts_heartbeat", lane=RequestCategory.HEARTBEATS,
           summary="Send a heartbeat to extend a lease.", body=Heartbeat, body_optional=True, responses={200: HeartbeatInfo},

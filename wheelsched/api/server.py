@@ -10,7 +10,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 import structlog
 
@@ -20,7 +20,6 @@ from wheelsched.api.context.metrics import HttpServerCounters
 from wheelsched.api.context.request import OWN_PORT_INSTEAD
 from wheelsched.api.executor_api import ExecutorRequestHandler
 from wheelsched.api.gathering import CreateGatherer
-from wheelsched.api.undelivered_claims import UndeliveredJobReleaser, came_through_proxy, within_give_back_limit
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node
@@ -73,9 +72,15 @@ async def serve_executor_on_loopback(node: Node, service: CallbackExecutorSessio
     return server
 
 
+class UndeliveredJobReleaser(Protocol):
+    """Takes back claimed jobs whose response was not delivered."""
+
+    def give_back(self, jobs: Sequence[ClaimedJob]) -> None: ...
+
+
 def _tls_required(headers: Mapping[str, str]) -> InvalidRequest | Unavailable:
     """Return the error for plain HTTP on a TLS port. If that is a proxy's mistake, the client should retry until it has been repaired."""
-    if came_through_proxy(headers):
+    if "X-Forwarded-For" in headers or "Forwarded" in headers or "Via" in headers:
         error: InvalidRequest | Unavailable = Unavailable(
             "this port requires TLS; make the proxy use HTTPS to reach the nodes", retry_after_s=1
         )
@@ -99,9 +104,9 @@ class HttpServer:
         # connection. 32 MiB in 30 s is 9 Mbit/s.
         self.arrive_s = node.settings.http.arrive_s
         self._has_clients = isinstance(api, Api)  # False for an executor, which is never behind a proxy
-        self.is_behind_proxy = self._has_clients and node.settings.http.behind_proxy
+        is_behind_proxy = self._has_clients and node.settings.http.behind_proxy
         idle_s = node.settings.http.idle_s if self._has_clients else 0
-        self.idle_s = idle_s or (IDLE_BEHIND_PROXY_S if self.is_behind_proxy else IDLE_S)
+        self.idle_s = idle_s or (IDLE_BEHIND_PROXY_S if is_behind_proxy else IDLE_S)
         self.draining = False
         self._was_unready = False
         self.body_bytes: Counter[str] = Counter()  # memory held by large bodies, per tenant; updated by the connections
@@ -257,15 +262,6 @@ class HttpServer:
             "share connections, or come back later",
             retry_after_s=1,
         )
-
-    def give_back_unread(self, jobs: Sequence[ClaimedJob]) -> None:
-        """Release claimed jobs whose response was written but apparently not read, so that other workers can claim them.
-
-        On the public API, a job is released like this at most `GIVE_BACKS_MAX` times. After that, it has to wait for its lease to expire.
-        The limit does not apply on an executor's socket.
-        """
-        if allowed := within_give_back_limit(jobs) if self._has_clients else jobs:
-            self.give_back(allowed)
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
         """Release claimed jobs whose response was not delivered, so that other workers can claim them."""

@@ -46,7 +46,7 @@ from wheelsched.core.attempt_headers import CHECKPOINT_NUMBER_HEADER
 from wheelsched.core.blob_refs import MEDIA_TYPE_LENGTH_MAX, OCTETS, is_media_type
 from wheelsched.core.envelopes import is_envelope
 from wheelsched.core.errors import OutcomeUnknown, PayloadTooLarge, StaleLease, Unavailable, WheelschedError
-from wheelsched.core.limits import BLOB_BYTES_MAX, CLAIM_JOBS_MAX, PAYLOAD_BYTES_DEFAULT, WORKER_SLOTS_HEADER
+from wheelsched.core.limits import BLOB_BYTES_MAX, CLAIM_ID_HEADER, CLAIM_JOBS_MAX, PAYLOAD_BYTES_DEFAULT, WORKER_SLOTS_HEADER
 from wheelsched.core.masking import hides_frames
 from wheelsched.core.schemas.enums import EventTypeName, OutcomeName, ReleaseReason
 
@@ -290,7 +290,10 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Close the client's connections. The client cannot be used afterwards."""
-        await self._transport.close()
+        try:
+            await self._transport.abandon_claims(self._transport.open_claims.take_all())
+        finally:
+            await self._transport.close()
 
     async def request(
         self,
@@ -429,10 +432,24 @@ class AsyncClient:
         else:
             path, body["queues"] = "/v1/claims", [*queues]
         timeout_s = seconds(wait_s) + self._transport.timeout_s
-        headers = None if slots is None else {WORKER_SLOTS_HEADER: str(slots)}
-        answer = await self._calls.transport.call(
-            "POST", path, body=encode_object(body), headers=headers, repeat=Repeat.REFUSED, timeout_s=timeout_s, is_claim=True
-        )
+        transport = self._transport
+        headers = {CLAIM_ID_HEADER: (claim_id := transport.open_claims.add())}
+        if slots is not None:
+            headers[WORKER_SLOTS_HEADER] = str(slots)
+        try:
+            answer = await self._calls.transport.call(
+                "POST", path, body=encode_object(body), headers=headers, repeat=Repeat.REFUSED, timeout_s=timeout_s, is_claim=True
+            )
+        except (Exception, GeneratorExit):
+            raise
+        except BaseException:  # The call was cancelled or interrupted.
+            await transport.abandon_claims([claim_id])
+            raise
+        finally:
+            is_wanted = transport.open_claims.take(claim_id)
+        if not is_wanted:  # Another thread or task has abandoned it, but may not have reached a node.
+            await transport.abandon_claims([claim_id])
+            raise OutcomeUnknown("the claim was abandoned, because its client was closed or its event loop was blocked")
         return answer.body
 
     async def _claimed(self, jobs: tuple[ClaimedJob, ...], fetch_blobs: bool) -> tuple[ClaimedJob, ...]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import socket
-import sys
 from contextlib import suppress
 from typing import cast
 
@@ -125,15 +124,9 @@ class AsyncConnection(Connection[float], asyncio.Protocol):
         else:
             self._set_timer(min(self._deadline_s, now_s + IDLE_S_MAX))
 
-    def reset(self) -> None:
-        """Break the connection from any thread. Its descriptor stays open, because only the event loop may close that."""
+    def stop_sending(self) -> None:
+        """End a long poll from any thread. Its descriptor stays open, because only the event loop may close that."""
         with suppress(OSError, ValueError), self.socket.dup() as copy:
             if self.socket.fileno() < 0:  # The loop has just closed it, so the copy may be of another socket.
                 return
-            if sys.platform == "linux":
-                import ctypes
-
-                # Connecting to the address family AF_UNSPEC sends a reset. The socket module cannot express that address.
-                if ctypes.CDLL(None).connect(copy.fileno(), bytes(16), 16) == 0:
-                    return
-            copy.shutdown(socket.SHUT_WR)  # This ends a long poll, but does not return jobs that were already sent.
+            copy.shutdown(socket.SHUT_WR)

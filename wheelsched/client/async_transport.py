@@ -47,10 +47,10 @@ class PooledTransport(ConnectionPool[AsyncConnection, float]):
             await watchdog.stop()
         await asyncio.sleep(0)  # The loop closes the sockets in its next iteration.
 
-    def reset_claims(self) -> None:
+    def break_claims(self) -> None:
         for connection in self._busy.copy():
             if connection.is_claim:
-                connection.reset()
+                connection.stop_sending()
 
     async def pause(self, wait_s: float) -> None:
         await asyncio.sleep(wait_s)

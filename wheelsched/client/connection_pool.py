@@ -10,7 +10,7 @@ from collections.abc import Awaitable
 from typing import Any, Final, Generic, TypeVar
 
 from wheelsched.client.http1 import RequestWriter, ResponseReader
-from wheelsched.client.transport import Exchanged, Request, Transport, Unreachable, reason_of, reset_on_close, unanswered
+from wheelsched.client.transport import Exchanged, Request, Transport, Unreachable, reason_of, unanswered
 from wheelsched.core.urls import NodeEndpoint
 
 # A load balancer or firewall may drop a quiet connection without notice, and a request on it would wait for its whole timeout.
@@ -43,7 +43,7 @@ class Connection(ABC, Generic[L]):
 
     @abstractmethod
     def close(self) -> None:
-        """Close the socket at once. An orderly TLS shutdown would tell the server that its response was read."""
+        """Close the socket at once, without waiting for an orderly TLS shutdown."""
 
 
 C = TypeVar("C", bound=Connection[Any])
@@ -79,12 +79,8 @@ class ConnectionPool(Transport, Generic[C, L]):
         try:
             if self._closed:
                 raise RuntimeError("the client is closed")
-            if request.is_claim:
-                reset_on_close(connection.socket, on=True)
             connection.reader.expect(request.method)
             response = await connection.exchange(head, request, limit)
-            if request.is_claim:
-                reset_on_close(connection.socket, on=False)
             is_reusable = connection.reader.stays_open
         except OSError as error:
             raise self._no_response(address, request, error) from error

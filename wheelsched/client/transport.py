@@ -17,8 +17,6 @@ import errno
 import math
 import os
 import re
-import socket
-import struct
 import sys
 import time
 from abc import ABC, abstractmethod
@@ -36,6 +34,7 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client.access import Access
 from wheelsched.client.durations import Seconds, seconds
+from wheelsched.client.open_claims import OpenClaims
 from wheelsched.client.places import Places
 from wheelsched.core import placed_keys
 from wheelsched.core.errors import (
@@ -57,6 +56,8 @@ RETRY_AFTER_S_MAX: Final = 30.0
 CONNECT_S_MAX: Final = 5.0
 # A try that begins just before its call's deadline still gets this long.
 TRY_S_MIN: Final = 0.05
+# Whoever abandons a claim is usually shutting down, and must not wait long for a node.
+ABANDON_S_MAX: Final = 2.0
 # The next three apply only if there is another address to try. The client leaves an unresponsive node within `QUIET_S + PROBE_S`.
 CONNECT_S_WITH_FALLBACK: Final = 2.0
 QUIET_S: Final = 3.0
@@ -168,12 +169,7 @@ PROBE: Final = Request("GET", "/livez", None, {}, PROBE_S, is_claim=False)
 
 
 class Transport(ABC):
-    """Sends requests to one or more nodes of a cluster. Any node can serve any request.
-
-    While a claim waits for its response, its socket is set to send a TCP reset when it is closed (`reset_on_close`), even if the process
-    dies. The reset tells the server that its response was never read, so it releases the jobs at once without counting an attempt. After
-    the response has been read, the socket closes normally again, because the attempt must count if the worker dies while running the job.
-    """
+    """Sends requests to one or more nodes of a cluster. Any node can serve any request."""
 
     def __init__(
         self,
@@ -196,6 +192,7 @@ class Transport(ABC):
         self._has_fallback = len(self._addresses) > 1
         self._base_index = first_index(len(self._addresses))
         self._places = Places()
+        self.open_claims = OpenClaims()
 
     @property
     def url(self) -> str:
@@ -238,7 +235,7 @@ class Transport(ABC):
     async def close(self) -> None:
         """Close the connections. Later requests raise RuntimeError."""
 
-    def reset_claims(self) -> None:  # noqa: B027
+    def break_claims(self) -> None:  # noqa: B027
         """Break off the open claims from another thread, while their event loop is blocked. A transport without sockets cannot."""
 
     async def call(
@@ -317,6 +314,14 @@ class Transport(ABC):
         """Return how many seconds to wait after the given number of failed tries."""
         return self.backoff.wait_s(tries, self._rng, retry_after_s=retry_after_s)
 
+    async def abandon_claims(self, claim_ids: Iterable[str]) -> None:
+        """Ask for the jobs of these claims to be released without using an attempt. If that fails, their leases expire."""
+        until_s = time.monotonic() + ABANDON_S_MAX
+        with suppress(WheelschedError, RuntimeError):  # RuntimeError means that the client is closed.
+            for claim_id in claim_ids:
+                body = msgspec.json.encode({"claim_id": claim_id})
+                await self.call("POST", "/v1/claims:abandon", body=body, until_s=until_s, retries=len(self._addresses) - 1)
+
     async def _try(self, address: NodeEndpoint, request: Request) -> tuple[int, bytes]:
         earlier = sys.exception()
         try:
@@ -337,13 +342,6 @@ class Transport(ABC):
 def first_index(count: int) -> int:
     """Return the address at which a client starts. It is random, so that clients with the same list spread over the nodes."""
     return Random().randrange(count)
-
-
-def reset_on_close(connection: socket.socket | None, *, on: bool) -> None:
-    """Set whether closing this connection sends a TCP reset."""
-    if connection is not None:
-        with suppress(OSError, ValueError):  # The socket may be closed already, for which uvloop raises ValueError.
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", on, 0))
 
 
 def is_silence(error: BaseException | None) -> bool:

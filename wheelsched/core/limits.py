@@ -10,6 +10,8 @@ JOB_KEY_LENGTH_MAX = 255
 REPLACED_JOBS_MAX = 1_000
 # A claim gives the worker's capacity in a header, because a node of an earlier release would reject an unknown field.
 WORKER_SLOTS_HEADER = "Wheelsched-Worker-Slots"
+CLAIM_ID_HEADER = "Wheelsched-Claim-Id"
+CLAIM_ID_PATTERN = "^[A-Za-z0-9_-]{16,64}$"
 CHILDREN_MAX = 1_000_000
 CHILDREN_CANCELLED_AT_ONCE = 100  # in one command; a cancelled parent's other children follow in later log entries
 CLOSE_WITHIN_S_DEFAULT = 3_600

@@ -13,8 +13,9 @@ from wheelsched.client.access import Access
 from wheelsched.client.async_connection import AsyncConnection
 from wheelsched.client.async_transport import PooledTransport
 from wheelsched.client.calls import decoded
+from wheelsched.client.open_claims import new_claim_id
 from wheelsched.client.transport import Repeat, Request
-from wheelsched.core.errors import WheelschedError
+from wheelsched.core.errors import OutcomeUnknown, WheelschedError
 from wheelsched.core.schemas.executor import CallbackClaimRequest, CallbackForecast, CallbackForecastRequest, ClaimedCallback
 from wheelsched.core.urls import NodeEndpoint
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
@@ -43,8 +44,13 @@ async def claim_callbacks(
     client: AsyncClient, *, worker: str, jobs_max: int, precise_only: bool = False, wait_s: float = WAIT_S
 ) -> tuple[ClaimedCallback | UndecodableCallbackJob, ...]:
     """Claim up to `jobs_max` due callbacks. Return an empty tuple if none becomes due within `wait_s`."""
-    body = msgspec.json.encode(CallbackClaimRequest(max=jobs_max, wait_s=wait_s, worker=worker, precise_only=precise_only or msgspec.UNSET))
-    answer = await client.request("POST", "/v1/claims", body, repeat=Repeat.NEVER)
+    claim_id = new_claim_id()
+    claim = CallbackClaimRequest(jobs_max, wait_s, worker, precise_only or msgspec.UNSET, claim_id)
+    try:
+        answer = await client.request("POST", "/v1/claims", msgspec.json.encode(claim), repeat=Repeat.NEVER)
+    except OutcomeUnknown:
+        await client._transport.abandon_claims([claim_id])
+        raise
     try:
         return decoded(answer, _Claimed).jobs
     except WheelschedError:

@@ -46,6 +46,7 @@ from wheelsched.services.bulk_selection import BulkJobSelector
 from wheelsched.services.bulk_tallies import BulkTallies
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.callbacks.target_health import TargetHealthService
+from wheelsched.services.claim_receipts import ABANDON_CLAIM, ClaimReceipts
 from wheelsched.services.claims import ClaimService
 from wheelsched.services.diagnostics.cluster_overview import ClusterOverviewService
 from wheelsched.services.diagnostics.data_time import DataTime
@@ -211,6 +212,8 @@ class NodeComponents:
         self.zones = TimeZoneUpdateService(store, dispatcher, leaders, self.read_zones, interval_s=settings.scheduler.zone_check_interval_s)
         attempts = AttemptService(replicas, dispatcher, queues, leaders, rng, metrics)
         self.give_back = attempts.give_back
+        self.claim_receipts = ClaimReceipts(clock, attempts.give_back)
+        leaders.serve(ABANDON_CLAIM, self.claim_receipts.abandon)
         self.heartbeat_many = attempts.heartbeat_many
         self.complete_many = attempts.complete_many
 

@@ -200,6 +200,11 @@ class NoHeartbeatsAfterSigterm(Worker):
         await super().heartbeat(attempt)
 
 
+class OnlyClosesClaims(Worker):
+    async def abandon(self, claim_id: str) -> None:
+        pass
+
+
 class DiesOfSecondSigterm(Worker):
     def on_sigterm(self) -> None:
         super().on_sigterm()

@@ -8,9 +8,8 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import secrets
 import signal
-import socket
-import struct
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -57,7 +56,7 @@ class Attempt:
 
 
 async def http(method: str, url: str, body: bytes = b"", header_lines: str = "") -> tuple[int, dict[str, str], bytes]:
-    """Send one request on a new connection, which is reset if the task is cancelled. Return the status, headers and body."""
+    """Send one request on a new connection. Return the status, headers and body."""
     parts = urlsplit(url)
     reader, writer = await asyncio.open_connection(parts.hostname, parts.port)
     try:
@@ -66,10 +65,6 @@ async def http(method: str, url: str, body: bytes = b"", header_lines: str = "")
         status_line, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().lower().split("\r\n")
         headers = dict(line.split(": ", 1) for line in lines)
         return int(status_line.split()[1]), headers, await reader.readexactly(int(headers["content-length"]))
-    except asyncio.CancelledError:
-        with suppress(OSError):  # Only a reset tells the node that the jobs in its response have not arrived.
-            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        raise
     finally:
         writer.close()
 
@@ -142,14 +137,24 @@ class Worker:
     async def run_slot(self) -> None:
         body = {"wait_s": WAIT_S, "lease_s": self.lease_s}
         while not self.stopping.is_set():
-            claim = self.call(f"/v1/queues/{self.queue}:claim", body, timeout_s=WAIT_S + 10)
+            claim_id = secrets.token_hex(12)
+            header = f"Wheelsched-Claim-Id: {claim_id}\r\n"
+            claim = self.call(f"/v1/queues/{self.queue}:claim", body, timeout_s=WAIT_S + 10, header_lines=header)
             sent_at_s = time.monotonic()
             match await first_of(claim, self.stopping.wait()):
                 case {"jobs": [job]}:
                     with suppress(Rejected):  # The lease is stale, so the job is no longer this worker's.
                         await self.run_attempt(Attempt(job, sent_at_s))
+                case True:  # The worker is stopping.
+                    await self.abandon(claim_id)
                 case _:  # A node that is shutting down responds at once.
                     await asyncio.sleep(sent_at_s + RETRY_S - time.monotonic())
+
+    async def abandon(self, claim_id: str) -> None:
+        """Give up a claim whose response may be on its way, so that its job uses no attempt."""
+        with suppress(Rejected, TimeoutError):
+            async with asyncio.timeout(2):
+                await self.call("/v1/claims:abandon", {"claim_id": claim_id})
 
     async def run_attempt(self, attempt: Attempt) -> None:
         """Run the handler and report how it ended. Heartbeats continue until the node has that report."""

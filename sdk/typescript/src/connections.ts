@@ -77,8 +77,6 @@ export class Connections {
       const abandon = (reason: unknown) => {
         if (isOver) return;
         finish();
-        // A reset tells the node that its response was not read, so it requeues the jobs of a claim without counting an attempt.
-        if (isConnected && !address.isTls && outgoing.socket?.destroyed === false) outgoing.socket.resetAndDestroy();
         outgoing.destroy();
         reject(reason);
       };

@@ -92,7 +92,7 @@ async def test_callbacks_are_claimed_called_and_reported(tmp_path: Path) -> None
         "endpoint": "busy",
         "error": {"type": "http-status", "message": "the server returned 503", "http_status": 503},
     }
-    assert node.claims[0] == {"max": 250, "wait_s": 1.0, "worker": "executor.n1"}
+    assert node.claims[0] == {"max": 250, "wait_s": 1.0, "worker": "executor.n1", "claim_id": node.claims[0]["claim_id"]}
 
 
 @pytest.mark.slow

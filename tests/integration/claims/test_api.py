@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import ctypes
 import json
 import socket
@@ -13,7 +12,7 @@ import msgspec
 import pytest
 
 from tests.harness.serving import NOW_MS, ServedNode, on_both_loops, serving
-from wheelsched.api import undelivered_claims
+from wheelsched.api import keepalive
 from wheelsched.api.handlers import attempts
 from wheelsched.api.handlers.attempts import _cut_error
 from wheelsched.core.ids import format_token
@@ -320,77 +319,27 @@ async def test_a_client_that_hangs_up_while_it_waits_cancels_the_claim(how: str)
         assert [item["job_id"] for item in await api.claim()] == [job["job_id"]]
 
 
-class SlowNode(ServedNode):
-    """Claims at once, and hands over when told: in between, the client can do what it likes."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.claimed = asyncio.Event()
-        self.hand_over = asyncio.Event()
-
-    async def claim(self, *args: Any, **kwargs: Any) -> Any:
-        jobs = await super().claim(*args, **kwargs)
-        self.claimed.set()
-        await self.hand_over.wait()
-        return jobs
-
-
+@pytest.mark.parametrize("how", ["close", "reset"])
+@pytest.mark.parametrize("connection", ["keep-alive", "close"])
 @on_both_loops
-async def test_a_client_that_resets_with_the_answer_unread_gets_nothing() -> None:
+async def test_closing_after_the_response_leaves_the_job_with_its_worker(connection: str, how: str) -> None:
+    """A proxy such as HAProxy resets its connection after it has delivered the response."""
     async with serving() as api:
         await api.create()
         wire = await api.wire()
-        wire.writer.transport.pause_reading()
-        wire.request("POST", "/v1/queues/mail:claim", b"{}")
-        while not (await api.call("GET", "/v1/jobs?status=RUNNING")).json["jobs"]:
-            pass
-        wire.reset()
-        await api.node.given_back_event.wait()
-        assert len(api.node.given_back) == 1
-        (again,) = await api.claim(wait_s=5)
-        assert again["attempt"] == 1
-
-
-async def claim_and_reset(api: Any, **headers: str) -> Any:
-    """Claim one job as HAProxy does: read the response, then reset. Return the job when the server has seen the reset."""
-    wire = await api.wire()
-    wire.request("POST", "/v1/queues/mail:claim", b'{"wait_s":5}', **headers)
-    (job,) = (await wire.answer()).json["jobs"]
-    wire.reset()
-    await api.server.wait_without_connections()
-    return job
-
-
-@pytest.mark.parametrize("connection", ["keep-alive", "close"])
-@pytest.mark.parametrize("header", [None, "Forwarded", "X_Forwarded_For", "Via"])
-@on_both_loops
-async def test_a_reset_by_a_proxy_leaves_the_job_with_its_worker(header: str | None, connection: str) -> None:
-    async with serving(ServedNode({"http": {"behind_proxy": header is None}})) as api:
-        await api.create()
-        job = await claim_and_reset(api, Connection=connection, **({header: "proxy"} if header else {}))
+        wire.request("POST", "/v1/queues/mail:claim", b'{"wait_s":5}', Connection=connection)
+        (job,) = (await wire.answer()).json["jobs"]
+        getattr(wire, how)()
+        await api.server.wait_without_connections()
         assert api.node.given_back == []
         assert (await api.call("POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "succeeded"})).status == 200
-
-
-@pytest.mark.parametrize("failures", [0, 4])
-async def test_a_job_is_given_back_after_a_reset_only_three_times(failures: int) -> None:
-    async with serving() as api:
-        await api.create()
-        for _ in range(failures):
-            (failed,) = await api.claim(wait_s=5)
-            end = {"outcome": "retryable_failure", "retry_after_s": 0}
-            await api.call("POST", f"/v1/attempts/{failed['lease_token']}:complete", end)
-        jobs = [await claim_and_reset(api) for _ in range(4)]
-        assert [job["attempt"] for job in jobs] == [failures + 1] * 4
-        assert len(api.node.given_back) == 3
-        assert (await api.call("POST", f"/v1/attempts/{jobs[-1]['lease_token']}:complete", {"outcome": "succeeded"})).status == 200
 
 
 @pytest.mark.slow
 @pytest.mark.linux
 async def test_a_worker_whose_host_vanished_is_offered_no_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(undelivered_claims, "KEEPALIVE_IDLE_S", 1)
-    monkeypatch.setattr(undelivered_claims, "KEEPALIVE_PROBE_COUNT", 1)
+    monkeypatch.setattr(keepalive, "KEEPALIVE_IDLE_S", 1)
+    monkeypatch.setattr(keepalive, "KEEPALIVE_PROBE_COUNT", 1)
     async with serving() as api:
         alive, vanished = await api.waiting_claim(), await api.waiting_claim()
         # A socket filter of one instruction, "return 0", makes the client's kernel drop every packet (SO_ATTACH_FILTER).
@@ -400,68 +349,6 @@ async def test_a_worker_whose_host_vanished_is_offered_no_job(monkeypatch: pytes
         assert (api.node.cancelled_claims, node_status(api.node.direct.node)["waiters"]) == (1, 1)
         await api.create()
         assert len((await alive.answer()).json["jobs"]) == 1
-
-
-@on_both_loops
-async def test_a_client_that_closed_before_the_answer_arrived_gets_nothing() -> None:
-    """The server writes before its loop has seen the end of file, so the answer meets a closed socket: the reset that it draws comes
-    when nobody reads any more."""
-    node = SlowNode()
-    async with serving(node) as api:
-        await api.create()
-        client = socket.create_connection(("127.0.0.1", api.server.port))
-        client.sendall(b"POST /v1/queues/mail:claim HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}")
-        await node.claimed.wait()
-        # The handler goes on in the next turn; the end of file, there at once, is seen only after it.
-        node.hand_over.set()
-        client.close()
-        await node.given_back_event.wait()
-        assert len(node.given_back) == 1 and node.cancelled_claims == 0
-        assert api.server.statistics().given_back == 1
-
-
-@pytest.mark.slow
-@on_both_loops
-async def test_a_clean_close_after_the_answer_was_read_keeps_the_jobs() -> None:
-    async with serving() as api:
-        job = await api.create()
-        wire = await api.wire()
-        wire.request("POST", "/v1/queues/mail:claim", b"{}")
-        assert len((await wire.answer()).json["jobs"]) == 1
-        wire.close()
-        await wire.writer.wait_closed()
-        # The server ends the connection once it has judged the end of file.
-        await api.server.wait_without_connections()
-        assert api.node.given_back == []
-        assert (await api.call("GET", f"/v1/jobs/{job['job_id']}")).json["status"] == "RUNNING"
-
-
-@on_both_loops
-async def test_a_reset_after_the_next_request_keeps_the_jobs() -> None:
-    async with serving() as api:
-        job = await api.create()
-        wire = await api.wire()
-        wire.request("POST", "/v1/queues/mail:claim", b"{}")
-        await wire.answer()
-        wire.request("GET", "/livez")
-        await wire.answer()
-        wire.reset()
-        await api.server.wait_without_connections()
-        assert api.node.given_back == []
-        assert (await api.call("GET", f"/v1/jobs/{job['job_id']}")).json["status"] == "RUNNING"
-
-
-@on_both_loops
-async def test_an_answer_that_ends_the_connection_is_watched_too() -> None:
-    async with serving() as api:
-        await api.create()
-        wire = await api.wire()
-        wire.writer.transport.pause_reading()
-        wire.request("POST", "/v1/queues/mail:claim", b"{}", Connection="close")
-        while not (await api.call("GET", "/v1/jobs?status=RUNNING")).json["jobs"]:
-            pass
-        wire.reset()
-        await api.node.given_back_event.wait()
 
 
 @pytest.mark.slow

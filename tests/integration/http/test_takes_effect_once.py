@@ -73,6 +73,7 @@ NOT_SAMPLED = {
     *("POST /v1/schedules:preview", "POST /v1/time-zones:reload", "POST /v1/targets:reset", "POST /v1/clock:advance"),
     *("POST /v1/cluster/nodes", "DELETE /v1/cluster/nodes/{node}", "POST /v1/cluster/nodes/{node}:drain"),
     *("POST /v1/cluster/groups/{group}:transfer", "POST /v1/blobs", "POST /v1/backups", "POST /v1/hold:release"),
+    "POST /v1/claims:abandon",
     "POST /v1/cluster:promote",
     "POST /v1/cluster:compact",
     "POST /v1/broadcasts",

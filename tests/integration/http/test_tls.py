@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 import re
 import shutil
 import socket
@@ -125,42 +124,9 @@ def hang_up(wire: Any, how: str) -> None:
             sock.shutdown(socket.SHUT_WR)
 
 
+@pytest.mark.parametrize("how", ["close", "reset", "without a word"])
 @on_both_loops
-async def test_a_client_that_resets_with_the_answer_unread_gets_nothing(authority: Authority, tls: dict[str, str]) -> None:
-    async with serving(node_with(tls), tls=authority.client_context()) as api:
-        await api.create()
-        wire = await api.wire()
-        wire.writer.transport.pause_reading()
-        wire.request("POST", "/v1/queues/mail:claim", b"{}")
-        while not (await api.call("GET", "/v1/jobs?status=RUNNING")).json["jobs"]:
-            pass
-        wire.reset()
-        await api.node.given_back_event.wait()
-        (again,) = await api.claim(wait_s=5)
-        assert again["attempt"] == 1
-
-
-@pytest.mark.parametrize("seed", range(0, ROUNDS, 50))
-@on_both_loops
-async def test_a_job_that_met_a_client_hanging_up_goes_to_the_next_one(authority: Authority, tls: dict[str, str], seed: int) -> None:
-    """By reset within 5 ms of the job becoming ready, so before, during and after the claim, its answer and its way."""
-    loop, rng = asyncio.get_running_loop(), random.Random(seed)
-    async with serving(node_with(tls), tls=authority.client_context()) as api:
-        producer = await api.wire()
-        for _ in range(50):
-            wire = await api.waiting_claim()
-            loop.call_later(rng.uniform(0, 0.005), wire.reset)
-            producer.request("POST", "/v1/jobs", b'{"queue":"mail"}')
-            await producer.answer()
-            async with asyncio.timeout(5):
-                (job,) = await api.claim(wait_s=10)
-            assert job["attempt"] == 1
-            await api.call("POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "succeeded"})
-
-
-@pytest.mark.parametrize("how", ["close", "without a word"])
-@on_both_loops
-async def test_a_clean_close_after_the_answer_was_read_keeps_the_jobs(authority: Authority, tls: dict[str, str], how: str) -> None:
+async def test_closing_after_the_answer_was_read_keeps_the_jobs(authority: Authority, tls: dict[str, str], how: str) -> None:
     async with serving(node_with(tls), tls=authority.client_context()) as api:
         job = await api.create()
         wire = await api.wire()

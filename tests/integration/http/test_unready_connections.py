@@ -48,32 +48,12 @@ async def test_a_new_connection_to_an_unready_node_lasts_until_the_next_sweep():
         assert (await post(wire, "/v1/jobs", JOB)).headers["connection"] == "close"
 
 
-async def test_a_response_with_claimed_jobs_keeps_its_connection():
-    async with serving() as served:
-        wire = await connect(served)
-        sweep(served, is_ready=False)
-        claim = await post(wire, "/v1/queues/mail:claim", {"wait_s": 20})
-        assert len(claim.json["jobs"]) == 1 and "connection" not in claim.headers
-        assert (await post(wire, "/v1/jobs", JOB)).headers["connection"] == "close"
-        assert await wire.reader.read() == b"" and not served.node.given_back
-
-
 async def test_pipelined_requests_get_their_responses_before_the_connection_closes():
     async with serving() as served:
         wire = await connect(served)
         sweep(served, is_ready=False)
         wire.send(b"GET /livez HTTP/1.1\r\nHost: test\r\n\r\n" * 2)
         assert [(await wire.answer()).headers.get("connection") for _ in range(2)] == [None, "close"]
-
-
-async def test_a_request_that_is_pipelined_behind_a_claim_keeps_the_connection():
-    async with serving() as served:
-        wire = await connect(served)
-        sweep(served, is_ready=False)
-        claim = b'POST /v1/queues/mail:claim HTTP/1.1\r\nHost: test\r\nContent-Length: 13\r\n\r\n{"wait_s":20}'
-        wire.send(claim + b"GET /livez HTTP/1.1\r\nHost: test\r\n\r\n")
-        assert (await wire.answer()).json["jobs"]
-        assert "connection" not in (await wire.answer()).headers
 
 
 async def test_a_node_that_is_ready_again_keeps_its_connections_even_when_overloaded():

@@ -54,6 +54,7 @@ PLANTED = {
     "NoHeartbeatsAfterSigterm": ("slow-stop", "keep-lease-until-end", "after SIGTERM"),
     "RetriesAcknowledgedShutdowns": ("acknowledge", "no-retry-after-acknowledging", "the job to become DEAD"),
     "DiesOfSecondSigterm": ("repeated-signal", "ignore-repeated-signal", ""),
+    "OnlyClosesClaims": ("abandoned-claim", "abandon-claims", "has used an attempt"),
     "DiesOfPanics": ("failure", "isolate-handlers", "exited with status 1"),
     "RetriesUnencodableResults": ("oversized-result", "drop-oversized-results", "not JSON serializable"),
     "TimeoutStopsAllJobs": ("timeout", "isolate-handlers", "should have been left to finish"),

@@ -159,7 +159,6 @@ def test_an_on_dead_hook_must_take_the_job(hook):
         App().on_dead(hook)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can reset a connection without closing its descriptor")
 def test_a_job_that_is_claimed_while_the_loop_is_blocked_keeps_its_attempt(url, client):
     app, blocking, done, runs = App(url, lease_s=4), threading.Event(), threading.Event(), []
 

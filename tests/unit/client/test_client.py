@@ -395,38 +395,6 @@ async def test_after_a_first_503_the_next_node_is_asked_at_once(
     assert asked_s == [1] * waits
 
 
-async def test_a_cancelled_claim_hangs_up_and_the_connection_is_reset() -> None:
-    """The server has to learn that an answer it just sent was not read: a reset says so, a clean close does not."""
-    asked = asyncio.Event()
-    ends: asyncio.Queue[BaseException | None] = asyncio.Queue()
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"\r\n\r\n")
-        asked.set()
-        try:
-            while await reader.read(1_000):
-                pass
-            ends.put_nowait(None)
-        except ConnectionResetError as error:
-            ends.put_nowait(error)
-        writer.close()
-
-    listener = await asyncio.start_server(serve, "127.0.0.1", 0)
-    async with listener, AsyncClient(f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}") as client:
-        claim = asyncio.ensure_future(client.claim("mail", wait_s=20))
-        await asked.wait()
-        claim.cancel()
-        assert isinstance(await asyncio.wait_for(ends.get(), 10), ConnectionResetError)
-        asked.clear()
-        blocking = Client(f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}")
-        waiting = asyncio.create_task(asyncio.to_thread(blocking.claim, "mail", wait_s=20))
-        await asked.wait()
-        blocking.close()
-        assert isinstance(await asyncio.wait_for(ends.get(), 10), ConnectionResetError)
-        with pytest.raises(RuntimeError):
-            await waiting
-
-
 async def test_a_connection_whose_answer_was_read_is_closed_cleanly() -> None:
     """A worker that dies at work must not look like one that never got its jobs: those attempts have to count."""
     ends: asyncio.Queue[BaseException | None] = asyncio.Queue()

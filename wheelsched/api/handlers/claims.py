@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
@@ -11,17 +12,21 @@ from msgspec import UNSET
 
 from wheelsched.api.codec import fast_path
 from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, FairQueueSlot, RequestCategory
-from wheelsched.api.context.request import Request, Response
+from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers import attempts
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unauthenticated
-from wheelsched.core.limits import REQUEST_BYTES_MAX, WORKER_SLOTS_HEADER
-from wheelsched.core.schemas.attempts import ClaimMany, ClaimRequest
+from wheelsched.core.limits import CLAIM_ID_HEADER, CLAIM_ID_PATTERN, REQUEST_BYTES_MAX, WORKER_SLOTS_HEADER
+from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.attempts import AbandonedClaim, ClaimAbandonment, ClaimMany, ClaimRequest
 from wheelsched.core.schemas.base import check_name, given, ms_of
 from wheelsched.model.commands import AppendLog
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node
 from wheelsched.services.attempts import End
+from wheelsched.services.claim_receipts import abandon_everywhere
 from wheelsched.services.claims import ClaimRenderer, Take, WorkerClaim
+
+_CLAIM_ID: Final = re.compile(CLAIM_ID_PATTERN)
 
 RENDERER: Final = ClaimRenderer(
     lambda jobs: fast_path.claimed_json(jobs) if jobs else b'{"jobs":[]}', attempts.ended_json, b'{"jobs":[],"is_loading":true}'
@@ -52,6 +57,7 @@ async def _claim(
             f"the body has {len(request.body)} bytes, but the limit is {REQUEST_BYTES_MAX} for a claim without completions"
         )
     node.claims.check_serving()
+    claim_id = _claim_id_of(request)
     tenant, jobs_max, worker = request.tenant, given(model.max, 1), given(model.worker, "")
     if model.worker is not UNSET:
         check_name(worker, "/worker", "worker")
@@ -86,7 +92,24 @@ async def _claim(
         node.access.check_valid(request.caller, tenant)  # the token may have been revoked during the wait
         jobs, jobs_json, results_json = await node.claims.claim(wanted, RENDERER, partial(_poll, node, request, slot), completed)
     _check_token(node, request, jobs)
+    if jobs and claim_id and not node.claim_receipts.record(tenant, claim_id, jobs, response_bytes=len(jobs_json), is_poll=wait_ms > 0):
+        jobs, jobs_json = (), RENDERER.jobs([])
     return Response(200, jobs_json if results_json is None else _joined(jobs_json, results_json), claimed_jobs=jobs or None)
+
+
+async def abandon(node: Node, request: Request) -> Response:
+    claim_id = strict_json.decode(ClaimAbandonment, request.body).claim_id
+    job_count = await abandon_everywhere(node.leaders, request.tenant, claim_id)
+    request.shared.counters.given_back += job_count
+    return ok(AbandonedClaim(job_count=job_count))
+
+
+def _claim_id_of(request: Request) -> str:
+    """Return the id by which the worker may abandon this claim, or an empty string."""
+    claim_id = request.headers.get(CLAIM_ID_HEADER, "")
+    if claim_id and not _CLAIM_ID.fullmatch(claim_id):
+        raise InvalidRequest(f"the header {CLAIM_ID_HEADER} must be a random text of 16 to 64 letters, digits, hyphens or underscores")
+    return claim_id
 
 
 def _slots_of(request: Request) -> int:

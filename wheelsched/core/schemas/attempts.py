@@ -47,6 +47,10 @@ class ClaimRequest(RequestModel, kw_only=True):
     ) = UNSET
 
 
+class ClaimAbandonment(RequestModel, kw_only=True):
+    claim_id: Annotated[str, Meta(pattern=limits.CLAIM_ID_PATTERN, description="The `Wheelsched-Claim-Id` header of the claim.")]
+
+
 CLAIM_QUEUES_MAX: Final = 100
 
 
@@ -103,6 +107,10 @@ class ReleaseRequest(RequestModel, kw_only=True):
     delay_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX, description="Snooze the job for this many seconds.")] | UnsetType = UNSET
     log: _Log | UnsetType = UNSET
     reason: Annotated[ReleaseReason, Meta(description="With `delay_s`: why the worker cannot read the job.")] | UnsetType = UNSET
+
+
+class AbandonedClaim(ResponseModel, kw_only=True):
+    job_count: Annotated[int, Meta(description="How many jobs are returning to their queues.")]
 
 
 class CheckpointRequest(RequestModel, kw_only=True):

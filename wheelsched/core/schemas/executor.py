@@ -123,6 +123,7 @@ class CallbackClaimRequest(msgspec.Struct, forbid_unknown_fields=True):
     wait_s: float = 0.0
     worker: str = ""
     precise_only: bool | UnsetType = UNSET
+    claim_id: str = ""
 
 
 class CallbackCompletion(msgspec.Struct, forbid_unknown_fields=True):

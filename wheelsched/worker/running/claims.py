@@ -11,7 +11,8 @@ from typing import Any, Final
 
 import structlog
 
-from wheelsched.client import AsyncClient, Backoff, ClaimedJob
+from wheelsched.client import AsyncClient, Backoff, ClaimedJob, Client
+from wheelsched.client.blocking_transport import finished
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.leasing.clock import mono_ms
@@ -49,7 +50,15 @@ class ClaimLoops:
         self._rng = Random()
         self.started_count = 0
         self.has_begun = False
-        self.stalls = StallWatch(client._transport.reset_claims, lease_s=settings.lease_s)
+        self.stalls = StallWatch(self._withdraw_claims, lease_s=settings.lease_s)
+
+    def _withdraw_claims(self) -> None:
+        """Abandon the open claims. The event loop is blocked, so this runs on another thread, with a client of its own."""
+        claim_ids = self._client._transport.open_claims.take_all()
+        self._client._transport.break_claims()
+        if claim_ids:
+            with Client(self._settings.base_urls, **self._settings.access) as client:
+                finished(client._noun._transport.abandon_claims(claim_ids))
 
     async def run(self, claimer: Claimer, claiming: asyncio.TaskGroup) -> None:
         """Claim until the worker stops. Extra claims run in `claiming`.

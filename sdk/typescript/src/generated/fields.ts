@@ -34,6 +34,7 @@ export const RENAMED_FIELDS: ReadonlySet<string> = new Set([
   "batch_max",
   "by_s",
   "callback_rewrites",
+  "claim_id",
   "close_within_s",
   "connect_when_due",
   "count_every_response",

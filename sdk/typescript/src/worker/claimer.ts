@@ -4,6 +4,7 @@
  * An idle worker has one long poll open. A busy one sends several claims at once, which carry the outcomes of finished jobs and do not wait.
  */
 
+import { randomUUID } from "node:crypto";
 import { backoffMs } from "../backoff.js";
 import { WheelschedError } from "../error.js";
 import { CLAIM_JOBS_MAX } from "../generated/limits.js";
@@ -23,6 +24,8 @@ const EMPTY_POLL_MS_MIN = 100;
 const LOAN_POLL_S = 0.5;
 // How long a stopping worker waits for the response to a claim that the server should answer at once.
 const RESPONSE_WAIT_MS = 1_000;
+// How long a stopping worker tries to abandon a claim. If that fails, its jobs return when their leases expire.
+const ABANDON_MS_MAX = 2_000;
 // For how many seconds claims may be rejected with each status before the worker gives up. A new token may take a while to reach its file,
 // and a proxy may misroute requests during a deploy. Any other error is retried for ever.
 const REJECTED_S_MAX: Record<number, number> = { 400: 60, 401: 120, 403: 10, 404: 60, 405: 60, 415: 60 };
@@ -130,9 +133,10 @@ export class Claimer {
     const fields = JSON.stringify({ queues, max: claim.slots, lease_s: leaseS, wait_s: waitS, worker: name });
     const body = reports.length > 0 ? `${fields.slice(0, -1)},"completions":${completionsJson(reports)}}` : fields;
     const askedAtMs = nowMs();
+    const claimId = randomUUID();
     let jobs: ClaimedJobInfo[];
     try {
-      const headers = { "wheelsched-worker-slots": String(this.#settings.concurrency) };
+      const headers = { "wheelsched-worker-slots": String(this.#settings.concurrency), "wheelsched-claim-id": claimId };
       const options = { body, headers, retries: 0, timeoutS: waitS + transport.timeoutS, signal: claim.abort.signal };
       const thread = claim.isLongPoll && !transport.isClosed ? this.#owner.longPolls() : undefined;
       if (thread) {
@@ -145,7 +149,7 @@ export class Claimer {
       }
     } catch (error) {
       this.#reporter.onRequestFailed(reports);
-      if (claim.abort.signal.aborted) return;
+      if (claim.abort.signal.aborted) return this.#abandon(claimId);
       this.#pause(error instanceof WheelschedError ? error.retryAfterS : undefined);
       // The rejection of a claim that carries outcomes may be due to one of those.
       this.#owner.onClaimFailed(error as Error, reports.length === 0 && this.#isHopeless(error));
@@ -157,6 +161,15 @@ export class Claimer {
     else this.#failures = 0;
     for (const { queue } of jobs) if (this.#queues.delete(queue)) this.#queues.add(queue);
     if (jobs.length > 0) this.#owner.onClaimed(jobs, askedAtMs);
+  }
+
+  /** Tells the cluster that a claim's response will not be used, so that its jobs use no attempt. */
+  async #abandon(claimId: string): Promise<void> {
+    const limit = new AbortController();
+    const timer = setTimeout(() => limit.abort(), ABANDON_MS_MAX);
+    const options = { body: JSON.stringify({ claim_id: claimId }), retries: 1, signal: limit.signal };
+    await this.#transport.call("POST", "/v1/claims:abandon", options).catch(() => {});
+    clearTimeout(timer);
   }
 
   #pause(retryAfterS?: number): void {
