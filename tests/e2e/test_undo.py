@@ -124,7 +124,7 @@ def test_the_guide_brings_back_exactly_the_work_that_three_mistakes_lost(site):
         client.jobs.cancel(client.jobs.create("mail", "cancelled on purpose", run_at=LATER).job_id)
         client.jobs.create_many([{"queue": "mail", "payload": n, "run_at": LATER + timedelta(minutes=n)} for n in range(40)])
         client.jobs.create("mail", LARGE, run_at=LATER, job_key="large", priority="bulk")
-        client.schedules.create("digest", queue="mail", cron="0 0 29 2 *")
+        client.schedules.create("digest", queue="mail", cron=f"0 0 1 {(datetime.now(UTC).month + 5) % 12 + 1} *")  # in half a year
         client.schedules.create("report", queue="reports", cron="0 6 29 2 *", payload=LARGE)
         client.schedules.create("sync", queue="reports", cron="0 7 29 2 *")
         client.schedules.pause("sync", note="the target is moving")
@@ -138,7 +138,8 @@ def test_the_guide_brings_back_exactly_the_work_that_three_mistakes_lost(site):
     reader.facts |= {"NAME": "digest", "DUE": re.search(r"schedule digest, due (\S+)\)", shown)[1]}
     reader.paste("schedules run NAME")
     assert "0 jobs copied, 1 not copied, 41 already existed" in reader.paste("--finished-from", exit_code=1)
-    assert waiting_work(acme) == work
+    repaired = waiting_work(acme)
+    assert repaired > work and [each[-1] for each in repaired - work] == ["digest"]  # the occurrence after the cancelled one
 
     # An empty node would not be on hold, and would take the cluster's blobs for unused ones.
     assert "does not cover" in reader.open_backup_too_soon() and not os.path.exists("scratch.log")
@@ -149,8 +150,11 @@ def test_the_guide_brings_back_exactly_the_work_that_three_mistakes_lost(site):
     reader.open_backup(admin)
     assert "1 schedules stored, 0 rejected, 2 left unchanged" in reader.paste("> schedules.json")
     reader.paste("rm -rf")
-    schedules = schedules_of(acme)
-    assert waiting_work(acme) == work and schedules["sync"][0] == "0 8 29 2 *"
+    schedules = schedules_of(acme) | {"digest": schedules_of(globex)["digest"]}  # with the cancelled occurrence, once it is stored again
+    assert waiting_work(acme) == repaired and schedules["sync"][0] == "0 8 29 2 *"
+
+    # A schedule that is stored again creates its next run itself, so the manual run would only be reported as not copied.
+    acme.jobs.cancel(acme.jobs.list(schedule="digest", status="SCHEDULED").items[0].job_id)
 
     # This reader restores to an earlier time than the guide asks for, so a job has run in between.
     acme.jobs.create("urgent", "ran after the backup's time")
