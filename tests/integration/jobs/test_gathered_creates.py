@@ -14,9 +14,12 @@ from tests.harness.node import open_test_node
 from tests.harness.process import share
 from tests.harness.serving import Answer
 from wheelsched.api import HttpServer, gathering
+from wheelsched.api.codec.job_spec import PLAIN
+from wheelsched.api.codec.legacy_fingerprints import format_0_fingerprint
 from wheelsched.api.connection import HttpConnection
 from wheelsched.api.routes import ROUTES
 from wheelsched.core.ids import group_of, keyed_job_id
+from wheelsched.model.commands import Create
 
 pytestmark = pytest.mark.slow
 
@@ -204,6 +207,15 @@ async def test_each_request_is_counted_against_the_quota():
         assert front.server.api.shared.rejections.by_quota["creates_per_s"] == 2
 
 
+@pytest.mark.parametrize("way", [alone, gathered, batched])
+async def test_a_key_that_format_0_stored_is_recognised_beside_a_bad_request(way):
+    job_id, fingerprint = keyed_job_id("default", "old"), format_0_fingerprint(json.dumps(JOB).encode())
+    async with open_test_node() as test_node, Front(test_node.node) as front:
+        await front.node.propose(Create(job_id, "default", "mail", 1, -1, 0, 0, 0, PLAIN.row, b"null", fingerprint))
+        results = await way(front, [({"queue": 7}, None), (JOB, "old"), (JOB | {"payload": 1}, "old"), (JOB, "new")])
+        assert [status for status, _ in results] == [400, 200, 422, 201]
+
+
 async def test_a_group_has_a_limited_size(monkeypatch):
     monkeypatch.setattr(gathering, "CREATES_MAX", 3)
     async with open_test_node() as test_node, Front(test_node.node) as front:
@@ -218,8 +230,8 @@ async def test_a_group_has_a_limited_size(monkeypatch):
 async def test_a_connection_that_is_lost_closes_or_pipelines_does_not_disturb_the_others(extra):
     async with open_test_node() as test_node, Front(test_node.node) as front:
         lost, half_closed, pipelining = [line.send(JOB, **extra) for line in await front.lines(3)]
-        if extra:
-            await asyncio.sleep(0)  # The connections' tasks add these requests to the group.
+        if lost.connection.is_idle:
+            await asyncio.sleep(0)  # If aiohttp parsed the requests, the connections' tasks add them to the group.
         lost.connection.connection_lost(ConnectionResetError())
         assert half_closed.connection.eof_received()
         pipelining.send({"queue": "second"}).send({"queue": "no spaces"})
