@@ -180,7 +180,17 @@ async def test_find_a_job_by_its_key(user: User, node: TestNode) -> None:
     await user.write("Search", f"mail/{key}", enter=True)
     await user.sees(f"All that match queue mail, job_key {key}")
     await user.follow(f"…{job.job_id[-8:]}")
-    await user.sees("Job key", key, "Idempotency key")
+    await user.sees("Job key", key)
+
+
+async def test_a_job_shows_its_handlers_key_and_offers_a_large_result(user: User, node: TestNode) -> None:
+    job = await node.client.jobs.create("large-results", delay_s=600)
+    await node.client.jobs.run(job.job_id)
+    await node.advance(s=1)
+    (claimed,) = await node.client.claim("large-results")
+    await node.client.complete(claimed.lease_token, result="x" * 100_000)
+    await user.write("Search", job.job_id, enter=True)
+    await user.sees(claimed.idempotency_key, "100,002 bytes, which is too large to show.")
 
 
 async def test_learn_why_a_job_still_waits(user: User, node: TestNode) -> None:

@@ -262,10 +262,10 @@ def test_no_secret_is_in_a_log_an_answer_or_the_data_directory(make_node: MakeNo
         secrets += [one["secret"] for one in ask("GET", "/v1/signing-secrets?host=127.0.0.1")["secrets"]]
         secure, jobs = receiver.url.replace("http", "https"), []
         ask("PUT", "/v1/sinks/all", {"url": secure, "headers": {"X-Key": {"secret": "key"}}})
-        for url, name in ((secure, "key"), (secure, "broken"), (receiver.url, "key"), ("https://127.0.0.1:1/", "key")):
+        for url, name in ((secure, "key"), (secure, "broken"), ("https://127.0.0.1:1/", "key")):
             target = {"type": "http", "url": url, "headers": {"X-Key": {"secret": name}}}
             jobs.append(ask("POST", "/v1/jobs", {"queue": "q", "target": target, "retry": {"max_attempts": 1}}, made["token"])["job_id"])
-        wait_until(lambda: [ask("GET", f"/v1/jobs/{job}")["status"] for job in jobs] == ["SUCCEEDED", "DEAD", "DEAD", "DEAD"])
+        wait_until(lambda: [ask("GET", f"/v1/jobs/{job}")["status"] for job in jobs] == ["SUCCEEDED", "DEAD", "DEAD"])
         wait_until(lambda: any(b"dev.wheelsched" in body for _, body in receiver.received))
         paths = {route.path.replace("{job_id}", job) for route in ROUTES if route.method == "GET" for job in jobs}
         told += [ask("GET", path, token=token) for path in paths if "{" not in path for token in (admin, made["token"], unknown)]

@@ -20,7 +20,6 @@ from wheelsched.cli.errors import INTERRUPTED, OK, USAGE, CommandFailed, exit_co
 from wheelsched.cli.node_client import TEMPORARY_ERRORS, BatchItemResult, NodeConnection
 from wheelsched.cli.options import CommandContext
 from wheelsched.cli.output import print_notice
-from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, PayloadTooLarge, WheelschedError
 from wheelsched.core.json_documents import load_json, load_one_json
@@ -253,8 +252,8 @@ def lines_of(source: IO[bytes], least: str) -> Iterator[tuple[int, bytes, dict[s
 def _twice(source: IO[bytes], name: str, least: str) -> Iterator[tuple[int, bytes, dict[str, Any]]]:
     begin = source.tell()
     try:
-        for _, _, item in _items(source, least):
-            warn_of_unsendable(item)
+        for _ in _items(source, least):
+            pass
     except TextFileReadError as error:
         place = f"{name}:{error.line}" if error.line else name
         raise CommandFailed(f"{place}: {error.message}; nothing was sent", exit_code=USAGE, code="usage") from error

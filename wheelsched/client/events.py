@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import msgspec
 
-from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import Calls, given, paging
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_object, format_instant, path_segment
@@ -135,7 +134,6 @@ class Sinks:
             headers: Extra request headers. A value of `{"secret": "NAME"}` refers to a secret configured on the nodes.
             batch_max: The maximum number of events in one request.
         """
-        warn_of_unsendable({"target": {"url": url, "headers": headers}})
         body = given(url=url, types=_names(types) or None, queues=_names(queues) or None, headers=headers, batch_max=batch_max)
         return await self._calls.ask("PUT", _path(name), Sink, body=encode_object(body))
 

@@ -11,7 +11,6 @@ from typing import Any, Final, TypedDict
 
 import msgspec
 
-from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import given
 from wheelsched.client.codec import Codec
 from wheelsched.client.durations import Seconds, in_seconds, seconds
@@ -173,8 +172,6 @@ class NewJob(_TimedWork, frozen=True):
             )
         if (work := _work_values(self)) != _NO_WORK:
             options = {name: value for name, value in zip(WORK, work, strict=True) if value is not None}
-            if self.target is not None or self.tasks is not None:
-                warn_of_unsendable(options)
             members |= work_of(options)
         return members
 

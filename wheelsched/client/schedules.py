@@ -10,7 +10,6 @@ import msgspec
 
 from wheelsched import tracing
 from wheelsched.client.blobs import as_sent, by_reference
-from wheelsched.client.callback_warnings import warn_of_unsendable
 from wheelsched.client.calls import BatchFailed, Calls, at_version, decoded, given, item_error, paging
 from wheelsched.client.codec import seal_request
 from wheelsched.client.codec_repeats import keep_unchanged_payloads, original_job, seal_new_payload
@@ -160,7 +159,6 @@ class NewSchedule(_RecurringWork, frozen=True):
         own = _own(given(**{name: getattr(self, name) for name in _OWN}))
         missed = given(policy=self.missed_runs, starting_deadline_s=self.starting_deadline_s)
         run = self._run()
-        warn_of_unsendable({name: getattr(run, name) for name in WORK})
         template = {"queue": run.queue, **work_of({name: getattr(run, name) for name in WORK}), **payload_of(run.payload)}
         return {"name": self.name, **own, **({"missed_runs": missed} if missed else {}), "job_template": _raw(template)}
 
@@ -236,8 +234,6 @@ class _Current(msgspec.Struct):
             if "payload" in named:
                 fresh["payload"] = encode_payload(named["payload"])
             body["job_template"] = _raw({**kept, **fresh})
-            target = {"target": decoded(bytes(kept["target"]), dict[str, Any])} if "target" in kept else {}
-            warn_of_unsendable({**target, **named})
         return body
 
 

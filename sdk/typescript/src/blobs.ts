@@ -1,6 +1,5 @@
 /** Blobs: payloads that are kept in object storage because they are too large to store with the job. */
 
-import { warnOfUnsendable } from "./callback-warnings.js";
 import { decode, encode } from "./codec.js";
 import { sealBytes, sendsPayload, unsealBytes, type Work } from "./envelopes.js";
 import { PayloadTooLargeError } from "./generated/errors.js";
@@ -48,7 +47,6 @@ export async function download(transport: Transport, payloadRef: string, signal?
  * given an idempotency key, because such a request must stay the same or its repeat would be rejected.
  */
 export async function encodeWithBlobs(transport: Transport, body: object, idempotencyKey?: string): Promise<string> {
-  warnOfUnsendable(body);
   const text = encode(body);
   if (Buffer.byteLength(text) <= PAYLOAD_BYTES_DEFAULT) return text;
   const copy = decode<Work>(text);

@@ -285,19 +285,6 @@ test("a quota that will never have room cancels nothing, and a signal ends the w
   await assert.rejects(waiting, /shutting down/);
 });
 
-test("a callback that cannot be sent as written causes one warning", async (t) => {
-  const client = clientOf(t, (await fakeNode(t, (request) => accept(request))).url);
-  const warn = t.mock.method(process, "emitWarning", () => {});
-  const headers = { Authorization: { secret: "key" } };
-  await client.jobs.create("q", null, { target: { type: "http", url: "https://a.example/", method: "DELETE", headers } });
-  assert.equal(warn.mock.callCount(), 0);
-  for (const payload of [0, 1]) {
-    await client.jobs.create("q", payload, { target: { type: "http", url: "http://a.example/", method: "DELETE", headers } });
-  }
-  const messages = warn.mock.calls.map((call) => String(call.arguments[0]).split(",")[0]);
-  assert.deepEqual(messages, ["a secret header is sent only over https"]);
-});
-
 test("a queue's rewrites keep the names of their headers", async (t) => {
   const node = await fakeNode(t, ({ body }) => ({ body: { settings: body } }));
   const urls = { from: "https://a.example", to: "https://b.example" };

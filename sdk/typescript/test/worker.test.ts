@@ -560,11 +560,13 @@ test("a handler cannot read a result that is encoded", async (t) => {
   for (const { error } of await readResult(t, { result: ["wheelsched.codec", "AAAA"] })) assert.match(error?.message ?? "", /is encoded/);
 });
 
-test("a result that was not stored makes upstream throw, whereas a parent gets the child's error", async (t) => {
+test("a result that was not stored throws for a flow's task and for a parent", async (t) => {
   const refusal = { type: "ResultRefused", message: "too large" };
-  const [task, parent] = await readResult(t, { status: "SUCCEEDED", last_error: refusal });
-  assert.match(task?.error?.message ?? "", /was not stored/);
-  assert.deepEqual(parent?.result, refusal);
+  const outcomes = await readResult(t, { status: "SUCCEEDED", last_error: refusal });
+  assert.deepEqual(
+    outcomes.map(({ error }) => /was not stored: too large/.test(error?.message ?? "")),
+    [true, true],
+  );
 });
 
 test("a job that cannot be decoded says why it was snoozed", async (t) => {

@@ -41,6 +41,7 @@ async def test_a_target_is_shown_with_its_defaults_and_one_timeout() -> None:
         assert job["target"] == {"type": "http", "url": URL, "method": "POST", "headers": {}, "timeout_s": 30, "retry_on": []}
         assert job["timeout_s"] == 30
         target = {"method": "PUT", "headers": {"X": "1", "Authorization": {"secret": "key"}}, "timeout_s": 5, "retry_on": [409]}
+        target["url"] = "https://127.0.0.1:9/"
         job = await create(api, target=target, delay_s=60)
         assert job["target"] == {"type": "http", "url": URL} | target
         assert job["timeout_s"] == 5
@@ -350,7 +351,7 @@ async def test_only_a_flexible_call_without_a_deadline_or_limit_may_wait(fields:
 
 
 async def test_a_private_queue_hides_header_values_and_the_query(tmp_path: Path) -> None:
-    target = {"type": "http", "url": "http://a.example/in?key=confidential", "headers": {"A": "confidential", "B": {"secret": "name"}}}
+    target = {"type": "http", "url": "https://a.example/in?key=confidential", "headers": {"A": "confidential", "B": {"secret": "name"}}}
     job = {"queue": "hooks", "target": target}
     async with open_callers(tmp_path) as callers:
         reader, operator = await callers.token("read"), await callers.token("read", "operate")

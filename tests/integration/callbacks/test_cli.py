@@ -1,4 +1,4 @@
-"""The command line's options for callbacks, and the warnings that it shares with the SDK."""
+"""The command line's options for callbacks."""
 
 from __future__ import annotations
 
@@ -8,20 +8,12 @@ import shlex
 import pytest
 
 from tests.harness.commands import Call, ScriptedNode
-from wheelsched.client import NewJob, NewSchedule, callback_warnings
 
 pytestmark = pytest.mark.slow
 
 JOB = {"job_id": "job_2", "queue": "q", "status": "QUEUED", "fire_at": "2026-01-01T00:00:00Z"}
 HEADERS = {"X-Key": "a=b:c", "Authorization": {"secret": "token"}}
 TARGET = {"type": "http", "url": "https://a.example/old", "method": "PUT", "headers": HEADERS, "retry_on": [404, 409]}
-
-
-@pytest.fixture
-def warnings(caplog: pytest.LogCaptureFixture):
-    """Return a function that lists the first words of each warning so far."""
-    callback_warnings._warn_once.cache_clear()
-    return lambda: [record.getMessage().split(",")[0] for record in caplog.records if record.name == "wheelsched.client"]
 
 
 @pytest.mark.parametrize("header", ["X-Key=a=b:c", "X-Key: a=b:c"])
@@ -68,40 +60,6 @@ def test_queues_set_takes_retry_on(call: Call, fake: ScriptedNode) -> None:
     for options, statuses in (("--retry-on 404 --retry-on 409", [404, 409]), ("--retry-on none", []), ("--rate 5", None)):
         assert call("queues", "set", "q", *options.split(), "--url", fake.url)[0] == 0
         assert fake.asked[-1][2].get("retry_on") == statuses
-
-
-UNSENDABLE = TARGET | {"url": "http://a.example/", "method": "DELETE"}
-WARNED = ["a secret header is sent only over https"]
-
-
-@pytest.mark.parametrize(
-    "new",
-    [
-        NewJob("q", 0, target=UNSENDABLE),
-        NewJob("q", payload_ref="blob_1", target=UNSENDABLE),
-        NewJob("q", tasks={"a": {"payload": 1, "target": UNSENDABLE}}),
-        NewJob("q", 1, tasks={"a": {"target": UNSENDABLE}}),
-        NewSchedule(name="s", queue="q", payload=1, target=UNSENDABLE),
-    ],
-)
-def test_the_sdk_warns_once_of_a_request_that_cannot_be_sent_as_written(new, warnings) -> None:
-    NewJob("q", target=TARGET | {"method": "DELETE"}).body()
-    assert warnings() == []
-    assert new.body() == new.body()
-    assert warnings() == WARNED
-
-
-def test_jobs_from_a_file_cause_the_same_warnings(call: Call, fake: ScriptedNode, warnings, tmp_path) -> None:
-    fake.answers["POST", "/v1/jobs:batch"] = (200, {"results": [{"status": 201, "job": JOB}]})
-    (path := tmp_path / "jobs.jsonl").write_text(json.dumps({"queue": "q", "payload": 1, "target": UNSENDABLE}))
-    assert call("jobs", "create", "--from", str(path), "--url", fake.url)[0] == 0
-    assert warnings() == WARNED
-
-
-def test_a_sink_with_a_secret_header_on_http_causes_a_warning(call: Call, fake: ScriptedNode, warnings) -> None:
-    fake.answers["PUT", "/v1/sinks/k"] = (400, {"code": "invalid-request", "detail": "rejected"})
-    call("sinks", "put", "k", "http://a.example/", "--secret-header", "A=token", "--url", fake.url)
-    assert warnings() == WARNED
 
 
 def test_queues_set_takes_rewrites_as_json(call: Call, fake: ScriptedNode) -> None:

@@ -129,7 +129,7 @@ async def test_updates_manual_runs_and_sinks_are_checked(callers: Callers) -> No
         await callers.ok("PUT", "/v1/schedules/s", {"job_template": {"queue": "q"}}, tenant=tenant)
     await rejected(callers, "POST", "/v1/schedules/s/runs", CONTENTS["/payload"], "/payload")
     await rejected(callers, "PUT", "/v1/sinks/s", {"url": HOOK["url"], "headers": {"X-Key": KEY_ID}}, "/headers/X-Key")
-    target = HOOK | {"headers": {"X-Key": {"secret": "aws"}}}
+    target = HOOK | {"url": "https://127.0.0.1:9/", "headers": {"X-Key": {"secret": "aws"}}}
     job = await callers.ok("POST", "/v1/jobs", {"queue": "q", "delay_s": 60, "target": target}, tenant="acme")
     for field in ("/payload", "/labels/key"):
         check_problem((await callers.call("PATCH", f"/v1/jobs/{job['job_id']}", CONTENTS[field], tenant="acme")).json, field)

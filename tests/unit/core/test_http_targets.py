@@ -146,3 +146,8 @@ def test_what_is_stored_is_what_was_given() -> None:
     stored, _ = store_target(HttpTarget(url=url, method="PUT", headers={"X": "1"}, retry_on=[409, 423]), UNSET, [])
     target = decode_target(stored)
     assert (target.url, target.method, target.headers, target.retry_on) == (url, "PUT", {"X": "1"}, [409, 423])
+
+
+def test_a_secret_header_needs_an_https_url():
+    (fault,) = faults_of(url="HTTP://a.example/", headers={"X-Plain": "a", "X-Key": {"secret": "key"}})
+    assert "use an https URL" in str(fault)

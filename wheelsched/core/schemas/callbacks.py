@@ -223,7 +223,10 @@ def check_target(target: StoredCallbackTarget, faults: list[Fault], within: str)
     size = 0
     for name, value in target.headers.items():
         size += len(name) + (len(value) if isinstance(value, str) else 0)
-        if fault := fault_of_header(name, value, seen):
+        fault = fault_of_header(name, value, seen)
+        if not fault and isinstance(value, SecretHeader) and target.url.lower().startswith("http:"):
+            fault = "has a secret, which is sent only over https; use an https URL"
+        if fault:
             faults.append({"pointer": f"{pointer}headers/{escape_pointer(name)}", "detail": f"the header {shown(name)} {fault}"})
         seen.add(name.lower())
     if size > limits.TARGET_HEADERS_BYTES_MAX:
