@@ -240,7 +240,7 @@ def check_tasks(reader, client):
     *run, cancelled = jobs = jobs_in(client, "loans", labels={"task": "loans.due_date"})
     assert [result_of(client, job) for job in run] == ["2027-03-29", "2027-03-15"]
     assert (cancelled.status, cancelled.job_key) == ("CANCELLED", "loan-7")
-    assert {job.retry["max_attempts"] for job in jobs} == {3}
+    assert {client.jobs.get(job.job_id).retry["max_attempts"] for job in jobs} == {3}
 
 
 @effect_of("testing")

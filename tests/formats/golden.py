@@ -146,6 +146,7 @@ class Writer:
             self._backfill_deleted_runs()
             self._fail_with_children()
             self._succeed_with_blobs()
+            self._follow_queue_and_function()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -427,6 +428,16 @@ class Writer:
         self.enter(DATA, c.CloseParent(parent, "a"), c.Fire(self._now_ms, [(parent, 2)]))
         self.enter(DATA, c.Redrive(parent, "a"), c.Redrive(child, "a"), c.Redrive(parent, "a"))
         self._run(child, Outcome.SUCCEEDED)
+
+    def _follow_queue_and_function(self) -> None:
+        """Claim jobs with and without options of their own under a queue's policy, send their function's, and lose the worker."""
+        for defaulted in range(4):
+            job_id, spec = self._rng.randbytes(16), encode_spec(JobSpec(defaulted=defaulted))
+            self.enter(DATA, c.Create(job_id, "a", "q", 1, -1, 0, 0, 0, spec, b"1"), c.Fire(self._now_ms))
+            self.enter(DATA, c.Claim([(job_id, 0)], 45_000, "w", retry=(3, -1, 20_000)))
+            lease = (job_id, 1, self.replica.states[DATA].fencing)
+            defaults = c.SetDefaults(*lease, retry=(1, -1, -1), timeout_ms=10_800_000)
+            self.enter(DATA, defaults, defaults, c.ExpireAttempt(*lease, Outcome.LEASE_EXPIRED, 0), defaults)
 
     def _repair_flow(self) -> None:
         """Redrive a task while its failure handler waits, and try to purge the tasks of the running flow."""

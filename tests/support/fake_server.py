@@ -117,6 +117,7 @@ class FakeServer:
         app.router.add_post("/v1/attempts:complete", self._completes)
         app.router.add_post("/v1/attempts/{token}:heartbeat", self._heartbeat)
         app.router.add_post("/v1/attempts/{token}:complete", self._complete)
+        app.router.add_post("/v1/attempts/{token}:defaults", self._defaults)
         app.router.add_post("/v1/attempts/{token}:release", self._release)
         app.router.add_get("/v1/clock", self._clock)
         app.router.add_get("/readyz", self._ready)
@@ -380,6 +381,10 @@ class FakeServer:
     async def _complete(self, request: web.Request) -> web.Response:
         return await self._one(request, self._end)
 
+    async def _defaults(self, request: web.Request) -> web.Response:
+        job = self._holder(request.match_info["token"])
+        return problem(409, "stale-lease") if job is None else answer(b'{"job_id":"%b","cancel_requested":false}' % job.job_id.encode())
+
     async def _release(self, request: web.Request) -> web.Response:
         job = self._holder(request.match_info["token"])
         if job is None or job.status != "RUNNING":
@@ -425,5 +430,6 @@ def claimed(job: FakeJob) -> bytes:
         "max_attempts": 6,
         "labels": {"a": "b"},
         "timeout_s": job.timeout_s if job.timeout_s is not None else 3600,
+        "defaulted": ["timeout_s"] if job.timeout_s is None else [],
     }
     return json.dumps(head)[:-1].encode() + b',"payload":' + job.payload + b"}"

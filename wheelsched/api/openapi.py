@@ -50,6 +50,7 @@ _EXAMPLES: Final[dict[str, Any]] = {
     "ClaimAbandonment": {"claim_id": "5f0c2b7e9a41d3860be4c217"},
     "Heartbeat": {"lease_s": 45, "progress": {"done": 3, "of": 10}},
     "Completion": {"outcome": "succeeded", "result": {"sent": True}},
+    "DefaultsRequest": {"retry": {"max_attempts": 1}, "timeout_s": 10_800},
     "CheckpointRequest": {"state": {"last_row": 5000}},
     "AcknowledgementBatch": {"acknowledgements": [{"token": _TOKEN}]},
     "BroadcastBatch": {"messages": [{"channel": "cache", "payload": {"evict": "prices"}}]},

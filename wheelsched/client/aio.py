@@ -24,6 +24,7 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.events import FOLLOW_WAIT_S, Events, FeedEvent, Sinks
 from wheelsched.client.insight import Overview
+from wheelsched.client.job_options import RetryPolicy, work_of
 from wheelsched.client.jobs import Jobs
 from wheelsched.client.queues import DeadLetters, Queues
 from wheelsched.client.schedules import Schedules
@@ -484,6 +485,19 @@ class AsyncClient:
         """Send `heartbeats` in requests of up to 1,000. Return a `Lease` or an error for each, in order."""
         items = [encode_object(heartbeat.body()) for heartbeat in heartbeats]
         return await self._attempts_batch("heartbeat", "heartbeats", items, _Beaten)
+
+    async def set_defaults(
+        self, token: str, *, retry: RetryPolicy | Mapping[str, Any] | None = None, timeout_s: Seconds | None = None
+    ) -> RunningAttempt:
+        """Give a claimed job its function's options, each if it is in the job's `defaulted`. Raises `StaleLease` if the lease is lost.
+
+        Args:
+            token: The `lease_token` of the claimed job.
+            retry: The function's retry policy.
+            timeout_s: The function's time limit, which counts from the claim.
+        """
+        body = encode_object(work_of(given(retry=retry, timeout_s=timeout_s)))
+        return await self._calls.ask("POST", _attempt_path(token) + ":defaults", RunningAttempt, body=body)
 
     async def acknowledge(self, token: str) -> RunningAttempt:
         """Keep a job from running again if this worker is lost. Call this before work that must not be repeated, and only then start it.

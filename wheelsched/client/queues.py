@@ -36,7 +36,7 @@ class QueueOptions(TypedDict, total=False):
         weights: The share of claims for each of the priorities `critical`, `default` and `bulk`. The default is 70, 25 and 5.
         late_after_s: How long a job may be overdue before the queue reports `late`, `no-worker` or `key-blocked`. The default is 60.
         private: Show payloads, results, progress and errors only to tokens with the `operate` scope.
-        retry: The retry policy of new jobs, flow tasks and schedule templates that have none of their own. The default is none.
+        retry: The retry policy of the jobs that have none, neither their own nor their function's. The default is none.
         retry_on: Additional 4xx statuses after which the queue's callbacks are retried, including those that are already waiting. The
             default is none.
         count_every_response: Make every response to a callback use an attempt, even a 502 or 503 to a circuit breaker's probe.

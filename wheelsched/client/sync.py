@@ -219,6 +219,7 @@ class Client(Blocking[AsyncClient]):
     complete_and_claim = blocking(AsyncClient.complete_and_claim)
     heartbeat = blocking(AsyncClient.heartbeat)
     heartbeat_many = blocking(AsyncClient.heartbeat_many)
+    set_defaults = blocking(AsyncClient.set_defaults)
     acknowledge = blocking(AsyncClient.acknowledge)
     acknowledge_many = blocking(AsyncClient.acknowledge_many)
     checkpoint = blocking(AsyncClient.checkpoint)

@@ -349,6 +349,7 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
         fencing_token: Increases with every claim of the job.
         redelivered: Whether the job was delivered before, in an attempt that counted or in one that was released.
         attempt_base: How many attempts preceded the job's last redrive. They do not count towards `max_attempts`.
+        defaulted: Which of `retry` and `timeout_s` nobody has given the job, so that `set_defaults` can.
     """
 
     job_id: str
@@ -379,6 +380,7 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
     children: Children | None = None
     checkpoint_raw: msgspec.Raw = field(name="checkpoint", default=_NULL)
     attempt_base: int = 0
+    defaulted: tuple[str, ...] = ()
 
     @property
     def checkpoint(self) -> Any:

@@ -21,14 +21,13 @@ from wheelsched.cron import ZoneData
 from wheelsched.cron.importers import ImportPlan, ImportProblem, ImportSettings, ScheduleToImport, read_crontab
 from wheelsched.cron.importers.crontab import read_variable
 from wheelsched.cron.long_steps import without_long_steps
-from wheelsched.worker.attempt.retry_rules import SERVER_POLICY
+from wheelsched.worker.attempt.retry_rules import DEFAULT_ATTEMPTS
 from wheelsched.worker.options import UsageError
 from wheelsched.worker.tasks.schedules import DEFINITION_LABEL, _marked
 
 FILE_BYTES_MAX: Final = MIB
 # A claim that never reaches a worker uses an attempt, so with a single one, a failover could lose a run. The worker does not retry a
 # failed command whose job has this default, just as it applies a task's own policy to such a job.
-DEFAULT_ATTEMPTS: Final = SERVER_POLICY["max_attempts"]
 
 
 @dataclass(frozen=True, slots=True, repr=False)

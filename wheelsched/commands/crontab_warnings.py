@@ -63,7 +63,7 @@ def _manual_settings(stored: Schedule, file: CrontabFile) -> dict[str, str]:
         name=stored.name, queue=file.queue, version=0, overlap=file.overlap or "allow", timeout_s=TIMEOUT_S_LONG, missed_runs="run_latest"
     )
     settings = {name: str(getattr(stored, name)) for name in _MANUAL_SETTINGS if getattr(stored, name) != getattr(usual, name)}
-    if (attempts := stored.retry.get("max_attempts")) != DEFAULT_ATTEMPTS:
+    if (attempts := stored.retry.get("max_attempts", DEFAULT_ATTEMPTS)) != DEFAULT_ATTEMPTS:
         settings["max_attempts"] = str(attempts)
     return settings
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
-from wheelsched.engine import key_order, replaced_jobs
+from wheelsched.engine import default_rules, key_order, replaced_jobs
 from wheelsched.engine.attempt_data import mark_released, put_checkpoint, put_log_lines
 from wheelsched.engine.context import (
     CANCEL_REQUESTED,
@@ -47,6 +47,7 @@ from wheelsched.model.commands import (
     ReleaseLease,
     Reply,
     SaveCheckpoint,
+    SetDefaults,
     SucceedWithBlob,
 )
 from wheelsched.model.fan_out import link_of
@@ -92,6 +93,7 @@ def claim(context: ApplyContext, command: Claim) -> Reply:
     """Lease each listed job to the command's worker, provided that the job is QUEUED and still has the listed version.
 
     The reply's `states` has one item per job: its new state, or None if another claim, a cancellation or the start deadline came first.
+    Its `others` are the jobs whose spec now has the queue's retry policy.
     """
     jobs = command.jobs
     states: list[JobState | None] = []
@@ -101,6 +103,9 @@ def claim(context: ApplyContext, command: Claim) -> Reply:
             states.append(_claim_one(context, *jobs[len(states)], command))
     if command.is_paced and (job := next(filter(None, states), None)) is not None:
         context.txn.put(keys.META, last_start_key(context.group, job.tenant, job.queue), encode_last_start(context.time_ms))
+    if command.retry is not None and context.group_state.format >= 8:
+        changed = default_rules.follow_queue(context, states, command.retry)
+        return Reply(states=tuple(states), others=changed)
     return Reply(states=tuple(states))
 
 
@@ -151,6 +156,13 @@ def acknowledge(context: ApplyContext, command: Acknowledge) -> Reply:
     after = replace(before, outcome=ACKNOWLEDGED)
     context.txn.put_state(after.job_id, after)  # nothing in the leader's memory depends on the mark
     return Reply(state=after)
+
+
+@rule(SetDefaults)
+def set_defaults(context: ApplyContext, command: SetDefaults) -> Reply:
+    """Give the job the retry policy and timeout that it lacks, provided that the attempt is the current one."""
+    before = _leased(context, command, command.tenant)
+    return _stale(command) if before is None else Reply(state=default_rules.follow_function(context, before, command))
 
 
 @rule(SaveCheckpoint)

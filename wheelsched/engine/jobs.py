@@ -48,7 +48,18 @@ from wheelsched.model.commands import (
 from wheelsched.model.effects import JobsChanged, WatermarkAdvanced
 from wheelsched.model.fan_out import is_open_parent, is_waiting_parent, link_of
 from wheelsched.model.flows import awaits_slot, is_flow
-from wheelsched.model.rows import JobSpec, JobState, decode_spec, done_key_of, due_at_ms, encode_spec, is_final, split_job
+from wheelsched.model.rows import (
+    DEFAULTED_RETRY,
+    DEFAULTED_TIMEOUT,
+    JobSpec,
+    JobState,
+    decode_spec,
+    done_key_of,
+    due_at_ms,
+    encode_spec,
+    is_final,
+    split_job,
+)
 from wheelsched.model.schedules import ScheduleRunCause, ScheduleRunPhase
 from wheelsched.model.states import Status
 
@@ -216,6 +227,9 @@ def _has_moved(before: JobState, after: JobState) -> bool:
 
 def _changed_spec(spec: JobSpec, command: UpdateJob) -> JobSpec:
     changes: dict[str, object] = {name: command.spec_changes[name] for name in _CHANGEABLE if name in command.spec_changes}
+    if spec.defaulted:
+        given = DEFAULTED_TIMEOUT * ("timeout_ms" in changes) | DEFAULTED_RETRY * bool(changes.keys() - {"timeout_ms", "labels"})
+        changes["defaulted"] = spec.defaulted & ~given
     if "max_attempts" in changes:
         changes.setdefault("retry_for_ms", -1)
     if command.window_ms != -1:

@@ -237,6 +237,7 @@ class Claim(Command, frozen=True, tag="l"):
     worker: str = ""
     is_paced: bool = False  # the jobs' queue has a strict rate, so the time of the claim is recorded (`rate_limit_rows.py`)
     key_interval_ms: int = 0  # if the queue has a rate per job key, each key's start is recorded for this long (format 3)
+    retry: tuple[int, ...] | None = None  # the queue's `RetryDefault`, or empty if it has none; None changes no job's policy (format 8)
 
 
 @traits(RepeatSafety.SAFE, needs_lease=True)
@@ -307,6 +308,18 @@ class Acknowledge(Command, frozen=True, tag="ack"):
     attempt: int
     fencing: int
     tenant: str = ""
+
+
+@traits(RepeatSafety.SAFE, one_job=True, since=8)
+class SetDefaults(Command, frozen=True, tag="defaults"):
+    """Give a running job its function's retry policy and timeout, each unless the job has its own."""
+
+    job_id: bytes
+    attempt: int
+    fencing: int
+    tenant: str = ""
+    retry: tuple[int, ...] | None = None  # a `RetryDefault`
+    timeout_ms: int = -1
 
 
 @traits(RepeatSafety.SAFE, one_job=True, since=3)

@@ -125,6 +125,9 @@ class AttemptData(msgspec.Struct, array_like=True, frozen=True, gc=False):
     checkpoint_order: tuple[int, int] = (0, 0)  # the (fencing token, number) of the newest numbered checkpoint; since format 4
 
 
+DEFAULTED_RETRY, DEFAULTED_TIMEOUT = 1, 2
+
+
 class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A job's settings other than queue, priority, time and payload. Most jobs of a queue have the same spec."""
 
@@ -141,6 +144,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
     graph: bytes = b""  # a flow's encoded tasks (`model/flows.py`)
     attempt_data: AttemptData = AttemptData()  # since format 3
     retry_for_ms: int = -1  # retry for this long after the first attempt, if `max_attempts` is `RETRY_PERIOD_ATTEMPTS`; since format 3
+    defaulted: int = 0  # the `DEFAULTED_` bits of the options that nobody gave (`engine/default_rules.py`); since format 8
     needs_child_success: bool = False  # a parent becomes DEAD instead of running if a child did not succeed; since format 8
 
 
@@ -225,6 +229,16 @@ class GroupState(msgspec.Struct, array_like=True, gc=False):
 # (max_attempts, initial_backoff_ms, max_backoff_ms), with -1 for a value that keeps the default of `JobSpec`. From format 3 on, a
 # fourth value may follow, which is `retry_for_ms`.
 RetryDefault = tuple[int, ...]
+_RETRY_FIELDS: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "retry_for_ms")
+_RETRY_DEFAULTS: Final = {name: getattr(JobSpec(), name) for name in _RETRY_FIELDS}
+
+
+def with_retry(spec: JobSpec, retry: RetryDefault) -> JobSpec:
+    """Return a spec with this retry policy in place of its own. An empty policy is the default one."""
+    given = {name: value for name, value in zip(_RETRY_FIELDS, retry, strict=False) if value >= 0}
+    # The default maximum must not cut short an initial backoff that was given.
+    given.setdefault("max_backoff_ms", max(given.get("initial_backoff_ms", 0), _RETRY_DEFAULTS["max_backoff_ms"]))
+    return msgspec.structs.replace(spec, **_RETRY_DEFAULTS | given)
 
 
 class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -240,7 +254,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     private: bool = False
     rate_burst: int = -1  # makes the rate strict (format 2); 0: strict, with the default burst
     max_concurrency_per_key: int = -1
-    retry: RetryDefault | None = None  # for new jobs that have no policy (format 2)
+    retry: RetryDefault | None = None  # for jobs that have no policy (format 2)
     rate_per_key_per_s: float = -1.0  # since format 3
     paused_until_ms: int = 0  # when the pause ends by itself; 0 for never (format 3)
     retry_on: tuple[int, ...] = ()  # 4xx statuses after which callbacks are retried (format 4)

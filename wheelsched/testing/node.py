@@ -33,6 +33,7 @@ from wheelsched.testing.direct import DirectTransport, Gone
 from wheelsched.testing.perform import Ended, run_attempt
 from wheelsched.worker import App
 from wheelsched.worker.attempt.links import ClientLink
+from wheelsched.worker.attempt.retry_rules import with_options
 from wheelsched.worker.outcomes import is_failure
 from wheelsched.worker.tasks.queue_settings import sync_settings
 from wheelsched.worker.tasks.schedules import SchedulePolicy, sync_schedules
@@ -287,6 +288,9 @@ async def _work_on(client: AsyncClient, app: App, claimed: ClaimedJob) -> Ended:
         await client.release(token)
         raise CodecError(f"the app cannot decode {claimed.job_id}; give it the codec and the key of that job")
     try:
+        if options := app.tasks[claimed.queue]._for_job(claimed)._missing_options(claimed):
+            await client.set_defaults(token, **options)
+            claimed = with_options(claimed, options)
         end = await run_attempt(app.tasks[claimed.queue], claimed, hooks=app._hooks, link=ClientLink(client, job_logs))
     except asyncio.CancelledError:
         await client.release(token)

@@ -23,6 +23,7 @@ from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.links import LocalLink
 from wheelsched.worker.attempt.phases import Phase
+from wheelsched.worker.attempt.retry_rules import attempts_of
 from wheelsched.worker.attempt.state import Signs
 from wheelsched.worker.execution.handlers import Coroutines, Starter
 from wheelsched.worker.outcomes import Postponement, StopReason
@@ -68,7 +69,7 @@ async def perform(
     *,
     blob: bytes | None = None,
     attempt: int = 1,
-    max_attempts: int = 6,
+    max_attempts: int | None = None,
     queue: str = "test",
     labels: Mapping[str, str] | None = None,
     timeout_s: Seconds | None = None,
@@ -95,6 +96,7 @@ async def perform(
         payload: The job's payload.
         blob: A payload as bytes that need not be JSON, instead of `payload`.
         checkpoint: What an earlier attempt has saved.
+        max_attempts: The default is the task's.
         timeout_s: The attempt's time limit, in real time.
     """
     if isinstance(handler, Function):
@@ -114,7 +116,7 @@ async def perform(
         run_at=now,
         fire_at=now,
         timeout_s=seconds(timeout_s),
-        max_attempts=max_attempts,
+        max_attempts=attempts_of(task._retry.policy) if max_attempts is None else max_attempts,
         labels=labels or {},
         schedule=schedule,
         scheduled_for=scheduled_for,
@@ -166,7 +168,6 @@ async def run_attempt(
     assert isinstance(end, Completion), "only a shutdown releases a job"
     if end.outcome == "succeeded":
         hazards.check_success(job, signs.steps)
-    end = task._retry.apply(end, claimed)
     return Ended(
         job=job,
         outcome=end.outcome,

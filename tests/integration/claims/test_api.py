@@ -44,6 +44,7 @@ async def test_a_claimed_job_has_the_fields_of_the_contract() -> None:
             "fire_at": "2027-01-15T08:00:00.250Z",
             "timeout_s": 1.5,
             "max_attempts": 6,
+            "defaulted": ["retry"],
             "labels": {"k": "v"},
         }
         msgspec.json.decode(claimed.body, type=Claimed)

@@ -48,6 +48,7 @@ SAMPLES: dict[str, tuple[str, Any]] = {
     "POST /v1/attempts/{lease_token}:complete": ("lease", {"outcome": "succeeded"}),
     "POST /v1/attempts/{lease_token}:succeed": ("lease", {"sent": True}),
     "POST /v1/attempts/{lease_token}:acknowledge": ("lease", None),
+    "POST /v1/attempts/{lease_token}:defaults": ("lease", {"timeout_s": 7_200}),
     "POST /v1/attempts/{lease_token}:checkpoint": ("lease", {"state": 1}),
     "POST /v1/attempts/{lease_token}:release": ("lease", None),
     "POST /v1/schedules": ("", {"name": "new", **SCHEDULE}),

@@ -42,7 +42,7 @@ async def test_schedules_and_the_tasks_of_flows_get_the_default_of_their_queue(n
     assert [(await client.jobs.get(task.job_id)).retry for task in flow.tasks.values()] == [DEFAULT, USUAL, USUAL]
 
 
-async def test_changing_the_default_affects_neither_existing_jobs_nor_their_idempotency_keys(node):
+async def test_changing_the_default_affects_neither_unclaimed_jobs_nor_their_idempotency_keys(node):
     client = node.client
     job = await client.jobs.create("mail", idempotency_key="once")
     assert (await client.queues.set("mail", lease_s=5)).settings.retry == {"max_attempts": 2, "initial_backoff_s": 0.5}

@@ -86,8 +86,6 @@ async def test_a_schedule_is_made_with_its_defaults_and_tells_its_next_runs() ->
                 "priority": "default",
                 "target": {"type": "task"},
                 "payload": None,
-                "retry": {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 600},
-                "timeout_s": 3_600,
                 "labels": {},
             },
             "jitter_s": 0,
@@ -127,7 +125,7 @@ async def test_a_payload_comes_back_byte_for_byte_in_the_template_and_in_its_run
             whole = body if path == "/v1/schedules" else b'{"schedules":[' + body + b"]}"
             answer = await api.call("POST", path, whole)
             assert answer.status in (200, 201), answer.body
-            assert b'"payload":' + payload + b',"retry"' in answer.body
+            assert b'"payload":' + payload + b',"labels"' in answer.body
         assert b'"payload":' + payload in (await api.call("GET", "/v1/schedules/raw/runs")).body
         await api.patch("raw", every_s=120)
         assert b'"payload":' + payload in (await api.call("GET", "/v1/schedules/raw")).body
@@ -218,7 +216,7 @@ async def test_patch_replaces_what_is_given_and_null_is_the_default() -> None:
         assert (cleared["overlap"], cleared["max_concurrency"], cleared["start_at"], cleared["paused"]) == ("allow", None, None, True)
         assert cleared["missed_runs"]["policy"] == "run_latest"
         template = (await api.patch("report", job_template={"queue": "other"}))["job_template"]
-        assert (template["queue"], template["payload"], template["timeout_s"]) == ("other", None, 3_600)
+        assert (template["queue"], template["payload"], "timeout_s" in template) == ("other", None, False)
         bare = await api.patch("report", cron=None)
         assert not {"cron", "time_zone", "every_s", "anchor_at"} & bare.keys()
 

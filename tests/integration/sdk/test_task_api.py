@@ -206,28 +206,17 @@ async def test_a_tasks_retry_policy_holds_for_jobs_that_name_none():
         app.task("mail", name="bulk", retry=RetryPolicy(max_attempts=9))(lambda job: None)
         app.task("mail", retry=RetryPolicy(max_attempts=1))(lambda job: 1 / 0)
 
-        async def is_stored():
-            return [queue.settings.retry for queue in (await client.queues.list()).items] == [{"max_attempts": 1}]
-
         async with working(app):
-            await until(is_stored)
             with pytest.raises(JobFailed, match=r"is DEAD.*ZeroDivisionError"):
                 await client.jobs.wait(await client.jobs.create("mail"), timeout_s=60)
 
 
-async def test_a_worker_that_may_not_store_settings_runs_without_the_default_but_not_without_the_limit(monkeypatch):
-    asked = asyncio.Event()
-
+async def test_a_worker_that_may_not_store_its_limit_claims_nothing(monkeypatch):
     async def forbidden(*args, **options):
-        asked.set()
         raise Forbidden("the token lacks the scope operate")
 
     monkeypatch.setattr("wheelsched.client.queues.Queues.set", forbidden)
     async with served() as (_, client, app):
-        mail = app.task("mail", retry=RetryPolicy(max_attempts=1))(lambda job: "sent")
-        async with working(app):
-            await asyncio.wait_for(asked.wait(), 60)
-            assert await mail.wait(await mail.create(), timeout_s=60) == "sent"
         job = await app.task("sync", max_concurrency_per_key=1)(lambda job: None).create()
         with pytest.raises(Forbidden, match="operate"):
             await app.serve()

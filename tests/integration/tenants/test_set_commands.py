@@ -87,6 +87,7 @@ async def test_jobs_and_schedules_set_change_only_what_they_are_given(run, noun,
     assert await changed_by(run, noun, name, "--priority bulk") == {f"{prefix}priority": "bulk"}
     assert await changed_by(run, noun, name, "--label b=2") == {f"{prefix}labels.b": "2"}
     if kind != "flow":
+        await run(f"{noun} set {name} --max-attempts 3")  # a schedule shows only a policy of its own
         assert await changed_by(run, noun, name, "--backoff 4s") == {f"{prefix}retry.initial_backoff_s": 4}
         changed = await changed_by(run, noun, name, "--timeout 8s")
         assert changed and changed.items() <= {f"{prefix}timeout_s": 8, f"{prefix}target.timeout_s": 8}.items()

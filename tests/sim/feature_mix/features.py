@@ -501,6 +501,36 @@ class RetryPeriods(Feature):
                     self.story.expect("retries end with their period", is_dead, detail)
 
 
+class DefaultRules(Feature):
+    """Jobs without a retry policy or timeout, in a queue whose policy changes, and a function that has both for some of them."""
+
+    async def set_up(self) -> None:
+        await add_queue(self.story, "defaults", {"retry": RETRY})
+        self.max_attempts = RETRY["max_attempts"]
+        self.fixed: dict[str, int] = {}  # by job name: the attempts that the job or its function has given it
+
+    @action(2)
+    async def create(self) -> None:
+        job = await self.story.create({"queue": "defaults", "payload": f"defaults_{self.story.step}"})
+        if job and not self.story.has_format(8):
+            self.fixed[job.name] = self.max_attempts
+
+    @action(1)
+    async def change_policy(self) -> None:
+        self.max_attempts = self.rng.choice((1, 2, 4))
+        await self.story.call("PUT", "/v1/queues/defaults", {"retry": RETRY | {"max_attempts": self.max_attempts}})
+
+    async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
+        if job["queue"] != "defaults":
+            return
+        is_right = claimed["max_attempts"] == self.fixed.get(job.name, self.max_attempts)
+        self.story.expect("a job has its function's policy, or else its queue's current one", is_right, job.name)
+        if "defaulted" in claimed and self.rng.random() < 0.4:
+            options = {"retry": RETRY | {"max_attempts": 3}, "timeout_s": 10_800}
+            await self.story.call("POST", f"/v1/attempts/{claimed['lease_token']}:defaults", options)
+            self.fixed[job.name] = 3
+
+
 class Flows(Feature):
     """Flows with a failure handler and a clean-up task, whose tasks' queue has a short retention."""
 
@@ -929,6 +959,7 @@ FEATURES: Final = (
     Debounce,
     KeyRates,
     RetryPeriods,
+    DefaultRules,
     Schedules,
     Callbacks,
     Limits,

@@ -126,16 +126,11 @@ def test_only_an_unbroken_series_of_rejections_is_hopeless() -> None:
     assert [claimer.is_hopeless(error, now_s) for error, now_s in series] == [False] * 5 + [True]
 
 
-@pytest.mark.parametrize(("of_task", "of_job", "expected"), [(30, 600, 600), (600, 30, 30), (30, 3600, 30), (7200, 3600, 3600)])
+@pytest.mark.parametrize(
+    ("of_task", "of_job", "expected"), [(30, 600, 600), (600, 30, 30), (30, 3600, 3600), (30, None, 30), (7200, None, 7200)]
+)
 def test_a_timeout_given_for_the_job_wins_over_the_tasks(server: FakeServer, of_task: int, of_job: int, expected: int) -> None:
     app = app_of(server)
     app.task("mail", timeout_s=of_task)(lambda job: job.remaining_s)
     with running(app):
         assert expected - 25 < server.wait_report(server.add("mail", timeout_s=of_job))["result"] <= expected
-
-
-def test_a_timeout_of_one_hour_given_through_the_task_is_not_taken_for_the_default(server: FakeServer) -> None:
-    app = app_of(server)
-    task = app.task("mail", timeout_s=30)(lambda job: job.remaining_s)
-    with running(app):
-        assert server.wait_report(server.add("mail", timeout_s=task.new(timeout_s=3600).body()["timeout_s"]))["result"] > 3500

@@ -29,7 +29,7 @@ from wheelsched.core.schemas.schedules import RunCreate
 from wheelsched.model.blobs import cannot_be_named
 from wheelsched.model.commands import Create
 from wheelsched.model.flows import FlowTaskDefinition, encode_graph, task_queues
-from wheelsched.model.rows import JobSpec, RetryDefault, encode_spec
+from wheelsched.model.rows import DEFAULTED_RETRY, DEFAULTED_TIMEOUT, JobSpec, RetryDefault, encode_spec, with_retry
 from wheelsched.node import Node
 
 PRIORITIES: Final = {"critical": 0, "default": 1, "bulk": 2}
@@ -57,7 +57,6 @@ class ParsedJobSpec(NamedTuple):
     timing: bytes
     tail: bytes
     target: bytes
-    names_retry: bool = False  # the request has its own policy, so the queue's default does not apply
 
 
 def check_queues(request: Request, queue: str, spec: bytes) -> None:
@@ -76,7 +75,7 @@ def content_of(node: Node, tenant: str, model: JobTemplate, traceparent: str, fa
     priority, payload, spec = _content(node, model, traceparent, faults)
     if not isinstance(model.tasks, UnsetType):
         faults += task_only_faults(model)
-        spec = parsed_spec(replace(spec.spec, graph=_graph(node, tenant, bytes(model.tasks))))
+        spec = parsed_spec(replace(spec.spec, graph=_graph(node, tenant, bytes(model.tasks)), defaulted=0))  # only its tasks have attempts
     return priority, payload, spec
 
 
@@ -86,7 +85,7 @@ def _graph(node: Node, tenant: str, tasks: bytes) -> bytes:
 
     def read_content(task: flow_schemas.FlowTask, queue: str, faults: list[Fault]) -> tuple[int, bytes, bytes]:
         priority, payload, spec = _content(node, task, "", faults)
-        return priority, payload, with_default_retry(spec, node.queues.settings(tenant, queue).retry).row
+        return priority, payload, for_queue(spec, node.queues.settings(tenant, queue).retry, node.upgrade.format).row
 
     return _parse_graph(tasks, read_content)
 
@@ -165,7 +164,7 @@ def parsed_spec(spec: JobSpec) -> ParsedJobSpec:
     return ParsedJobSpec(spec.window_ms, encode_spec(spec), spec, *responses.spec_fragments(spec))
 
 
-_DEFAULTS: Final = JobSpec()
+_DEFAULTS: Final = JobSpec(defaulted=DEFAULTED_RETRY | DEFAULTED_TIMEOUT)
 PLAIN: Final = parsed_spec(_DEFAULTS)
 
 
@@ -181,21 +180,23 @@ def _spec(node: Node, model: CommonJobRequestFields, window_ms: int, traceparent
         and not traceparent
     ):
         return PLAIN
-    payload_ref = given(model.payload_ref, "")
     fields = with_max_backoff(spec_fields(node, model, faults), _DEFAULTS)
-    spec = parsed_spec(replace(_DEFAULTS, payload_ref=payload_ref, window_ms=window_ms, traceparent=traceparent, **fields))
-    return spec if model.retry is UNSET else spec._replace(names_retry=True)
+    # A callback has no function, so its timeout is final.
+    fields["defaulted"] = DEFAULTED_RETRY * (model.retry is UNSET) | DEFAULTED_TIMEOUT * fields.keys().isdisjoint(("timeout_ms", "target"))
+    return parsed_spec(replace(_DEFAULTS, payload_ref=given(model.payload_ref, ""), window_ms=window_ms, traceparent=traceparent, **fields))
 
 
-def with_default_retry(spec: ParsedJobSpec, default: RetryDefault | None) -> ParsedJobSpec:
-    """Return `spec` with the queue's default retry policy, `default`, filled in.
+def for_queue(parsed: ParsedJobSpec, retry: RetryDefault | None, format_version: int) -> ParsedJobSpec:
+    """Return a job's options as they are stored, with the queue's policy `retry` unless the job has its own.
 
-    Return `spec` unchanged if the job has its own policy, or if it is a flow, because only a flow's tasks are retried.
+    Format 7 cannot record which options were given, so there they all count as given.
     """
-    if default is None or spec.names_retry or spec.spec.graph:
-        return spec
-    fields = zip(("max_attempts", "initial_backoff_ms", "max_backoff_ms", "retry_for_ms"), default, strict=False)
-    return parsed_spec(replace(spec.spec, **with_max_backoff({name: value for name, value in fields if value >= 0}, _DEFAULTS)))
+    spec = parsed.spec
+    if retry is not None and spec.defaulted & DEFAULTED_RETRY:
+        spec = with_retry(spec, retry)
+    if format_version < 8:
+        spec = replace(spec, defaulted=0)
+    return parsed if spec == parsed.spec else parsed_spec(spec)
 
 
 def with_max_backoff(fields: dict[str, Any], base: JobSpec) -> dict[str, Any]:

@@ -38,7 +38,7 @@ from wheelsched.model.flows import (
     FlowTaskProgressRecord,
     decode_graph,
 )
-from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, decode_spec, idempotency_instant_ms
+from wheelsched.model.rows import DEFAULTED_RETRY, DEFAULTED_TIMEOUT, ClaimedJob, JobSpec, JobState, decode_spec, idempotency_instant_ms
 from wheelsched.model.schedules import (
     REASONS,
     ChildCounts,
@@ -148,6 +148,15 @@ def _idempotency_key(state: JobState) -> str:
 
 def _instant_if(ms: int) -> str | UnsetType:
     return format_instant(ms) if ms else UNSET
+
+
+# The fields that nobody gave, by `JobSpec.defaulted`.
+_DEFAULTED: Final = {
+    0: (),
+    DEFAULTED_RETRY: ("retry",),
+    DEFAULTED_TIMEOUT: ("timeout_s",),
+    DEFAULTED_RETRY | DEFAULTED_TIMEOUT: ("retry", "timeout_s"),
+}
 
 
 def _content(spec: JobSpec, payload: bytes) -> dict[str, Any]:
@@ -279,6 +288,8 @@ def claim_fragments(spec: JobSpec) -> tuple[bytes, bytes]:
 
 def _claim_fields(spec: JobSpec) -> dict[str, Any]:
     fields: dict[str, Any] = {"timeout_s": to_seconds(spec.timeout_ms), "max_attempts": spec.max_attempts, "labels": spec.labels}
+    if spec.defaulted:
+        fields["defaulted"] = _DEFAULTED[spec.defaulted]
     if spec.traceparent:
         fields["traceparent"] = spec.traceparent
     if spec.attempt_data.checkpoint:
@@ -390,8 +401,13 @@ def schedule(record: ScheduleRecord, *, has_content: bool = True, token_queues: 
 def _template(definition: Definition, has_content: bool, token_queues: tuple[str, ...] | None) -> schedule_schemas.JobTemplateInfo:
     spec = decode_spec(definition.spec)
     content = _content(spec, definition.payload) if has_content else {}
-    options = _flow_option_fields(spec, has_content, token_queues) if spec.graph else _option_fields(spec, has_content)
+    options = _flow_option_fields(spec, has_content, token_queues) if spec.graph else _given_fields(spec, has_content)
     return schedule_schemas.JobTemplateInfo(queue=definition.queue, priority=PRIORITY_NAMES[definition.priority], **content, **options)
+
+
+def _given_fields(spec: JobSpec, has_content: bool) -> dict[str, Any]:
+    """Return a template's options without a retry policy or timeout that nobody gave, so that storing it again does not fix them."""
+    return {name: value for name, value in _option_fields(spec, has_content).items() if name not in _DEFAULTED[spec.defaulted]}
 
 
 def _flow_option_fields(spec: JobSpec, has_content: bool, token_queues: tuple[str, ...] | None) -> dict[str, Any]:
@@ -402,7 +418,7 @@ def _flow_option_fields(spec: JobSpec, has_content: bool, token_queues: tuple[st
             rendered[task.name] = _in_graph(graph, task)
             continue
         own = decode_spec(task.spec)
-        fields = rendered[task.name] = _in_graph(graph, task) | _option_fields(own, has_content)
+        fields = rendered[task.name] = _in_graph(graph, task) | _given_fields(own, has_content)
         if has_content and (task.payload or own.payload_ref):
             fields |= _content(own, task.payload)
         if task.priority != -1:

@@ -113,7 +113,7 @@ def _show_weights(weights: tuple[int, int, int]) -> WeightsInfo:
     return WeightsInfo(critical=critical, default=default, bulk=bulk)
 
 
-def _store_retry(model: Retry) -> RetryDefault | None:
+def store_retry(model: Retry) -> RetryDefault | None:
     values = given(model.max_attempts, -1), ms_of(model.initial_backoff_s, -1), ms_of(model.max_backoff_s, -1)
     if not isinstance(model.for_s, UnsetType):
         return RETRY_PERIOD_ATTEMPTS, *values[1:], to_ms(model.for_s)
@@ -143,7 +143,7 @@ QUEUE_SETTINGS: Final = SettingsCodec(
     QueueSettingsInfo,
     store={
         "weights": _store_weights,
-        "retry": _store_retry,
+        "retry": store_retry,
         "retry_on": lambda statuses: tuple(sorted(set(statuses))),
         "callback_rewrites": store_rewrites,
     },

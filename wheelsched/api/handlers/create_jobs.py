@@ -18,7 +18,7 @@ from wheelsched.api.codec import content, fast_path, legacy_fingerprints, respon
 from wheelsched.api.codec.batch_items import error_result, results_json
 from wheelsched.api.codec.create_requests import ITEMS_AT_ONCE, Draft, JobGroup, check_linked_jobs, open_batch, parse_jobs, reject_items
 from wheelsched.api.codec.idempotency import job_exists, key_of_job_error, reused_key_error
-from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate, with_default_retry
+from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate, for_queue
 from wheelsched.api.context.request import JSON, Request, Response
 from wheelsched.api.context.retry_safety import after_change
 from wheelsched.cluster.replication.proposals import command_bytes
@@ -224,19 +224,20 @@ async def _store(
 
 
 def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[Draft], commands: list[Create]) -> bool:
-    """Give each job in `drafts` that has no retry policy its queue's default policy, in place. Return False if no queue has a default.
+    """Give each job in `drafts` that has no retry policy its queue's default policy, in place. Return False if no job can have changed.
 
     The default cannot be filled in during decoding, because decoded job options are cached and shared by all queues.
     """
     defaults = {queue: node.queues.settings(tenant, queue).retry for queue in set(map(_queue_of, commands))}
-    if not any(defaults.values()):
+    format_version = node.upgrade.format
+    if format_version >= 8 and not any(defaults.values()):
         return False
     changed: dict[tuple[str, bytes], ParsedJobSpec] = {}
     for draft in drafts:
-        if isinstance(draft, ValidatedJobCreate) and not draft.spec.names_retry:
+        if isinstance(draft, ValidatedJobCreate) and draft.spec.spec.defaulted:
             queue, row = key = draft.command.queue, draft.spec.row
             if key not in changed:
-                changed[key] = with_default_retry(draft.spec, defaults[queue])
+                changed[key] = for_queue(draft.spec, defaults[queue], format_version)
             if changed[key].row != row:
                 draft.spec, draft.command = changed[key], replace(draft.command, spec=changed[key].row)
     return True

@@ -16,10 +16,11 @@ from wheelsched.core.schemas.base import (
     Name,
     RequestModel,
     ResponseModel,
+    TimeoutS,
     batch_item,
 )
 from wheelsched.core.schemas.enums import LogLevelName, OutcomeName, OutcomeShown, ReleaseReason, StatusName, TriggerName
-from wheelsched.core.schemas.jobs import ChildrenInfo, IntervalInfo, NominalReading
+from wheelsched.core.schemas.jobs import ChildrenInfo, IntervalInfo, NominalReading, Retry
 
 _Completions = list[Annotated[Raw, batch_item("BatchCompletion")]]
 _UP_TO_A_BATCH: Final = {"maxItems": limits.BATCH_ITEMS_MAX}
@@ -117,6 +118,13 @@ class CheckpointRequest(RequestModel, kw_only=True):
     state: Annotated[Raw, Meta(description="Any JSON value, up to the limit for a payload. Null deletes the checkpoint.")]
 
 
+class DefaultsRequest(RequestModel, kw_only=True):
+    """The options of the function that is about to run a job. Each applies only if the job has none of its own."""
+
+    retry: Retry | UnsetType = UNSET
+    timeout_s: TimeoutS | UnsetType = UNSET
+
+
 class BatchCompletion(Completion, kw_only=True):
     token: str
 
@@ -190,6 +198,10 @@ class ClaimedJobInfo(ResponseModel, kw_only=True):
     timeout_s: float
     max_attempts: int
     labels: dict[str, str]
+    defaulted: (
+        Annotated[list[str], Meta(description="Which of `retry` and `timeout_s` nobody has given the job. Absent if both were given.")]
+        | UnsetType
+    ) = UNSET
     schedule: str | UnsetType = UNSET
     scheduled_for: Instant | UnsetType = UNSET
     data_interval: IntervalInfo | UnsetType = UNSET

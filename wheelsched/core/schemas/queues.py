@@ -77,7 +77,7 @@ class QueuePut(RequestModel, kw_only=True):
         details="See [Private queues](#private-queues).",
     )] | UnsetType = UNSET
     retry: Annotated[Retry, setting(
-        "The retry policy of new jobs, flow tasks and schedule templates that have none of their own.",
+        "The retry policy of the jobs that have none, neither their own nor their function's.",
         title="Retries", default_text="none", waits=True,
         details="It has the same fields as a job's, and responses omit it if it is unset. Existing jobs and schedules keep their policy.",
     )] | UnsetType | None = UNSET
@@ -161,7 +161,7 @@ class WeightsInfo(ResponseModel, kw_only=True):
 
 
 class DefaultRetryInfo(ResponseModel, kw_only=True):
-    """The retry policy of new jobs that have none. An omitted field has the server's default."""
+    """The retry policy of the jobs that have none. An omitted field has the server's default."""
 
     max_attempts: int | UnsetType = UNSET
     initial_backoff_s: float | UnsetType = UNSET

@@ -202,7 +202,7 @@ class MissedRunsInfo(ResponseModel, kw_only=True):
 
 class JobTemplateInfo(ResponseModel, kw_only=True):
     """A schedule's job template, in a form that is also valid in a request. The template of a flow has `tasks` instead of `target`, `retry`
-    and `timeout_s`.
+    and `timeout_s`. Any other has `retry` and `timeout_s` only if they were given.
     """
 
     queue: str

@@ -22,7 +22,17 @@ from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of, group_of_serial
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, ReleaseLease, Reply
-from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, decode_state, ready_index_of_flags, split_job
+from wheelsched.model.rows import (
+    TIMER,
+    ClaimedJob,
+    JobState,
+    RetryDefault,
+    decode_spec,
+    decode_state,
+    ready_index_of_flags,
+    split_job,
+    with_retry,
+)
 from wheelsched.model.states import LANES, TimingLane
 from wheelsched.scheduler.claims.fast_path import find, hand_over
 from wheelsched.scheduler.claims.reserved_job_rows import ReservedJob
@@ -48,6 +58,7 @@ class _ClaimPart(Struct, gc=False):
 
     queue: QueueState
     jobs: list[ReservedJob]
+    retry: RetryDefault  # the queue's policy at the time
 
 
 class _ClaimCommand(Struct, gc=False):
@@ -494,9 +505,9 @@ class ClaimBroker:
     ) -> list[ClaimedJob]:
         """Claim the jobs in `reserved` through the log, and return those that were leased.
 
-        Queues with the same lease length share one `Claim` per group, except for those with a strict rate or a rate per key.
+        Queues with the same lease length and retry policy share one `Claim` per group, unless they have a strict rate or a rate per key.
         """
-        commands: dict[tuple[int, int, QueueState | None], _ClaimCommand] = {}
+        commands: dict[tuple[int, int, RetryDefault, QueueState | None], _ClaimCommand] = {}
         for queue, reservation in reserved:
             if reservation.epoch != queue.limits.epoch:
                 # The reservation was made under a share of the limit that this node has since lost. `_serve_all` serves the queue below.
@@ -505,11 +516,12 @@ class ClaimBroker:
             settings = queue.settings
             length_ms, is_paced = settings.lease_ms if lease_ms is None else lease_ms, settings.rate_burst >= 0
             key_interval_ms = settings.key_interval_ms if settings.rate_per_key_per_s > 0 else 0
+            retry = settings.retry or ()
             for group, of_group in self._find(queue, reservation).items():
-                names, part = [(job.job_id, job.version) for job in of_group], _ClaimPart(queue, of_group)
-                key = group, length_ms, queue if is_paced or key_interval_ms else None
+                names, part = [(job.job_id, job.version) for job in of_group], _ClaimPart(queue, of_group, retry)
+                key = group, length_ms, retry, queue if is_paced or key_interval_ms else None
                 if (shared := commands.get(key)) is None:
-                    commands[key] = _ClaimCommand(group, Claim(names, length_ms, worker, is_paced, key_interval_ms), [part])
+                    commands[key] = _ClaimCommand(group, Claim(names, length_ms, worker, is_paced, key_interval_ms, retry), [part])
                 else:
                     shared.command.jobs.extend(names)
                     shared.parts.append(part)
@@ -631,12 +643,15 @@ class ClaimBroker:
         started: dict[QueueState, list[ClaimedJob]] = {}
         ranks = {queue: rank for rank, queue in enumerate(preference)} if preference else {}
         all_states = replies[0].states if len(replies) == 1 else tuple(chain.from_iterable([reply.states for reply in replies]))
-        end = 0
+        end, changed = 0, {job_id for reply in replies for job_id in reply.others}
         for part in parts:
             queue, of_group = part.queue, part.jobs
             states = all_states[end : (end := end + len(of_group))]
             first = len(handed)
             dropped = hand_over(of_group, states, ranks.get(queue, 0), decode_spec, ClaimedJob, handed, order)
+            for index in range(first, len(handed)) if changed else ():
+                if handed[index].state.job_id in changed:  # its row was read before the claim gave it the queue's policy
+                    handed[index] = replace(handed[index], spec=with_retry(handed[index].spec, part.retry))
             started.setdefault(queue, []).extend(handed[first:])
             for _ in range(dropped):
                 queue.drop_reserved()  # the job changed between becoming ready and being claimed

@@ -60,7 +60,7 @@ class Lease(msgspec.Struct, gc=False):
     deadline_ms: int
     timeout_at_ms: int
     cancel_requested: bool
-    state: JobState  # the job's state when it was claimed or loaded
+    state: JobState  # the job's state when its lease was last granted or changed
     progress: bytes = b""
     ending: bool = False  # an `ExpireAttempt` has been queued, so heartbeats are rejected
     check_at_ms: int = -1  # the time of its live heap entry; entries with other times are stale
@@ -129,12 +129,16 @@ class LeaseTracker:
         """Start tracking the lease of a running attempt.
 
         `is_claim` is True if the job was claimed just now, and False if the attempt started earlier. If the lease is already tracked, this
-        only updates its `cancel_requested` and `lease_ms`.
+        only updates its `cancel_requested`, `lease_ms` and timeout.
         """
         known = self._leases.get(state.job_id)
         if known is not None and known.fencing == state.fencing:
             known.cancel_requested = state.status == Status.CANCEL_REQUESTED
             known.lease_ms = state.lease_ms
+            longer_ms, known.state = state.timeout_ms - known.state.timeout_ms, state
+            known.timeout_at_ms += longer_ms
+            if longer_ms < 0 and not known.ending:
+                self._push(known)
             return
         self.end(state.job_id)
         now_ms = self._clock.mono_ms()

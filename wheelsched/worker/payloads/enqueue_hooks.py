@@ -38,7 +38,7 @@ class PreparedJob(NewJob, frozen=True, dict=True):
     def _with_options(self, options: Mapping[str, Any]) -> NewJob:
         if self.task is None:
             return super()._with_options(options)
-        labelled: NewJob = self.task._labelled(super()._with_options(self.task._as_overrides(options)))
+        labelled: NewJob = self.task._labelled(super()._with_options(options))
         return labelled
 
     def __eq__(self, other: object) -> bool:

@@ -35,7 +35,7 @@ from wheelsched.worker.running.lanes import claimers_of, lanes_of
 from wheelsched.worker.running.settings import WorkerSettings
 from wheelsched.worker.running.stop_state import RESPONSE_WAIT_S, StopState
 from wheelsched.worker.tasks.dead_jobs import DeadHook, DeadJobs
-from wheelsched.worker.tasks.queue_settings import store_defaults, store_limits
+from wheelsched.worker.tasks.queue_settings import store_limits
 from wheelsched.worker.tasks.schedules import keep_schedules
 from wheelsched.worker.tasks.task import Kind, Task
 
@@ -194,7 +194,6 @@ class Runner:
                         claiming.create_task(self._store(self._dead_jobs.watch()), name="dead jobs")
                     if self._settings.schedules.store:
                         await self._store(store_limits(self._client, self._tasks.values()))
-                        claiming.create_task(self._stop.unless_stopped(store_defaults(self._client, self._tasks.values())), name="defaults")
                     for claimer in self._claimers:
                         claiming.create_task(self._claims.run(claimer, claiming), name=f"claims {claimer.lane.name}")
                 stopped_at_ms = mono_ms()

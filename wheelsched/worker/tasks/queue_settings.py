@@ -1,4 +1,4 @@
-"""Stores the queue settings that an app declares beside its handlers: a default retry policy and a limit per job key."""
+"""Stores the queue setting that an app declares beside its handlers: the limit per job key."""
 
 from __future__ import annotations
 
@@ -10,15 +10,13 @@ from typing import Any, Final
 import structlog
 
 from wheelsched.client import AsyncClient, Backoff, RetryPolicy
-from wheelsched.core.errors import Forbidden, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
+from wheelsched.core.errors import NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.worker.tasks.task import Task
 
 log = structlog.get_logger("wheelsched.worker")
 
 _LIMIT: Final = "max_concurrency_per_key"
 _LIMIT_BACKOFF: Final = Backoff(initial_s=0.2, cap_s=1.0)
-# No job waits for a default, and a cluster rejects it until its rolling upgrade has finished.
-_DEFAULTS_BACKOFF: Final = Backoff(initial_s=0.2, cap_s=60.0)
 
 
 async def store_limits(client: AsyncClient, tasks: Iterable[Task[Any]]) -> None:
@@ -28,22 +26,7 @@ async def store_limits(client: AsyncClient, tasks: Iterable[Task[Any]]) -> None:
     """
     for task in tasks:
         if _LIMIT in task.queue_settings:
-            await _store_patiently(client, task.queue, {_LIMIT: task.queue_settings[_LIMIT]}, _LIMIT_BACKOFF)
-
-
-async def store_defaults(client: AsyncClient, tasks: Iterable[Task[Any]]) -> None:
-    """Store each task's `retry` as its queue's default. A failure is only logged, because the task's own jobs carry the policy anyway."""
-    forbidden = []
-    for task in tasks:
-        if "retry" in task.queue_settings:
-            try:
-                await _store_patiently(client, task.queue, {"retry": task.queue_settings["retry"]}, _DEFAULTS_BACKOFF, is_quiet=True)
-            except Forbidden:
-                forbidden.append(task.queue)
-            except WheelschedError as error:
-                log.warning("default_retry_not_stored", queues=[task.queue], error=str(error))
-    if forbidden:
-        log.warning("default_retry_not_stored", queues=forbidden, error="the token needs the scopes read and operate")
+            await _store_patiently(client, task.queue, {_LIMIT: task.queue_settings[_LIMIT]})
 
 
 async def sync_settings(client: AsyncClient, tasks: Iterable[Task[Any]]) -> None:
@@ -67,14 +50,14 @@ async def _store(client: AsyncClient, queue: str, wanted: Mapping[str, Any]) -> 
     await client.queues.set(queue, **changes)
 
 
-async def _store_patiently(client: AsyncClient, queue: str, wanted: Mapping[str, Any], backoff: Backoff, *, is_quiet: bool = False) -> None:
+async def _store_patiently(client: AsyncClient, queue: str, wanted: Mapping[str, Any]) -> None:
     failures, rng = 0, Random()
     while True:
         try:
             return await _store(client, queue, wanted)
         except WheelschedError as error:
-            (log.debug if is_quiet else log.warning)("queue_setting_not_stored", queue=queue, settings=list(wanted), error=str(error))
+            log.warning("queue_setting_not_stored", queue=queue, settings=list(wanted), error=str(error))
             if not isinstance(error, Unavailable | OutcomeUnknown | QuotaExceeded):
                 raise
         failures += 1
-        await asyncio.sleep(backoff.wait_s(failures, rng))
+        await asyncio.sleep(_LIMIT_BACKOFF.wait_s(failures, rng))

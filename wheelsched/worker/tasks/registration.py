@@ -59,8 +59,6 @@ class Registration:
             options["labels"] = {**(options.get("labels") or {}), NAME_LABEL: name}
         job_options = {option: value for option, value in options.items() if option in WorkOptions.__annotations__}
         policy = work_of({"retry": options.get("retry")}).get("retry", {})
-        # The queue's default policy cannot depend on a label, so only the worker can apply a named handler's policy to others' jobs.
-        queue_settings = {"retry": policy if name is None else None, "max_concurrency_per_key": max_concurrency_per_key}
         self._retry_rules = RetryRules(policy, checked_retry_on(title, retry_on))
         self._other_queues = other_queues
         self._queue = queue
@@ -71,7 +69,7 @@ class Registration:
             "reserved_slots": reserved_slots,
             "ignore_result": ignore_result,
             "options": job_options,
-            "queue_settings": {setting: value for setting, value in queue_settings.items() if value},
+            "queue_settings": {"max_concurrency_per_key": max_concurrency_per_key} if max_concurrency_per_key else {},
             "schedule": NewSchedule(title, queue, **options) if options.keys() - job_options.keys() else None,
         }
 

@@ -14,13 +14,13 @@ from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, BlockingFanOut, ClaimedJob, FanOut, JobOptions, NewJob, NewSchedule
 from wheelsched.client.blocking_transport import finished
-from wheelsched.client.durations import Seconds, seconds
+from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import wrong_argument
 from wheelsched.client.job_options import warn_if_job, work_of
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
 from wheelsched.worker.attempt.job import Job
-from wheelsched.worker.attempt.retry_rules import OWN_POLICY_LABEL, RetryRules, attempts_of
+from wheelsched.worker.attempt.retry_rules import RetryRules, attempts_of, missing_options
 from wheelsched.worker.outcomes import ArgumentsMismatch, Fatal, InvalidPayload
 from wheelsched.worker.payloads.checkpoint_codec import check_callback_steps
 from wheelsched.worker.payloads.enqueue_hooks import NAME_LABEL, PreparedJob, apply_hooks, prepared
@@ -57,8 +57,6 @@ T = TypeVar("T")
 __all__ = ["DJANGO_LABEL", "NAME_LABEL", "Kind", "Producer", "Task", "kind_of", "title_of"]
 
 _NO_PAYLOAD: Final[Any] = None
-# The timeout that the server gives to a job that was created without one.
-SERVER_TIMEOUT_S: Final = 3600
 _MESSAGE_LENGTH_MAX: Final = 1_000
 # `wheelsched.django` sets these when Django starts. They take a `NewJob` or a function, and the database's alias as `using`.
 add_to_transaction: Callable[..., None] | None = None
@@ -174,8 +172,6 @@ class Task(Generic[R, P]):
     def _bind(self, job: Job[Any]) -> None:
         """Give the job this task's client, and convert its payload. Raise `Fatal` if the payload has the wrong type."""
         job._producer, job._time_zone, job._retry_on = self._producer, self._time_zone, self._retry.retry_on
-        if self._retry.policy and (max_attempts := self._retry.max_attempts_of(job._claimed)) != job.max_attempts:
-            job._claimed = replace(job._claimed, max_attempts=max_attempts)
         if (schema := self._types.payload) is not None:
             try:
                 job._payload = (schema.decode(job.payload_raw),)
@@ -234,7 +230,7 @@ class Task(Generic[R, P]):
         check_names(self._title, options, JobOptions.__annotations__)
         # A flow has no attempts. Each of its steps gets the retry policy and timeout of the task that handles it.
         not_inherited = ("retry", "timeout_s") if options.get("tasks") else ()
-        merged = {name: value for name, value in self.options.items() if name not in not_inherited} | self._as_overrides(options)
+        merged = {name: value for name, value in self.options.items() if name not in not_inherited} | dict(options)
         # The client would no longer see a job once a type, a hook or the codec has converted it.
         warn_if_job(payload)
         for step in steps.values() if isinstance(steps := merged.get("tasks"), dict) else ():
@@ -251,24 +247,19 @@ class Task(Generic[R, P]):
             check_callback_steps(given, new)
         return prepared(new, self)
 
-    def _as_overrides(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a caller's options in a form that the worker will not replace with the task's."""
-        if seconds(options.get("timeout_s")) == SERVER_TIMEOUT_S and (self.timeout_s or SERVER_TIMEOUT_S) < SERVER_TIMEOUT_S:
-            # The worker would take this value for the server's default, and apply the task's shorter timeout.
-            return {**options, "timeout_s": SERVER_TIMEOUT_S + 0.001}
-        return {**options}
+    def _missing_options(self, claimed: ClaimedJob) -> dict[str, Any]:
+        """Return those of the task's `retry` and `timeout_s` that a job lacks."""
+        return missing_options(claimed, self._retry.policy, self.timeout_s)
 
     def _labelled(self, new: NewJob) -> NewJob:
         """Return the job with the labels that the worker needs."""
         needed = {} if self.name is None else {NAME_LABEL: self.name}
         if new.retry is not None and new.retry is not self.options.get("retry"):
             try:
-                attempts = attempts_of(work_of({"retry": new.retry})["retry"])
+                attempts_of(work_of({"retry": new.retry})["retry"])
             except (TypeError, ValueError, AttributeError) as error:
                 problem = f"task {self._title!r}: retry={new.retry!r} is not a valid retry policy"
                 raise type(error)(f'{problem}; pass a RetryPolicy or a mapping, as in retry={{"max_attempts": 3}}') from None
-            if self._retry.could_replace(attempts):
-                needed[OWN_POLICY_LABEL] = "own"
         try:
             return replace(new, labels={**(new.labels or {}), **needed}) if needed else new
         except TypeError as error:

@@ -427,6 +427,8 @@ export interface ClaimedJobInfo {
   timeoutS: number;
   maxAttempts: number;
   labels: Record<string, string>;
+  /** Which of `retry` and `timeoutS` nobody has given the job. Absent if both were given. */
+  defaulted?: Array<string>;
   schedule?: string;
   /** An RFC 3339 timestamp with an offset or Z. */
   scheduledFor?: string;
@@ -694,12 +696,19 @@ export interface DeadSelection {
   cursor?: string | undefined;
 }
 
-/** The retry policy of new jobs that have none. An omitted field has the server's default. */
+/** The retry policy of the jobs that have none. An omitted field has the server's default. */
 export interface DefaultRetryInfo {
   maxAttempts?: number;
   initialBackoffS?: number;
   maxBackoffS?: number;
   forS?: number;
+}
+
+/** The options of the function that is about to run a job. Each applies only if the job has none of its own. */
+export interface DefaultsRequest {
+  retry?: Retry | undefined;
+  /** How long one attempt may run, in seconds. */
+  timeoutS?: number | undefined;
 }
 
 /** How many jobs workers could be running now in some queues. */
@@ -1223,7 +1232,7 @@ export interface JobTemplate {
 
 /**
  * A schedule's job template, in a form that is also valid in a request. The template of a flow has `tasks` instead of `target`,
- * `retry` and `timeoutS`.
+ * `retry` and `timeoutS`. Any other has `retry` and `timeoutS` only if they were given.
  */
 export interface JobTemplateInfo {
   queue: string;

@@ -13,7 +13,7 @@ import { StoppedError } from "./outcomes.js";
 import { withHarmlessStop } from "./rejections.js";
 
 /** One attempt of a job. */
-export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobInfo, "payload" | "leaseToken" | "leaseExpiresAt">> {
+export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobInfo, "payload" | "leaseToken" | "leaseExpiresAt" | "defaulted">> {
   /** The job's input. A blob is downloaded before the handler starts; if it is not JSON, reading this throws. */
   readonly payload: Payload;
   /** The bytes of the payload, if it is a blob. */
@@ -82,7 +82,7 @@ export interface JobServices {
 
 export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): ActiveJob {
   // The lease token stays out of the job, because handlers log their jobs and the token lets anybody end the attempt.
-  const { leaseToken, leaseExpiresAt: _, payload, ...fields } = claimed;
+  const { leaseToken, leaseExpiresAt: _, defaulted: _defaulted, payload, ...fields } = claimed;
   let checkpoints: Checkpoints | undefined;
   /** Runs `action`, and then shows the checkpoint that it has saved. */
   async function withCheckpoints<Result>(action: (own: Checkpoints) => Promise<Result>): Promise<Result> {
