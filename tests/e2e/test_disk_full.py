@@ -168,7 +168,7 @@ def test_a_disk_full_of_jobs_that_the_archive_does_not_take_gets_room_once_the_a
         fill(disk, DISK_BYTES * 9 // 100)
         wait_until(lambda: refused(http))
         http.post("/v1/clock:advance", {"by_s": 60})
-        assert len(http.get("/v1/jobs?limit=1000")["jobs"]) == min(EXPIRED_JOBS, 1000)
+        assert len(http.get("/v1/jobs?limit=1000&view=basic")["jobs"]) == min(EXPIRED_JOBS, 1000)
     assert node.terminate()[0] == 0
     del node.settings["archive.url"]
     with Http(node.start()) as http:

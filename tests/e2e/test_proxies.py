@@ -41,17 +41,17 @@ def proxy_before(node, folder, name, edits=()):
 
 
 @pytest.mark.parametrize(
-    ("name", "edits", "behind_proxy"),
+    ("name", "edits"),
     [
         # HAProxy resets idle connections after seconds. Have it do so while these short jobs run.
-        pytest.param("haproxy", [("default-server", "default-server pool-purge-delay 100ms")], False, id="haproxy"),
-        pytest.param("haproxy", [("mode http", "mode http\n    option http-server-close")], False, id="haproxy http-server-close"),
-        pytest.param("haproxy", [("option forwardfor", "option httpclose")], True, id="haproxy httpclose without X-Forwarded-For"),
-        pytest.param("nginx", [], False, id="nginx"),
+        pytest.param("haproxy", [("default-server", "default-server pool-purge-delay 100ms")], id="haproxy"),
+        pytest.param("haproxy", [("mode http", "mode http\n    option http-server-close")], id="haproxy http-server-close"),
+        pytest.param("haproxy", [("option forwardfor", "option httpclose")], id="haproxy httpclose without X-Forwarded-For"),
+        pytest.param("nginx", [], id="nginx"),
     ],
 )
-async def test_no_job_runs_twice_behind_a_proxy(make_node, tmp_path, name, edits, behind_proxy):
-    node = make_node(settings={"http.behind_proxy": str(behind_proxy).lower()})
+async def test_no_job_runs_twice_behind_a_proxy(make_node, tmp_path, name, edits):
+    node = make_node()
     runs = Counter()
 
     async def work(job):
