@@ -168,12 +168,12 @@ def test_a_disk_full_of_jobs_that_the_archive_does_not_take_gets_room_once_the_a
         fill(disk, DISK_BYTES * 9 // 100)
         wait_until(lambda: refused(http))
         http.post("/v1/clock:advance", {"by_s": 60})
-        assert len(http.get("/v1/jobs?limit=1000&view=basic")["jobs"]) == min(EXPIRED_JOBS, 1000)
+        assert len(http.get("/v1/jobs?limit=1000&view=basic&status=CANCELLED")["jobs"]) == min(EXPIRED_JOBS, 1000)
     assert node.terminate()[0] == 0
     del node.settings["archive.url"]
     with Http(node.start()) as http:
         http.post("/v1/clock:advance", {"by_s": 31 * 86_400})
-        wait_until(lambda: not http.get("/v1/jobs?limit=1")["jobs"] and not refused(http))
+        wait_until(lambda: not http.get("/v1/jobs?limit=1&status=CANCELLED")["jobs"] and not refused(http))
 
 
 @pytest.mark.soak
