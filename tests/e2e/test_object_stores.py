@@ -70,7 +70,7 @@ def test_a_callback_whose_blob_is_gone_blames_no_target(make_node: MakeNode) -> 
     node = make_node()
     with Client(node.start()) as client:
         job = client.jobs.create("call", "x" * 70_000, target={"type": "http", "url": "http://127.0.0.1:9/"}, delay_s=DAY_S)
-        next(node.data_dir.glob(f"blobs/*/default/{job.payload_ref}")).unlink()
+        next(node.data_dir.glob("blobs/*/default/blob_*")).unlink()
         client.jobs.run(job.job_id)
         assert wait_until(lambda: client.jobs.get(job.job_id, fetch_blob=False).last_error)["type"] == "blob-unavailable"
         assert not any(target.failures for target in client.targets.list())
