@@ -82,7 +82,7 @@ async def written_one_by_one(drafts: list[ValidatedJobCreate], replies: list[Rep
 @SETTINGS
 @given(made=st.lists(states(0), max_size=5), data=st.data())
 def test_answers_to_creates(made: list[JobState], data: st.DataObject) -> None:
-    made = [replace(state, run=None, first_started_at_ms=0) for state in made]
+    made = [replace(state, run=None, first_started_at_ms=0, fencing=0) for state in made]
     specs = [data.draw(st.sampled_from(SPECS[:3])) for _ in made]
     payloads = [data.draw(PAYLOADS) for _ in made]
     drafts = [
