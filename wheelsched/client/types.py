@@ -349,7 +349,7 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
         fencing_token: Increases with every claim of the job.
         redelivered: Whether the job was delivered before, in an attempt that counted or in one that was released.
         attempt_base: How many attempts preceded the job's last redrive. They do not count towards `max_attempts`.
-        defaulted: Which of `retry` and `timeout_s` nobody has given the job, so that `set_defaults` can.
+        defaulted: Which of `retry` and `timeout_s` nobody has given the job, so that `set_defaults` can. It is None before format 8.
     """
 
     job_id: str
@@ -380,7 +380,7 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
     children: Children | None = None
     checkpoint_raw: msgspec.Raw = field(name="checkpoint", default=_NULL)
     attempt_base: int = 0
-    defaulted: tuple[str, ...] = ()
+    defaulted: tuple[str, ...] | None = None
 
     @property
     def checkpoint(self) -> Any:

@@ -26,8 +26,6 @@ from wheelsched.worker.options import UsageError
 from wheelsched.worker.tasks.schedules import DEFINITION_LABEL, _marked
 
 FILE_BYTES_MAX: Final = MIB
-# A claim that never reaches a worker uses an attempt, so with a single one, a failover could lose a run. The worker does not retry a
-# failed command whose job has this default, just as it applies a task's own policy to such a job.
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -147,6 +145,8 @@ class CrontabFile:
             missed_runs=planned.missed_runs["policy"],
             starting_deadline_s=planned.missed_runs["starting_deadline_s"],
             timeout_s=planned.job_template["timeout_s"],
+            # A claim that never reaches a worker uses an attempt, so with a single one, a failover could lose a run. The worker does not
+            # retry a failed command whose job has this default.
             retry={"max_attempts": DEFAULT_ATTEMPTS},
             overlap=self.overlap,
             shadow=self.shadow,

@@ -126,6 +126,8 @@ class AttemptData(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 DEFAULTED_RETRY, DEFAULTED_TIMEOUT = 1, 2
+# Set in every job from format 8 on, to tell one whose options were all given from one that was stored without this record.
+DEFAULTED_KNOWN = 4
 
 
 class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -118,6 +118,7 @@ async def perform(
         timeout_s=seconds(timeout_s),
         max_attempts=attempts_of(task._retry.policy) if max_attempts is None else max_attempts,
         labels=labels or {},
+        defaulted=(),
         schedule=schedule,
         scheduled_for=scheduled_for,
         data_interval=data_interval,
@@ -168,6 +169,7 @@ async def run_attempt(
     assert isinstance(end, Completion), "only a shutdown releases a job"
     if end.outcome == "succeeded":
         hazards.check_success(job, signs.steps)
+    end = task._retry.apply(end, claimed)
     return Ended(
         job=job,
         outcome=end.outcome,

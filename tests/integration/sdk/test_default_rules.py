@@ -1,11 +1,14 @@
 """A job that was given no timeout or retry policy gets its function's, and then its queue's current one, however it was created."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from tests.harness import node as harness
 from tests.harness.callers import Callers
 from wheelsched.testing import open_test_node
 from wheelsched.worker import App, current_job
+from wheelsched.worker.running.attempts import timeout_of
 
 HOURS_3_S = 10_800
 CALL = {"task": "export", "args": []}
@@ -114,3 +117,18 @@ async def test_on_format_7_a_job_keeps_what_it_was_created_with():
         await api.ok("PUT", "/v1/queues/q", {"retry": {"max_attempts": 1}})
         (claimed,) = (await api.ok("POST", "/v1/queues/q:claim", {}))["jobs"]
         assert claimed["max_attempts"] == 4 and "defaulted" not in claimed
+
+
+@ROUTES
+async def test_a_job_of_format_7_still_ends_with_its_functions_last_attempt(create):
+    seen = []
+    async with open_test_node(settings={"cluster": {"format_max": 7}}) as node:
+        await create(node)
+        await node.work_off(failing_app(seen, retry={"max_attempts": 1}))
+        (job,) = await node.client.jobs.list(queue="exports", status="DEAD")
+        assert (seen, job.attempt) == ([(3_600, 1)], 1)
+
+
+@pytest.mark.parametrize(("defaulted", "expected_s"), [(None, 30), ((), 3_600)])
+def test_only_a_job_of_format_7_gets_its_functions_shorter_timeout_in_place_of_an_hour(defaulted, expected_s):
+    assert timeout_of(SimpleNamespace(timeout_s=3_600, defaulted=defaulted), 30) == expected_s

@@ -29,7 +29,7 @@ from wheelsched.core.schemas.schedules import RunCreate
 from wheelsched.model.blobs import cannot_be_named
 from wheelsched.model.commands import Create
 from wheelsched.model.flows import FlowTaskDefinition, encode_graph, task_queues
-from wheelsched.model.rows import DEFAULTED_RETRY, DEFAULTED_TIMEOUT, JobSpec, RetryDefault, encode_spec, with_retry
+from wheelsched.model.rows import DEFAULTED_KNOWN, DEFAULTED_RETRY, DEFAULTED_TIMEOUT, JobSpec, RetryDefault, encode_spec, with_retry
 from wheelsched.node import Node
 
 PRIORITIES: Final = {"critical": 0, "default": 1, "bulk": 2}
@@ -164,7 +164,7 @@ def parsed_spec(spec: JobSpec) -> ParsedJobSpec:
     return ParsedJobSpec(spec.window_ms, encode_spec(spec), spec, *responses.spec_fragments(spec))
 
 
-_DEFAULTS: Final = JobSpec(defaulted=DEFAULTED_RETRY | DEFAULTED_TIMEOUT)
+_DEFAULTS: Final = JobSpec(defaulted=DEFAULTED_KNOWN | DEFAULTED_RETRY | DEFAULTED_TIMEOUT)
 PLAIN: Final = parsed_spec(_DEFAULTS)
 
 
@@ -183,13 +183,14 @@ def _spec(node: Node, model: CommonJobRequestFields, window_ms: int, traceparent
     fields = with_max_backoff(spec_fields(node, model, faults), _DEFAULTS)
     # A callback has no function, so its timeout is final.
     fields["defaulted"] = DEFAULTED_RETRY * (model.retry is UNSET) | DEFAULTED_TIMEOUT * fields.keys().isdisjoint(("timeout_ms", "target"))
+    fields["defaulted"] |= DEFAULTED_KNOWN
     return parsed_spec(replace(_DEFAULTS, payload_ref=given(model.payload_ref, ""), window_ms=window_ms, traceparent=traceparent, **fields))
 
 
 def for_queue(parsed: ParsedJobSpec, retry: RetryDefault | None, format_version: int) -> ParsedJobSpec:
     """Return a job's options as they are stored, with the queue's policy `retry` unless the job has its own.
 
-    Format 7 cannot record which options were given, so there they all count as given.
+    Format 7 cannot record which options were given, so a worker judges such a job by its values.
     """
     spec = parsed.spec
     if retry is not None and spec.defaulted & DEFAULTED_RETRY:

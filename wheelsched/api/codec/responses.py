@@ -38,7 +38,16 @@ from wheelsched.model.flows import (
     FlowTaskProgressRecord,
     decode_graph,
 )
-from wheelsched.model.rows import DEFAULTED_RETRY, DEFAULTED_TIMEOUT, ClaimedJob, JobSpec, JobState, decode_spec, idempotency_instant_ms
+from wheelsched.model.rows import (
+    DEFAULTED_KNOWN,
+    DEFAULTED_RETRY,
+    DEFAULTED_TIMEOUT,
+    ClaimedJob,
+    JobSpec,
+    JobState,
+    decode_spec,
+    idempotency_instant_ms,
+)
 from wheelsched.model.schedules import (
     REASONS,
     ChildCounts,
@@ -289,7 +298,7 @@ def claim_fragments(spec: JobSpec) -> tuple[bytes, bytes]:
 def _claim_fields(spec: JobSpec) -> dict[str, Any]:
     fields: dict[str, Any] = {"timeout_s": to_seconds(spec.timeout_ms), "max_attempts": spec.max_attempts, "labels": spec.labels}
     if spec.defaulted:
-        fields["defaulted"] = _DEFAULTED[spec.defaulted]
+        fields["defaulted"] = _DEFAULTED[spec.defaulted & ~DEFAULTED_KNOWN]
     if spec.traceparent:
         fields["traceparent"] = spec.traceparent
     if spec.attempt_data.checkpoint:
@@ -407,7 +416,11 @@ def _template(definition: Definition, has_content: bool, token_queues: tuple[str
 
 def _given_fields(spec: JobSpec, has_content: bool) -> dict[str, Any]:
     """Return a template's options without a retry policy or timeout that nobody gave, so that storing it again does not fix them."""
-    return {name: value for name, value in _option_fields(spec, has_content).items() if name not in _DEFAULTED[spec.defaulted]}
+    return {
+        name: value
+        for name, value in _option_fields(spec, has_content).items()
+        if name not in _DEFAULTED[spec.defaulted & ~DEFAULTED_KNOWN]
+    }
 
 
 def _flow_option_fields(spec: JobSpec, has_content: bool, token_queues: tuple[str, ...] | None) -> dict[str, Any]:

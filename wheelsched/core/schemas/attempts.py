@@ -199,7 +199,7 @@ class ClaimedJobInfo(ResponseModel, kw_only=True):
     max_attempts: int
     labels: dict[str, str]
     defaulted: (
-        Annotated[list[str], Meta(description="Which of `retry` and `timeout_s` nobody has given the job. Absent if both were given.")]
+        Annotated[list[str], Meta(description="Which of `retry` and `timeout_s` nobody has given the job. Absent before format 8.")]
         | UnsetType
     ) = UNSET
     schedule: str | UnsetType = UNSET

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from msgspec.structs import replace
 
-from wheelsched.client import ClaimedJob
+from wheelsched.client import ClaimedJob, Completion
 from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
+from wheelsched.worker.outcomes import Postponement
 
 DEFAULT_ATTEMPTS: Final = 6
+DEFAULT_TIMEOUT_S: Final = 3_600
+_INITIAL_BACKOFF_S, _MAX_BACKOFF_S = 10, 600
+# A job that was stored before format 8 has this label if its own policy would otherwise be taken for a default.
+_OWN_POLICY_LABEL: Final = "wheelsched.retry"
 
 
 def attempts_of(policy: Mapping[str, Any]) -> int:
@@ -23,19 +29,47 @@ def attempts_of(policy: Mapping[str, Any]) -> int:
 class RetryRules:
     """What a task declares about retries.
 
+    A job or schedule that was stored before format 8 does not record whether it was given a policy. If its number of attempts is a
+    default one, the worker applies the task's backoff and a lower limit itself. Otherwise a task with one attempt would be repeated.
+
     Attributes:
         policy: The fields of the task's `retry`.
         retry_on: The exceptions that are retried, or None for all.
+        default_attempts: The numbers of attempts that such a job may have by default.
     """
 
     policy: Mapping[str, Any] = field(default_factory=dict)
     retry_on: tuple[type[BaseException], ...] | None = None
+    default_attempts: frozenset[int] = frozenset({DEFAULT_ATTEMPTS})
+
+    def max_attempts_of(self, claimed: ClaimedJob) -> int | None:
+        """Return how many attempts the job gets. A worker can end a job early, but cannot add attempts."""
+        if claimed.max_attempts is None or not self._replaces(claimed):
+            return claimed.max_attempts
+        return min(claimed.max_attempts, attempts_of(self.policy))
+
+    def apply(self, end: Completion, claimed: ClaimedJob) -> Completion:
+        """Return `end` with the task's backoff and limit of attempts, if the job was stored before format 8 and lacks that policy."""
+        if end.outcome != "retryable_failure" or isinstance(end, Postponement) or not self._replaces(claimed):
+            return end
+        if claimed.attempt - claimed.attempt_base >= attempts_of(self.policy):
+            return replace(end, outcome="fatal_failure", retry_after_s=None)
+        if end.retry_after_s is not None:
+            return end
+        initial_s = float(self.policy.get("initial_backoff_s", _INITIAL_BACKOFF_S))
+        max_s = float(self.policy.get("max_backoff_s", max(_MAX_BACKOFF_S, initial_s)))
+        return replace(end, retry_after_s=random.uniform(0, min(max_s, initial_s * 2 ** (claimed.attempt - 1))))
+
+    def _replaces(self, claimed: ClaimedJob) -> bool:
+        if claimed.defaulted is not None or not self.policy or _OWN_POLICY_LABEL in claimed.labels:
+            return False
+        return claimed.max_attempts in self.default_attempts and claimed.max_attempts != attempts_of(self.policy)
 
 
 def missing_options(claimed: ClaimedJob, policy: Mapping[str, Any], timeout_s: float | None) -> dict[str, Any]:
     """Return those of a task's options that a job lacks, as the arguments of `set_defaults`."""
     declared = {"retry": policy, "timeout_s": timeout_s}
-    return {name: declared[name] for name in claimed.defaulted if declared.get(name)}
+    return {name: declared[name] for name in claimed.defaulted or () if declared.get(name)}
 
 
 def with_options(claimed: ClaimedJob, options: Mapping[str, Any]) -> ClaimedJob:
@@ -44,5 +78,5 @@ def with_options(claimed: ClaimedJob, options: Mapping[str, Any]) -> ClaimedJob:
         claimed,
         timeout_s=options.get("timeout_s", claimed.timeout_s),
         max_attempts=attempts_of(options["retry"]) if "retry" in options else claimed.max_attempts,
-        defaulted=tuple(name for name in claimed.defaulted if name not in options),
+        defaulted=tuple(name for name in claimed.defaulted or () if name not in options),
     )

@@ -11,6 +11,7 @@ import msgspec
 from wheelsched.client import ClaimedJob
 from wheelsched.client.encoding import decode
 from wheelsched.worker.attempt.job import Job
+from wheelsched.worker.attempt.retry_rules import attempts_of
 from wheelsched.worker.tasks.arguments import FunctionTypes
 from wheelsched.worker.tasks.stray_jobs import NAME_SHOWN_MAX, UnknownTask, warn_of_stray_call
 from wheelsched.worker.tasks.task import DJANGO_LABEL, NAME_LABEL, Kind, Task
@@ -33,6 +34,8 @@ class Router(Task[Any]):
         settings = _merged_settings(tasks)
         for task in tasks:
             task._shares_queue = True
+            if None in self._tasks:  # Before format 8, the unnamed task's policy was stored as the queue's default.
+                task._retry.default_attempts |= {attempts_of(self._tasks[None]._retry.policy)}
         super().__init__(
             tasks[0].queue,
             self._reject,

@@ -172,6 +172,8 @@ class Task(Generic[R, P]):
     def _bind(self, job: Job[Any]) -> None:
         """Give the job this task's client, and convert its payload. Raise `Fatal` if the payload has the wrong type."""
         job._producer, job._time_zone, job._retry_on = self._producer, self._time_zone, self._retry.retry_on
+        if job._claimed.defaulted is None and (max_attempts := self._retry.max_attempts_of(job._claimed)) != job.max_attempts:
+            job._claimed = replace(job._claimed, max_attempts=max_attempts)
         if (schema := self._types.payload) is not None:
             try:
                 job._payload = (schema.decode(job.payload_raw),)

@@ -427,7 +427,7 @@ export interface ClaimedJobInfo {
   timeoutS: number;
   maxAttempts: number;
   labels: Record<string, string>;
-  /** Which of `retry` and `timeoutS` nobody has given the job. Absent if both were given. */
+  /** Which of `retry` and `timeoutS` nobody has given the job. Absent before format 8. */
   defaulted?: Array<string>;
   schedule?: string;
   /** An RFC 3339 timestamp with an offset or Z. */
