@@ -11,13 +11,14 @@ from typing import Any, Final
 import structlog
 
 from wheelsched.commands.crontab_entry import CrontabEntry
-from wheelsched.commands.crontab_file import DEFAULT_ATTEMPTS, CrontabFile, CrontabVersion
+from wheelsched.commands.crontab_file import CrontabFile, CrontabVersion
 from wheelsched.commands.crontab_keeper import CrontabKeeper, LineGone
 from wheelsched.commands.launcher import FIRST_LEASE_S, Launcher, not_started
 from wheelsched.commands.reload_signals import ReloadRequest
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.worker import App, Fatal, Job, Retry, Snooze
+from wheelsched.worker.attempt.retry_rules import DEFAULT_ATTEMPTS
 
 log = structlog.get_logger("wheelsched.worker")
 

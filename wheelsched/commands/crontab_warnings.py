@@ -10,9 +10,10 @@ from typing import Final
 import structlog
 
 from wheelsched.client import Schedule
-from wheelsched.commands.crontab_file import DEFAULT_ATTEMPTS, CrontabFile, CrontabLine
+from wheelsched.commands.crontab_file import CrontabFile, CrontabLine
 from wheelsched.core.errors import CredentialInPayload, Forbidden, WheelschedError
 from wheelsched.core.limits import TIMEOUT_S_LONG
+from wheelsched.worker.attempt.retry_rules import DEFAULT_ATTEMPTS
 
 log = structlog.get_logger("wheelsched.worker")
 

@@ -232,7 +232,7 @@ class Task(Generic[R, P]):
         check_names(self._title, options, JobOptions.__annotations__)
         # A flow has no attempts. Each of its steps gets the retry policy and timeout of the task that handles it.
         not_inherited = ("retry", "timeout_s") if options.get("tasks") else ()
-        merged = {name: value for name, value in self.options.items() if name not in not_inherited} | dict(options)
+        merged: dict[str, Any] = {name: value for name, value in self.options.items() if name not in not_inherited} | dict(options)
         # The client would no longer see a job once a type, a hook or the codec has converted it.
         warn_if_job(payload)
         for step in steps.values() if isinstance(steps := merged.get("tasks"), dict) else ():

@@ -13,7 +13,8 @@ import { StoppedError } from "./outcomes.js";
 import { withHarmlessStop } from "./rejections.js";
 
 /** One attempt of a job. */
-export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobInfo, "payload" | "leaseToken" | "leaseExpiresAt" | "defaulted">> {
+export interface ActiveJob<Payload = unknown>
+  extends Readonly<Omit<ClaimedJobInfo, "payload" | "leaseToken" | "leaseExpiresAt" | "defaulted">> {
   /** The job's input. A blob is downloaded before the handler starts; if it is not JSON, reading this throws. */
   readonly payload: Payload;
   /** The bytes of the payload, if it is a blob. */
