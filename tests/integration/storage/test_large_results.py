@@ -13,6 +13,7 @@ from tests.integration.storage.test_replicated_blobs import without_object_store
 from tests.support.sealed import CODEC
 from wheelsched.client import AsyncClient, Completion, LogLine, NewJob, ResultUnavailable
 from wheelsched.core.errors import Forbidden, InvalidRequest, NotFound, PayloadTooLarge, StaleLease, Unavailable
+from wheelsched.services.blobs.service import BlobService
 from wheelsched.worker import App
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
@@ -135,6 +136,27 @@ async def test_an_outage_of_the_store_is_temporary_until_the_attempt_is_about_to
         await node.advance(s=575)
         with pytest.raises(PayloadTooLarge, match="before the attempt's timeout"):
             await admin.complete(claimed.lease_token, result=LARGE)
+
+
+async def test_a_worker_resends_a_result_until_the_store_is_back_and_reports_other_jobs_meanwhile(node, admin, monkeypatch):
+    put, failed, is_back = BlobService.put, asyncio.Event(), False
+
+    async def put_unless_down(service, tenant, body):
+        if not is_back:
+            failed.set()
+            raise Unavailable("the bucket is down")
+        return await put(service, tenant, body)
+
+    monkeypatch.setattr(BlobService, "put", put_unless_down)
+    app = App(node.url, token=ADMIN, wait_s=0.1)
+    app.task("q")(lambda job: "x" * job.payload)
+    async with working(app), asyncio.timeout(60):
+        large = await admin.jobs.create("q", 1_000_000)
+        await failed.wait()
+        assert (await admin.jobs.wait(await admin.jobs.create("q", 1))).result == "x"
+        is_back = True
+        done = await admin.jobs.wait(large)
+    assert (len(done.result), done.attempt) == (1_000_000, 1)
 
 
 async def test_a_small_body_stays_in_the_job_and_must_be_json(node, admin):
