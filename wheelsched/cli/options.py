@@ -150,6 +150,8 @@ def access_options(command: F) -> F:
     @click.option("--cert-file", help="A client certificate and key for mutual TLS (PEM).  [env var: WHEELSCHED_CERT_FILE]")
     @functools.wraps(command)
     def wrapped(*args: Any, token_file: str | None, tenant: str | None, ca_file: str | None, cert_file: str | None, **options: Any) -> Any:
+        if tenant == "":
+            raise click.UsageError("--tenant is empty; give a tenant's name, or leave the option out")
         given = {"token_file": token_file, "tenant": tenant, "ca_file": ca_file, "cert_file": cert_file}
         return command(*args, access={name: value for name, value in given.items() if value}, **options)
 

@@ -65,6 +65,8 @@ class Access:
         self.token: str = _read_token(token_file) if token_file else MaskedText("".join(token or ""))
         if self.token and not all("!" <= letter <= "~" for letter in self.token):
             raise ValueError("the token contains invalid characters; check it for spaces or a line break")
+        if tenant == "":  # An unset variable of the caller would otherwise select the default tenant's jobs.
+            raise ValueError("tenant is empty; give a tenant's name, or None")
         tenant = tenant or environment.get("WHEELSCHED_TENANT")
         self._tenant = header_value("tenant", tenant, length_max=NAME_LENGTH_MAX) if tenant else ""
         self._ca_file = ca_file or environment.get("WHEELSCHED_CA_FILE") or None

@@ -472,7 +472,7 @@ class Jobs:
             verb: `cancel`, `run`, `redrive` or `discard`.
             job_ids: The jobs to change.
             dry_run: Count the matching jobs without changing them.
-            rate_per_s: For a redrive, how many jobs to restart per second. The method returns after submitting the last ones.
+            rate_per_s: For a redrive, the most jobs to restart per second. The method returns after submitting the last ones.
             finished: For a discard, also delete SUCCEEDED, CANCELLED and SKIPPED jobs.
             preview: For a dry run of a filter, also describe the jobs.
             start_cursor: From the result of a dry run with the same filters. Only jobs that it covered are changed.

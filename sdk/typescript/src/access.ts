@@ -52,6 +52,7 @@ export class Access {
     this.#tokenFile = isTokenGiven ? options.tokenFile : env.WHEELSCHED_TOKEN_FILE;
     this.#token = this.#tokenFile ? readToken(this.#tokenFile) : (options.token ?? env.WHEELSCHED_TOKEN ?? "");
     if (this.#token) checkHeaderValue("the token", this.#token);
+    if (options.tenant === "") throw new TypeError("tenant is empty; give a tenant's name, or leave the option out");
     this.#tenant = options.tenant || env.WHEELSCHED_TENANT;
     if (this.#tenant) checkHeaderValue("tenant", this.#tenant);
 

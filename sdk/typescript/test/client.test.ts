@@ -213,6 +213,7 @@ test("bad arguments are rejected before anything is sent", async (t) => {
   const client = clientOf(t, node.url);
   assert.throws(() => new sdk.Client({ urls: "ftp://ada:secret@localhost" }), /^TypeError: ftp:\/\/localhost is not an http URL/);
   assert.throws(() => new sdk.Client({ token: "a\nb" }), /the token must consist of visible ASCII/);
+  assert.throws(() => new sdk.Client({ tenant: "" }), /tenant is empty/);
   assert.throws(() => new sdk.Client({ timeoutS: Number.NaN }), /timeoutS must be a number/);
   await assert.rejects(client.jobs.create("q", 1, { idempotencyKey: "a b" }), /idempotencyKey/);
   await assert.rejects(client.jobs.get(".."), /not a valid id/);

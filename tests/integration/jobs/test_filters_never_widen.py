@@ -149,3 +149,10 @@ async def test_on_the_command_line(node, call):
                 assert (await asyncio.to_thread(call, *valid, *bad))[0] != 0, (path, bad)
                 tried.add(tuple(path))
     assert len(tried) >= 6
+
+
+async def test_an_empty_tenant_does_not_select_the_default_one(node, call):
+    with pytest.raises(ValueError, match="tenant is empty"):
+        Client(node.url, tenant="")
+    code, _, error = await asyncio.to_thread(call, "jobs", "cancel", "--url", node.url, "--tenant", "", "--queue", "mail", "--yes")
+    assert code == 2 and "--tenant is empty" in error
