@@ -222,7 +222,7 @@ class _Current(msgspec.Struct):
                 kept.pop("timeout_s", None)
             if "window_s" in named:
                 del kept["timing"]
-            fresh = work_of({name: value for name, value in named.items() if name != "payload"})
+            fresh = work_of({name: value for name, value in named.items() if name not in ("payload", "labels")})
             if "retry" in fresh:
                 policy = decoded(self.job_template.get("retry", b"{}"), dict[str, msgspec.Raw])
                 if fresh["retry"].keys() & {"max_attempts", "for_s"}:  # either takes the place of the other
@@ -230,7 +230,8 @@ class _Current(msgspec.Struct):
                     policy.pop("for_s", None)
                 fresh["retry"] = _raw({**policy, **fresh["retry"]})
             if "labels" in named:
-                fresh["labels"] = with_own_labels(named["labels"] or {}, decoded(self.job_template.get("labels", b"{}"), dict[str, str]))
+                labels = with_own_labels(named["labels"] or {}, decoded(self.job_template.get("labels", b"{}"), dict[str, str]))
+                fresh["labels"] = {name: text for name, text in labels.items() if text is not None}  # None removes a kept label
             if "payload" in named:
                 fresh["payload"] = encode_payload(named["payload"])
             body["job_template"] = _raw({**kept, **fresh})

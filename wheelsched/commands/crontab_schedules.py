@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 import structlog
 from msgspec.structs import replace
@@ -227,8 +227,9 @@ class CrontabSchedules:
         failures: list[tuple[str, WheelschedError]] = []
         for stored, identity in changes:
             labels = _with_identity(stored, identity)
+            exactly: dict[str, Any] = dict.fromkeys(stored.labels) | labels  # Identity labels are kept unless they are set to None.
             try:
-                await self._client.schedules.set(stored.name, labels=labels, if_version=stored.version)
+                await self._client.schedules.set(stored.name, labels=exactly, if_version=stored.version)
             except (VersionMismatch, NotFound):
                 # Usually, another machine has just made the same change.
                 if (current := await self.get(stored.name)) is None or current.labels != labels:

@@ -106,10 +106,10 @@ async def abandon(node: Node, request: Request) -> Response:
 
 def _claim_id_of(request: Request) -> str:
     """Return the id by which the worker may abandon this claim, or an empty string."""
-    claim_id = request.headers.get(CLAIM_ID_HEADER, "")
-    if claim_id and not _CLAIM_ID.fullmatch(claim_id):
+    claim_id = request.headers.get(CLAIM_ID_HEADER)
+    if claim_id is not None and not _CLAIM_ID.fullmatch(claim_id):
         raise InvalidRequest(f"the header {CLAIM_ID_HEADER} must be a random text of 16 to 64 letters, digits, hyphens or underscores")
-    return claim_id
+    return claim_id or ""
 
 
 def _slots_of(request: Request) -> int:
