@@ -106,7 +106,8 @@ def _job_to_keep(context: ApplyContext, command: CreateWithKey, digest: bytes) -
         is_too_late = job.status == SCHEDULED and start_deadline_passed(context, job)
         if is_waiting_parent(job) and context.group_state.format >= 4:
             is_too_late = False  # its start deadline counts only from when its children have finished
-        if context.visible_status(job) is not Status.CANCEL_REQUESTED and not is_too_late:
+        is_ending = context.visible_status(job) is Status.CANCEL_REQUESTED or context.key_index().started_successor(job)
+        if not is_ending and not is_too_late:
             return job
     return None
 

@@ -251,7 +251,9 @@ class Cancels(Feature):
     def on_change(self, job: Job) -> None:
         if job["status"] == "CANCELLED" and not job["flow_run"] and not job["schedule"] and not job["parent"]:
             detail = f"{job.name} was requested in step {job.requested_in}, after its cancellation in step {job.cancelled_in}"
-            self.story.expect("an accepted request runs unless someone cancels it", job.cancelled_in >= job.requested_in, detail)
+            has_successor = job["job_key"] and "replaced by" in str(job["last_error"])
+            is_explained = job.cancelled_in >= job.requested_in or (has_successor and self.story.has_format(8))
+            self.story.expect("an accepted request runs unless someone cancels it", is_explained, detail)
 
 
 class Deadlines(Feature):

@@ -97,6 +97,13 @@ def test_a_job_whose_successor_has_not_started_is_retried(is_cancelled):
     assert group.claim(must(group.do(ENDS["failure"](old)))).attempt == 2
 
 
+def test_keep_does_not_rely_on_a_job_that_gets_no_further_attempt():
+    group = EngineGroup()
+    group.claim(must(group.do(keyed("old"))))
+    group.do(a_completion(group.claim(must(group.do(keyed("new"))))))
+    assert group.do(keyed("third", on_conflict=OnConflict.KEEP)).state is not None
+
+
 def test_a_flow_that_starts_ends_the_retries_of_the_job_that_it_replaced():
     group = EngineGroup()
     old = group.claim(must(group.do(keyed("old"))))
