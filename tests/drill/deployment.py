@@ -78,7 +78,10 @@ class Deployment:
         self._start_proxies(stack)
         settings.DATABASE = str(folder / "billing.sqlite3")
         sample.create_customers(*PRICES, webhooks_url=self.receiver.url)
-        self.insist(lambda: limit_callbacks(self.acme))
+        if tree == ROOT:
+            self.insist(lambda: limit_callbacks(self.acme))
+        else:  # The operator has today's SDK, which changes settings with a request that earlier releases lack.
+            self.insist(lambda: self.acme.queues.put("webhooks", rate_per_key_per_s=5))
         self._define_processes()
         for process in self.processes:
             stack.callback(process.kill)
