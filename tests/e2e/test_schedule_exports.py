@@ -158,7 +158,7 @@ def test_hidden_content_is_never_exported_or_stored(run, make_node, tmp_path):
 
 
 @pytest.mark.parametrize("count", [1_050, pytest.param(10_000, marks=[pytest.mark.soak, pytest.mark.timeout(1_200)])])
-def test_an_export_has_every_page_and_a_partial_listing_says_so(run, node, tmp_path, count):
+def test_an_export_and_a_json_listing_have_every_page(run, node, tmp_path, count):
     def exported():
         return [(each["name"], each["paused"], each["next_runs"]) for each in json.loads(run(node, "list", "--export")[0])["schedules"]]
 
@@ -166,7 +166,7 @@ def test_an_export_has_every_page_and_a_partial_listing_says_so(run, node, tmp_p
     lines = [{"name": name, "cron": "H H 29 2 *", "paused": name.endswith("7"), "job_template": {"queue": "q"}} for name in names]
     (file := tmp_path / "schedules").write_text("\n".join(map(json.dumps, lines)))
     assert run(node, "put", "--from", file) == (f"{count} schedules stored, 0 rejected\n", "")
-    assert "only the first 100 schedules" in run(node, "list", "--json")[1]
+    assert len(json.loads(run(node, "list", "--json")[0])["schedules"]) == count
     file.write_text(run(node, "list", "--export")[0])
     before = exported()
     assert [name for name, _, _ in before] == names
