@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import socket
+import sys
 import threading
 import time
 import weakref
@@ -94,7 +95,12 @@ class Poller(ABC):
     def stop(self) -> None:
         """Interrupt the current request. The node takes back any jobs that it has just sent to an interrupted claim."""
         self._stopped.set()
-        self._client.close()
+        gevent = sys.modules.get("gevent")
+        # Under gevent, a cold shutdown runs in the hub, which cannot wait for the request that abandons a claim.
+        if gevent is not None and isinstance(gevent.getcurrent(), gevent.hub.Hub):
+            gevent.spawn(self._client.close)
+        else:
+            self._client.close()
 
     @abstractmethod
     def _poll(self) -> None: ...
