@@ -30,7 +30,8 @@ _WIDE_COLUMNS: Final = (*COLUMNS[:-1], "TASK", "~ARGUMENTS", "~LAST ERROR")
 
 
 def job_cells(job: dict[str, Any]) -> tuple[object, ...]:
-    return (job["job_id"], job["queue"], job["status"], job["fire_at"], job["attempt"], job["priority"], short_error(job.get("last_error")))
+    error = None if "result_size" in job else short_error(job.get("last_error"))  # A large result has a placeholder error.
+    return (job["job_id"], job["queue"], job["status"], job["fire_at"], job["attempt"], job["priority"], error)
 
 
 def _wide_cells(job: dict[str, Any]) -> tuple[object, ...]:

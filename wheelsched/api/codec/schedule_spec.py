@@ -208,7 +208,7 @@ def check_keeps_times(wanted: Definition, existing: Definition) -> None:
     """Raise `InvalidRequest` if replacing `existing` would stop it from ever running again."""
     if has_times(existing) and not has_times(wanted):
         field = "cron" if existing.cron else "every_s"
-        remedy = f"send its times again, or use PATCH to change single fields; PATCH with {field} null removes the times"
+        remedy = f"send its times again, or change single fields with PATCH (`schedules set`), where a null {field} removes the times"
         raise invalid(f"/{field}", f"PUT replaces all of schedule {existing.name}, which would never run again without {field}; {remedy}")
 
 
