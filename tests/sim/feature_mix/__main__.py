@@ -15,8 +15,10 @@ from tests.sim.seed_options import add_seed_options, seeds_of
 STEPS_DEFAULT = 300
 
 
-def run_seed(seed: int, *, node_count: int = 1, step_count: int = STEPS_DEFAULT, format_max: int = 0) -> Outcome:
-    return on_virtual_loop(play(seed, FEATURES, node_count=node_count, step_count=step_count, format_max=format_max))
+def run_seed(seed: int, *, node_count: int = 1, step_count: int = STEPS_DEFAULT, format_max: int = 0, switch_in_step: int = 0) -> Outcome:
+    return on_virtual_loop(
+        play(seed, FEATURES, node_count=node_count, step_count=step_count, format_max=format_max, switch_in_step=switch_in_step)
+    )
 
 
 def main() -> int:
@@ -26,13 +28,15 @@ def main() -> int:
     parser.add_argument("--nodes", type=int, nargs="+", default=(1, 3), help="the cluster sizes, whose transcripts must be equal")
     parser.add_argument("--steps", type=int, default=STEPS_DEFAULT)
     parser.add_argument("--format-max", type=int, default=0, help="hold the cluster at the rules of this format")
+    parser.add_argument("--switch-in-step", type=int, default=0, help="with --format-max, switch to the newest format in this step")
     parser.add_argument("--transcript", action="store_true", help="print every action and every change of a job")
     given = parser.parse_args()
     quiet_logs()
     failures = 0
     seeds = range(*given.range) if given.range else seeds_of(given)
+    options = {"step_count": given.steps, "format_max": given.format_max, "switch_in_step": given.switch_in_step}
     for seed in seeds:
-        first, *others = [run_seed(seed, node_count=count, step_count=given.steps, format_max=given.format_max) for count in given.nodes]
+        first, *others = [run_seed(seed, node_count=count, **options) for count in given.nodes]
         problems = [f"{promise}: {detail}" for outcome in (first, *others) for promise, detail in outcome.broken.items()]
         for other in others:
             if differences := list(difflib.unified_diff(first.transcript, other.transcript, lineterm=""))[2:14]:

@@ -14,6 +14,8 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from tests.harness.checks import check_rows, check_schedules
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.history import FINAL_NAMES, instant_ms
@@ -223,7 +225,7 @@ class Story:
 
     # Playing.
 
-    async def play(self, step_count: int) -> None:
+    async def play(self, step_count: int, switch_in_step: int = 0) -> None:
         self.start_ms = self.now_ms + round((_START_S - self.cluster.loop.time()) * 1_000)
         for feature in self.features:
             await feature.set_up()
@@ -232,7 +234,10 @@ class Story:
         ]
         while self.step < step_count:
             await self.next_step()
-            await self.rng.choices(actions, [each.weight for each in actions])[0]()
+            if self.step == switch_in_step:
+                await self._switch_format()
+            else:
+                await self.rng.choices(actions, [each.weight for each in actions])[0]()
         self.is_draining = True
         for _ in range(_DRAIN_STEPS_MAX):
             await self.next_step()
@@ -274,13 +279,28 @@ class Story:
         for feature in self.features:
             await feature.on_step()
 
+    async def _switch_format(self) -> None:
+        """Remove the cap on the format without restarting the nodes, which would take longer than a step."""
+        cluster = self.cluster
+        cluster.settings = replace(cluster.settings, cluster=replace(cluster.settings.cluster, format_max=0))
+        for node in cluster.up():
+            node.face_now.upgrade._offered = NEWEST_FORMAT
+            node.face_now.upgrade.wake()
+        await cluster.wait_for_format()
+        self.note("switch to the newest format")
+
     def _unique(self, name: str) -> str:
         self._names[name] += 1
         return f"{name}_{self._names[name]}"
 
 
-async def play(seed: int, kinds: Sequence[type[Feature]], *, node_count: int, step_count: int, format_max: int = 0) -> Outcome:
-    """Play the script of a seed on a new cluster. This needs a `VirtualLoop`. `format_max` holds the cluster at an older format's rules."""
+async def play(
+    seed: int, kinds: Sequence[type[Feature]], *, node_count: int, step_count: int, format_max: int = 0, switch_in_step: int = 0
+) -> Outcome:
+    """Play the script of a seed on a new cluster. This needs a `VirtualLoop`.
+
+    `format_max` holds the cluster at an older format's rules, until `switch_in_step` if that is given.
+    """
     settings = {
         "cluster": {"group_count": GROUP_COUNT} | ({"format_max": format_max} if format_max else {}),
         "scheduler": {"purge_interval_s": 1, "canary_interval_s": 0},
@@ -288,5 +308,5 @@ async def play(seed: int, kinds: Sequence[type[Feature]], *, node_count: int, st
     async with open_test_cluster(node_count, seed=seed, **settings) as cluster, AsyncExitStack() as stack:
         await cluster.wait_for_format(format_max or NEWEST_FORMAT)
         story = Story(cluster, seed, kinds, stack)
-        await story.play(step_count)
+        await story.play(step_count, switch_in_step)
     return story.outcome

@@ -1,0 +1,35 @@
+"""The engine agrees with the model of format 8's rules before and after the switch, with the compiled code and without it."""
+
+from collections import Counter
+
+import pytest
+
+from tests.support.rules_model import RulesStory
+from wheelsched.engine import fast_path
+
+SITUATIONS = {
+    "another task is left alone",
+    "a replaced job is not retried",
+    "a start ends a waiting retry",
+    "a child stops its parent",
+    "a parent runs regardless",
+    "the queue's policy applies",
+    "the function's policy applies",
+    "the function's timeout applies",
+    "a blob goes with its job",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_plain", [False, True], ids=["as built", "plain"])
+def test_the_engine_follows_the_model_across_the_switch(is_plain, monkeypatch):
+    if is_plain:
+        monkeypatch.setattr(fast_path, "COMPILED_RULES", None)
+    reached = Counter()
+    for seed in range(8):
+        story = RulesStory(seed)
+        story.play(30)
+        story.switch()
+        story.play(150)
+        reached += story.reached
+    assert reached.keys() == SITUATIONS
