@@ -53,6 +53,7 @@ SIMULATORS: Final = {
     "alerts": Simulator(
         "alerts", "A real Prometheus, in which each fault must fire its own alert. Use `sudo unshare -m`.", takes_seed=False
     ),
+    "format-switch": Simulator("switch_story", "Each rule that format 8 changes, on a cluster that switches to it.", takes_seed=False),
     "cron-year": Simulator("cron_year", "A virtual year of schedules in twelve time zones.", takes_seed=False),
     "guarantee": Simulator("guarantees", "A short check of one main guarantee, with or without a planted bug.", takes_seed=False),
     "mutants": Simulator("mutants", "Planted bugs in every layer, which the simulators must find.", takes_seed=False),

@@ -1,13 +1,13 @@
 """Takes a virtual cluster from format 7 to 8 with jobs in every state, and checks through the API each rule that the switch changes.
 
-Run it with `python -m tests.sim.switch_story NODE_COUNT`. Each check is a generator that prepares its jobs on format 7, yields while the
+Run it with `python -m tests.sim format-switch`. Each check is a generator that prepares its jobs on format 7, yields while the
 nodes restart without `cluster.format_max`, and then continues on format 8. Each has queues of its own.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
-import sys
 from collections.abc import AsyncIterator
 from itertools import cycle
 from typing import Any, Final
@@ -20,6 +20,8 @@ from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.logs import quiet_logs
 from tests.integration.storage.test_replicated_blobs import without_object_store
 from wheelsched.core.instants import format_instant
+from wheelsched.model import keys
+from wheelsched.model.blobs import naming_key
 
 Json = dict[str, Any]
 
@@ -174,6 +176,12 @@ async def missing_options_come_from_the_function_or_the_queue(caller: Caller) ->
 
 
 async def a_large_result_is_kept(caller: Caller) -> AsyncIterator[None]:
+    def reference_counts() -> set[int]:
+        """Return how many references to blobs the nodes store. Only these keep a blob from being deleted, a day later."""
+        prefixes = [naming_key(group, "blob_") for group in range(GROUP_COUNT)]
+        stores = [node.store for node in caller.cluster.up()]
+        return {sum(len(store.scan(keys.META, prefix, keys.prefix_end(prefix), 10)) for prefix in prefixes) for store in stores}
+
     await caller.create("results")
     claimed, result = await caller.claim("results"), "x" * 300_000
     yield
@@ -183,6 +191,10 @@ async def a_large_result_is_kept(caller: Caller) -> AsyncIterator[None]:
     assert (job["status"], job["result_size"]) == ("SUCCEEDED", len(result) + 2)
     for _ in caller.cluster.nodes:
         assert await caller.call("GET", f"jobs/{job['job_id']}/result") == result
+    assert reference_counts() == {1}
+    await caller.call("POST", f"jobs/{job['job_id']}:discard", {"finished": True})
+    await asyncio.sleep(1)
+    assert reference_counts() == {0}
 
 
 CHECKS: Final = (
@@ -227,5 +239,7 @@ async def play(node_count: int) -> None:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description="Check the rules of format 8 across the switch to it.")
+    parser.add_argument("--nodes", type=int, default=3)
     quiet_logs()
-    on_virtual_loop(play(int(sys.argv[1])))
+    on_virtual_loop(play(parser.parse_args().nodes))

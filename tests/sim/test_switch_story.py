@@ -19,6 +19,6 @@ def test_the_rules_hold_across_the_switch(node_count):
 
 
 def test_the_rules_hold_without_the_compiled_code():
-    command = [sys.executable, "-m", "tests.sim.switch_story", "3"]
+    command = [sys.executable, "-m", "tests.sim.switch_story"]
     done = subprocess.run(command, cwd=ROOT, env=os.environ | {"WHEELSCHED_PURE": "1"}, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

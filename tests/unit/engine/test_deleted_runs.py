@@ -67,12 +67,15 @@ def test_too_many_backfilled_ranges_are_joined_where_they_are_nearest(monkeypatc
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
-def test_random_backfills_create_exactly_the_runs_that_are_missing(seed):
+@pytest.mark.parametrize(("seed", "switch_in_step"), [(0, 0), (1, 0), (2, 0), (3, 0), (4, 20), (5, 20)])
+def test_random_backfills_create_exactly_the_runs_that_are_missing(seed, switch_in_step):
     rng, group, ran = random.Random(seed), ScheduleGroup(), set()
+    group.state.format = 7 if switch_in_step else 8
     group.put()
-    for _ in range(80):
-        step = rng.choice(("occur", "occur", "skip", "purge", "backfill"))
+    for number in range(80):
+        if number == switch_in_step:
+            group.act(RaiseFormat(8))
+        step = rng.choice(("occur", "occur", "skip", "purge") + ("backfill",) * (number >= switch_in_step))
         if step == "occur":
             finish(group, job := group.occur())
             ran.add((job.run.scheduled_for_ms - START_MS) // MINUTE_MS)
