@@ -99,7 +99,8 @@ class Attempts(Feature):
     @action(9)
     async def claim(self) -> None:
         story, is_abandoned = self.story, not self.story.is_draining and self.rng.random() < 0.1
-        request = {"queues": story.worked_queues, "max": 100, "lease_s": delay_s(4) if is_abandoned else 3_600}
+        # An abandoned lease ends just after the half step, so that it does not race with a schedule's occurrence.
+        request = {"queues": story.worked_queues, "max": 100, "lease_s": delay_s(4) + 0.015 if is_abandoned else 3_600}
         claims = []
         while jobs := (await story.call("POST", "/v1/claims", request))["jobs"]:
             claims += [(story.jobs[claimed["job_id"]], claimed) for claimed in jobs]
