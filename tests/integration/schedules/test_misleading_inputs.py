@@ -21,7 +21,7 @@ MARCH = datetime(2026, 3, 2, 3, tzinfo=UTC)
 async def test_only_a_patch_removes_the_times_of_a_schedule(times):
     async with served() as (_, client):
         await client.schedules.put("s", "q", **times)
-        with pytest.raises(InvalidRequest, match="use PATCH"):
+        with pytest.raises(InvalidRequest, match="with PATCH"):
             await client.schedules.put("s", "q", 1)
         assert (await client.schedules.get("s")).next_runs
         await client.schedules.set("s", **dict.fromkeys(times))
