@@ -115,13 +115,13 @@ PATCHES: dict[str, dict[str, tuple[Any, Any]]] = {
         "payload_ref": (None, "a new blob"),
         "retry": ({"max_attempts": 2, "max_backoff_s": 77}, {"max_attempts": 3}),
         "timeout_s": (10, 20),
-        "labels": ({"task": "send"}, {}),
+        "labels": ({"team": "mail"}, {}),
     },
     "SchedulePatch": {
         "cron": ("0 9 * * *", "0 10 * * *"),
         "time_zone": ("Asia/Tokyo", "Europe/Berlin"),
         "every_s": (3600, 7200),
-        "anchor_at": (in_days(2), in_days(3)),
+        "anchor_at": (in_days(4), in_days(3)),
         "jitter_s": (10, 0),
         "missed_runs": ({"policy": "skip"}, {"starting_deadline_s": 60}),
         "overlap": ("forbid", "allow"),
@@ -133,8 +133,36 @@ PATCHES: dict[str, dict[str, tuple[Any, Any]]] = {
         "shadow": (True, False),
         "job_template": ({"queue": "patched", "priority": "bulk"}, {"queue": "other"}),
     },
+    "QueuePatch": {
+        "max_concurrency": (2, 3),
+        "max_concurrency_per_key": (1, 2),
+        "rate_per_s": (2, 3),
+        "rate_per_key_per_s": (2, 3),
+        "rate_burst": (2, 3),
+        "lease_s": (20, 30),
+        "retention_s": (600, 700),
+        "weights": ({"critical": 3, "default": 2, "bulk": 1}, {"bulk": 2}),
+        "late_after_s": (20, 30),
+        "private": (True, False),
+        "retry": ({"max_attempts": 2, "max_backoff_s": 77}, {"max_attempts": 3}),
+        "retry_on": ([404], [409]),
+        "count_every_response": (True, False),
+        "connect_when_due": (True, False),
+        "fair_keys": (True, False),
+        "ordered_keys": (True, False),
+        "callback_rewrites": ([{"from": "https://a.test/x", "to": "https://b.test/x"}], []),
+    },
+    "TenantPatch": {
+        "weight": (2, 3),
+        "max_concurrency": (2, 3),
+        "creates_per_s": (2, 3),
+        "max_pending": (2, 3),
+        "max_stored_bytes": (2**30, 2**31),
+        "max_due_per_minute": (20_000, 30_000),
+        "reject_credentials": (True, False),
+    },
 }
-# These fields show in others. The node itself counts a new interval from the moment of the change.
+# These fields show in others. The node itself counts a new interval from `start_at`.
 SHOWN_AS = {
     "every_s": {"every_s", "anchor_at"},
     "delay_s": {"run_at"},
@@ -142,6 +170,11 @@ SHOWN_AS = {
     "paused": {"paused", "pause"},
 }
 DERIVED = {"version", "updated_at", "fire_at", "words", "next_runs", "next_runs_local", "warnings", "time_zone_data"}
+
+
+def fields_at(http: Http, path: str) -> dict[str, Any]:
+    found = http.get(path)
+    return found.get("settings", found)
 
 
 @pytest.mark.parametrize("model", [route.body for route in ROUTES if route.method == "PATCH"], ids=lambda model: model.__name__)
@@ -156,14 +189,18 @@ def test_setting_one_field_changes_only_that_field(build: Build, node: NodeProce
         body = {name: old for name, (old, _) in fields.items() if old is not None and name not in excluded}
         if model.__name__ == "JobPatch":
             path = "/v1/jobs/" + http.post("/v1/jobs", body | {"queue": "patched"})["job_id"]
+        elif model.__name__ != "SchedulePatch":
+            path = f"/v1/{'queues' if model.__name__ == 'QueuePatch' else 'tenants'}/{build.language}-{field.replace('_', '-')}"
+            body.pop("ordered_keys" if field == "max_concurrency_per_key" else "", None)  # It allows only one job of a key.
+            assert http.call("PUT", path, body).status in (200, 201)
         else:
             path = "/v1/schedules/" + http.post("/v1/schedules", body | {"name": f"{build.language}-{field}"})["name"]
-        originals[field] = path, http.get(path)
+        originals[field] = path, fields_at(http, path)
         text = json.dumps(blob if field == "payload_ref" else value)
         commands.append([model.__name__, path.rpartition("/")[2], field.title().replace("_", ""), text])
     build.call(node.url, *commands)
     for field, (path, before) in originals.items():
-        after = http.get(path)
+        after = fields_at(http, path)
         assert {name for name in before | after if before.get(name) != after.get(name)} - DERIVED == SHOWN_AS.get(field, {field})
 
 

@@ -201,7 +201,7 @@ def test_this_check_works_on_nodes_of_0_7_0_and_shares_its_state_with_that_relea
 
     site.fail()
     for queue in ("parked", "flaky"):
-        client.queues.set(queue, late_after_s=1)
+        client.queues.put(queue, late_after_s=1)
     client.queues.pause("parked")
     client.jobs.create("parked")
     flaky = client.jobs.create("flaky")

@@ -87,8 +87,15 @@ def check_keys_replay(api, held):
             assert [(item["status"], item["job"]["job_id"]) for item in answer["results"]] == expected
     assert api.call("POST", "/v1/jobs", {"queue": "dead", "payload": 0}, "dead-0")[1]["code"] == "job-finished"
     for name, body in held["puts"].items():
-        version = api.ok("GET", f"/v1/schedules/{name}")["version"]
-        assert api.ok("PUT", f"/v1/schedules/{name}", body)["version"] == version
+        # Before format 8, a schedule did not record which options it was given. Only that makes the first PUT a new version.
+        before, after = api.ok("GET", f"/v1/schedules/{name}"), api.ok("PUT", f"/v1/schedules/{name}", body)
+        assert api.ok("PUT", f"/v1/schedules/{name}", body)["version"] == after["version"] <= before["version"] + 1
+        assert without_record_of_options(after) == without_record_of_options(before)
+
+
+def without_record_of_options(schedule):
+    template = {name: value for name, value in schedule["job_template"].items() if name not in ("retry", "timeout_s", "tasks")}
+    return {name: schedule.get(name) for name in ("schedule_id", "cron", "every_s", "anchor_at", "next_runs", "paused")} | template
 
 
 def check_work_goes_on(api, held):

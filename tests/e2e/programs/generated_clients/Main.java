@@ -51,6 +51,8 @@ public class Main {
                 case "lifecycle" -> System.out.println(json.writeValueAsString(lifecycle(command[1])));
                 case "JobPatch" -> jobs.jobsPatch(command[1], set(new JobPatch(), command[2], command[3]), null);
                 case "SchedulePatch" -> schedules.schedulesPatch(command[1], set(new SchedulePatch(), command[2], command[3]), null);
+                case "QueuePatch" -> new QueuesApi(client).queuesPatch(command[1], set(new QueuePatch(), command[2], command[3]));
+                case "TenantPatch" -> new TenantsApi(client).tenantsPatch(command[1], set(new TenantPatch(), command[2], command[3]));
                 default -> throw new IllegalArgumentException("unknown command " + command[0]);
             }
         }

@@ -85,6 +85,14 @@ func main() {
 			patch := wheelsched.NewSchedulePatch()
 			set(patch, command[2], command[3])
 			must(api.SchedulesAPI.SchedulesPatch(ctx, command[1]).SchedulePatch(*patch).Execute())
+		case "QueuePatch":
+			patch := wheelsched.NewQueuePatch()
+			set(patch, command[2], command[3])
+			must(api.QueuesAPI.QueuesPatch(ctx, command[1]).QueuePatch(*patch).Execute())
+		case "TenantPatch":
+			patch := wheelsched.NewTenantPatch()
+			set(patch, command[2], command[3])
+			must(api.TenantsAPI.TenantsPatch(ctx, command[1]).TenantPatch(*patch).Execute())
 		default:
 			panic("unknown command " + command[0])
 		}
