@@ -7,7 +7,7 @@ import pytest
 
 from tests.attempts import generated
 from tests.attempts.generated import GRACE_S, now_s
-from wheelsched.client.transport import Unreachable
+from wheelsched.client.transport import ABANDON_S_MAX, Unreachable
 from wheelsched.testing import open_test_node
 from wheelsched.worker import Snooze
 
@@ -29,7 +29,7 @@ class Worker(generated.Worker):
     [
         (["release"], GRACE_S + 11, False, GRACE_S + 12, "QUEUED"),
         (["release"], math.inf, False, GRACE_S + 16, "RUNNING"),
-        (["release"], math.inf, True, GRACE_S + 16, "RUNNING"),
+        (["release"], math.inf, True, GRACE_S + 16 + ABANDON_S_MAX, "RUNNING"),  # the open claim is abandoned first
         # An outcome is retried for one lease, to which a release adds nothing.
         (["snooze"], math.inf, False, LEASE_S + 1, "RUNNING"),
         (["success", "release"], math.inf, False, GRACE_S + LEASE_S + 1, "RUNNING"),

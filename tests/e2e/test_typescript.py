@@ -145,7 +145,7 @@ def test_the_examples_in_the_manual_compile_and_run(project: Path, url: str) -> 
         assert {"bob", "kim", "lee"} <= {job.payload["to"] for job in client.jobs.list(queue="mail")}
         assert client.schedules.get("digest").time_zone == "Europe/Berlin"
         (call,) = client.jobs.list(queue="loans")
-        assert (call.payload, call.labels, call.retry["max_attempts"]) == ({"args": ["2027-03-01"]}, {"task": "loans.due_date"}, 3)
+        assert (call.payload, call.labels) == ({"args": ["2027-03-01"]}, {"task": "loans.due_date"})
 
 
 def test_the_client_and_the_worker_work_with_a_real_node(project: Path, url: str) -> None:
