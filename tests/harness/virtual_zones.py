@@ -113,9 +113,9 @@ class VirtualZones(VirtualRegions):
             traffic.by_kind.update(type(message).__name__ for _, message in pairs)
             return encode_raft_batch(pairs)
 
-        def counted_entry(entry: EntryPayload, buffer: bytearray) -> bytes:
+        def counted_entry(entry: EntryPayload, *buffer: bytearray) -> bytes:
             traffic.commands.update(type(command).__name__ for command in entry.commands)
-            return encode_entry(entry, buffer)
+            return encode_entry(entry, *buffer)  # Earlier releases pass no buffer.
 
         patch.setattr(proposal_queue, "encode_entry", counted_entry)
         patch.setattr(PeerConnection, "write", counted_write)

@@ -35,10 +35,10 @@ def claimed_on_fire(monkeypatch):
     """Collect the ids of the jobs that are claimed in an entry that fires."""
     job_ids, encode = set(), proposal_queue.encode_entry
 
-    def record(entry):
+    def record(entry, buffer):
         if any(type(command) is Fire for command in entry.commands):
             job_ids.update(job_id for command in entry.commands if type(command) is Claim for job_id, _ in command.jobs)
-        return encode(entry)
+        return encode(entry, buffer)
 
     monkeypatch.setattr(proposal_queue, "encode_entry", record)
     return job_ids
