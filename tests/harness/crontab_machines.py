@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 from tests.harness.releases import ROOT, release_tree
+from wheelsched.worker.attempt import retry_rules
 
 
 @functools.cache
@@ -23,7 +24,8 @@ def crontab_code(release=None):
             name = f"wheelsched.commands.crontab_{part}"
             spec = importlib.util.spec_from_file_location(name, tree / f"{name.replace('.', '/')}.py")
             modules[part] = sys.modules[name] = importlib.util.module_from_spec(spec)
-            spec.loader.exec_module(modules[part])
+            with patch.object(retry_rules, "SERVER_POLICY", {"max_attempts": 6}, create=True):  # release 0.6.0 imports this
+                spec.loader.exec_module(modules[part])
     modules["app"]._run, modules["app"].Launcher = _run_at_once, lambda *_, **__: None
     return SimpleNamespace(**modules)
 
