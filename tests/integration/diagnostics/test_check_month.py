@@ -55,7 +55,7 @@ async def test_each_incident_is_reported_by_the_first_check_after_it_is_overdue_
     for day, incidents in INCIDENTS.items():
         starts[48 * (day % days) + 2 * 9] += incidents
 
-    began_ms, active, mistakes = site.node.now_ms, [], []
+    began_ms, active, mistakes = site.node.clock.wall_ms(), [], []
     for step in range(48 * days):
         active += [story(site, story.__name__) for story in starts[step]]
         await site.node.advance(to=began_ms + step * 1_800_000)

@@ -96,7 +96,7 @@ async def test_a_sink_whose_events_have_expired_has_lost_them_and_never_clears(s
     await site.drain("orders")
     await site.node.advance(s=2 * HOUR_S)
     assert await site.news() == ["sink-behind audit"]
-    await site.node.advance(s=26 * HOUR_S)
+    await site.node.advance(s=31 * 24 * HOUR_S)  # Events wait 30 days for a sink.
     await site.put_sink("/ok")
     assert await site.news() == ["sink-behind audit"] and "has lost events" in site.out
     for _ in range(3):

@@ -22,7 +22,11 @@ from wheelsched.cluster.routing.router import CALL_MS
 pytestmark = pytest.mark.slow
 
 # Chosen by what a route is for, and not by its `lane`, which is what the tests check.
-URGENT = [route for route in ROUTES if route.tag == "attempts" or (route.tag == "node" and route.path != "/openapi.json")]
+URGENT = [
+    route
+    for route in ROUTES
+    if route.tag == "attempts" or route.operation_id == "claims_abandon" or (route.tag == "node" and route.path != "/openapi.json")
+]
 OTHERS = [route for route in ROUTES if route not in URGENT]
 FULL_BATCH = {"jobs": [{"queue": "mail"}] * ITEMS_MAX}
 
@@ -34,7 +38,7 @@ def name_of(route):
 def request_to(route, token, item_count=1):
     """Return (method, path, body) of a valid request to an urgent route."""
     action = route.path.rpartition(":")[2]
-    body = {"complete": {"outcome": "succeeded"}, "checkpoint": {"state": 1}}.get(action, {})
+    body = {"complete": {"outcome": "succeeded"}, "checkpoint": {"state": 1}, "abandon": {"claim_id": "0" * 16}}.get(action, {})
     if route.item:
         body = {
             {"complete": "completions", "heartbeat": "heartbeats", "acknowledge": "acknowledgements"}[action]: [{"token": token, **body}]

@@ -29,6 +29,12 @@ TRACE = "00-4bf92f3577b34da6a3ce929d0e0e47{:02x}-00f067aa0ba902b7-01"
 PARSERS = pytest.mark.parametrize("extra", [{}, {"Sec_Fetch_Mode": "cors"}], ids=["plain", "parsed"])
 
 
+@pytest.fixture(autouse=True)
+def without_spans(monkeypatch):
+    """A sampled request is not gathered once any earlier test has imported OpenTelemetry."""
+    monkeypatch.setattr("wheelsched.tracing.is_on", lambda: False)
+
+
 class Line(asyncio.Transport):
     """A connection without a socket, so that a test decides which requests arrive in one iteration of the event loop."""
 

@@ -153,7 +153,7 @@ async def test_the_guides_notes_on_zones_pauses_and_manual_schedules_are_right()
         await schedules.pause("s")
         await schedules.run("s")
         assert [(await schedules.put("s", "q", every_s=60, **more)).paused for more in ({}, {"paused": False})] == [True, False]
-        assert (await schedules.put("s", "q")).next_runs == ()
+        assert (await schedules.set("s", every_s=None)).next_runs == ()
         assert (await schedules.run("s")).status == "QUEUED"
 
 

@@ -92,7 +92,7 @@ def test_a_call_that_is_put_again_keeps_its_times_and_outlives_unused_blobs(app_
             client.get_blob(unused)
         assert [end.result for end in node.work_off(app)] == [[size, 2027]]
 
-        client.schedules.put("weekly", digest.new("changed"))
+        client.schedules.put("weekly", digest.new("changed"), every_s=timedelta(days=7))
         assert ("changed" in str(Client().request("GET", "/v1/schedules/weekly"))) == (app_codec is None)
         client.schedules.run("weekly")
         assert [end.result for end in node.work_off(app)] == [[7, 2027]]

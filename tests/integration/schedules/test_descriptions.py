@@ -27,6 +27,7 @@ async def test_a_pattern_is_put_into_words() -> None:
     async with open_test_node() as node:
         for options, words in cases:
             assert (await node.client.schedules.put("s", "q", **options)).words == words
+            await node.client.schedules.delete("s")
         hashed = await node.client.schedules.put("s", "q", cron="H H * * *")
         assert hashed.words == f"At {hashed.next_runs[0]:%H:%M}"
 

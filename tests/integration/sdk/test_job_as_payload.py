@@ -17,7 +17,7 @@ WAYS = {
     "a flow's task": lambda client, payload: client.jobs.create("flows", tasks={"a": {"payload": payload}}),
     "an outbox's row": lambda client, payload: NewJob("reports", payload).body(),
     "schedules.put": lambda client, payload: client.schedules.put("digest", "reports", payload, every_s=60),
-    "schedules.put_many": lambda client, payload: client.schedules.put_many([NewSchedule("digest", "reports", payload)]),
+    "schedules.put_many": lambda client, payload: client.schedules.put_many([NewSchedule("digest", "reports", payload, every_s=60)]),
     "schedules.set": lambda client, payload: client.schedules.set("digest", payload=payload),
     "schedules.run": lambda client, payload: client.schedules.run("digest", payload=payload),
     "a task with a codec": lambda client, payload: encoded.create_blocking(payload),
