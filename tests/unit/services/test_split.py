@@ -103,7 +103,8 @@ def test_a_job_keeps_its_events_in_order_and_none_moves_to_an_earlier_position(r
     for job_id, old_events in before.items():
         for old, new in zip(old_events, after[job_id], strict=True):
             assert (new.at_ms, new.type, new.state, new.record) == (old.at_ms, old.type, old.state, old.record)
-            assert new.number >= old.number and new.group == group_of(job_id, 32)
+            assert new.number >= old.number
+            assert job_id is None or new.group == group_of(job_id, 32)  # A queue's problem belongs to no job.
 
 
 @pytest.mark.slow
