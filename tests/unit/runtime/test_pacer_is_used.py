@@ -22,7 +22,9 @@ EXCEPTIONS = {
         scheduler/parking/job_key_rate scheduler/remote/limit_shares scheduler/schedules/occurrences scheduler/upkeep/ready_queue_refill
     """,
     "A sink must keep up with the jobs whose events it delivers.": "services/events/sender",
-    "It polls for a change, and does no work in between.": "api/app cluster/membership/admin cluster/routing/settings_updates node/canaries",
+    "It polls for a change, and does no work in between.": """
+        api/app cluster/membership/admin cluster/routing/settings_updates node/canaries
+    """,
     "It waits for the clock's next millisecond, and its callers pace the writes.": "api/codec/selection/bulk_order",
     "It runs in a command or a thread, not on a node's loop.": "services/backup/continuous/rebuild services/backup/format",
 }
