@@ -66,7 +66,7 @@ async def test_a_hung_step_delays_the_soft_timeout_until_halfway_to_the_timeout(
             await job.step("rate", hang)
         return round(asyncio.get_running_loop().time())
 
-    assert (await perform(handle, timeout_s=3_600)).result == 50
+    assert (await perform(handle)).result == 50
 
 
 @in_virtual_time

@@ -67,7 +67,8 @@ def unknown_metrics(text: str) -> set[str]:
 
 
 def test_every_metric_that_a_file_names_exists() -> None:
-    for file in (ALERTS, DASHBOARD, *ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")):
+    pages = {*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")} - {ROOT / "CHANGELOG.md"}  # An upgrade step names a removed metric.
+    for file in (ALERTS, DASHBOARD, *pages):
         assert not unknown_metrics(file.read_text(encoding="utf-8")), file
 
 
