@@ -212,7 +212,7 @@ def test_one_clock_of_three_that_is_ahead_is_reported_and_an_ordinary_correction
     site.cluster.wait("the clocks agree", lambda: site.get("/v1/cluster") and "clock-off" not in site.warnings(), 120, pause_s=0.2)
     assert "data-ahead" not in site.warnings()
     logs = "".join(node.log() for node in site.cluster.nodes.values())
-    assert [event for event in ("expiry_postponed", "backup_timeline_switched", "clock_unset") if event in logs] == []
+    assert [event for event in ("backup_timeline_switched", "clock_unset") if event in logs] == []
 
     site.set_clocks(365 * DAY_MS, ["n3"])
     site.cluster.wait("the clock is reported", lambda: "ahead" in site.warnings().get("clock-off", {}).get("detail", ""), 120, pause_s=0.2)

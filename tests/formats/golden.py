@@ -63,7 +63,9 @@ class Replica:
         state.digest = fold(state.digest, txn.writes, txn.ranges)
         rows = sorted((family, key, row) for family, of_family in txn.writes.items() for key, row in of_family.items())
         self.written += [(family, key, row) for family, key, row in rows if row]
-        counters = (state.time_ms, state.watermark_ms, state.fencing, state.order, state.event_count)
+        counters: tuple[int, ...] = (state.time_ms, state.watermark_ms, state.fencing, state.order, state.event_count)
+        if trusted_ms := getattr(state, "trusted_ms", 0):
+            counters = (*counters, trusted_ms)
         return (group, payload, state.digest, crc32(repr((rows, txn.ranges, counters)).encode())), replies
 
 
@@ -74,9 +76,11 @@ class Writer:
         self.replica, self.lines = Replica(), list[Line]()
         self.effective: set[type] = set()
         self._format, self._rng, self._now_ms = format_version, random.Random(1), 1_800_000_000_000
+        self._doubt: dict[str, int] = {}
 
     def enter(self, group: int, *commands: Any) -> None:
-        line, replies = self.replica.apply(group, c.encode_entry(c.EntryPayload(self._format, self._now_ms, list(commands), True)))
+        entry = c.EntryPayload(self._format, self._now_ms, list(commands), True, **self._doubt)
+        line, replies = self.replica.apply(group, c.encode_entry(entry))
         self.lines.append(line)
         self.effective |= {type(command) for command, reply in zip(commands, replies, strict=True) if not reply.refusal}
 
@@ -154,6 +158,15 @@ class Writer:
         self.enter(META, c.DropTenant("b", self._author()))
         for group in (DATA, DATA, DATA, META):
             self.enter(group, c.WipeTenant("b"))
+        if self._format > 7:
+            self._doubt_the_clock()
+
+    def _doubt_the_clock(self) -> None:
+        """Create tokens, with their audit entries, before and under a clock that is far ahead of the trusted time."""
+        self.enter(META, c.CreateToken("", b"o" * 32, "old", 1, None, self._now_ms + DAY_MS, self._author()))
+        self._now_ms, self._doubt = self._now_ms + 4_000 * DAY_MS, {"doubt_ms": 4_000 * DAY_MS}
+        self.enter(META, c.CreateToken("", b"p" * 32, "new", 1, None, 0, self._author()))
+        self._now_ms, self._doubt = self._now_ms - 4_000 * DAY_MS, {}
 
     def _run(self, job_id: bytes, outcome: Outcome, retry_after_ms: int = -1) -> None:
         self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"))

@@ -262,6 +262,7 @@ class VirtualNode(Machine):
             on_replaced=node.on_replaced,
             before_entries=lambda inboxes, stamp_ms: node.dispatcher.claim_on_create.before_entries(inboxes, stamp_ms),
             accepts_vote=guard.accepts_vote,
+            doubt_ms=node.doubt_ms,
             settings=self.cluster.replica_settings,
         )
 

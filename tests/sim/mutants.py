@@ -50,7 +50,7 @@ from wheelsched.model.rows import TIMER_BYTES, JobState, decode_state, encode_ro
 from wheelsched.model.schedules import Course, Definition
 from wheelsched.model.states import LEASED
 from wheelsched.raft import Configuration, Entry, PreVoteRequest, Raft
-from wheelsched.runtime.expiry_clock import ExpiryClock
+from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.firing.timer_loader import TimerLoader
 from wheelsched.scheduler.ready.queues import QueueState
@@ -311,7 +311,7 @@ def trusts_stored_times(self: OccurrenceCalculator, definition: Definition, cour
     return False
 
 
-def expires_by_wall_time(self: ExpiryClock, *, is_disk_low: bool = False) -> int:
+def expires_by_wall_time(self: TrustedTime, *, is_disk_low: bool = False) -> int:
     return self._clock.wall_ms()
 
 
@@ -382,7 +382,7 @@ BUGS: Final = (
         ((OccurrenceCalculator, "_has_other_rules", trusts_stored_times),),
         (("plan other_zones", 5),),
     ),
-    Bug("deletion follows a wrong clock", ((ExpiryClock, "now_ms", expires_by_wall_time),), (("plan undone_steps", 5),)),
+    Bug("deletion follows a wrong clock", ((TrustedTime, "expiry_ms", expires_by_wall_time),), (("plan undone_steps", 5),)),
     Bug("end of a stale attempt accepted", ((attempts_module, "_leased", takes_any_token),), (("simulate", 20),)),
     Bug("fencing counter not saved", ((attempts_module, "_claim_one", forgets_issued_token), _BY_HANDLERS), (("cluster_sim", 5),)),
 )

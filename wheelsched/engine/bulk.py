@@ -70,6 +70,6 @@ def _count_deferred(context: ApplyContext, tally: BulkTally, job: JobState, effe
 
 def _delete_expired(context: ApplyContext) -> None:
     prefix = tally_key(context.group)
-    start = prefix + audit.place(max(context.time_ms - TALLY_KEPT_MS, 0))
+    start = prefix + audit.place(max(context.expiry_ms - TALLY_KEPT_MS, 0))
     for key, _ in context.txn.scan(keys.META, start, keys.prefix_end(prefix), _EXPIRED_ROWS_PER_TALLY):
         context.txn.delete(keys.META, key)

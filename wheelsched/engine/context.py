@@ -70,14 +70,18 @@ class ApplyContext:
 
     `stamp_ms`: the entry's timestamp ("stamp"), which is the leader's clock when it proposed the entry. It decides what is due.
     `time_ms`: the group's highest timestamp so far. It never goes back, and is the time that rows and events record.
+    `expiry_ms`: the earlier of the stamp and the leader's trusted time. Whatever is deleted by age goes by it.
+    `latest_ms`: the later of the two. A token stops working by it, and a period of keeping counts from it.
     """
 
     __slots__ = (
         "_on_run_end",
         "effects",
         "encoded",
+        "expiry_ms",
         "group",
         "group_state",
+        "latest_ms",
         "records",
         "stamp_ms",
         "time_ms",
@@ -98,7 +102,7 @@ class ApplyContext:
         self.group = group
         self.group_state = group_state
         self.txn = txn
-        self.stamp_ms = stamp_ms
+        self.stamp_ms = self.expiry_ms = self.latest_ms = stamp_ms
         self.time_ms = group_state.time_ms = max(group_state.time_ms, stamp_ms)
         self.effects: list[Effect] = []
         # Details for the event feed that the new state does not show, keyed by (job id, version before the change, cause).
@@ -107,6 +111,10 @@ class ApplyContext:
         self.encoded: dict[str, list[bytes]] = {}
         self.wants_fire = False  # set when a job becomes due in a way that the leader could not foresee when it proposed the entry
         self.touched_keys: JobKeyIndexUpdater | None = None
+
+    def doubt_stamp(self, doubt_ms: int) -> None:
+        """Take into account that the stamp is `doubt_ms` ahead of the leader's trusted time."""
+        self.expiry_ms, self.latest_ms = sorted((self.stamp_ms, self.stamp_ms - doubt_ms))
 
     def key_index(self) -> JobKeyIndexUpdater:
         """Return this log entry's `JobKeyIndexUpdater`, which tracks the unfinished jobs of each job key. It is created on first use."""
@@ -164,9 +172,9 @@ class ApplyContext:
             return
         prefix = audit.audit_prefix(self.group)
         row = AuditRow(author, tenant, thing)
-        for key, _ in self.txn.scan(
-            keys.META, prefix + audit.place(self.time_ms - audit.KEPT_MS), keys.prefix_end(prefix), _EXPIRED_ROWS_PER_WRITE
-        ):
+        now_ms = self.expiry_ms if self.group_state.format >= 8 else self.time_ms
+        start = prefix + audit.place(max(now_ms - audit.KEPT_MS, 0))
+        for key, _ in self.txn.scan(keys.META, start, keys.prefix_end(prefix), _EXPIRED_ROWS_PER_WRITE):
             self.txn.delete(keys.META, key)
         self.txn.put(keys.META, prefix + audit.place_of(row), audit.encode(row))
 

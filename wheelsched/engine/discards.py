@@ -47,7 +47,7 @@ def discard_job(context: ApplyContext, job: JobState, actor: str) -> None:
             version=job.version + 1,
             updated_at_ms=context.time_ms,
             finished_at_ms=context.time_ms,
-            keep_until_ms=context.stamp_ms + limits.KEEP_KEYED_MS,
+            keep_until_ms=context.latest_ms + limits.KEEP_KEYED_MS,
         )
         context.txn.put_state(job.job_id, tombstone)
         context.txn.put(keys.DONE, done_key_of(context.group, tombstone), encode_row(FinishedJobRow(tombstone, b"")))

@@ -24,7 +24,7 @@ def keep_answer(context: ApplyContext, command: PutIdempotentBulkResponse) -> Re
     response, or empty if there is none yet.
     """
     before = context.txn.state(command.job_id)
-    if before is not None and before.keep_until_ms <= context.stamp_ms:
+    if before is not None and before.keep_until_ms <= context.expiry_ms:
         # The key has expired but has not been purged yet.
         context.txn.delete(keys.DONE, done_key_of(context.group, before))
         before = None
@@ -50,7 +50,7 @@ def keep_answer(context: ApplyContext, command: PutIdempotentBulkResponse) -> Re
         finished_at_ms=now_ms,
         serial=context.new_serial(command.job_id),
         fingerprint=command.fingerprint,
-        keep_until_ms=context.stamp_ms + limits.KEEP_KEYED_MS,
+        keep_until_ms=context.latest_ms + limits.KEEP_KEYED_MS,
     )
     context.txn.put_state(command.job_id, state)
     context.txn.put(keys.DONE, done_key_of(context.group, state), encode_row(FinishedJobRow(state, b"", result=command.answer)))

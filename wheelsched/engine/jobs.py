@@ -85,7 +85,7 @@ def holds_idempotency_key(context: ApplyContext, existing: JobState) -> bool:
 
     That is always so, unless the job was discarded and the tombstone that it left has expired.
     """
-    return existing.status != DISCARDED or existing.keep_until_ms > context.stamp_ms
+    return existing.status != DISCARDED or existing.keep_until_ms > context.expiry_ms
 
 
 def first_state(context: ApplyContext, command: Create) -> JobState:

@@ -39,7 +39,7 @@ def count_due(context: ApplyContext, tenant: str, fire_at_ms: int, most: int, *,
     if count >= most:
         return Reply("quota-exceeded", format_instant(minute * _MINUTE_MS))
     if not count:  # each new minute's row deletes a few rows of past minutes
-        _forget(context, prefix, prefix + keys.time_prefix(minute_of(context.stamp_ms)), _EXPIRED_ROWS_PER_WRITE)
+        _forget(context, prefix, prefix + keys.time_prefix(minute_of(context.expiry_ms)), _EXPIRED_ROWS_PER_WRITE)
     context.txn.put(keys.META, key, (count + 1).to_bytes(8))
     return None
 

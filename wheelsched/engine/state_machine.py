@@ -6,6 +6,7 @@ from collections.abc import Container, Sequence
 from typing import Any
 
 from wheelsched.core.invariants import invariant
+from wheelsched.core.limits import CLOCK_STEP_BACK_MS_MAX
 from wheelsched.engine import (  # noqa: F401 (importing a module registers its rules)
     attempts,
     backups,
@@ -69,6 +70,8 @@ class GroupStateMachine:
         elif state.fencing >= FENCING_GAP and state.format < 3:
             follow_clock(state, entry.stamp_ms)
         context = ApplyContext(self._group, state, txn, entry.stamp_ms, _run_ended)
+        if entry.doubt_ms and state.format >= 8:
+            context.doubt_stamp(entry.doubt_ms)
         commands = entry.commands
         replies: list[Reply] = []
         is_read = False
@@ -87,6 +90,9 @@ class GroupStateMachine:
         if context.touched_keys is not None:
             context.touched_keys.finish()
         events.write_events(context)
+        if state.format >= 8:  # also in the entry that raises the format, so that no group of format 8 vouches for a doubted stamp
+            trusted_ms = entry.stamp_ms - entry.doubt_ms
+            state.trusted_ms = trusted_ms if trusted_ms < state.time_ms - CLOCK_STEP_BACK_MS_MAX else 0
         return replies, context.effects
 
 

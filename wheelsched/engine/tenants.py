@@ -1,6 +1,7 @@
 """Handlers for tenants and their API tokens, which live in the meta group, and for wiping a deleted tenant's data from any group.
 
 An expired token is treated as deleted. Its row is removed when the tenant next gets a token, since only the token limit depends on it.
+If only a clock that is ahead has made it expire, the row stays, and the token works again after the correction unless it is revoked.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ def create_token(context: ApplyContext, command: CreateToken) -> Reply:
     If a token with this digest already exists, nothing changes. Tokens are 256 random bits and do not collide, so the command must be a
     retry.
     """
-    tenant, now_ms = command.tenant, context.stamp_ms
+    tenant, now_ms = command.tenant, context.latest_ms
     if _token(context, tenant, command.digest) is not None:
         return Reply(replayed=True)
     if tenant and not has_tenant(context, tenant):
@@ -86,7 +87,7 @@ def rotate_token(context: ApplyContext, command: RotateToken) -> Reply:
 
     The old token stays valid for `command.overlap_ms`, unless it expires sooner.
     """
-    tenant, now_ms = command.tenant, context.stamp_ms
+    tenant, now_ms = command.tenant, context.latest_ms
     if _token(context, tenant, command.digest) is not None:
         return Reply(replayed=True)
     old = _token(context, tenant, command.old)
@@ -112,7 +113,8 @@ def rotate_token(context: ApplyContext, command: RotateToken) -> Reply:
 
 @rule(RevokeToken)
 def revoke_token(context: ApplyContext, command: RevokeToken) -> Reply:
-    if _token(context, command.tenant, command.digest) is None:
+    data = context.txn.get(keys.META, token_key(command.tenant, command.digest))
+    if data is None or has_expired(tenants.decode_token(data), context.expiry_ms):
         return _no_token(command.digest)
     _drop(context, command.tenant, command.digest)
     context.record_audit(command.author, command.tenant, tenants.format_token_id(command.digest))
@@ -144,7 +146,7 @@ def _token(context: ApplyContext, tenant: str, digest: bytes) -> TokenRow | None
     """Return the token's row, or None if it does not exist or has expired."""
     data = context.txn.get(keys.META, token_key(tenant, digest))
     row = None if data is None else tenants.decode_token(data)
-    return None if row is None or has_expired(row, context.stamp_ms) else row
+    return None if row is None or has_expired(row, context.latest_ms) else row
 
 
 def _no_token(digest: bytes) -> Reply:
@@ -155,8 +157,12 @@ def _check_token_limit(context: ApplyContext, tenant: str) -> Reply | None:
     """Delete the tenant's expired tokens. Return a rejection if it still has the maximum number, or None."""
     prefix = tenants.tokens_prefix(tenant)
     rows = context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), 2 * TOKENS_MAX)
-    expired = [key for key, row in rows if has_expired(tenants.decode_token(row), context.stamp_ms)]
-    for key in expired:
+    tokens = {key: tenants.decode_token(row) for key, row in rows}
+    expired = [key for key, token in tokens.items() if has_expired(token, context.latest_ms)]
+    deleted = [key for key in expired if has_expired(tokens[key], context.expiry_ms)]
+    if len(rows) == 2 * TOKENS_MAX and expired and not deleted:  # one scan must always find all rows
+        deleted = [min(expired, key=lambda key: tokens[key].expires_at_ms)]
+    for key in deleted:
         _drop(context, *tenants.parse_token_key(key))
     if len(rows) - len(expired) < TOKENS_MAX:
         return None

@@ -455,7 +455,7 @@ class PurgeFinishedJobs(Command, frozen=True, tag="p"):
     before_ms: int
     limit: int = 200
     after: bytes = b""
-    only: tuple[tuple[bytes, int], ...] | None = None  # if set, delete only these (job id, version) pairs, which have been archived
+    only: tuple[tuple[bytes, int], ...] | None = None  # if set, delete only these (job id, version) pairs
 
 
 @traits(RepeatSafety.SAFE, constant_work=True)
@@ -932,6 +932,7 @@ class EntryPayload(msgspec.Struct, array_like=True, frozen=True, gc=False):
     stamp_ms: int
     commands: list[AnyCommand]
     may_fire: bool = False  # allows the watermark to advance to the stamp if a command turns out to start a flow's task
+    doubt_ms: int = 0  # the stamp minus the leader's trusted time (runtime/trusted_time.py); ignored before format 8
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -226,6 +226,7 @@ class GroupState(msgspec.Struct, array_like=True, gc=False):
     event_count: int = 0  # the number of events ever written to the group's feed
     format: int = 1  # the format of the group's rows and rules (model/formats.py)
     is_just_restored: bool = False  # the next entry raises `fencing` (engine/restore_fencing_tokens.py); since format 3
+    trusted_ms: int = 0  # the leader's trusted time at the last entry, or 0 if that is about `time_ms`; since format 8
 
 
 # (max_attempts, initial_backoff_ms, max_backoff_ms), with -1 for a value that keeps the default of `JobSpec`. From format 3 on, a

@@ -136,6 +136,7 @@ async def open_alone(
                 on_commit_ms=lambda ms: metrics.commit_latency.observe(ms / 1000),
                 commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
                 before_entries=lambda inboxes, stamp_ms: node.dispatcher.claim_on_create.before_entries(inboxes, stamp_ms),
+                doubt_ms=node.doubt_ms,
                 first_format=offered_format(settings),
                 settings=_replica_settings(settings, caches, voters_min=1, processes=1),
             )
@@ -237,6 +238,7 @@ async def open_member(
             membership.table,
             node.replicas,
             clock,
+            doubt_ms=node.doubt_ms,
             on_sealed=membership.on_sealed,
             lag_max_ms=lambda: membership.standby_lag_max_ms,
         )
@@ -301,6 +303,7 @@ def _build_member(
             commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
             before_entries=lambda inboxes, stamp_ms: node.dispatcher.claim_on_create.before_entries(inboxes, stamp_ms),
             accepts_vote=guard.accepts_vote,
+            doubt_ms=node.doubt_ms,
             first_format=_served_format(store),
             settings=_replica_settings(
                 settings, caches, voters_min=settings.cluster.replication_factor, processes=settings.cluster.processes

@@ -25,9 +25,9 @@ from wheelsched.model.rows import JobState
 from wheelsched.node.clock_skew_check import ClockSkewMonitor
 from wheelsched.node.format_upgrade import FormatUpgrader
 from wheelsched.node.meta_effects import effects_of_rows
+from wheelsched.node.time_keeping import keep_trusted_time, open_trusted_time
 from wheelsched.node.virtual_time import VirtualClockTask, VirtualTimeDriver
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.file_watcher import FileWatcher
 from wheelsched.runtime.loop_lag import LoopLagMonitor
 from wheelsched.runtime.metrics import Metrics
@@ -151,7 +151,7 @@ class NodeComponents:
 
         # Replication, the scheduler, and routing to other nodes.
         replicas = self.replicas = self.make_replicas(self)
-        expiry = self.expiry = ExpiryClock(clock)
+        trusted_time = self.trusted_time = open_trusted_time(store, replicas, clock)
         self.data_time = DataTime(replicas, clock)
         archive_line = self.archive_line
         line_of = None if archive_line is None else lambda state: archive_line(self.jobs, state)
@@ -165,12 +165,14 @@ class NodeComponents:
             metrics,
             self.read_zones(),
             group_count=self.group_count,
-            expiry=expiry,
+            trusted_time=trusted_time,
             callback_slots=settings.executor.max_concurrency,
             executor_count=settings.executor.processes,
             weight_of=self._weight_of,
             is_contended=self.is_contended,
-            make_purger=partial(ArchivingPurger, settings, store, replicas, clock, expiry, rng, line_of) if settings.archive.url else None,
+            make_purger=partial(ArchivingPurger, settings, store, replicas, clock, trusted_time, rng, line_of)
+            if settings.archive.url
+            else None,
         )
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
         self.meta_gate: MetaGate | None = None  # a single node always has the latest settings
@@ -220,7 +222,7 @@ class NodeComponents:
         # Callbacks, blobs and backups.
         self.targets = TargetHealthService(dispatcher.callbacks, leaders, clock, settings.node.id)
         self.signing = SigningKeyService(store, clock, leaders.propose_meta, leaders.catch_up)
-        self.blobs = BlobService(settings, store, replicas, leaders, clock, expiry, rng, lambda: dispatcher.on_hold)
+        self.blobs = BlobService(settings, store, replicas, leaders, clock, trusted_time, rng, lambda: dispatcher.on_hold)
         self.archive = dispatcher.purger if isinstance(dispatcher.purger, ArchivingPurger) else None
         self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
         self.detached_backups = DetachedBackups(self.backups, leaders)
@@ -230,13 +232,14 @@ class NodeComponents:
         self.access = AccessControl(
             store,
             clock,
+            trusted_time,
             settings,
             self.files,
             catch_up=leaders.catch_up,
             propose_later=propose_meta_later,
             on_tenant_gone=self._forget_tenant,
         )
-        self.tenants = TenantService(store, self.access, leaders, updater, self.sweep_blobs, clock)
+        self.tenants = TenantService(store, self.access, leaders, updater, self.sweep_blobs, clock, trusted_time)
         self.audit = AuditLog(store, leaders)
         self.quotas = QuotaEnforcer(leaders, self.access, dispatcher, partial(self.blobs.replicated.stored_bytes, dispatcher.led))
 
@@ -279,7 +282,7 @@ class NodeComponents:
             replicas,
             leaders,
             clock,
-            expiry,
+            trusted_time,
             rng,
             self.blobs,
             feed_id=self.feed.identity,
@@ -313,6 +316,7 @@ class NodeComponents:
             "deleted tenants": self.tenants.run,
         }
         if not self.clock_is_virtual:
+            self.background_tasks["trusted time"] = partial(keep_trusted_time, trusted_time, replicas)
             self.background_tasks["feed"] = feed_retention.run
             self.background_tasks["timed pauses"] = self.timed_pauses.run
 
@@ -332,6 +336,10 @@ class NodeComponents:
         if self.network is None or node == self.leaders.own_id:
             return self.settings.node.id
         return next((peer.name for peer in self.network.statistics() if peer.node == node), str(node))
+
+    def doubt_ms(self) -> int:
+        """Return how far the wall time is ahead of the trusted time, for the next log entry."""
+        return self.trusted_time.doubt_ms()
 
     def is_contended(self) -> bool:
         """Return whether this node is saturated, and has tenants who could delay each other."""

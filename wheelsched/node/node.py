@@ -35,6 +35,7 @@ from wheelsched.node.damage_check import DamageChecker
 from wheelsched.node.health_checks import hand_over_leaderships, release_workers, watch_disk, watch_leader_health
 from wheelsched.node.last_resort import LastResort
 from wheelsched.node.local_compaction import LocalCompactor
+from wheelsched.node.time_keeping import record_virtual_run
 from wheelsched.node.vitals import VitalsSampler
 from wheelsched.runtime.memory_use import MemoryUse
 from wheelsched.runtime.pacer import pacing
@@ -123,8 +124,8 @@ class Node(NodeComponents):
         """Replay the log and load the jobs that are due now or soon. Call this once, before `run`."""
         entries = self.replicas.recover()
         self._started = True
-        if not self.clock_is_virtual and (stored_ms := self.data_time.latest_ms()):
-            self.expiry.continue_from(stored_ms)
+        if not self.clock_is_virtual:
+            record_virtual_run(self.trusted_time, self.store, self.clock)
         self._load_meta_rows()
         await self.replicas.lead_alone()
         if self.network is None:
@@ -160,6 +161,7 @@ class Node(NodeComponents):
                 for task in others:
                     task.cancel()
                 await asyncio.wait(others)
+                self.trusted_time.save()
                 self.replicas.stop()
                 await replicas
                 watching.cancel()

@@ -60,8 +60,8 @@ from wheelsched.model.rows import (
 from wheelsched.model.states import LANES, Status, TimingLane
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.metrics import Metrics
+from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.runtime.wakeup import InterruptibleSleep
 from wheelsched.scheduler.bulk_job_changes import Tracker
 from wheelsched.scheduler.callbacks.callback_queue import CallbackJobDispatcher
@@ -138,7 +138,7 @@ class Dispatcher:
         zones: ZoneData,
         *,
         group_count: int,
-        expiry: ExpiryClock,
+        trusted_time: TrustedTime,
         callback_slots: int,
         executor_count: int = 1,
         weight_of: Callable[[str], int] = lambda _tenant: 1,
@@ -158,7 +158,7 @@ class Dispatcher:
         self._heads = heads
         self._replicas = replicas
         self._clock = clock
-        self.expiry = expiry
+        self.trusted_time = trusted_time
         self._metrics = metrics
         self._group_count = group_count
         hold = self._hold = RestoreHold()
@@ -299,7 +299,7 @@ class Dispatcher:
             firing=self.firing,
         )
         self.purger = (
-            JobPurger(self.queues, store, replicas, clock, expiry, led=self.led, interval_s=settings.purge_interval_s)
+            JobPurger(self.queues, store, replicas, clock, trusted_time, led=self.led, interval_s=settings.purge_interval_s)
             if make_purger is None
             else make_purger(self.queues, self.led)
         )

@@ -124,7 +124,7 @@ class JobService:
         await self._replicas.read_barrier(group)
         row = self._store.get(keys.STATE, keys.state_key(group, job_id))
         state = None if row is None else decode_state(row)
-        return state is not None and (state.status != Status.DISCARDED or state.keep_until_ms > self._clock.wall_ms())
+        return state is not None and (state.status != Status.DISCARDED or state.keep_until_ms > self._dispatcher.trusted_time.expiry_ms())
 
     def status_here(self, state: JobState) -> Status:
         return status_of(state, self._replicas.watermark_ms(group_of(state.job_id, self._group_count)))

@@ -6,11 +6,13 @@ from typing import get_args
 
 import msgpack
 import pytest
+from msgspec import Struct
+from msgspec.structs import astuple
 
 from tests.formats.golden import Replica, read_golden
 from wheelsched.engine import context, fast_path
 from wheelsched.model import keys, rows
-from wheelsched.model.commands import AnyCommand, ChangeMembers, PutTenant, decode_entry, encode_entry
+from wheelsched.model.commands import AnyCommand, decode_entry, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_REPLAYED
 
 REPLAYED = [*(pytest.param(older, marks=pytest.mark.slow) for older in range(OLDEST_REPLAYED, NEWEST_FORMAT)), NEWEST_FORMAT]
@@ -22,15 +24,19 @@ ADVICE = (
 
 
 def only_appends(recorded, encoded):
-    """Return whether an entry is encoded as recorded, apart from fields appended to its commands, which an older release ignores."""
+    """Return whether an entry is encoded as recorded, apart from fields appended to its structs, which an older release ignores."""
     old, new = msgpack.unpackb(recorded, strict_map_key=False), msgpack.unpackb(encoded, strict_map_key=False)
-    new[2] = [command[: len(earlier)] for command, earlier in zip(new[2], old[2], strict=True)]
-    for command, earlier in zip(new[2], old[2], strict=True):
-        if command[0] == PutTenant.__struct_config__.tag:  # its settings are a nested row, whose appended fields are ignored too
-            command[3] = command[3][: len(earlier[3])]
-        if command[0] == ChangeMembers.__struct_config__.tag:  # and so are its members
-            command[2] = [member[: len(before)] for member, before in zip(command[2], earlier[2], strict=True)]
-    return new == old
+    return without_appended(decode_entry(encoded), new, old) == old
+
+
+def without_appended(value, new, old):
+    """Return `new`, which is `value` as plain lists, with each struct in it cut to the length that it has in `old`."""
+    if isinstance(value, Struct) and isinstance(new, list):
+        tag = [None] * (value.__struct_config__.tag is not None)
+        return [without_appended(*each) for each in zip([*tag, *astuple(value)], new, old, strict=False)]
+    if isinstance(value, list | tuple) and len(new) == len(old):
+        return [without_appended(*each) for each in zip(value, new, old, strict=True)]
+    return new
 
 
 def first_difference(format_version):

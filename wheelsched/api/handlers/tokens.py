@@ -79,7 +79,7 @@ def _expiry(node: Node, text: str | UnsetType | None) -> int | None:
         at_ms = instants.parse_instant(text)
     except ValueError as error:
         raise invalid("/expires_at", f"expires_at {shown(text)} {error}") from None
-    if at_ms <= node.clock.wall_ms():
+    if at_ms <= node.trusted_time.latest_ms():
         raise invalid("/expires_at", f"expires_at {text} is in the past; send a future time, or null for no expiry")
     return at_ms
 

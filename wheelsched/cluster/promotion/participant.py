@@ -85,6 +85,7 @@ class PromotionParticipant:
         replicas: MultiRaft,
         clock: Clock,
         *,
+        doubt_ms: Callable[[], int] = lambda: 0,
         on_sealed: Callable[[], None],
         lag_max_ms: Callable[[], int],
     ) -> None:
@@ -93,6 +94,7 @@ class PromotionParticipant:
         self._table = table
         self._replicas = replicas
         self._clock = clock
+        self._doubt_ms = doubt_ms
         self._on_sealed = on_sealed
         self._lag_max_ms = lag_max_ms
         self._started_mono_ms = self._sealed_mono_ms = clock.mono_ms()
@@ -154,7 +156,12 @@ class PromotionParticipant:
             if replica.raft.commit != plan.index or replica.raft.term >= plan.term:
                 raise self._overtaken()
             entries = promotion_entries(
-                replica.raft.configuration, plan.configuration, command, group_format=replica.state.format, stamp_ms=self._clock.wall_ms()
+                replica.raft.configuration,
+                plan.configuration,
+                command,
+                group_format=replica.state.format,
+                stamp_ms=self._clock.wall_ms(),
+                doubt_ms=self._doubt_ms(),
             )
             dropped = replica.raft.log.last_index - plan.index
             sealed.append_committed(replica, plan.term, entries)

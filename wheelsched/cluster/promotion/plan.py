@@ -95,7 +95,7 @@ def group_rows(plans: Iterable[GroupPromotionPlan]) -> list[GroupPlacementRow]:
 
 
 def promotion_entries(
-    before: Configuration, after: Configuration, command: RecordForcedPromotion, *, group_format: int, stamp_ms: int
+    before: Configuration, after: Configuration, command: RecordForcedPromotion, *, group_format: int, stamp_ms: int, doubt_ms: int = 0
 ) -> Sequence[tuple[EntryKind, bytes]]:
     """Return the (kind, payload) of the log entries that change a group's members from `before` to `after`, and then apply `command`.
 
@@ -107,5 +107,5 @@ def promotion_entries(
     changes += [MemberChange(MemberChangeKind.ADD_LEARNER, node) for node in after.learners]
     steps = [LEAVE_JOINT] * before.is_joint + [ConfChange(ConfChangePhase.ENTER_JOINT_MANUAL, tuple(changes)), LEAVE_JOINT]
     commands: list[AnyCommand] = [RaiseFormat(_FORMAT), command] if group_format < _FORMAT else [command]
-    payload = encode_entry(EntryPayload(max(group_format, _FORMAT), stamp_ms, commands))
+    payload = encode_entry(EntryPayload(max(group_format, _FORMAT), stamp_ms, commands, doubt_ms=doubt_ms))
     return [*((EntryKind.CONFIGURATION, encode_change(step)) for step in steps), (EntryKind.COMMANDS, payload)]

@@ -54,7 +54,7 @@ class ProposalQueues:
         self.bytes += size
         self.busy[replica.group] = None
 
-    def cut(self, replica: Replica, stamp_ms: int, may_fire: Callable[[Replica], bool], count_max: int) -> bool:
+    def cut(self, replica: Replica, stamp_ms: int, doubt_ms: int, may_fire: Callable[[Replica], bool], count_max: int) -> bool:
         """Batch the group's pending commands into one log entry of at most `count_max` commands, and propose it.
 
         `stamp_ms` is the entry's timestamp. If a command could make a job due immediately and `may_fire` allows it, add a `Fire` to the
@@ -69,7 +69,7 @@ class ProposalQueues:
         version = replica.state.format
         if version < NEWEST_FORMAT:
             version = max([version, *(command.format for command in commands if type(command) is RaiseFormat)])
-        entry = EntryPayload(version, stamp_ms, commands, fires)
+        entry = EntryPayload(version, stamp_ms, commands, fires, doubt_ms)
         raft = replica.raft
         if raft.propose([encode_entry(entry, self._entry_buffer)]) is not RaftRequestVerdict.ACCEPTED:
             # A leadership transfer is in progress or too much is uncommitted. The commands stay queued until that passes.

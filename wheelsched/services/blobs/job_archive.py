@@ -29,8 +29,8 @@ from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
-from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.pacer import paced
+from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.scheduler.ready.queue_registry import QueueRegistry
 from wheelsched.scheduler.upkeep.retention import SLICE_JOBS, JobPurger
 from wheelsched.store import Store
@@ -60,13 +60,13 @@ class ArchivingPurger(JobPurger):
         store: Store,
         replicas: MultiRaft,
         clock: Clock,
-        expiry: ExpiryClock,
+        trusted_time: TrustedTime,
         rng: Rng,
         line_of: Callable[[JobState], bytes] | None,
         queues: QueueRegistry,
         led: Sequence[int],
     ) -> None:
-        super().__init__(queues, store, replicas, clock, expiry, led=led, interval_s=EVERY_S)
+        super().__init__(queues, store, replicas, clock, trusted_time, led=led, interval_s=EVERY_S)
         self.line_of = line_of
         self._objects = ObjectStore(settings.archive.url, "archive.url")
         self._node_id = settings.node.id
@@ -111,7 +111,7 @@ class ArchivingPurger(JobPurger):
         if command.status == Status.DISCARDED or command.tenant == SYSTEM:
             return await self._propose(group, command)
         # Other jobs may finish among these during the upload. If that pushed one beyond the limit, it would be archived twice.
-        command = replace(command, limit=SLICE_JOBS)
+        command = replace(command, limit=SLICE_JOBS, only=None)
         async for state in paced(over):
             # A range may be scanned again from its start, and collected rows are still there until they are purged.
             if state.job_id not in self._collected:

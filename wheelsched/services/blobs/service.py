@@ -26,9 +26,9 @@ from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
 from wheelsched.runtime.bandwidth import BandwidthLimit
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
-from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.pacer import pace
 from wheelsched.runtime.per_process_settings import has_local_blobs
+from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.services.blobs.replicated import ReplicatedBlobs
 from wheelsched.store import Store
 from wheelsched.store.object_store import MEMORY_URL, PIECE_BYTES, ObjectStore
@@ -73,7 +73,7 @@ class BlobService:
         replicas: MultiRaft,
         leaders: LeaderRouter,
         clock: Clock,
-        expiry: ExpiryClock,
+        trusted_time: TrustedTime,
         rng: Rng,
         is_held: Callable[[], bool],
     ) -> None:
@@ -81,7 +81,7 @@ class BlobService:
         self._replicas = replicas
         self._leaders = leaders
         self._clock = clock
-        self._expiry = expiry
+        self._trusted_time = trusted_time
         self._rng = rng
         self._is_held = is_held
         self.replicated = ReplicatedBlobs(store, replicas, leaders)
@@ -124,7 +124,7 @@ class BlobService:
         file = io.BytesIO()
         size = await _receive(_within_replicated_limit(body), file, self._bandwidth)
         tail = await self._tail_of(file, by_content)
-        ref = make_ref(self._clock.wall_ms(), tail)
+        ref = make_ref(self._trusted_time.latest_ms(), tail)
         await self.replicated.put(tenant, ref, file.getvalue())
         return ref, size
 
@@ -135,11 +135,11 @@ class BlobService:
         file: IO[bytes] = io.BytesIO()
         try:
             # Name the temporary file like a new blob, so that the sweep removes it if the node crashes.
-            began_ms = self._clock.wall_ms()
+            began_ms = self._trusted_time.latest_ms()
             file = await objects.new_file(f"{_day(began_ms)}/{tenant}/{make_ref(began_ms, bytes(10))}", self._folder)
             size = await _receive(body, file, self._bandwidth)
             tail = await self._tail_of(file, by_content)
-            now_ms = self._clock.wall_ms()
+            now_ms = self._trusted_time.latest_ms()
             ref = make_ref(now_ms, tail)
             await objects.put(f"{_day(now_ms)}/{tenant}/{ref}", file)
         finally:
@@ -181,7 +181,9 @@ class BlobService:
         async with self._sweep_lock:
             now_ms = self._clock.mono_ms()
             if now_ms >= self._sweep_at_ms and self._replicas.leads(keys.META_GROUP) and not self._is_held():
-                is_done = await self.sweep("", self._expiry.now_ms(is_disk_low=not (self._store.writable or self._may_be_shared)) - KEPT_MS)
+                is_done = await self.sweep(
+                    "", self._trusted_time.expiry_ms(is_disk_low=not (self._store.writable or self._may_be_shared)) - KEPT_MS
+                )
                 self._sweep_at_ms = now_ms + (SWEEP_EVERY_MS if is_done else SWEEP_RETRY_MS)
 
     async def sweep(self, tenant: str, before_ms: int) -> bool:
@@ -250,7 +252,7 @@ class BlobService:
 
     async def _past_keeping(self, objects: ObjectStore, names: list[str], unreferenced: set[str], keep_ms: int) -> list[str]:
         """Return what can be deleted of `names`. A marker beside each unreferenced blob records when it was first found to be so."""
-        now_ms = self._clock.wall_ms()
+        now_ms = self._trusted_time.latest_ms()
         expired = []
         for name in names:
             if name.endswith(_UNUSED):
@@ -260,7 +262,7 @@ class BlobService:
                 since = await objects.get(name + _UNUSED) or b""
                 if not since.isdigit():
                     await objects.put(name + _UNUSED, io.BytesIO(b"%d" % now_ms))
-                elif int(since) + keep_ms <= self._expiry.now_ms():
+                elif int(since) + keep_ms <= self._trusted_time.expiry_ms():
                     expired += (name, name + _UNUSED)
         return expired
 

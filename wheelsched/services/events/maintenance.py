@@ -85,7 +85,7 @@ class EventFeedMaintenance:
         if now_ms >= self._trim_at_ms:
             self._trim_at_ms = now_ms + _TRIM_EVERY_MS
             for group in list(self._dispatcher.led):
-                before_ms = self._dispatcher.expiry.now_ms(is_disk_low=not self._store.writable) - self._keep_ms
+                before_ms = self._dispatcher.trusted_time.expiry_ms(is_disk_low=not self._store.writable) - self._keep_ms
                 # The upper bound fails only if the clock has been set back.
                 if not before_ms <= self._next_cutoff_ms.get(group, 0) <= before_ms + self._keep_ms:
                     with suppress(WheelschedError):  # left to the next trim or the group's next leader

@@ -30,6 +30,7 @@ from wheelsched.model.effects import Effect, TenantChanged, TokenChanged
 from wheelsched.model.tenants import DEFAULT, SYSTEM, Scope, TenantRow, TokenRow, scope_name
 from wheelsched.runtime.config import is_loopback
 from wheelsched.runtime.file_watcher import FileWatcher
+from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.services.tenants.ttl_cache import TtlCache
 from wheelsched.store import Store
 
@@ -125,6 +126,7 @@ class AccessControl:
         self,
         store: Store,
         clock: Clock,
+        trusted_time: TrustedTime,
         settings: Settings,
         files: FileWatcher,
         *,
@@ -141,6 +143,7 @@ class AccessControl:
         """
         self._store = store
         self._clock = clock
+        self._trusted_time = trusted_time
         self._catch_up = catch_up
         self._catching_up = asyncio.Lock()
         self._begun = self._ended_round = 0  # rounds of catching up
@@ -172,7 +175,7 @@ class AccessControl:
         caller = ANYBODY
         if not self.is_open and route.scope is not None and not (self._has_open_metrics and route.level is RouteAccessLevel.NODE):
             seen = self._seen.get(headers.get(_AUTHORIZATION, ""))
-            caller = seen[0] if seen is not None and self._clock.wall_ms() < seen[1] else await self._identify(headers)
+            caller = seen[0] if seen is not None and self._trusted_time.latest_ms() < seen[1] else await self._identify(headers)
         named = headers.get(_TENANT)
         # Nearly all requests repeat an earlier caller and route, so reuse that decision.
         admitted = caller.admitted.get(id(route)) if named is None else None
@@ -205,7 +208,7 @@ class AccessControl:
     async def log_in(self, token: str) -> Principal:
         """Return the caller that a token identifies. Raise `Unauthenticated` if it is invalid, or `Unavailable` if it cannot be checked."""
         digest = sha256(token.encode("utf-8", "surrogateescape")).digest()
-        now_ms = self._clock.wall_ms()
+        now_ms = self._trusted_time.latest_ms()
         caller = self._find(digest, now_ms)
         if caller is None:
             await self.catch_up()
@@ -292,7 +295,7 @@ class AccessControl:
         self.check_valid(caller)
 
     def _is_valid(self, caller: Principal) -> bool:
-        return caller is ANYBODY or self._find(caller.digest, self._clock.wall_ms()) is not None
+        return caller is ANYBODY or self._find(caller.digest, self._trusted_time.latest_ms()) is not None
 
     def find_token(self, token_id: str) -> Principal | None:
         """Return the token with this id, or None. This scans all tokens."""

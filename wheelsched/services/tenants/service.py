@@ -20,6 +20,7 @@ from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, CreateToken, DropTenant, PutTenant, Reply, RevokeToken, RotateToken, WipeTenant
 from wheelsched.model.tenants import TenantRow, TokenRow
 from wheelsched.runtime.pacer import paced_writes
+from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.services.tenants.auth import AccessControl, no_tenant
 from wheelsched.store import Store
 
@@ -48,6 +49,7 @@ class TenantService:
         updater: SettingsUpdater,
         sweep_blobs: Callable[[str, int], Awaitable[object]],
         clock: Clock,
+        trusted_time: TrustedTime,
     ) -> None:
         self._store = store
         self._access = access
@@ -55,6 +57,7 @@ class TenantService:
         self._updater = updater
         self._sweep_blobs = sweep_blobs
         self._clock = clock
+        self._trusted_time = trusted_time
         self._group_count = leaders.group_count
         self._passes: dict[tuple[str, int], int] = {}  # wipe passes so far, by (tenant, deletion time)
         leaders.serve(CATCH_UP, access.catch_up)
@@ -71,7 +74,7 @@ class TenantService:
             await self._access.require_tenant(tenant)
         prefix = tenants.tokens_prefix(tenant) if tenant else tenants.TOKENS_PREFIX
         rows = self._store.scan(keys.META, prefix + after + b"\0" if after else prefix, keys.prefix_end(prefix), limit + 1)
-        now_ms = self._clock.wall_ms()
+        now_ms = self._trusted_time.latest_ms()
         found = [(*tenants.parse_token_key(key), tenants.decode_token(row)) for key, row in rows[:limit]]
         return [token for token in found if not tenants.has_expired(token[2], now_ms)], rows[limit - 1][0][len(prefix) :] if len(
             rows

@@ -10,7 +10,7 @@ from typing import Final
 from wheelsched.core.clock import Clock
 from wheelsched.core.instants import format_instant
 from wheelsched.model.blobs import KEPT_MS, uploaded_at_ms
-from wheelsched.runtime.expiry_clock import ExpiryClock
+from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.services.backup.continuous.layout import seal
 from wheelsched.services.blobs.service import SWEEP_EVERY_MS, SWEEP_RETRY_MS, BlobService
 from wheelsched.store.object_store import ObjectStore
@@ -26,7 +26,7 @@ class BlobMirror:
         blobs: BlobService,
         open_copies: Callable[[], ObjectStore],
         clock: Clock,
-        expiry: ExpiryClock,
+        trusted_time: TrustedTime,
         keep_ms: int,
         on_stored: Callable[[int], None],
         *,
@@ -37,7 +37,7 @@ class BlobMirror:
         self._originals = blobs.objects
         self._open_copies = open_copies
         self._clock = clock
-        self._expiry = expiry
+        self._trusted_time = trusted_time
         self._keep_ms = keep_ms
         self._on_stored = on_stored
         self._has_siblings = has_siblings  # other processes copy the same blobs
@@ -88,7 +88,7 @@ class BlobMirror:
 
     async def sweep_if_due(self) -> None:
         if (now_ms := self._clock.mono_ms()) >= self._sweep_at_ms:
-            is_done = await self._blobs.sweep_store(self._copies, "", self._expiry.now_ms() - KEPT_MS, self._keep_ms)
+            is_done = await self._blobs.sweep_store(self._copies, "", self._trusted_time.expiry_ms() - KEPT_MS, self._keep_ms)
             self._sweep_at_ms = now_ms + (SWEEP_EVERY_MS if is_done else SWEEP_RETRY_MS)
 
 

@@ -28,8 +28,8 @@ from wheelsched.core.limits import CLOCK_STEP_BACK_MS_MAX
 from wheelsched.core.settings import Settings
 from wheelsched.model.commands import decode_entry
 from wheelsched.raft import Entry, EntryKind
-from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.pacer import pace
+from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.services.backup.continuous import layout, pruning
 from wheelsched.services.backup.continuous.blob_mirror import BlobMirror
 from wheelsched.services.backup.continuous.layout import BaseCopy, GroupHead, LogChain, LogSegment
@@ -98,7 +98,7 @@ class BackupContext:
     objects: ObjectStore
     replicas: MultiRaft
     clock: Clock
-    expiry: ExpiryClock
+    trusted_time: TrustedTime
     rng: Rng
     fetch_entries: Callable[[int, int], Awaitable[list[Entry]]]
     blobs: BlobMirror | None
@@ -405,7 +405,7 @@ class GroupBackupWriter:
     # Pruning.
 
     def _expired_before_ms(self) -> int:
-        return self._context.expiry.now_ms() - self._context.settings.backups.keep_s * 1_000
+        return self._context.trusted_time.expiry_ms() - self._context.settings.backups.keep_s * 1_000
 
     def _without_expired(self, head: GroupHead) -> GroupHead:
         head = _copy(head)

@@ -33,8 +33,8 @@ from wheelsched.model.events import FEED_ID_KEY
 from wheelsched.model.keys import META, META_GROUP
 from wheelsched.raft import Entry, EntryKind, is_sound
 from wheelsched.runtime.error_boundary import LogAndSuppressErrors
-from wheelsched.runtime.expiry_clock import ExpiryClock
 from wheelsched.runtime.metrics import Samples
+from wheelsched.runtime.trusted_time import TrustedTime
 from wheelsched.services.backup.continuous import layout
 from wheelsched.services.backup.continuous.base_copies import BaseCopyUploader
 from wheelsched.services.backup.continuous.blob_mirror import BlobMirror
@@ -109,7 +109,7 @@ class ContinuousBackupService:
         replicas: MultiRaft,
         leaders: LeaderRouter,
         clock: Clock,
-        expiry: ExpiryClock,
+        trusted_time: TrustedTime,
         rng: Rng,
         blobs: BlobService,
         *,
@@ -121,7 +121,7 @@ class ContinuousBackupService:
         self._replicas = replicas
         self._leaders = leaders
         self._clock = clock
-        self._expiry = expiry
+        self._trusted_time = trusted_time
         self._clock_offset_ms = clock.wall_ms() - clock.mono_ms()  # at the last review
         self._rng = rng
         self._blobs = blobs
@@ -313,7 +313,7 @@ class ContinuousBackupService:
                 self._blobs,
                 copies,
                 self._clock,
-                self._expiry,
+                self._trusted_time,
                 settings.keep_s * 1_000,
                 self._count_stored,
                 has_siblings=self._settings.cluster.processes > 1,
@@ -324,7 +324,7 @@ class ContinuousBackupService:
             open_bucket(settings.url),
             self._replicas,
             self._clock,
-            self._expiry,
+            self._trusted_time,
             self._rng,
             fetch_entries=self._fetch_entries,
             blobs=self._mirror,

@@ -1,0 +1,190 @@
+"""The trusted time, which is a lower bound on the true time. Everything that is deleted by age asks it.
+
+A deletion cannot be undone and is never urgent. So the trusted time advances with the monotonic clock, and follows a large step of the wall
+clock only once the node has run for as long as that step. A downtime looks like a step forward, and is treated as one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from wheelsched.core.clock import Clock
+
+STEP_MS_MAX: Final = 600_000  # Smaller steps are followed at once.
+SAVE_EVERY_MS: Final = 60_000  # After a crash, the time since the last save counts as downtime.
+STEPS_MAX: Final = 64
+# A step back corrects a leap if it leaves no more than this share, which the downtime before a boot with a wrong clock may explain.
+_SHARE_LEFT_MAX: Final = 0.1
+
+
+class Leap(msgspec.Struct, frozen=True):
+    """A step forward of the wall clock that has not been accepted as true.
+
+    `from_ms`: the trusted time at the leap.
+    `to_ms`: the highest wall time seen under it.
+    `is_corrected`: the clock has since stepped back by about as much, and is not behind. This tells a clock that was ahead from one that is
+        an hour behind after a weekend's downtime.
+    """
+
+    from_ms: int
+    to_ms: int
+    is_corrected: bool = False
+
+
+class _Step(msgspec.Struct):
+    """A step of the wall clock that the trusted time has not followed yet. `size_ms` is negative for a step back."""
+
+    size_ms: int
+    accept_at_uptime_ms: int
+    leap_from_ms: int | None  # None for a step back, or if the leap has been forgotten
+
+
+class _Record(msgspec.Struct):
+    """What a node keeps on disk. The trusted time is `wall_ms` minus all steps, which are in order and all have the same direction."""
+
+    wall_ms: int
+    uptime_ms: int = 0  # summed over all runs of the node
+    steps: list[_Step] = []
+    highest_wall_ms: int = 0
+    undone: Leap | None = None
+
+
+class TrustedTime:
+    """One node's trusted time.
+
+    Args:
+        saved: What was last passed to `save`, or None for a new, restored or replaced node, which continues from `stored_ms`.
+        save: Stores the record. It must be durable no later than any log entry that is written afterwards.
+        stored_ms: Returns the latest trusted time in the node's replicas, or 0 while they are empty.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        saved: bytes | None = None,
+        save: Callable[[bytes], None] = lambda _record: None,
+        stored_ms: Callable[[], int] = lambda: 0,
+    ) -> None:
+        self._clock = clock
+        self._write = save
+        self._stored_ms = stored_ms
+        self._has_begun = saved is not None
+        self._record = _Record(clock.wall_ms()) if saved is None else msgspec.msgpack.decode(saved, type=_Record)
+        self._mono_ms = self._saved_at_mono_ms = clock.mono_ms()
+
+    def now_ms(self) -> int:
+        """Return the trusted time. It is above the wall time only if that clock is behind."""
+        doubt_ms = self.doubt_ms()
+        return self._record.wall_ms - doubt_ms
+
+    def expiry_ms(self, *, is_disk_low: bool = False) -> int:
+        """Return the time by which to delete, which is the earlier of the trusted and the wall time. A nearly full disk does not wait."""
+        now_ms = self.now_ms()
+        return self._record.wall_ms if is_disk_low else min(now_ms, self._record.wall_ms)
+
+    def latest_ms(self) -> int:
+        """Return the later of the trusted and the wall time. A token stops working by it, and a period of keeping counts from it."""
+        return max(self._clock.wall_ms(), self._record.wall_ms - self._doubted_ms() + self._clock.mono_ms() - self._mono_ms)
+
+    def doubt_ms(self) -> int:
+        """Read the clocks, and return how far the wall time is ahead of the trusted time. That is negative if the clock is behind."""
+        record, wall_ms, mono_ms = self._record, self._clock.wall_ms(), self._clock.mono_ms()
+        elapsed_ms, self._mono_ms = mono_ms - self._mono_ms, mono_ms
+        step_ms = wall_ms - record.wall_ms - elapsed_ms
+        record.wall_ms = wall_ms
+        record.uptime_ms += elapsed_ms
+        if self._has_begun and not record.steps and abs(step_ms) <= STEP_MS_MAX:
+            return 0
+        self._update(step_ms)
+        return self._doubted_ms()
+
+    def leap(self) -> Leap | None:
+        """Return the recorded leap. It stays across restarts and after its correction, until it is forgotten or accepted."""
+        is_behind = self.doubt_ms() < 0
+        record = self._record
+        if record.undone is not None and record.wall_ms < record.undone.to_ms:
+            return Leap(record.undone.from_ms, record.undone.to_ms, is_corrected=not is_behind)
+        from_ms = next((step.leap_from_ms for step in record.steps if step.leap_from_ms is not None), None)
+        return None if from_ms is None else Leap(from_ms, record.highest_wall_ms)
+
+    def forget_leap(self) -> None:
+        """Forget the leap that `leap` returns. This does not change the trusted time."""
+        if self._record.undone is None:
+            for step in self._record.steps:
+                step.leap_from_ms = None
+        self._record.undone = None
+        self.save()
+
+    def accept_wall_clock(self) -> None:
+        """Make the wall time the trusted time, because an operator has confirmed that this node's clock is right."""
+        self.doubt_ms()
+        self._record.steps.clear()
+        self.save()
+
+    def record_corrected_leap(self, to_ms: int) -> None:
+        """Record that the data has run ahead to `to_ms` under a clock that is known to have been wrong, such as a virtual one."""
+        self._record.undone = Leap(self.now_ms(), to_ms)
+        self.save()
+
+    def refresh(self, confirmed_ms: Callable[[], int]) -> None:
+        """Follow the other nodes' trusted time, and save the record if that is due. Call this about once a second.
+
+        `confirmed_ms` returns the latest time that a leader has trusted. It spares a member the wait after a downtime of its own.
+        """
+        record = self._record
+        if (doubt_ms := self.doubt_ms()) > 0 and (gain_ms := confirmed_ms() - (record.wall_ms - doubt_ms)) > STEP_MS_MAX:
+            while record.steps and record.steps[0].size_ms <= gain_ms + STEP_MS_MAX:
+                gain_ms -= record.steps.pop(0).size_ms
+            if record.steps and gain_ms > 0:
+                record.steps[0].size_ms -= gain_ms
+                record.steps[0].accept_at_uptime_ms -= gain_ms
+            self.save()
+        if self._mono_ms - self._saved_at_mono_ms >= SAVE_EVERY_MS:
+            self.save()
+
+    def save(self) -> None:
+        record = self._record
+        if record.undone is not None and record.wall_ms >= record.undone.to_ms:
+            record.undone = None
+        if self._has_begun:
+            self._saved_at_mono_ms = self._mono_ms
+            self._write(msgspec.msgpack.encode(record))
+
+    def _doubted_ms(self) -> int:
+        return sum(step.size_ms for step in self._record.steps) if self._record.steps else 0
+
+    def _update(self, step_ms: int) -> None:
+        """Accept the steps that have lasted, and record `step_ms` if it is large."""
+        record, is_first = self._record, not self._has_begun
+        if is_first:
+            if not (stored_ms := self._stored_ms()):
+                return
+            # Data that is ahead may have been written under a wrong clock, so it is no evidence that this clock is behind.
+            self._has_begun, step_ms = True, max(record.wall_ms - stored_ms, 0)
+        record.steps = [step for step in record.steps if step.accept_at_uptime_ms > record.uptime_ms]
+        record.highest_wall_ms = max(record.highest_wall_ms if record.steps else 0, record.wall_ms)
+        if is_large := abs(step_ms) > STEP_MS_MAX:
+            self._add_step(step_ms)
+        if is_large or is_first:
+            self.save()
+
+    def _add_step(self, size_ms: int) -> None:
+        """Let a step undo the latest ones in the other direction, and wait for what is left over as for a new step."""
+        record, steps = self._record, self._record.steps
+        leap_from_ms: int | None = record.wall_ms - size_ms - self._doubted_ms()
+        while steps and abs(size_ms) > STEP_MS_MAX and (steps[-1].size_ms > 0) != (size_ms > 0):
+            undone = steps.pop()
+            size_ms += undone.size_ms
+            if undone.leap_from_ms is not None and size_ms <= max(undone.size_ms * _SHARE_LEFT_MAX, STEP_MS_MAX):
+                record.undone = Leap(undone.leap_from_ms, max(record.highest_wall_ms, record.undone.to_ms if record.undone else 0))
+            if (size_ms > 0) == (undone.size_ms > 0):
+                leap_from_ms = undone.leap_from_ms
+        if abs(size_ms) > STEP_MS_MAX:
+            steps.append(_Step(size_ms, record.uptime_ms + abs(size_ms), leap_from_ms if size_ms > 0 else None))
+        if len(steps) > STEPS_MAX:
+            oldest = steps.pop(0)
+            steps[0].size_ms += oldest.size_ms
+            steps[0].accept_at_uptime_ms = max(steps[0].accept_at_uptime_ms, oldest.accept_at_uptime_ms)
