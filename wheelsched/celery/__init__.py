@@ -16,7 +16,7 @@ from functools import wraps
 from typing import Any
 
 try:
-    from celery import group, signals
+    from celery import Celery, group, signals
     from kombu import Connection
     from kombu.transport import TRANSPORT_ALIASES
 except ModuleNotFoundError as error:
@@ -24,6 +24,7 @@ except ModuleNotFoundError as error:
 
 from wheelsched.celery.compatibility import UnsupportedFeature, uses_wheelsched
 from wheelsched.celery.groups import in_batches
+from wheelsched.celery.sending import with_deadline
 
 __all__ = ["UnsupportedFeature"]
 
@@ -49,5 +50,6 @@ def _add_bootstep(sender: Any, **_: Any) -> None:
 
 
 Connection.__init__ = _init_keeping_tls
+Celery.send_task = with_deadline(Celery.send_task)
 group.apply_async = in_batches(group.apply_async)
 signals.worker_init.connect(_add_bootstep)

@@ -15,10 +15,12 @@ from typing import Any, Final
 from celery.exceptions import ImproperlyConfigured
 from kombu.utils.url import parse_url
 
+from wheelsched.celery import sending
 from wheelsched.celery.compatibility import UnsupportedFeature, is_in_task
 from wheelsched.client import Backoff, Client
 from wheelsched.client.access import Access
 from wheelsched.client.blocking_transport import BlockingTransport
+from wheelsched.client.enqueue_deadline import ENQUEUE_TIMEOUT_S_DEFAULT, EnqueueDeadline, is_outage
 from wheelsched.client.transport import Answer, Repeat, is_repeatable
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, TIMEOUT_S_LONG, TIMEOUT_S_MAX
@@ -40,15 +42,15 @@ _FIRST_TRY_S: Final = 0.4
 # Redis's timeouts do not count the time that a large message spends in transfer, so ours grow with its size.
 _TRANSFER_BYTES_PER_S: Final = 1024 * 1024
 
-# The seconds and the number of retries that each request of the current thread or greenlet gets, and whether an outage renews the
-# retries for as long as there is time.
-_limits: ContextVar[tuple[float, int, bool] | None] = ContextVar("wheelsched_request_limits", default=None)
+# The seconds and the number of retries that each request of the current thread or greenlet gets, whether an outage renews the
+# retries for as long as there is time, and for how long the sending of a task waits for a node.
+_limits: ContextVar[tuple[float, int, bool, float] | None] = ContextVar("wheelsched_request_limits", default=None)
 _transports: weakref.WeakSet[BlockingTransport] = weakref.WeakSet()
 
 
 class _limited:  # a context manager, and a class because it is entered for every message
-    def __init__(self, seconds: float, retries: int, *, outlasts_outage: bool = False) -> None:
-        self._given = seconds, retries, outlasts_outage
+    def __init__(self, seconds: float, retries: int, *, outlasts_outage: bool = False, enqueue_s: float = 0.0) -> None:
+        self._given = seconds, retries, outlasts_outage, enqueue_s
 
     def __enter__(self) -> None:
         self._token = _limits.set(self._given)
@@ -63,11 +65,11 @@ class _LimitedTransport(BlockingTransport):
     async def call(self, method: str, path: str, **options: Any) -> Answer:
         if (limits := _limits.get()) is None:
             return await super().call(method, path, **options)
-        seconds, retries, outlasts_outage = limits
+        seconds, retries, outlasts_outage, enqueue_s = limits
         transfer_s = len(options.get("body") or b"") / _TRANSFER_BYTES_PER_S
         until_s = time.monotonic() + seconds + transfer_s
         options["until_s"], options["retries"] = until_s, retries
-        repeat = options.get("repeat", Repeat.ALWAYS)
+        repeat, deadline = options.get("repeat", Repeat.ALWAYS), None
         while True:
             try:
                 if self._has_fallback and repeat is Repeat.ALWAYS:
@@ -76,8 +78,17 @@ class _LimitedTransport(BlockingTransport):
                         await super().call("GET", "/v1/session", until_s=until_s, first_try_s=_FIRST_TRY_S, retries=retries)
                 return await super().call(method, path, **options)
             except TEMPORARY as error:  # A quota is not waited for, because only running tasks may be able to free it.
-                if not (outlasts_outage and is_repeatable(error, repeat)) or time.monotonic() >= until_s:
+                if not is_repeatable(error, repeat):
                     raise
+                if outlasts_outage and time.monotonic() < until_s:
+                    continue
+                if not enqueue_s or not is_outage(error) or (began_s := sending.retried_since_s()) is None:
+                    raise
+                deadline = deadline or EnqueueDeadline(self.outage, enqueue_s, began_s=began_s)
+                if (wait_s := deadline.take_pause(error, self.wait_s(_RETRIES))) is None:
+                    raise
+            await self.pause(wait_s)
+            options["until_s"] = until_s = min(time.monotonic() + seconds, deadline.until_s) + transfer_s
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,16 +149,24 @@ class Broker:
 
     def within(self, timeout_s: float | None = None) -> AbstractContextManager[None]:
         """Limit each request in the block, with its retries, to `timeout_s` or else to the application's timeout."""
-        in_task = is_in_task()
-        return _limited(timeout_s or self.request_s or (_REQUEST_IN_TASK_S if in_task else _REQUEST_S), _RETRIES, outlasts_outage=in_task)
+        timeout_s = timeout_s or self.request_s
+        if is_in_task():
+            return _limited(timeout_s or _REQUEST_IN_TASK_S, _RETRIES, outlasts_outage=True)
+        return _limited(timeout_s or _REQUEST_S, _RETRIES, enqueue_s=timeout_s or ENQUEUE_TIMEOUT_S_DEFAULT)
+
+    def connecting(self, timeout_s: float | None) -> AbstractContextManager[None]:
+        """Limit the request that checks a new connection. It waits for a node only if a task is being sent."""
+        if is_in_task():
+            return self.within(self.connect_s)
+        return self.briefly(self.connect_s or timeout_s, enqueue_s=self.connect_s or ENQUEUE_TIMEOUT_S_DEFAULT)
 
     def patiently(self) -> AbstractContextManager[None]:
         """Let each request in the block outlast an overloaded cluster, because a worker cannot go on without it."""
         return _limited(_PATIENT_S, _RETRIES)
 
-    def briefly(self, timeout_s: float | None = None) -> AbstractContextManager[None]:
+    def briefly(self, timeout_s: float | None = None, *, enqueue_s: float = 0.0) -> AbstractContextManager[None]:
         """Let each request in the block go around the nodes once, because it is not worth a wait or its caller will retry."""
-        return _limited(timeout_s or _BRIEF_S, len(self.urls) if len(self.urls) > 1 else 0)
+        return _limited(timeout_s or _BRIEF_S, len(self.urls) if len(self.urls) > 1 else 0, enqueue_s=enqueue_s)
 
     def new_client(self, *, timeout_s: float = 30.0, retries: int = _RETRIES) -> Client:
         """Return a client with connections of its own. Closing it interrupts its long poll."""

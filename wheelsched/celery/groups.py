@@ -23,6 +23,7 @@ from kombu.utils.functional import retry_over_time
 
 from wheelsched.celery.broker import Broker
 from wheelsched.celery.publishing import BrokerUnavailable, OutgoingJob, kombu_errors
+from wheelsched.celery.sending import with_deadline
 from wheelsched.client.blocking_transport import finished
 from wheelsched.client.creating import batch_items
 
@@ -130,22 +131,7 @@ class GroupSender:
             with self._changed:
                 self._changed.wait_for(lambda: not (self._waiting and self._is_sending))
             while self._waiting:
-                self._send_alone(self._waiting.pop(0)[0])
-
-    def _send_alone(self, job: OutgoingJob) -> None:
-        """Create a member's job. kombu's call has already returned, so this applies the application's retry policy itself."""
-
-        def create() -> None:
-            with kombu_errors(), job.broker.within():
-                job.create()
-
-        conf = self._group.app.conf
-        policy = conf.task_publish_retry_policy if conf.task_publish_retry else {"max_retries": 0}
-        limits = {name: policy[name] for name in ("max_retries", "interval_start", "interval_step", "interval_max") if name in policy}
-        try:
-            retry_over_time(create, BrokerUnavailable, **limits)
-        except BrokerUnavailable as error:
-            raise OperationalError(str(error)) from error
+                _send_alone(self._group.app, self._waiting.pop(0)[0])
 
     def close(self) -> None:
         """End the thread. After an interruption, first give it a moment to send the deferred members."""
@@ -155,6 +141,22 @@ class GroupSender:
             finally:
                 self.owner, self._is_sending = None, False
                 self._changed.notify_all()
+
+
+@with_deadline
+def _send_alone(app: Any, job: OutgoingJob) -> None:
+    """Create a member's job. kombu's call has already returned, so this applies the application's retry policy itself."""
+
+    def create() -> None:
+        with kombu_errors(), job.broker.within():
+            job.create()
+
+    policy = app.conf.task_publish_retry_policy if app.conf.task_publish_retry else {"max_retries": 0}
+    limits = {name: policy[name] for name in ("max_retries", "interval_start", "interval_step", "interval_max") if name in policy}
+    try:
+        retry_over_time(create, BrokerUnavailable, **limits)
+    except BrokerUnavailable as error:
+        raise OperationalError(str(error)) from error
 
 
 def _this_thread() -> tuple[int, int]:

@@ -14,7 +14,7 @@ from kombu.utils.url import as_url, parse_url
 from wheelsched import __version__
 from wheelsched.celery.broker import DEFAULT_PORT, Broker
 from wheelsched.celery.channel import Channel
-from wheelsched.celery.compatibility import DRIVER, TRANSPORT_NAMES, check_names, find_application, is_in_task
+from wheelsched.celery.compatibility import DRIVER, TRANSPORT_NAMES, check_names, find_application
 from wheelsched.celery.polling import Inbox
 from wheelsched.celery.publishing import BrokerUnavailable, kombu_errors
 from wheelsched.celery.routing import Routing
@@ -71,8 +71,7 @@ class Transport(virtual.Transport):
     def establish_connection(self) -> Any:
         """Check that a node responds and accepts the token, which is what health checks expect of a connection."""
         broker = self.broker
-        limits = broker.within(broker.connect_s) if is_in_task() else broker.briefly(broker.connect_s or self.client.connect_timeout)
-        with kombu_errors(), limits:
+        with kombu_errors(), broker.connecting(self.client.connect_timeout):
             broker.client.request("GET", "/v1/session")
         return super().establish_connection()
 

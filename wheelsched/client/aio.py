@@ -22,6 +22,7 @@ from wheelsched.client.cluster import Promotion
 from wheelsched.client.codec import Codec, checked_codec, seal, unseal, unseal_or_keep
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
+from wheelsched.client.enqueue_deadline import checked_enqueue_timeout
 from wheelsched.client.events import FOLLOW_WAIT_S, Events, FeedEvent, Sinks
 from wheelsched.client.insight import Overview
 from wheelsched.client.job_options import RetryPolicy, work_of
@@ -213,7 +214,8 @@ class AsyncClient:
         base_url: A node's URL, or a list of URLs for failover. The default is `WHEELSCHED_URL`, which may hold several URLs separated by
             commas, or else `http://127.0.0.1:8080`.
         timeout_s: The timeout of each try. A claim's waiting time is added to it.
-        retries: How many times to retry after a transient failure, before raising the error.
+        enqueue_timeout_s: How long enqueueing a job may take in all, up to 600. Until then it waits for a node, as during a restart.
+        retries: How many times to retry after a transient failure. The default is 4, except that enqueueing is retried until its timeout.
         backoff: The delay between tries. A `Retry-After` header of up to 30 seconds is also honoured.
         auto_idempotency: Give each create a random idempotency key if it has none, so that a retry cannot create a duplicate. Such jobs are
             kept for at least 14 minutes. If False, a create is retried only if the server accepted nothing.
@@ -232,7 +234,8 @@ class AsyncClient:
         base_url: str | Sequence[str] | None = None,
         *,
         timeout_s: Seconds = 30.0,
-        retries: int = 4,
+        enqueue_timeout_s: Seconds = 30.0,
+        retries: int | None = None,
         backoff: Backoff | None = None,
         auto_idempotency: bool = True,
         auto_batch: bool = True,
@@ -250,6 +253,7 @@ class AsyncClient:
             transport = PooledTransport(
                 urls_of(base_url),
                 timeout_s=seconds(timeout_s),
+                enqueue_timeout_s=checked_enqueue_timeout(enqueue_timeout_s),
                 retries=retries,
                 backoff=backoff or Backoff(),
                 access=Access(**access),
@@ -278,7 +282,13 @@ class AsyncClient:
         """Return a client that shares this one's connections and uses `codec`, or this client if there is none."""
         if codec is None or codec is self._calls.codec:
             return self
+        return self._copy(codec, None)
+
+    def _copy(self, codec: Codec | None, enqueue_timeout_s: float | None) -> AsyncClient:
+        """Return a client that shares this one's connections, and has its own value for each argument that is not None."""
+        codec = self._calls.codec if codec is None else codec
         client = AsyncClient(transport=self._transport, auto_idempotency=self._calls._auto_idempotency, codec=codec)
+        client._calls.enqueue_timeout_s = enqueue_timeout_s or self._calls.enqueue_timeout_s
         if (batcher := self.jobs._batcher) is not None:
             client.jobs._batcher = type(batcher)(client._calls)
         return client
@@ -344,7 +354,7 @@ class AsyncClient:
         """
         if not is_media_type(media_type):
             raise ValueError(f"media_type {media_type[:200]!r} must be like image/png, with at most {MEDIA_TYPE_LENGTH_MAX} characters")
-        return await blobs.upload(self._calls, seal(self._calls.codec, data), media_type)
+        return await blobs.upload(self._calls, seal(self._calls.codec, data), media_type, is_enqueue=True)
 
     async def get_blob(self, payload_ref: str) -> bytes:
         """Download the blob that `payload_ref` identifies. Raises `NotFound` if it does not exist."""

@@ -14,7 +14,7 @@ from aiohappyeyeballs import start_connection
 
 from wheelsched.client.async_connection import AsyncConnection
 from wheelsched.client.connection_pool import ConnectionPool, close_all
-from wheelsched.client.transport import PROBE, QUIET_S, Exchanged, Request, Silent, Unreachable, is_silence, unanswered
+from wheelsched.client.transport import PROBE, QUIET_S, Exchanged, PoolExhausted, Request, Silent, is_silence, unanswered
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.urls import NodeEndpoint
 
@@ -83,7 +83,7 @@ class PooledTransport(ConnectionPool[AsyncConnection, float]):
                     await self._room.acquire()
             except TimeoutError as error:
                 why = f"timed out while waiting for one of the client's {self._connections_max} connections"
-                raise Unreachable(f"cannot connect to {address.url}: {why}") from error
+                raise PoolExhausted(f"cannot connect to {address.url}: {why}") from error
         try:
             if self._closed:
                 raise RuntimeError("the client is closed")

@@ -16,6 +16,7 @@ from typing import Final
 
 from wheelsched.client.calls import Calls, batch_values
 from wheelsched.client.creating import CreateResult, batch_items, create_alone
+from wheelsched.client.enqueue_deadline import EnqueueDeadline
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Job
 from wheelsched.core.errors import QuotaExceeded, Unavailable, WheelschedError
@@ -33,10 +34,11 @@ _HEADERS: Final = {"Wheelsched-Admit": "each"}
 class _Batch:
     """The creates of one loop iteration. Each future gets the job, the error of a failed try, or None if the job must be sent alone."""
 
-    __slots__ = ("bodies", "futures", "keys", "loop", "size_bytes", "task")
+    __slots__ = ("bodies", "deadline", "futures", "keys", "loop", "size_bytes", "task")
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, deadline: EnqueueDeadline) -> None:
         self.loop = loop
+        self.deadline = deadline
         self.bodies: list[bytes] = []
         self.keys: list[str | None] = []
         self.futures: list[asyncio.Future[Job | WheelschedError | None]] = []
@@ -62,7 +64,7 @@ class AutoBatcher:
         """Create the job whose JSON is `body`. `key` is the caller's own idempotency key, if it has one."""
         loop, batch = asyncio.get_running_loop(), self._open
         if batch is None or batch.loop is not loop or len(batch.bodies) == JOBS_MAX or batch.size_bytes + len(body) > BYTES_MAX:
-            batch = self._open = _Batch(loop)
+            batch = self._open = _Batch(loop, self._calls.new_deadline())
         index, future = len(batch.bodies), loop.create_future()
         batch.bodies.append(body)
         batch.keys.append(key)
@@ -78,7 +80,8 @@ class AutoBatcher:
             raise
         if isinstance(result, Job):
             return result
-        return await create_alone(self._calls, body, batch.keys[index], result)
+        deadline = batch.deadline if len(batch.bodies) == 1 else copy.copy(batch.deadline)  # Each caller counts its own pauses.
+        return await create_alone(self._calls, body, batch.keys[index], deadline, result)
 
     async def _send_after_turn(self, batch: _Batch) -> None:
         """Let the tasks that are ready to run join the batch, and then send it, even if its first caller is cancelled meanwhile."""
@@ -106,16 +109,18 @@ class AutoBatcher:
         futures, items = [*compress(batch.futures, are_wanted)], [*compress(batch_items(batch.bodies, batch.keys), are_wanted)]
         try:
             if items:
-                _finish(futures, await self._request(items, batch.loop))
+                _finish(futures, await self._request(items, batch))
         except Exception as error:  # the client is closed, or belongs to another loop
             for future in futures:
                 if not future.done():
                     future.set_exception(error)
 
-    async def _request(self, items: Sequence[bytes], loop: asyncio.AbstractEventLoop) -> Sequence[Job | WheelschedError | None]:
-        transport, body = self._calls.transport, b'{"jobs":[%b]}' % b",".join(items)
+    async def _request(self, items: Sequence[bytes], batch: _Batch) -> Sequence[Job | WheelschedError | None]:
+        transport, loop, body = self._calls.transport, batch.loop, b'{"jobs":[%b]}' % b",".join(items)
         try:
-            answer = await transport.call("POST", "/v1/jobs:batch", body=body, headers=_HEADERS, repeat=Repeat.NEVER)
+            answer = await transport.call(
+                "POST", "/v1/jobs:batch", body=body, headers=_HEADERS, repeat=Repeat.NEVER, deadline=batch.deadline
+            )
             results = batch_values(answer.body, CreateResult, len(items))
         except WheelschedError as error:
             if not _is_rejection(error):
@@ -123,6 +128,7 @@ class AutoBatcher:
             self._paused_until_s = loop.time() + PAUSE_S
             return [None] * len(items)
         if {Job}.issuperset(map(type, results)):
+            batch.deadline.on_stored()
             return results
         transport.leave_if_unavailable(answer, results)
         for result in results:

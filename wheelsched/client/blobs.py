@@ -24,13 +24,14 @@ class _Uploaded(msgspec.Struct):
     payload_ref: str
 
 
-async def upload(calls: Calls, data: bytes, media_type: str, *, by_content: bool = False) -> str:
-    """A blob that a repetition makes in vain is swept."""
+async def upload(calls: Calls, data: bytes, media_type: str, *, by_content: bool = False, is_enqueue: bool = False) -> str:
+    """Store a blob, and return its reference. The node deletes one that a retry has left unused."""
     if len(data) > BLOB_BYTES_MAX:
         raise PayloadTooLarge(f"the payload has {len(data)} bytes and the limit is {BLOB_BYTES_MAX}; store it elsewhere and send its URL")
     query = [("by_content", "true")] if by_content else []
+    headers, deadline = {"Content-Type": media_type}, calls.new_deadline() if is_enqueue else None
     made = await calls.ask(
-        "POST", "/v1/blobs", _Uploaded, query=query, body=data, headers={"Content-Type": media_type}, timeout_s=calls.long_s
+        "POST", "/v1/blobs", _Uploaded, query=query, body=data, headers=headers, timeout_s=calls.long_s, deadline=deadline, is_upload=True
     )
     return made.payload_ref
 
@@ -40,7 +41,7 @@ async def download(calls: Calls, payload_ref: str) -> bytes:
     return (await calls.raw_transport.call("GET", "/v1/blobs/" + path_segment(payload_ref), timeout_s=calls.long_s)).body
 
 
-async def by_reference(calls: Calls, body: bytes, *, has_key: bool = False) -> bytes:
+async def by_reference(calls: Calls, body: bytes, *, has_key: bool = False, is_enqueue: bool = False) -> bytes:
     """Upload the large payloads of a job, a schedule or a change to one, and return its JSON with references in their place.
 
     A cluster on format 7 does not keep a blob's media type, so there a callback gets a header with it. That is left out if the request
@@ -48,16 +49,16 @@ async def by_reference(calls: Calls, body: bytes, *, has_key: bool = False) -> b
     """
     if len(body) <= PAYLOAD_BYTES_DEFAULT:
         return body
-    return await _move_to_blobs(calls, body, has_key=has_key, inherits_untyped=False)
+    return await _move_to_blobs(calls, body, has_key=has_key, inherits_untyped=False, is_enqueue=is_enqueue)
 
 
-async def _move_to_blobs(calls: Calls, body: bytes, *, has_key: bool, inherits_untyped: bool) -> bytes:
+async def _move_to_blobs(calls: Calls, body: bytes, *, has_key: bool, inherits_untyped: bool, is_enqueue: bool) -> bytes:
     """Do `by_reference` for one part of a request. With `inherits_untyped`, it is a task of a flow whose new blob has no media type."""
     members = decoded(body, dict[str, Raw])
     is_untyped = inherits_untyped and "payload" not in members and "payload_ref" not in members
     if len(members.get("payload", b"")) > PAYLOAD_BYTES_DEFAULT and "payload_ref" not in members:
         # By content, so that a create that is made once more with its key is still the same one.
-        ref = await upload(calls, bytes(members.pop("payload")), JSON, by_content=True)
+        ref = await upload(calls, bytes(members.pop("payload")), JSON, by_content=True, is_enqueue=is_enqueue)
         members["payload_ref"], is_untyped = Raw(encode_json(ref)), media_type_of(ref) != JSON
     if is_untyped and not has_key and _lacks_content_type(target := decode_json(members.get("target", b"null"))):
         headers = {**(target.get("headers") or {}), "Content-Type": JSON}
@@ -69,7 +70,9 @@ async def _move_to_blobs(calls: Calls, body: bytes, *, has_key: bool, inherits_u
         tasks = decoded(members["tasks"], dict[str, Raw])
         for name, task in tasks.items():
             if len(task) > PAYLOAD_BYTES_DEFAULT or (is_untyped and bytes(task).startswith(b"{")):
-                tasks[name] = Raw(await _move_to_blobs(calls, bytes(task), has_key=has_key, inherits_untyped=is_untyped))
+                tasks[name] = Raw(
+                    await _move_to_blobs(calls, bytes(task), has_key=has_key, inherits_untyped=is_untyped, is_enqueue=is_enqueue)
+                )
         members["tasks"] = Raw(encode_object(tasks))
     return encode_object(members)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import cache
+from itertools import count
 from typing import Any, Final, Protocol, TypeVar, cast
 
 import msgspec
@@ -11,6 +12,7 @@ import msgspec
 from wheelsched.client.codec import Codec, unseal_response
 from wheelsched.client.durations import in_seconds
 from wheelsched.client.encoding import decode, header_value
+from wheelsched.client.enqueue_deadline import EnqueueDeadline
 from wheelsched.client.transport import Answer, Repeat, Transport, after_unknown, is_repeatable
 from wheelsched.core.errors import OutcomeUnknown, WheelschedError
 from wheelsched.core.held_back import error_of_later_items
@@ -24,6 +26,8 @@ R_co = TypeVar("R_co", covariant=True)
 
 # A slow request, such as a batch of 1,000 jobs or a large advance of the test clock, gets this multiple of the usual timeout.
 _BATCH_TIMEOUT_FACTOR: Final = 4
+# A larger batch is an upload: on a slow link, sending it may take longer than an enqueue's deadline.
+_UPLOAD_BYTES_MIN: Final = 1024 * 1024
 
 
 class BatchFailed(WheelschedError):
@@ -73,6 +77,11 @@ class Calls:
         self.raw_transport = transport  # returns values as they are stored
         self.transport = transport if codec is None else cast(Transport, _DecodingTransport(transport, codec))
         self._auto_idempotency = auto_idempotency
+        self.enqueue_timeout_s = transport.enqueue_timeout_s
+
+    def new_deadline(self, *, waits: bool = True) -> EnqueueDeadline:
+        """Return the deadline of a request that enqueues, counted from now."""
+        return EnqueueDeadline(self.raw_transport.outage, self.enqueue_timeout_s, waits=waits and self.raw_transport.waits_for_outage)
 
     @property
     def long_s(self) -> float:
@@ -125,6 +134,7 @@ class Calls:
         tail: bytes = b"",
         repeat: Repeat = Repeat.ALWAYS,
         order_keys: Sequence[Hashable] = (),
+        deadline: EnqueueDeadline | None = None,
     ) -> list[R | WheelschedError]:
         """Send one batch, and return the result or error of each item. Items that fail with a temporary error are retried.
 
@@ -133,21 +143,28 @@ class Calls:
 
         async def send(some: Sequence[bytes]) -> list[R | WheelschedError]:
             body = b'{"%b":[%b]%b}' % (member.encode(), b",".join(some), tail)
-            answer = await self.transport.call("POST", path, body=body, repeat=repeat, timeout_s=self.long_s)
+            answer = await self.transport.call(
+                "POST", path, body=body, repeat=repeat, timeout_s=self.long_s, deadline=deadline, is_upload=len(body) > _UPLOAD_BYTES_MIN
+            )
             values = batch_values(answer.body, kind, len(some))
             self.transport.leave_if_unavailable(answer, values)
             if answer.after_unknown:
                 return [after_unknown(f"an earlier POST {path} may have taken effect", value) or value for value in values]
             return values
 
-        results = await send(items)
-        for tries in range(1, self.transport.retries + 1):
-            again = [index for index, result in enumerate(results) if isinstance(result, WheelschedError) and is_repeatable(result, repeat)]
-            if again and order_keys:
-                again = _without_overtakers(again, results, order_keys)
-            if not again:
+        results, counted_tries = await send(items), 0
+        for tries in count(1):
+            errors = {at: each for at, each in enumerate(results) if isinstance(each, WheelschedError) and is_repeatable(each, repeat)}
+            if deadline is None or not all(map(deadline.outlasts, errors.values())):
+                counted_tries += 1
+            if counted_tries > self.transport.retries:
+                errors = {at: error for at, error in errors.items() if deadline is not None and deadline.outlasts(error)}
+            if not (again := _without_overtakers([*errors], results, order_keys) if errors and order_keys else [*errors]):
                 break
-            await self.transport.pause(self.transport.wait_s(tries))
+            wait_s = self.transport.wait_s(tries)
+            if (pause_s := wait_s if deadline is None else deadline.take_pause(errors[again[0]], wait_s)) is None:
+                break
+            await self.transport.pause(pause_s)
             try:
                 answered = await send([items[index] for index in again])
             except WheelschedError as error:

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from wheelsched.client.calls import Calls, chunks, decoded, item_error
+from wheelsched.client.enqueue_deadline import EnqueueDeadline, is_outage
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Job
 from wheelsched.core.errors import WheelschedError
@@ -46,10 +47,11 @@ def batch_items(bodies: Sequence[bytes], keys: Sequence[str | None]) -> list[byt
     ]
 
 
-async def create_alone(calls: Calls, body: bytes, key: str | None, failed: WheelschedError | None = None) -> Job:
+async def create_alone(calls: Calls, body: bytes, key: str | None, deadline: EnqueueDeadline, failed: WheelschedError | None = None) -> Job:
     """Create one job with a request of its own. `failed` is the error of a first try that was made as part of a batch."""
     headers, repeat = (None, Repeat.REFUSED) if key is None else ({"Idempotency-Key": key}, Repeat.ALWAYS)
-    answer = await calls.transport.call("POST", "/v1/jobs", body=body, headers=headers, repeat=repeat, failed=failed)
+    answer = await calls.transport.call("POST", "/v1/jobs", body=body, headers=headers, repeat=repeat, failed=failed, deadline=deadline)
+    deadline.on_stored()
     return decoded(answer.body, Job)
 
 
@@ -60,26 +62,33 @@ async def create_in_batches(
 
     If a request fails as a whole, its jobs and all later ones get that error. `order_keys` has each job's queue and job key, or None
     for a job without one. It may be empty if no job has one.
+
+    Each request has a deadline of its own. Once an outage has outlasted one, the later requests do not wait for it again.
     """
     held_back: dict[Hashable, WheelschedError] = {}
     results: list[Job | WheelschedError] = []
+    waits = True
     for chunk in chunks(bodies, overhead=len(tail) + _ENVELOPE_BYTES_MAX):
         # The keys are made request by request, so that a long list follows the node's changing places and spreads over its groups.
         keys = calls.job_keys(given[len(results) : len(results) + len(chunk)])
+        deadline = calls.new_deadline(waits=waits)
         try:
             if order_keys:
-                created = await _send_in_order(calls, chunk, keys, tail, order_keys[len(results) : len(results) + len(chunk)], held_back)
+                ordered_by = order_keys[len(results) : len(results) + len(chunk)]
+                created = await _send_in_order(calls, chunk, keys, tail, deadline, ordered_by, held_back)
             else:
-                created = await _send(calls, chunk, keys, tail)
+                created = await _send(calls, chunk, keys, tail, deadline)
         except WheelschedError as error:
             return results + [error] * (len(bodies) - len(results))
+        if waits := {Job}.issuperset(map(type, created)) or not any(map(is_outage, created)):
+            deadline.on_stored()
         results += created
     return results
 
 
 async def create_as_item(calls: Calls, key: str | None, tail: bytes, body: bytes) -> Job:
     """Create one job as the only item of a batch, where a key keeps its quotes. Raise its error."""
-    (result,) = await _send(calls, [body], [key], tail)
+    (result,) = await _send(calls, [body], [key], tail, None)
     if isinstance(result, WheelschedError):
         raise result
     return result
@@ -90,13 +99,14 @@ async def _send_in_order(
     bodies: Sequence[bytes],
     keys: Sequence[str | None],
     tail: bytes,
+    deadline: EnqueueDeadline,
     order_keys: Sequence[Hashable],
     held_back: dict[Hashable, WheelschedError],
 ) -> list[Job | WheelschedError]:
     """Send one part of a list, without the jobs whose keys are `held_back` with an error. Add the keys that fail now to those."""
     results: dict[int, Job | WheelschedError] = {index: held_back[key] for index, key in enumerate(order_keys) if key in held_back}
     if free := [index for index in range(len(bodies)) if index not in results]:
-        sent = await _send(calls, [bodies[at] for at in free], [keys[at] for at in free], tail, [order_keys[at] for at in free])
+        sent = await _send(calls, [bodies[at] for at in free], [keys[at] for at in free], tail, deadline, [order_keys[at] for at in free])
         for index, result in zip(free, sent, strict=True):
             results[index] = result
             if order_keys[index] is not None and (error := error_of_later_items(result)) is not None:
@@ -105,9 +115,21 @@ async def _send_in_order(
 
 
 async def _send(
-    calls: Calls, bodies: Sequence[bytes], keys: Sequence[str | None], tail: bytes, order_keys: Sequence[Hashable] = ()
+    calls: Calls,
+    bodies: Sequence[bytes],
+    keys: Sequence[str | None],
+    tail: bytes,
+    deadline: EnqueueDeadline | None,
+    order_keys: Sequence[Hashable] = (),
 ) -> list[Job | WheelschedError]:
     repeat = Repeat.REFUSED if None in keys else Repeat.ALWAYS
     return await calls.send_batch(
-        "/v1/jobs:batch", "jobs", batch_items(bodies, keys), CreateResult, tail=tail, repeat=repeat, order_keys=order_keys
+        "/v1/jobs:batch",
+        "jobs",
+        batch_items(bodies, keys),
+        CreateResult,
+        tail=tail,
+        repeat=repeat,
+        order_keys=order_keys,
+        deadline=deadline,
     )

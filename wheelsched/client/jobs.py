@@ -199,7 +199,8 @@ class Jobs:
         """Enqueue a job. When this returns, the job is on disk on a majority of its replicas.
 
         Repeating a create with the same `idempotency_key` returns the original job. Using that key for a different job raises
-        `IdempotencyKeyReused`. If the client runs out of retries without a response, it raises `OutcomeUnknown`, and the job may exist.
+        `IdempotencyKeyReused`. While no node is available, this waits for up to the client's `enqueue_timeout_s`. It then raises
+        `Unavailable`, or `OutcomeUnknown` if the job may exist.
 
         Args:
             queue: The queue to add the job to. A queue is created on first use.
@@ -211,7 +212,7 @@ class Jobs:
         if (codec := self._calls.codec) is not None:
             body = seal_request(codec, body)
         if len(whole := body) > PAYLOAD_BYTES_DEFAULT:
-            body = await by_reference(self._calls, body, has_key=new.idempotency_key is not None)
+            body = await by_reference(self._calls, body, has_key=new.idempotency_key is not None, is_enqueue=True)
         try:
             if not tracing.is_on():
                 job = await self._send(new, body, is_traced=False)
@@ -228,7 +229,7 @@ class Jobs:
         # A batch has one trace context, returns flows without their tasks, and keeps the quotes around a key. Job keys would put all of
         # its jobs on the server's slower path.
         if self._batcher is None or is_traced or new.tasks is not None or new.job_key is not None or (key and key.startswith('"')):
-            return create_alone(self._calls, body, key or self._calls.job_keys([None])[0])
+            return create_alone(self._calls, body, key or self._calls.job_keys([None])[0], self._calls.new_deadline())
         return self._batcher.create(body, key)
 
     async def create_many(
@@ -256,7 +257,10 @@ class Jobs:
             items = [seal_request(codec, item) for item in items]
         whole = items
         if has_blobs := max(map(len, items), default=0) > PAYLOAD_BYTES_DEFAULT:
-            items = [await by_reference(self._calls, item, has_key=key is not None) for item, key in zip(items, keys, strict=True)]
+            items = [
+                await by_reference(self._calls, item, has_key=key is not None, is_enqueue=True)
+                for item, key in zip(items, keys, strict=True)
+            ]
         tail = b"" if spread_s is None else b',"spread_s":' + encode_json(seconds(spread_s))
         order_keys = [*map(_order_key_of, wanted)] if any(map(_job_key_of, wanted)) else []
         with tracing.creating((job.queue for job in wanted), count=len(wanted)):
@@ -286,7 +290,7 @@ class Jobs:
 
         Raises `JobFinished` if the parent was cancelled first, or has missed its `close_within_s`.
         """
-        return await self._calls.ask("POST", _path(job_id) + ":close", Job)
+        return await self._calls.ask("POST", _path(job_id) + ":close", Job, deadline=self._calls.new_deadline())
 
     async def get(self, job_id: str, *, fetch_blob: bool = True, lease_token: str | None = None) -> Job:
         """Return a job's current state, including every write acknowledged so far. Raises `NotFound` if there is no such job.

@@ -15,6 +15,7 @@ from wheelsched.client.broadcasts import Broadcasts
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.codec import Codec
 from wheelsched.client.durations import Seconds, seconds
+from wheelsched.client.enqueue_deadline import checked_enqueue_timeout
 from wheelsched.client.events import Events, Sinks
 from wheelsched.client.jobs import Jobs
 from wheelsched.client.queues import DeadLetters, Queues
@@ -155,7 +156,8 @@ class Client(Blocking[AsyncClient]):
         base_url: A node's URL, or a list of URLs for failover. The default is `WHEELSCHED_URL`, which may hold several URLs separated by
             commas, or else `http://127.0.0.1:8080`.
         timeout_s: The timeout of each try. A claim's waiting time is added to it.
-        retries: How many times to retry after a transient failure, before raising the error.
+        enqueue_timeout_s: How long enqueueing a job may take in all, up to 600. Until then it waits for a node, as during a restart.
+        retries: How many times to retry after a transient failure. The default is 4, except that enqueueing is retried until its timeout.
         backoff: The delay between tries. A `Retry-After` header of up to 30 seconds is also honoured.
         auto_idempotency: Give each create a random idempotency key if it has none, so that a retry cannot create a duplicate. Such jobs are
             kept for at least 14 minutes. If False, a create is retried only if the server accepted nothing.
@@ -169,7 +171,8 @@ class Client(Blocking[AsyncClient]):
         base_url: str | Sequence[str] | None = None,
         *,
         timeout_s: Seconds = 30.0,
-        retries: int = 4,
+        enqueue_timeout_s: Seconds = 30.0,
+        retries: int | None = None,
         backoff: Backoff | None = None,
         auto_idempotency: bool = True,
         transport: Transport | None = None,
@@ -177,7 +180,12 @@ class Client(Blocking[AsyncClient]):
         **access: Unpack[AccessOptions],
     ) -> None:
         transport = transport or BlockingTransport(
-            urls_of(base_url), timeout_s=seconds(timeout_s), retries=retries, backoff=backoff or Backoff(), access=Access(**access)
+            urls_of(base_url),
+            timeout_s=seconds(timeout_s),
+            enqueue_timeout_s=checked_enqueue_timeout(enqueue_timeout_s),
+            retries=retries,
+            backoff=backoff or Backoff(),
+            access=Access(**access),
         )
         client = AsyncClient(auto_idempotency=auto_idempotency, transport=transport, codec=codec)
         super().__init__(client)

@@ -34,6 +34,7 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client.access import Access
 from wheelsched.client.durations import Seconds, seconds
+from wheelsched.client.enqueue_deadline import EnqueueDeadline, OutageState
 from wheelsched.client.open_claims import OpenClaims
 from wheelsched.client.places import Places
 from wheelsched.core import placed_keys
@@ -53,6 +54,7 @@ from wheelsched.core.urls import DEFAULT_URL, URL_VARIABLE, NodeEndpoint, parse_
 
 # If the server asks for a longer wait than this, the client does not retry. The caller finds the wait in the error's `retry_after_s`.
 RETRY_AFTER_S_MAX: Final = 30.0
+RETRIES_DEFAULT: Final = 4
 CONNECT_S_MAX: Final = 5.0
 # A try that begins just before its call's deadline still gets this long.
 TRY_S_MIN: Final = 0.05
@@ -87,6 +89,10 @@ def urls_of(given: str | Sequence[str] | None) -> list[str]:
 
 class Unreachable(Unavailable):
     """The client could not connect to any node, so nothing was accepted."""
+
+
+class PoolExhausted(Unreachable):
+    """The request was not sent, because other requests held all of the client's connections."""
 
 
 class Silent(TimeoutError):
@@ -169,15 +175,19 @@ PROBE: Final = Request("GET", "/livez", None, {}, PROBE_S, is_claim=False)
 
 
 class Transport(ABC):
-    """Sends requests to one or more nodes of a cluster. Any node can serve any request."""
+    """Sends requests to one or more nodes of a cluster. Any node can serve any request.
+
+    If `retries` is None, only `enqueue_timeout_s` limits how often an enqueue is retried during an outage.
+    """
 
     def __init__(
         self,
         base_urls: Sequence[str],
         *,
         timeout_s: float,
-        retries: int,
+        retries: int | None,
         backoff: Backoff,
+        enqueue_timeout_s: float = math.inf,
         access: Access | None = None,
         rng: _Random | None = None,
     ) -> None:
@@ -186,7 +196,10 @@ class Transport(ABC):
         if self._access.is_token_given and (named := [address.url for address in self._addresses if address.authorization]):
             raise ValueError(f"the URL of {named[0]} includes credentials, and a token was also given; use only one of them")
         self.timeout_s = timeout_s
-        self.retries = retries
+        self.retries = RETRIES_DEFAULT if retries is None else retries
+        self.waits_for_outage = retries is None
+        self.enqueue_timeout_s = enqueue_timeout_s
+        self.outage = OutageState()
         self.backoff = backoff
         self._rng: _Random = rng or Random()
         self._has_fallback = len(self._addresses) > 1
@@ -254,6 +267,8 @@ class Transport(ABC):
         until_s: float = math.inf,
         first_try_s: float = math.inf,
         retries: int | None = None,
+        deadline: EnqueueDeadline | None = None,
+        is_upload: bool = False,
     ) -> Answer:
         """Send a request and return its 2xx response. Retry up to `retries` times, as far as `repeat` allows.
 
@@ -268,6 +283,8 @@ class Transport(ABC):
             until_s: A deadline on the monotonic clock that covers all tries and the pauses between them.
             first_try_s: A shorter timeout for the first try, which doubles with each further one.
             retries: Overrides the transport's number of retries.
+            deadline: Limits a request that enqueues, and may allow it more retries.
+            is_upload: Lets a try that begins before the `deadline` take its whole timeout.
         """
         target = path + ("?" + urlencode(query, quote_via=quote, errors="backslashreplace") if query else "")
         sent = {**headers} if headers else {}
@@ -276,13 +293,14 @@ class Transport(ABC):
         if parent := tracing.traceparent():
             sent.setdefault("traceparent", parent)
         is_long_poll = bool(query) and any(name == "wait_s" and value.strip("0.") for name, value in query)
-        tries, renewed = 0, False
+        tries, counted_tries, renewed = 0, 0, False
         unknown: OutcomeUnknown | None = None
         while True:
             tries += 1
             token = self._access.token
-            try_s = min(timeout_s or self.timeout_s, first_try_s, max(until_s - time.monotonic(), TRY_S_MIN))
-            request = Request(method, target, body, self._access.headers() | sent, try_s, is_claim, is_long_poll, until_s)
+            try_until_s = until_s if deadline is None or is_upload else min(until_s, deadline.until_s)
+            try_s = min(timeout_s or self.timeout_s, first_try_s, max(try_until_s - time.monotonic(), TRY_S_MIN))
+            request = Request(method, target, body, self._access.headers() | sent, try_s, is_claim, is_long_poll, try_until_s)
             address = self._addresses[self._base_index]
             try:
                 if failed is not None and tries == 1:
@@ -298,17 +316,31 @@ class Transport(ABC):
                 if isinstance(error, OutcomeUnknown):
                     unknown = error
                 first_try_s *= 2
-                retries = self.retries if retries is None else retries
-                if tries > retries or time.monotonic() >= until_s or not is_repeatable(error, repeat):
+                counted_tries += deadline is None or not deadline.outlasts(error)
+                may_retry = counted_tries <= (self.retries if retries is None else retries) and is_repeatable(error, repeat)
+                wait_s = self._pause_after(error, tries, until_s, deadline) if may_retry else None
+                if wait_s is None:
                     if unknown is not None and method not in READ_METHODS and (still_unknown := after_unknown(unknown.detail, error)):
                         raise still_unknown from error
                     raise
-                if isinstance(error, Unreachable) and tries < len(self._addresses):
-                    continue  # Try the next node without waiting, because it has not failed yet.
-                if isinstance(error, Unavailable) and tries == 1 < len(self._addresses):
-                    continue  # This node may be shutting down, so its Retry-After need not apply to the others.
-                wait_s = self.wait_s(tries, retry_after_s=error.retry_after_s)
-            await self.pause(max(0.0, min(wait_s, until_s - time.monotonic())))
+                if self._has_untried_node(error, tries):
+                    continue
+            await self.pause(wait_s)
+
+    def _has_untried_node(self, error: WheelschedError, tries: int) -> bool:
+        """Return whether to try the next node without waiting. One that is shutting down sends a Retry-After that concerns only itself."""
+        return tries < len(self._addresses) and (isinstance(error, Unreachable) or (isinstance(error, Unavailable) and tries == 1))
+
+    def _pause_after(self, error: WheelschedError, tries: int, until_s: float, deadline: EnqueueDeadline | None) -> float | None:
+        """Return the seconds until the next try, or None if there is no time for one."""
+        if (left_s := until_s - time.monotonic()) <= 0:
+            return None
+        wait_s = 0.0 if self._has_untried_node(error, tries) else min(self.wait_s(tries, retry_after_s=error.retry_after_s), left_s)
+        if deadline is None:
+            return wait_s
+        if isinstance(error, PoolExhausted):
+            deadline.on_crowded()
+        return deadline.take_pause(error, wait_s)
 
     def wait_s(self, tries: int, *, retry_after_s: float | None = None) -> float:
         """Return how many seconds to wait after the given number of failed tries."""

@@ -54,7 +54,7 @@ def get_app() -> App:
 @functools.cache
 def get_client() -> Client:
     """Return a blocking client for the configured nodes, which all threads share."""
-    return Client(read_settings().get("URL"), **_options(_ACCESS | {"CODEC"}))
+    return Client(read_settings().get("URL"), **_options(_ACCESS | {"CODEC", "ENQUEUE_TIMEOUT_S"}))
 
 
 def _options(keys: frozenset[str]) -> dict[str, Any]:

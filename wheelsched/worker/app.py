@@ -24,12 +24,14 @@ import structlog
 from wheelsched.client import AsyncClient, Codec, NewJob, RetryPolicy
 from wheelsched.client.access import AccessOptions, mask_token
 from wheelsched.client.durations import Seconds, seconds
+from wheelsched.client.enqueue_deadline import checked_enqueue_timeout
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WAIT_S_MAX
 from wheelsched.core.masking import masked_url
 from wheelsched.core.platforms import use_utf8_output
 from wheelsched.worker import default_codec, handover
+from wheelsched.worker.app_options import check_access_names
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.links import JOB_LOGS, JobLogs
@@ -87,6 +89,7 @@ class App(LoadableApp):
         retry: The retry policy of tasks that have none of their own.
         time_zone: The time zone of tasks that have a `cron` and no zone of their own. The default is UTC.
         job_logs: Which attempts send what their handler has logged to the node: `failed`, `always` or `never`.
+        enqueue_timeout_s: How long enqueueing a job may take, while it waits for a node. The default is 30, or in `using`, that client's.
         eager: Run each new job in place, as `running_eagerly` does. This is for test settings.
         codec: Encodes and decodes the payloads, results and checkpoints of the app's jobs, usually to encrypt them.
     """
@@ -110,12 +113,15 @@ class App(LoadableApp):
         retry: RetryPolicy | Mapping[str, Any] | None = None,
         time_zone: str | None = None,
         job_logs: JobLogs = "failed",
+        enqueue_timeout_s: Seconds | None = None,
         eager: bool = False,
         codec: Codec | None = None,
         **access: Unpack[AccessOptions],
     ) -> None:
         mask_token(access)
         base_url = urls_of(base_url)  # This masks any password.
+        check_access_names(App, access)
+        enqueue_timeout_s = None if enqueue_timeout_s is None else checked_enqueue_timeout(enqueue_timeout_s)
         lease_s, wait_s, grace_s = seconds(lease_s), seconds(wait_s), seconds(grace_s)
         if slots < 1:
             raise ValueError(f"slots must be at least 1, not {slots}")
@@ -150,7 +156,9 @@ class App(LoadableApp):
         )
         self._tasks: dict[str, Task[Any]] = {}
         self._hooks = Hooks(has_codec=codec is not None)
-        self._producer = Producer(self._settings.base_urls, access, self._hooks.on_enqueue, StoredJobs(self._hooks), codec)
+        self._producer = Producer(
+            self._settings.base_urls, access, self._hooks.on_enqueue, StoredJobs(self._hooks), codec, enqueue_timeout_s
+        )
         self._runner: Runner | None = None
         self._signalled = False
         self._first_signal = (0, 0.0)
@@ -400,6 +408,7 @@ class App(LoadableApp):
         """
         mask_token(access)
         url = url and masked_url(url)
+        check_access_names(App.serve, access)
         if not self._tasks:
             raise ValueError("the app has no handlers; register one with @app.task(queue)")
         for task in members_of(self._tasks.values()):
@@ -441,6 +450,7 @@ class App(LoadableApp):
         """
         mask_token(access)
         url = url and masked_url(url)
+        check_access_names(App.run, access)
         if _is_loop_running():
             raise RuntimeError("App.run cannot be called from a running event loop; await App.serve instead")
         use_utf8_output()

@@ -6,6 +6,7 @@ import { PayloadTooLargeError } from "./generated/errors.js";
 import { BLOB_BYTES_MAX, PAYLOAD_BYTES_DEFAULT, TARGET_HEADERS_BYTES_MAX, TARGET_HEADERS_MAX } from "./generated/limits.js";
 import type { BlobInfo } from "./generated/models.js";
 import { stringify } from "./json.js";
+import { performance } from "./real-time.js";
 import { segment, type Transport } from "./transport.js";
 
 const JSON_TYPE = "application/json";
@@ -90,6 +91,12 @@ async function upload(transport: Transport, body: Uint8Array | string, mediaType
     throw new PayloadTooLargeError(`the payload has ${size} bytes and the limit is ${BLOB_BYTES_MAX}; store it elsewhere and send its URL`);
   }
   const headers = { "content-type": mediaType };
-  const send = () => transport.json<BlobInfo>("POST", "/v1/blobs", { query, body, headers, timeoutS: transport.longTimeoutS });
-  return (await transport.uploads.run(send)).payloadRef;
+  const calledAtMs = performance.now();
+  return transport.uploads.run(async () => {
+    const deadline = transport.newDeadline(calledAtMs);
+    const options = { query, body, headers, timeoutS: transport.longTimeoutS, deadline, isUpload: true };
+    const { payloadRef } = await transport.json<BlobInfo>("POST", "/v1/blobs", options);
+    deadline.onStored();
+    return payloadRef;
+  });
 }

@@ -25,6 +25,7 @@ const OPTIONS = {
   caFile: true,
   certFile: true,
   timeoutS: true,
+  enqueueTimeoutS: true,
   retries: true,
   backoff: true,
   codec: true,

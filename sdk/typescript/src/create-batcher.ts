@@ -2,11 +2,12 @@
 
 import { AsyncResource } from "node:async_hooks";
 import { backoffMs, pause } from "./backoff.js";
+import type { EnqueueDeadline } from "./enqueue-deadline.js";
 import { WheelschedError } from "./error.js";
 import { BATCH_BYTES_MAX, BATCH_ITEMS_MAX } from "./generated/limits.js";
 import type { Job, JobResults } from "./generated/models.js";
 import type { KeyPlace } from "./key-order.js";
-import { clearTimeout, nextTurn, setImmediate, setTimeout } from "./real-time.js";
+import { clearTimeout, nextTurn, performance, setImmediate, setTimeout } from "./real-time.js";
 import { Semaphore } from "./semaphore.js";
 import { activeSpan, NO_CALLER } from "./tracing.js";
 import { afterUnknown, bodyOf, isRetryable, type Transport } from "./transport.js";
@@ -21,6 +22,8 @@ const ALONE_MAX = 32;
 const OVER_LIMIT_WAIT_S = 1;
 // Room for an item's idempotency key, even if every character needs escaping.
 const KEY_BYTES_MAX = 600;
+// A larger batch is an upload: on a slow link, sending it may take longer than an enqueue's deadline.
+const UPLOAD_LENGTH_MIN = 1024 * 1024;
 
 interface Create {
   /** The job as a JSON object, without its idempotency key. */
@@ -34,6 +37,8 @@ interface Create {
   /** Set for a job of a list that has a job key. */
   place: KeyPlace | undefined;
   lastError?: WheelschedError;
+  /** Whether its next try counts towards the client's `retries`. */
+  isRetryCounted?: boolean;
   resolve(job: Job): void;
   reject(error: unknown): void;
 }
@@ -67,17 +72,20 @@ export class CreateBatcher {
 
   /** Creates a job with a request of its own. */
   async createAlone(json: string, key: string | undefined, place?: KeyPlace): Promise<Job> {
+    const calledAtMs = performance.now();
     if (place) {
       await nextTurn(); // The jobs that follow it in the list may still join the waiting batch.
       this.#flush();
       await place.line.sending;
       if (place.heldBackBy) throw place.heldBackBy;
     }
-    return this.#alone.run(() => this.#sendAlone(json, key));
+    return this.#alone.run(() => this.#sendAlone(json, calledAtMs, key));
   }
 
-  async #sendAlone(json: string, key = this.#transport.newKey()): Promise<Job> {
-    const response = await this.#transport.call("POST", "/v1/jobs", { body: json, headers: { "idempotency-key": key } });
+  async #sendAlone(json: string, calledAtMs: number, key = this.#transport.newKey()): Promise<Job> {
+    const deadline = this.#transport.newDeadline(calledAtMs);
+    const response = await this.#transport.call("POST", "/v1/jobs", { body: json, headers: { "idempotency-key": key }, deadline });
+    deadline.onStored();
     this.#transport.notePlace(response);
     return bodyOf<Job>(response);
   }
@@ -95,10 +103,11 @@ export class CreateBatcher {
   }
 
   #sendAll(batches: Create[][]): void {
+    const calledAtMs = performance.now();
     for (const batch of batches) {
       const { context, span, caller } = batch[0] as Create;
       const hasOneCaller = caller !== undefined && batch.every((create) => create.caller === caller);
-      const send = () => (hasOneCaller ? context : NO_CALLER).runInAsyncScope(() => this.#send(batch));
+      const send = () => (hasOneCaller ? context : NO_CALLER).runInAsyncScope(() => this.#send(batch, calledAtMs));
       const isFull = batches.length > 1 || batch.length === BATCH_ITEMS_MAX;
       const start = () => (isFull ? this.#fullBatches.run(send) : span ? this.#alone.run(send) : send());
       const lines = new Set(batch.filter(hasPlace).map(({ place }) => place.line));
@@ -113,43 +122,55 @@ export class CreateBatcher {
   }
 
   /** Settles every create in the batch, retrying those that were rejected for the moment. */
-  async #send(creates: Create[]): Promise<void> {
+  async #send(creates: Create[], calledAtMs: number): Promise<void> {
     const batch = creates.filter((create) => !rejectIfHeldBack(create));
     // A key is made once, before the first try, so that no retry can create a second job.
     for (const create of batch) create.key ??= this.#transport.newKey();
-    if (batch.length <= 1) return this.#sendEach(batch);
+    if (batch.length <= 1) return this.#sendEach(batch, calledAtMs);
+    const deadline = this.#transport.newDeadline(calledAtMs);
     let unsettled = batch;
+    let countedTries = 0;
     try {
       for (let tries = 1; ; tries++) {
-        unsettled = await this.#try(unsettled, tries <= this.#transport.retries);
-        if (unsettled.length === 0) return;
-        const isOverLimit = unsettled.some((create) => create.lastError?.status === 429);
-        await pause(backoffMs(this.#transport.backoff, tries, isOverLimit ? OVER_LIMIT_WAIT_S : 0));
+        unsettled = await this.#try(unsettled, deadline, countedTries < this.#transport.retries);
+        if (unsettled.length === 0) return deadline.onStored();
+        const errors = unsettled.map((create) => create.lastError as WheelschedError);
+        if (unsettled.some((create) => create.isRetryCounted)) countedTries++;
+        const waitMs = backoffMs(this.#transport.backoff, tries, errors.some(({ status }) => status === 429) ? OVER_LIMIT_WAIT_S : 0);
+        const pauseMs = deadline.takePause(errors[0] as WheelschedError, waitMs);
+        if (pauseMs === undefined) {
+          for (const create of unsettled) fail(create, create.lastError);
+          return;
+        }
+        await pause(pauseMs);
       }
     } catch (error) {
       const isApiError = error instanceof WheelschedError;
       // One job can make the whole request unacceptable, for example by nesting too deeply. It must not fail the others.
-      if (isApiError && (error.status === 400 || error.status === 413)) return this.#sendEach(unsettled);
+      if (isApiError && (error.status === 400 || error.status === 413)) return this.#sendEach(unsettled, calledAtMs);
       for (const create of unsettled) fail(create, isApiError ? afterUnknown(create.lastError, error) : error);
     }
   }
 
-  async #sendEach(creates: Create[]): Promise<void> {
+  async #sendEach(creates: Create[], calledAtMs: number): Promise<void> {
     for (const create of creates) {
       if (rejectIfHeldBack(create)) continue;
       const { json, key, context, resolve } = create;
-      await context.runInAsyncScope(() => this.#sendAlone(json, key)).then(resolve, (error) => fail(create, error));
+      await context.runInAsyncScope(() => this.#sendAlone(json, calledAtMs, key)).then(resolve, (error) => fail(create, error));
     }
   }
 
   /** Sends one request, and returns the creates to try again. */
-  async #try(creates: Create[], mayRetry: boolean): Promise<Create[]> {
+  async #try(creates: Create[], deadline: EnqueueDeadline, hasRetries: boolean): Promise<Create[]> {
     const transport = this.#transport;
     const items = creates.map(({ json, key }) => `${json.slice(0, -1)},"idempotency_key":${JSON.stringify(key)}}`);
+    const body = `{"jobs":[${items}]}`;
     const response = await transport.call("POST", "/v1/jobs:batch", {
-      body: `{"jobs":[${items}]}`,
+      body,
       headers: this.#headers,
       timeoutS: transport.longTimeoutS,
+      deadline,
+      isUpload: body.length > UPLOAD_LENGTH_MIN,
     });
     transport.notePlace(response);
     const again: Create[] = [];
@@ -157,6 +178,9 @@ export class CreateBatcher {
       const create = creates[index] as Create;
       if (result instanceof WheelschedError) {
         create.lastError = afterUnknown(response.earlierUnknown ?? create.lastError, result);
+        create.isRetryCounted = !deadline.outlasts(result);
+        // A job must not be retried without an earlier one of its key that has run out of retries.
+        const mayRetry = (hasRetries || !create.isRetryCounted) && !create.place?.heldBackBy;
         if (mayRetry && isRetryable(result, "always")) again.push(create);
         else fail(create, create.lastError);
       } else {

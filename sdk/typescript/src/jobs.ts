@@ -80,7 +80,8 @@ export class Jobs<Payloads = AnyPayloads> {
   /**
    * Enqueues a job. When the promise resolves, the job is on disk on a majority of its replicas.
    *
-   * Retries never create a duplicate. If they run out without a response, this throws `OutcomeUnknownError`, and the job may exist.
+   * While no node is available, this waits for up to the client's `enqueueTimeoutS`, and its retries never create a duplicate. It then
+   * throws `UnavailableError`, or `OutcomeUnknownError` if the job may exist.
    * Concurrent calls share requests. A payload above 64 KiB is uploaded as a blob.
    */
   create<Queue extends keyof Payloads & string>(
@@ -189,7 +190,7 @@ export class Jobs<Payloads = AnyPayloads> {
 
   /** Says that a parent has all its children, so that it is due once they have finished. It is safe to repeat. */
   async close(parent: JobRef): Promise<Job> {
-    return this.#transport.json("POST", `${pathOf(parent)}:close`);
+    return this.#transport.json("POST", `${pathOf(parent)}:close`, { deadline: this.#transport.newDeadline() });
   }
 
   /** Returns a job's current state. A payload or result that is a JSON blob is downloaded too, unless `fetchBlob` is false. */

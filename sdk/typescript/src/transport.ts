@@ -10,6 +10,7 @@ import { Access, type AccessOptions, type Address, checkHeaderValue } from "./ac
 import { type Backoff, backoffMs, pause, RETRY_AFTER_S_MAX } from "./backoff.js";
 import { checkFields, decode, snakeCase, timeOf } from "./codec.js";
 import { Connections, type HttpRequest, type HttpResponse, withoutSearchText } from "./connections.js";
+import { ENQUEUE_TIMEOUT_S_DEFAULT, ENQUEUE_TIMEOUT_S_MAX, EnqueueDeadline, OutageState } from "./enqueue-deadline.js";
 import { type Codec, checkCodec, unsealResponse } from "./envelopes.js";
 import { WheelschedError } from "./error.js";
 import { errorOf, type PartialProblem, UnreachableError } from "./errors.js";
@@ -43,7 +44,9 @@ const CODE_BY_STATUS: Record<number, Problem["code"]> = {
 export interface ClientOptions extends AccessOptions {
   /** The timeout of each try. The waiting time of a long poll is added to it. The default is 30. */
   timeoutS?: number | undefined;
-  /** How many times to retry after a transient failure. The default is 4. */
+  /** How long enqueueing a job may take in all, up to 600. Until then it waits for a node, as during a restart. The default is 30. */
+  enqueueTimeoutS?: number | undefined;
+  /** How many times to retry after a transient failure. The default is 4, except that enqueueing is retried until its timeout. */
   retries?: number | undefined;
   /** The delay between tries, 0.1 s doubling to 5 s by default. A `Retry-After` of up to 30 s is added. */
   backoff?: Backoff | undefined;
@@ -64,6 +67,10 @@ export interface CallOptions {
   timeoutS?: number | undefined;
   /** A deadline on the clock of `performance.now` that covers all tries and the pauses between them. */
   untilMs?: number | undefined;
+  /** Replaces `untilMs` for a request that enqueues, and may allow more retries. */
+  deadline?: EnqueueDeadline | undefined;
+  /** Lets a try that begins before the `deadline` take its whole timeout. */
+  isUpload?: boolean | undefined;
   signal?: AbortSignal | undefined;
   /** The code with which the server rejects a request that it has already carried out. After a lost response, that counts as success. */
   alreadyDone?: Problem["code"] | undefined;
@@ -93,6 +100,7 @@ export class Transport {
   readonly uploads = new Semaphore(UPLOADS_MAX);
   readonly workers = new Set<RunningWorker>();
   readonly #codec: Codec | undefined;
+  readonly #outage: OutageState;
   readonly #access: Access;
   readonly #connections: Connections;
   readonly #places = new Map<string, { place: string; expiresAtMs: number }>();
@@ -103,6 +111,8 @@ export class Transport {
     this.timeoutS = checkRange("timeoutS", options.timeoutS ?? 30, 0.001, TIMEOUT_S_MAX);
     this.longTimeoutS = this.timeoutS * LONG_TIMEOUT_FACTOR;
     this.retries = checkRange("retries", options.retries ?? 4, 0, Number.POSITIVE_INFINITY);
+    const enqueueS = checkRange("enqueueTimeoutS", options.enqueueTimeoutS ?? ENQUEUE_TIMEOUT_S_DEFAULT, 0.001, ENQUEUE_TIMEOUT_S_MAX);
+    this.#outage = new OutageState(1000 * enqueueS, options.retries === undefined);
     this.backoff = options.backoff ?? { initialS: 0.1, capS: 5 };
     this.#codec = checkCodec(options.codec);
     if (this.#codec) this.options = { ...options, codec: undefined }; // A worker copies them to a thread, which takes no functions.
@@ -151,6 +161,11 @@ export class Transport {
     return `${RETRY_KEY_PREFIX}${place ? `${place} ` : ""}${randomUUID()}`;
   }
 
+  /** Returns the deadline of a request that enqueues, which has waited for its turn since `calledAtMs`. */
+  newDeadline(calledAtMs = performance.now()): EnqueueDeadline {
+    return new EnqueueDeadline(this.#outage, calledAtMs);
+  }
+
   /** Returns the headers of a request that must take effect once, however often it is sent. */
   onceHeaders(key?: string): Record<string, string> {
     return { "idempotency-key": key === undefined ? RETRY_KEY_PREFIX + randomUUID() : checkKey(key) };
@@ -176,12 +191,14 @@ export class Transport {
 
   /** Returns the 2xx response to a request, or throws the error of its last try. `UnavailableError` means that no try was accepted. */
   async call(method: string, path: string, options: CallOptions = {}): Promise<CallResponse> {
-    const { body, signal, repeat = "always", retries = this.retries, untilMs = Number.POSITIVE_INFINITY } = options;
+    const { body, signal, repeat = "always", retries = this.retries, deadline } = options;
+    const untilMs = (deadline && !options.isUpload ? deadline.untilMs : options.untilMs) ?? Number.POSITIVE_INFINITY;
     const target = path + queryString(options.query);
     const leftMs = () => Math.ceil(untilMs - performance.now());
     const nodeCount = this.#access.addresses.length;
     let unknown: OutcomeUnknownError | undefined;
     let isRenewed = false;
+    let countedTries = 0;
     for (let tries = 1; ; tries++) {
       if (this.#isClosed) throw new Error("the client is closed");
       const address = this.#address;
@@ -200,10 +217,18 @@ export class Transport {
         }
         if (unknown && error.code === options.alreadyDone) return { status: 204, headers: {}, body: Buffer.alloc(0), url: address.url };
         if (error instanceof OutcomeUnknownError) unknown = error;
-        if (tries > retries || leftMs() <= 0 || !isRetryable(error, repeat)) throw method === "GET" ? error : afterUnknown(unknown, error);
+        if (!deadline?.outlasts(error)) countedTries++;
         // One node's trouble says nothing about the next, which is therefore tried at once.
-        if (tries < nodeCount && (error instanceof UnreachableError || (error instanceof UnavailableError && tries === 1))) continue;
-        await pause(Math.min(backoffMs(this.backoff, tries, error.retryAfterS), Math.max(0, leftMs())), signal);
+        const hasUntriedNode =
+          tries < nodeCount && (error instanceof UnreachableError || (error instanceof UnavailableError && tries === 1));
+        const waitMs = hasUntriedNode ? 0 : backoffMs(this.backoff, tries, error.retryAfterS);
+        let pauseMs: number | undefined;
+        if (countedTries <= retries && isRetryable(error, repeat)) {
+          if (deadline) pauseMs = deadline.takePause(error, waitMs);
+          else if (leftMs() > 0) pauseMs = Math.min(waitMs, leftMs());
+        }
+        if (pauseMs === undefined) throw method === "GET" ? error : afterUnknown(unknown, error);
+        if (!hasUntriedNode) await pause(pauseMs, signal);
       }
     }
   }

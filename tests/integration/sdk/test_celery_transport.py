@@ -367,7 +367,15 @@ def test_a_group_whose_batch_fails_stores_each_member_once(app, client, creates,
     assert sorted(stored_arguments(app, client)) == list(range(20))
 
 
-def test_a_group_raises_if_its_last_member_cannot_be_sent(app, creates):
+def test_a_task_waits_for_a_node_unless_its_retries_are_off(app, client, creates):
+    creates.before = raising(transport.Unreachable("refused"), lambda _: len(creates.sent) < 100)
+    with pytest.raises(OperationalError, match="refused"):
+        app.send_task("t", retry=False)
+    assert only_job(client, app.send_task("t")).status == "QUEUED"
+
+
+def test_a_group_raises_if_its_last_member_cannot_be_sent(app, creates, monkeypatch):
+    monkeypatch.setattr("wheelsched.celery.broker.ENQUEUE_TIMEOUT_S_DEFAULT", 0.1)
     creates.before = raising(transport.Unreachable("refused"), lambda request: b'"args":[9]' in request.body)
     with pytest.raises(OperationalError, match="refused"):
         group_of(app, range(10)).delay()

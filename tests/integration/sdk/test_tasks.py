@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.harness.node import DirectNode, open_test_node
-from wheelsched.client import AsyncClient, Client, RetryPolicy
+from wheelsched.client import AsyncClient, RetryPolicy
 from wheelsched.core.errors import InvalidSchedule, Unavailable, WheelschedError
 from wheelsched.worker import App, Job, Task
 
@@ -148,11 +148,10 @@ async def test_a_schedule_that_is_never_stored_holds_up_no_shutdown(monkeypatch:
 
 
 def test_a_task_without_a_node_says_where_it_looked() -> None:
-    app = App("http://127.0.0.1:1")
+    app = App("http://127.0.0.1:1", enqueue_timeout_s=0.1)
 
     @app.task("mail")
     def send(job: Job) -> None: ...
 
-    app._producer._client = Client("http://127.0.0.1:1", retries=0)
     with pytest.raises(Unavailable, match=r"127\.0\.0\.1:1"):
         send.create_blocking()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import threading
+import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, ClassVar, Final, Protocol, TypeAlias, TypeVar
@@ -14,6 +15,7 @@ import structlog
 from wheelsched.client import AsyncClient, Client, Codec, Job, NewJob
 from wheelsched.client.access import AccessOptions
 from wheelsched.client.blocking_transport import finished
+from wheelsched.client.enqueue_deadline import ENQUEUE_TIMEOUT_S_DEFAULT, called_at_s
 from wheelsched.client.fan_out_repeats import job_with_same_work
 from wheelsched.core.errors import IdempotencyKeyReused
 from wheelsched.worker.payloads.enqueue_hooks import EnqueueHook
@@ -59,8 +61,10 @@ class Producer:
         on_enqueue: Sequence[EnqueueHook] = (),
         reader: PayloadReader | None = None,
         codec: Codec | None = None,
+        enqueue_timeout_s: float | None = None,
     ) -> None:
         self.codec = codec
+        self._enqueue_timeout_s = enqueue_timeout_s
         self.turn_to(base_urls, access)
         self._given: tuple[AsyncClient, asyncio.AbstractEventLoop] | None = None
         self._thread_id = 0
@@ -86,12 +90,14 @@ class Producer:
     def turn_to(self, base_urls: Sequence[str], access: AccessOptions) -> None:
         """Send later requests to these nodes."""
         self._base_urls, self._access = base_urls, access
-        self._client = Client(base_urls, codec=self.codec, **access)
+        self._client = Client(base_urls, enqueue_timeout_s=self._enqueue_timeout_s or ENQUEUE_TIMEOUT_S_DEFAULT, codec=self.codec, **access)
 
     @contextmanager
     def using(self, client: AsyncClient) -> Iterator[None]:
         """Send requests through `client`, which belongs to the running event loop, for the duration of the block."""
-        before, self._given = self._given, (client if self.codec is None else client._with_codec(self.codec), asyncio.get_running_loop())
+        if self.codec is not None or self._enqueue_timeout_s is not None:
+            client = client._copy(self.codec, self._enqueue_timeout_s)
+        before, self._given = self._given, (client, asyncio.get_running_loop())
         self._thread_id = threading.get_ident()
         try:
             yield
@@ -104,7 +110,11 @@ class Producer:
             return await call(self.eager(False))
         if self._given is not None and self._given[1] is asyncio.get_running_loop():
             return await call(self._given[0])
-        return await asyncio.to_thread(self.call_blocking, "call", call)
+        return await asyncio.to_thread(self._call_in_thread, call, time.monotonic())
+
+    def _call_in_thread(self, call: Call[T], at_s: float) -> T:
+        called_at_s.set(at_s)  # The thread has a copy of the caller's context.
+        return self.call_blocking("call", call)
 
     async def call_long(self, call: Call[T]) -> T:
         """Run a call that may wait for a long time. It holds no thread, which would starve other calls and could not be cancelled."""

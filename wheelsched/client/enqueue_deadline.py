@@ -1,0 +1,95 @@
+"""How long an enqueue is retried. A restart outlasts any sensible number of retries, so an outage is waited for by time instead."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from contextvars import ContextVar
+from datetime import timedelta
+from typing import Final
+
+from wheelsched.client.durations import Seconds, seconds
+from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
+
+log = logging.getLogger("wheelsched.client")
+
+ENQUEUE_TIMEOUT_S_DEFAULT: Final = 30.0
+# A retry is safe only while the node knows the automatic idempotency key, which is for 14 minutes.
+ENQUEUE_TIMEOUT_S_MAX: Final = 600.0
+# The last try begins this long before the deadline. A shorter one might time out, and so leave the outcome unknown.
+_LAST_TRY_S: Final = 1.0
+# One failed try is routine, for example when a node has closed an idle connection.
+_FAILURES_BEFORE_WARNING: Final = 2
+
+# When the application made the current call, if that has had to wait for a thread since.
+called_at_s: Final = ContextVar("wheelsched_called_at_s", default=math.inf)
+
+
+def checked_enqueue_timeout(timeout_s: Seconds) -> float:
+    """Return the option `enqueue_timeout_s` in seconds. Raise ValueError if it is invalid."""
+    if not isinstance(timeout_s, int | float | timedelta) or not 0 < seconds(timeout_s) <= ENQUEUE_TIMEOUT_S_MAX:
+        raise ValueError(f"enqueue_timeout_s must be above 0 and at most {ENQUEUE_TIMEOUT_S_MAX:g} seconds, not {timeout_s!r}")
+    return seconds(timeout_s)
+
+
+def is_outage(result: object) -> bool:
+    """Return whether `result` is an error that a node's restart can cause. A certificate that is not trusted stays so."""
+    return isinstance(result, Unavailable | OutcomeUnknown) and not hasattr(result.__cause__, "verify_code")
+
+
+class OutageState:
+    """What all the enqueues of one transport know about its nodes. Times are on the monotonic clock."""
+
+    __slots__ = ("failed_at_s", "logged_at_s", "stored_at_s")
+
+    def __init__(self) -> None:
+        self.failed_at_s = self.logged_at_s = self.stored_at_s = -math.inf
+
+
+class EnqueueDeadline:
+    """Limits the tries of one request that enqueues, and the pauses between them.
+
+    Attributes:
+        until_s: The deadline, on the monotonic clock.
+        waits: Whether an outage is retried until then, however many tries that takes.
+    """
+
+    __slots__ = ("_failure_count", "_paused_s", "_state", "_timeout_s", "until_s", "waits")
+
+    def __init__(self, state: OutageState, timeout_s: float, *, waits: bool = True, began_s: float | None = None) -> None:
+        began_s = time.monotonic() if began_s is None else began_s
+        if state.failed_at_s > state.stored_at_s:  # The calls ahead of this one may have held every thread for their own deadlines.
+            began_s = min(began_s, called_at_s.get())
+        self.until_s, self.waits = began_s + timeout_s, waits
+        self._state, self._timeout_s = state, timeout_s
+        self._failure_count, self._paused_s = 0, 0.0
+
+    def on_stored(self) -> None:
+        self._state.stored_at_s = time.monotonic()
+
+    def on_crowded(self) -> None:
+        """Extend the deadline of a request that has only waited for a connection, while those ahead of it were succeeding."""
+        self.until_s = max(self.until_s, self._state.stored_at_s + self._timeout_s)
+
+    def outlasts(self, error: WheelschedError) -> bool:
+        """Return whether a retry after `error` does not count towards the client's `retries`."""
+        return self.waits and is_outage(error)
+
+    def take_pause(self, error: WheelschedError, wait_s: float) -> float | None:
+        """Return how much of `wait_s` to pause after `error`, or None if there is no time for another try."""
+        now_s, state = time.monotonic(), self._state
+        if is_outage(error):
+            state.failed_at_s = now_s
+            self._failure_count += 1
+        last_try_s = min(_LAST_TRY_S, self._timeout_s / 4)
+        # The pauses are added up too, because an application's tests may have frozen the clock.
+        spare_s = min(self.until_s - now_s, self._timeout_s - self._paused_s) - last_try_s
+        if spare_s < 0.001:
+            return None
+        if self.waits and self._failure_count >= _FAILURES_BEFORE_WARNING and now_s >= state.logged_at_s + self._timeout_s:
+            state.logged_at_s = now_s
+            log.warning("enqueueing waits up to %g s for a node: %s", self._timeout_s, error.detail)
+        wait_s = min(wait_s, spare_s)
+        self._paused_s += wait_s
+        return wait_s
