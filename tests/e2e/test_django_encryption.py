@@ -12,10 +12,10 @@ from tests.harness.pages import ROOT
 pytestmark = pytest.mark.blocking_allowed
 
 
-@pytest.mark.parametrize("way", ["codec", "hooks"])
+@pytest.mark.parametrize("way", ["codec", "none"])
 def test_djangos_tasks_are_stored_encrypted_and_read_decrypted(way: str) -> None:
     printed = subprocess.check_output([sys.executable, "-m", "tests.e2e.programs.django_encryption", way], cwd=ROOT, text=True)
-    assert ("would be enqueued without" in printed) == (way == "hooks")
+    assert ("would be enqueued without" in printed) == (way == "none")
 
 
 TWO_CLUSTERS = """

@@ -52,9 +52,8 @@ def read_children(job):
 gather = app.task("gather")(read_children)
 
 
-def save_and_die(job):
-    job.step_blocking("look-up", lambda: job.payload)
-    raise Fatal("declined")
+def resume_step(job):
+    return [job.payload, job.step_blocking("charge", lambda: "charged again"), job.step_blocking("mail", lambda: job.payload)]
 
 
 def fan_out_through_client(job):

@@ -136,14 +136,14 @@ def seal_work(codec: Codec, work: Mapping[str, Any]) -> dict[str, Any]:
         sealed["payload"] = decode_json(seal(codec, payload))
     if tasks := {name: fields_of(task) for name, task in fields_of(work.get("tasks")).items()}:
         if payload != b"null" or _has(work, "payload_ref"):
-            require_own_payloads(tasks)
+            _require_own_payloads(tasks)
         sealed["tasks"] = {name: seal_work(codec, task) for name, task in tasks.items()}
     if template := fields_of(work.get("job_template")):
         sealed["job_template"] = seal_work(codec, template)
     return sealed
 
 
-def require_own_payloads(tasks: Mapping[str, Mapping[str, Any]]) -> None:
+def _require_own_payloads(tasks: Mapping[str, Mapping[str, Any]]) -> None:
     """Raise ValueError if one of a flow's tasks is a callback that would inherit the flow's encrypted payload."""
     for name, task in tasks.items():
         if sends_payload(task) and "payload" not in task and not _has(task, "payload_ref"):

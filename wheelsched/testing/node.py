@@ -271,6 +271,7 @@ class TestNode:
 
 async def work_off(client: AsyncClient, app: App, *, schedules: bool, done: int = 0) -> list[Ended]:
     """Claim and run jobs until none is due. `done` jobs have already run since the clock last moved."""
+    app._check_hooks()
     client = client._with_codec(app._settings.codec)
     if schedules:
         await sync_settings(client, app.tasks.values())

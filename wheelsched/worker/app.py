@@ -155,7 +155,7 @@ class App(LoadableApp):
             ),
         )
         self._tasks: dict[str, Task[Any]] = {}
-        self._hooks = Hooks(has_codec=codec is not None)
+        self._hooks = Hooks()
         self._producer = Producer(
             self._settings.base_urls, access, self._hooks.on_enqueue, StoredJobs(self._hooks), codec, enqueue_timeout_s
         )
@@ -177,7 +177,6 @@ class App(LoadableApp):
     def _use_codec(self, codec: Codec) -> None:
         """Act as if the app had been created with `codec`."""
         self._settings = replace(self._settings, codec=codec)
-        self._hooks.has_codec = True
         self._producer.codec = codec
         self._producer.turn_to(self._producer._base_urls, self._producer._access)
 
@@ -301,13 +300,22 @@ class App(LoadableApp):
         self._hooks.add("on_stop", hook)
         return hook
 
-    def around(self, hook: F) -> F:
+    @overload
+    def around(self, hook: F, *, replaces_payload: bool = False) -> F: ...
+    @overload
+    def around(self, *, replaces_payload: bool = False) -> Callable[[F], F]: ...
+    def around(self, hook: Any = None, *, replaces_payload: bool = False) -> Any:
         """Register `hook`, a plain or async generator function that takes the `Job` and yields once, to wrap every attempt.
 
         The handler runs at the `yield`, which raises whatever the handler raises. The hook registered first is the outermost. A plain hook
         runs in the handler's own thread, process or task. An async hook runs on the event loop of the handler's process.
+
+        Args:
+            replaces_payload: Lets the hook call `job.replace_payload`. It then also runs alone, to read the jobs that `on_dead` receives.
         """
-        self._hooks.add("around", hook)
+        if hook is None:
+            return partial(self.around, replaces_payload=replaces_payload)
+        self._hooks.add("around", hook, replaces_payload=replaces_payload)
         return hook
 
     def on_dead(self, hook: F) -> F:
@@ -384,6 +392,10 @@ class App(LoadableApp):
         self._settings = replace(self._settings, schedules=schedules, **given)
         return self._settings
 
+    def _check_hooks(self) -> None:
+        if self._settings.codec is None:
+            self._hooks.check_without_codec()
+
     def statistics(self) -> WorkerStatistics:
         """Return the counters of the current or most recent run."""
         return WorkerStatistics() if self._runner is None else self._runner.statistics()
@@ -413,6 +425,7 @@ class App(LoadableApp):
             raise ValueError("the app has no handlers; register one with @app.task(queue)")
         for task in members_of(self._tasks.values()):
             check_task(task)
+        self._check_hooks()
         if getattr(multiprocessing.current_process(), "_inheriting", False):
             # A process for handlers imports the module that started the worker. It would become a worker as well, and never begin.
             raise RuntimeError("the worker was started when its module was imported; start it under if __name__ == '__main__':")

@@ -182,13 +182,14 @@ class Results(WithNode, TestCase):
 
     def test_a_rows_arguments_are_read_through_the_apps_hooks(self):
         def decode(job):
-            job.replace_payload(bytes.fromhex(job.payload["hex"]))
+            job.replace_payload({**job.payload, "args": [2]})
             yield
 
-        self.add_hook("on_enqueue", lambda job: job.replace(payload={"hex": job.payload_raw.hex()}))
         self.add_hook("around", decode)
+        app._hooks.replacing.append(decode)
+        self.addCleanup(app._hooks.replacing.clear)
         result = echo.enqueue(1)
-        self.assertEqual((echo.get_result(result.id).args, self.finish(result).return_value), ([1], 1))
+        self.assertEqual((echo.get_result(result.id).args, self.finish(result).return_value), ([2], 2))
 
     def test_a_rows_arguments_are_read_from_a_hooks_blob(self):
         self.add_hook("on_enqueue", lambda job: job.replace(payload=None, payload_ref=get_client().put_blob(job.payload_raw)))

@@ -160,20 +160,9 @@ class TasksApi(WithNode, TestCase):
         get_client().jobs.create("default", {"task": "loyalty.tasks.award", "args": [], "kwargs": {}})
         self.assertEqual([end.status for end in self.node.work_off()], ["RETRYING"])
 
-    def test_the_apps_hooks_encode_a_tasks_arguments(self):
-        @app.on_enqueue
-        def encode(job):
-            return job.replace(payload={"hex": job.payload_raw.hex()})
-
-        @app.around
-        def decode(job):
-            job.replace_payload(bytes.fromhex(job.payload["hex"]))
-            yield
-
-        self.addCleanup(app._hooks.on_enqueue.remove, encode)
-        self.addCleanup(app._hooks.around.remove, decode)
-        result = divide.enqueue(6, 4)
-        self.assertEqual(list(get_client().jobs.get(result.id).payload), ["hex"])
+    def test_the_apps_hooks_change_a_tasks_job(self):
+        self.addCleanup(app._hooks.on_enqueue.remove, app.on_enqueue(lambda job: job.replace(payload={**job.payload, "args": [6, 4]})))
+        result = divide.enqueue(1, 1)
         self.assertEqual((self.finish(result).return_value, divide.get_result(result.id).args), (1.5, [6, 4]))
 
     def test_a_step_inside_a_transaction_gets_one_warning(self):

@@ -1,4 +1,4 @@
-"""Runs Django's tasks in a project that encrypts with a `codec` or with `hooks`. Its settings need a process of their own."""
+"""Runs Django's tasks in a project with a codec, or with `none`. Its settings need a process of their own."""
 
 import asyncio
 import sys
@@ -10,7 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 
 from tests.support.sealed import CODEC
-from tests.support.vault import CARD, encrypting
+from tests.support.vault import CARD
 from wheelsched.django import conf, worker
 from wheelsched.testing import SyncTestNode
 from wheelsched.worker import App
@@ -25,7 +25,7 @@ settings.configure(
 early = App()
 django.setup()
 call_command("migrate", verbosity=0)
-app = conf.get_app() if has_codec else encrypting(conf.get_app())
+app = conf.get_app()
 
 
 @import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks").task
@@ -49,7 +49,7 @@ with SyncTestNode(settings={"cluster": {"group_count": 1}}) as node:
     result = echo.get_result(result.id)
     assert (result.args, result.return_value) == ([CARD], CARD)
     for job in node.jobs():
-        assert CARD.encode() not in bytes(job.payload_raw) + (bytes(job.result_raw) if has_codec else b"")
+        assert (CARD.encode() not in bytes(job.payload_raw) + bytes(job.result_raw)) == has_codec
     await_a_cancelled_helper.enqueue()
     assert [end.status for end in node.work_off()] == ["DEAD"]
 

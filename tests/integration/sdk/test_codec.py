@@ -12,12 +12,11 @@ import sqlalchemy as sa
 from cryptography.fernet import Fernet, MultiFernet
 from structlog.testing import capture_logs
 
-from tests.integration.sdk.test_encryption import stored
 from tests.integration.sdk.test_functions import statuses
 from tests.integration.sdk.test_tasks import served, working
 from tests.support import sealed
 from tests.support.sealed import CODEC
-from tests.support.vault import CARD, KEY, encrypting
+from tests.support.vault import CARD, KEY
 from wheelsched.client import AsyncClient, BatchFailed, Client, Codec, CodecError, Completion, JobFailed, NewJob, NewSchedule
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused
 from wheelsched.outbox import Outbox, Relay
@@ -316,36 +315,6 @@ async def test_a_pool_process_reads_results_for_an_app_that_it_cannot_import(mon
             await parent.add(app.task("echo")(lambda job: job.payload).new(CARD))
         async with working(app):
             assert await gather.wait(parent.job, timeout_s=120) == CARD
-
-
-def decrypt_old_data(job):
-    """The `around` hook from the manual of release 0.4.0."""
-    if isinstance(job.payload, dict) and "encrypted" in job.payload:
-        job.replace_payload(KEY.decrypt(job.payload["encrypted"]))
-    yield
-
-
-def test_an_app_moves_from_hooks_to_a_codec_without_repeating_a_step(node, client):
-    old, new, steps = encrypting(App(), decrypt_old_data), App(codec=CODEC), []
-    new.around(decrypt_old_data)
-    new.on_enqueue(lambda job: steps.append("enqueue"))
-
-    def handle(job):
-        for number in range(job.attempt):
-            assert job.step_blocking(str(number), lambda number=number: steps.append(number) or job.payload) == CARD
-        if job.attempt < 3:
-            raise Retry(after_s=1)
-
-    job = old.task("q")(handle).create_blocking(CARD, idempotency_key="k")
-    node.work_off(old)
-    assert CARD not in stored(node)
-    assert new.task("q")(handle).create_blocking(CARD, idempotency_key="k").job_id == job.job_id
-    node.advance(s=1)
-    node.work_off(new)
-    assert client.jobs.get(job.job_id).checkpoint == {"steps": {"0": CARD, "1": CARD}}
-    assert CARD.encode() not in bytes(node.client.jobs.get(job.job_id).checkpoint_raw)
-    node.advance(s=1)
-    assert (statuses(node, new), steps) == (["SUCCEEDED"], [0, "enqueue", 1, 2])
 
 
 def test_the_testing_tools_see_decoded_payloads(node):

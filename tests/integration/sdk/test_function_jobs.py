@@ -11,7 +11,7 @@ from decimal import Decimal
 import pytest
 
 from tests.integration.sdk.test_functions import statuses
-from tests.support.vault import encrypting
+from tests.support.sealed import CODEC
 from wheelsched.testing import SyncTestNode, perform
 from wheelsched.worker import App, Fatal, ResultUnavailable, Retry, current_job
 
@@ -95,7 +95,7 @@ def test_children_have_results_of_the_declared_type(node, kind):
         _ = typed["0"].result
 
 
-@pytest.mark.parametrize("make_app", [App, lambda: encrypting(App())], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("make_app", [App, lambda: App(codec=CODEC)], ids=["plain", "encrypted"])
 def test_assert_created_compares_bound_arguments(node, make_app):
     app = make_app()
 

@@ -109,7 +109,7 @@ async def test_each_kind_of_schedule_is_judged_as_a_worker_would_judge_its_runs(
 async def test_arguments_are_checked_only_if_they_can_be_read():
     hooked = invoices()
 
-    @hooked.around
+    @hooked.around(replaces_payload=True)
     def decrypt(job):
         job.replace_payload({"args": [7]})
         yield

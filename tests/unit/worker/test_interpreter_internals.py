@@ -17,7 +17,6 @@ import pytest
 
 from wheelsched.worker.attempt.steps import RunningStep, Steps
 from wheelsched.worker.host import waits
-from wheelsched.worker.payloads.checkpoint_codec import _mentions_replace_payload
 
 
 async def in_group(*works):
@@ -86,16 +85,3 @@ class TestInterpreterInternals(unittest.TestCase):
         finally:
             done.set()
             thread.join()
-
-    def test_a_hooks_compiled_names_include_the_methods_that_it_calls(self):
-        assert _mentions_replace_payload(lambda job: job.replace_payload(1))
-        assert not _mentions_replace_payload(lambda job: job.log("replace_payload"))
-
-    def test_a_record_passes_through_the_three_methods_that_the_worker_wraps(self):
-        logger, handler = logging.Logger("separate"), logging.Handler()
-        handler.emit = lambda record: None
-        logger.addHandler(handler)
-        for owner, name in ((logging.Logger, "makeRecord"), (logging.Logger, "callHandlers"), (logging.Handler, "handle")):
-            with patch.object(owner, name, autospec=True, side_effect=getattr(owner, name)) as method:
-                logger.error("text")
-            assert method.called, name

@@ -33,7 +33,7 @@ from wheelsched.worker.attempt.step_admission import admit, running_step
 from wheelsched.worker.attempt.steps import RunningStep
 from wheelsched.worker.host.waits import PROGRAMS
 from wheelsched.worker.outcomes import Stopped
-from wheelsched.worker.payloads.checkpoint_codec import CheckpointCodec, encoded_part
+from wheelsched.worker.payloads.hook_checkpoints import encoded_part
 from wheelsched.worker.payloads.producer import Call, Producer
 from wheelsched.worker.payloads.results import Child, as_child, encode_step_result, has_not_run, step_result, upstream_result
 from wheelsched.worker.payloads.schema import Schema
@@ -75,7 +75,7 @@ class Job(Generic[P_co]):
     instead.
     """
 
-    __slots__ = ("_checkpoints", "_claimed", "_codec", "_payload", "_producer", "_retry_on", "_signs", "_state", "_time_zone")
+    __slots__ = ("_checkpoints", "_claimed", "_may_replace_payload", "_payload", "_producer", "_retry_on", "_signs", "_state", "_time_zone")
 
     def __init__(self, claimed: ClaimedJob, signs: Signs) -> None:
         self._claimed = claimed
@@ -84,7 +84,7 @@ class Job(Generic[P_co]):
         self._producer: Producer | None = None
         self._retry_on: tuple[type[BaseException], ...] | None = None  # set once the task's own code is reached
         self._checkpoints: Checkpoints | None = None
-        self._codec: CheckpointCodec | None = None
+        self._may_replace_payload = False
         self._time_zone: str | None = None
         self._state: SimpleNamespace | None = None
 
@@ -103,10 +103,15 @@ class Job(Generic[P_co]):
         return payload
 
     def replace_payload(self, payload: Any) -> None:
-        """In an `@app.around` hook, give the handler another `payload`, such as a decrypted one. Bytes are taken as encoded JSON.
+        """Give the handler another `payload`, such as one converted from an older form. Bytes are taken as encoded JSON.
 
-        The stored job does not change. A hook that calls this is also given encoded checkpoints, and dead jobs for `on_dead`.
+        The stored job does not change. Raises RuntimeError, except before the `yield` of an `@app.around(replaces_payload=True)` hook.
         """
+        if not self._may_replace_payload:
+            raise RuntimeError(
+                "only a hook registered with @app.around(replaces_payload=True) may call job.replace_payload; if this hook decrypts, "
+                "also give the app a codec and delete its encrypting on_enqueue hook, because only a codec encrypts checkpoints"
+            )
         self._claimed, self._payload = replace(self._claimed, payload_raw=Raw(encode_json(payload))), ()
 
     @property
@@ -370,16 +375,13 @@ class Job(Generic[P_co]):
         It replaces the whole checkpoint, including any steps. Raises `Stopped` if the lease is lost.
         """
         self._require_loop("save_checkpoint")
-        checkpoints, codec = self._own_checkpoints(), self._codec
+        checkpoints = self._own_checkpoints()
         with self._signs.saving(None):
-            raw = encode_json(state)
-            saving = checkpoints.save(raw, self._send) if codec is None else None
+            saving = checkpoints.save(state, self._send)
 
         async def wait() -> None:
             with self._signs.saving(None):
-                if codec is not None:
-                    await codec.prepare()
-                await _wait(saving or checkpoints.save(raw, self._send))
+                await _wait(saving)
 
         return wait()
 
@@ -388,8 +390,6 @@ class Job(Generic[P_co]):
         self._require_thread("save_checkpoint")
         checkpoints = self._own_checkpoints()
         with self._signs.saving(None):
-            if self._codec is not None:
-                self._codec.prepare_blocking()
             checkpoints.save(state, self._send).result()
 
     @overload
@@ -427,8 +427,6 @@ class Job(Generic[P_co]):
         with checkpoints.step(name) as results:
             if name in results:
                 return step_result(name, encode_json(results[name]), schema)
-            if self._codec is not None:
-                await self._codec.prepare()
             try:
                 with running_step(self, self._signs, name) as step:
                     for pause_s in admit(self, self._signs, step, may_wait=True):
@@ -451,8 +449,6 @@ class Job(Generic[P_co]):
         with checkpoints.step(name) as results:
             if name in results:
                 return step_result(name, encode_json(results[name]), schema)
-            if self._codec is not None:
-                self._codec.prepare_blocking()
             with running_step(self, self._signs, name) as step:
                 for pause_s in admit(self, self._signs, step, may_wait=asyncio._get_running_loop() is None):
                     time.sleep(pause_s)
@@ -482,7 +478,8 @@ class Job(Generic[P_co]):
         with _CREATING_CHECKPOINTS:
             if self._checkpoints is None:
                 if encoded_part(stored := bytes(self._claimed.checkpoint_raw)) is not None:
-                    raise RuntimeError(f"the checkpoint of {self.job_id} is encoded, and no around hook of this worker has decoded it")
+                    remedy = "register the hook that decrypts it with @app.around(replaces_payload=True)"
+                    raise RuntimeError(f"the checkpoint of {self.job_id} is encoded, and no hook has decoded it; {remedy}")
                 self._checkpoints = Checkpoints(stored)
             return self._checkpoints
 
@@ -500,8 +497,6 @@ class Job(Generic[P_co]):
             self._check_transactions()
         if checkpoint is not None and (on_save := self._signs.on_save) is not None:
             on_save(self)
-        if checkpoint is not None and self._codec is not None:
-            checkpoint = self._codec.encode(checkpoint)
         return self._signs.link.send(self, checkpoint)
 
     def _check_transactions(self) -> None:

@@ -12,7 +12,7 @@ import multiprocessing
 import os
 import pickle
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -34,7 +34,6 @@ from wheelsched.worker.execution.pool_process import (
     Progress,
     Refresh,
     Request,
-    RunHook,
     Setup,
     Unsaved,
     WaitingForRoom,
@@ -42,7 +41,6 @@ from wheelsched.worker.execution.pool_process import (
 )
 from wheelsched.worker.host import system
 from wheelsched.worker.outcomes import Snooze, Stopped, WorkerProcessDied, describe
-from wheelsched.worker.payloads.enqueue_hooks import EnqueueHook, call_hook
 
 log = structlog.get_logger("wheelsched.worker")
 
@@ -67,12 +65,10 @@ class Processes:
         self,
         setup: Callable[[], Setup],
         *,
-        on_enqueue: Sequence[EnqueueHook] = (),
         jobs_max: int | None = None,
         memory_mb_max: float | None = None,
     ) -> None:
         self._setup = setup
-        self._on_enqueue = on_enqueue
         self._jobs_max = jobs_max
         self._memory_mb_max = memory_mb_max
         self._all: set[_Process] = set()
@@ -168,7 +164,7 @@ class Processes:
                 self._retire(self._failed.pop())
 
     def _spawn(self) -> None:
-        process = _Process(self._setup(), self._on_enqueue)
+        process = _Process(self._setup())
         self._all.add(process)
         self._starting.add(process)
         process.started.add_done_callback(lambda _: self._on_started(process))
@@ -207,8 +203,7 @@ class Processes:
 class _Process:
     """One pool process and the socket to it. The task `started` returns None once the process is ready, or else the reason why not."""
 
-    def __init__(self, setup: Setup, on_enqueue: Sequence[EnqueueHook] = ()) -> None:
-        self._on_enqueue = on_enqueue
+    def __init__(self, setup: Setup) -> None:
         self._socket, theirs = socket.socketpair()
         with theirs:
             self._process = multiprocessing.get_context("spawn").Process(target=pool_process.main, args=(theirs,), name="wheelsched pool")
@@ -253,8 +248,6 @@ class _Process:
             return
         if isinstance(message, Refresh):
             await self._loop.sock_sendall(self._socket, frame(Finished(shutdown=signs.shutdown)))
-        elif isinstance(message, RunHook):
-            await self._loop.sock_sendall(self._socket, await asyncio.to_thread(self._run_hook, message))
         elif isinstance(message, Unsaved):
             signs.unsaved, signs.not_run = set(message.steps), message.not_run
         elif isinstance(message, Logged) and signs.link is not None:
@@ -264,12 +257,6 @@ class _Process:
         elif isinstance(message, Progress) and signs.on_progress is not None:
             signs.on_progress(message.value)
         await asyncio.sleep(0)  # reading a socket that always has data would never yield
-
-    def _run_hook(self, request: RunHook) -> bytes:
-        try:
-            return frame(Finished(hooked=call_hook(self._on_enqueue[request.position], request.job)))
-        except Exception as error:  # Its message may quote the checkpoint, which is meant to be encrypted.
-            return frame(Finished(hooked=type(error).__name__))
 
     async def exit(self) -> None:
         """Ask the process to run its stop hooks and exit, and wait a limited time for that."""

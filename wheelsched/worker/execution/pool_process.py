@@ -13,7 +13,6 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -23,7 +22,6 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from wheelsched import tracing
-from wheelsched.client import NewJob
 from wheelsched.client.access import AccessOptions
 from wheelsched.core.job_logs import fitted
 from wheelsched.core.masking import MaskedBytes
@@ -106,20 +104,12 @@ class Refresh:
     """Asks how far the worker's shutdown has come."""
 
 
-@dataclass(frozen=True, slots=True)
-class RunHook:
-    """Asks the worker to pass a job to one of its `on_enqueue` hooks, which this process cannot import."""
-
-    position: int
-    job: NewJob = field(repr=False)
-
-
-Message = Logged | WaitingForRoom | Unsaved | Request | Refresh | RunHook
+Message = Logged | WaitingForRoom | Unsaved | Request | Refresh
 
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """The response to `Setup`, `Call`, `Request`, `Refresh` or `RunHook`.
+    """The response to `Setup`, `Call`, `Request` or `Refresh`.
 
     Many exceptions cannot be unpickled and many results cannot be pickled, so a call's `ending` has only what the server would get.
     """
@@ -129,7 +119,6 @@ class Finished:
     memory_mb: float = 0.0
     skipped_steps: frozenset[str] = frozenset()
     shutdown: ShutdownStage = ShutdownStage.NONE
-    hooked: NewJob | str = field(default="", repr=False)  # the hook's job, or the name of its exception
 
 
 def frame(message: object) -> bytes:
@@ -160,19 +149,18 @@ class _Connection:
         header = self._reader.read(HEADER.size)
         return pickle.loads(self._reader.read(HEADER.unpack(header)[0])) if len(header) == HEADER.size else None
 
-    def exchange(self, job: Job, message: Message) -> Finished:
+    def exchange(self, job: Job, message: Message) -> None:
         """Send a message for the running job. Wait for the response if it has one, and raise its error."""
         with self._sending:
             if self._running is not job:
                 raise Stopped
             self._socket.sendall(frame(message))
-            response: Finished | None = self._read() if isinstance(message, Request | Refresh | RunHook) else Finished()
+            response: Finished | None = self._read() if isinstance(message, Request | Refresh) else Finished()
         if response is None:
             raise Stopped
         job._signs.shutdown = max(job._signs.shutdown, response.shutdown)
         if response.error is not None:
             raise response.error
-        return response
 
     def send_progress(self, job: Job, value: bytes) -> None:
         if os.getpid() == self._pid:
@@ -240,12 +228,6 @@ class _WorkerLink:
         if os.getpid() == self._pid:
             self._submit(job, Unsaved(steps, job._signs.not_run)).exception()
 
-    def run_hook(self, position: int, new: NewJob) -> NewJob | str:
-        if (job := self._connection._running) is None or os.getpid() != self._pid:
-            raise Stopped
-        hooked: NewJob | str = self._submit(job, RunHook(position, new)).result()
-        return hooked
-
     def _submit(self, job: Job, message: Message) -> Future[Any]:
         future: Future[Any] = Future()
         future.set_running_or_notify_cancel()
@@ -258,12 +240,12 @@ class _WorkerLink:
 
     def _exchange(self, job: Job, message: Message, future: Future[Any]) -> None:
         try:
-            response = self._connection.exchange(job, message)
+            self._connection.exchange(job, message)
         except Exception as error:
             future.set_exception(error)
         else:
             job._signs.is_acknowledged |= isinstance(message, Request) and message.checkpoint is None
-            future.set_result(response.hooked if isinstance(message, RunHook) else None)
+            future.set_result(None)
 
 
 def main(connected: socket.socket) -> None:
@@ -276,12 +258,8 @@ def main(connected: socket.socket) -> None:
     with system.handling_shutdown_signals(lambda _number, _frame: None), dedicated_to_jobs():
         if (setup := connection.receive()) is None:
             return
-
-        def run_in_worker(position: int, new: NewJob) -> NewJob | str:
-            return link.run_hook(position, new)  # The link is made after the application has set up its logging.
-
         try:
-            hooks = _start(setup, run_in_worker)
+            hooks = _start(setup)
         except BaseException as error:
             connection.finish(Finished(error=PortableError(contain(error))))
             return
@@ -297,7 +275,7 @@ def main(connected: socket.socket) -> None:
         child.terminate()
 
 
-def _start(setup: Setup, run_in_worker: Callable[[int, NewJob], NewJob | str]) -> Hooks:
+def _start(setup: Setup) -> Hooks:
     logs.before_import()
     registered = Hooks()
     if setup.application is not None:
@@ -312,7 +290,7 @@ def _start(setup: Setup, run_in_worker: Callable[[int, NewJob], NewJob | str]) -
             app._producer.turn_to(setup.base_urls, setup.access)  # the worker's options may override the app's own
     with suppress(Exception):  # Without the codec, reading another job's result raises CodecError.
         Producer.default_codec = pickle.loads(setup.pickled_codec or b"")
-    hooks = registered.matching(setup.hooks, run_in_worker)
+    hooks = registered.matching(setup.hooks)
     logs.after_import()
     hooks.start_blocking(_event_loop)
     return hooks

@@ -107,7 +107,6 @@ class Runner:
                     settings.lease_s,
                 )
             ),
-            on_enqueue=hooks.on_enqueue,
             jobs_max=settings.limits.max_jobs_per_process,
             memory_mb_max=settings.limits.max_memory_mb_per_process,
         )

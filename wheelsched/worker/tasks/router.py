@@ -72,7 +72,7 @@ class Router(Task[Any]):
             wanted = f"named {name!r}"
         elif (name := name_in_payload(job._claimed)) is None or name in self._tasks:  # A hook may have decoded the payload since.
             wanted = f"for a job without the label {NAME_LABEL!r}"
-        elif self._producer.codec is None and not self._producer.on_enqueue:
+        elif self._producer.codec is None:
             wanted = f"named {name[:NAME_SHOWN_MAX]!r}, which is the 'task' in the job's payload"
         else:  # The payload may be encrypted, whereas errors are stored as plain text.
             wanted = "with the name that is the 'task' in the job's payload"

@@ -16,9 +16,10 @@ from wheelsched.client import AsyncClient, ClaimedJob, Job, NewJob
 from wheelsched.client.blocking_transport import BlockingTransport
 from wheelsched.client.codec import unseal_or_keep
 from wheelsched.client.codec_repeats import assume_repeat
+from wheelsched.client.encoding import decode_json
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused, NotFound
 from wheelsched.worker.attempt.hooks import GetLoop, Hooks
-from wheelsched.worker.payloads.checkpoint_codec import as_payload, encoded_part, payload_or_bytes
+from wheelsched.worker.payloads.hook_checkpoints import as_payload, encoded_part
 from wheelsched.worker.tasks.task import NAME_LABEL
 
 log = structlog.get_logger("wheelsched.worker")
@@ -46,23 +47,22 @@ def decoded_job(hooks: Hooks, job: Job, get_loop: GetLoop) -> Job:
         encoded["checkpoint_raw"] = as_payload(claimed, checkpoint)
     for field, (claimed, raw) in encoded.items():
         try:
-            if (decoding := hooks.decoding(is_certain="checkpoint_raw" in encoded)).around:
-                job = replace(job, **{field: Raw(decoding.decode_blocking(claimed, raw, get_loop))})
+            if hooks.replacing:
+                job = replace(job, **{field: Raw(hooks.decoding().decode_blocking(claimed, raw, get_loop))})
         except Exception as error:  # This may be why the job has died.
             log.warning("dead_job_not_decoded", dead_job=job.job_id, field=field.removesuffix("_raw"), error_type=type(error).__name__)
     return job
 
 
 class StoredJobs:
-    """Compares new jobs with stored ones, for an app whose hooks may encode one payload differently each time."""
+    """Compares new jobs with stored ones, whose payloads a hook may have encrypted before the app had a codec."""
 
     def __init__(self, hooks: Hooks) -> None:
         self._hooks = hooks
 
     async def original_of(self, client: AsyncClient, new: NewJob, error: IdempotencyKeyReused) -> Job | None:
         """Return the job that has the idempotency key of `new`, if `error` is only due to the encoding. Otherwise return None."""
-        may_encode = self._hooks.on_enqueue or self._hooks.has_codec  # The stored job may be from before the codec.
-        if not may_encode or not self._hooks.decoding().around or (job_id := error.job_id) is None:
+        if not self._hooks.replacing or (job_id := error.job_id) is None:
             return None
         try:
             job = await client.jobs.get(job_id)
@@ -84,15 +84,15 @@ class StoredJobs:
             self.payload_blocking(each, raw) if is_blocking else await self._payload(each, raw)
             for each, raw in ((job, bytes(job.payload_raw)), (replace(job, labels=dict(new.labels or {})), payload))
         ]
-        return job if payload_or_bytes(stored) == payload_or_bytes(wanted) else None
+        return job if _value_of(stored) == _value_of(wanted) else None
 
     def replaces_payloads(self) -> bool:
         """Return whether a hook may give a handler another payload than the stored one."""
-        return bool(self._hooks.decoding().around)
+        return bool(self._hooks.replacing)
 
     def payload_blocking(self, job: Job, raw: bytes) -> bytes:
         """Return what a handler would see if `job` had the payload `raw`, or `raw` itself if the hooks cannot decode it."""
-        if not self._hooks.decoding().around:
+        if not self._hooks.replacing:
             return raw
         with ThreadPoolExecutor(1) as thread:  # A hook may be async, and this thread may already have an event loop.
             return thread.submit(contextvars.copy_context().run, asyncio.run, self._payload(job, raw)).result()
@@ -102,6 +102,14 @@ class StoredJobs:
             return await self._hooks.decoding().decode(_as_claimed(job), raw)
         except Exception:
             return raw
+
+
+def _value_of(raw: bytes) -> object:
+    """Return the value of a payload, or its bytes if it is a blob that is not JSON."""
+    try:
+        return decode_json(raw)
+    except ValueError:
+        return raw
 
 
 def _as_claimed(job: Job) -> ClaimedJob:

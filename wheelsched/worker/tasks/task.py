@@ -22,7 +22,6 @@ from wheelsched.core.errors import JobFinished, NotFound
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.retry_rules import RetryRules, attempts_of, missing_options
 from wheelsched.worker.outcomes import ArgumentsMismatch, Fatal, InvalidPayload
-from wheelsched.worker.payloads.checkpoint_codec import check_callback_steps
 from wheelsched.worker.payloads.enqueue_hooks import NAME_LABEL, PreparedJob, apply_hooks, prepared
 from wheelsched.worker.payloads.producer import Call, Producer
 from wheelsched.worker.payloads.results import result_of
@@ -245,8 +244,7 @@ class Task(Generic[R, P]):
                 raise InvalidPayload(self._mismatch(error)) from None
         new = self._labelled(PreparedJob(queue or self.queue, payload, **merged))
         if hooks := self._producer.on_enqueue:
-            given, new = new, apply_hooks(hooks, new, self._labelled)
-            check_callback_steps(given, new)
+            new = apply_hooks(hooks, new, self._labelled)
         return prepared(new, self)
 
     def _missing_options(self, claimed: ClaimedJob) -> dict[str, Any]:

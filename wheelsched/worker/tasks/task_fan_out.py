@@ -8,7 +8,6 @@ from typing import Any, TypeVar
 from wheelsched.client import AsyncClient, FanOut, Job, NewJob, quotas
 from wheelsched.core.errors import IdempotencyKeyReused, WheelschedError
 from wheelsched.worker.attempt.scope import running_job
-from wheelsched.worker.payloads.checkpoint_codec import check_callback_steps
 from wheelsched.worker.payloads.enqueue_hooks import PreparedJob, apply_hooks, name_of_call
 from wheelsched.worker.payloads.producer import Call, Producer
 
@@ -31,7 +30,6 @@ class TaskFanOut(FanOut):
         if isinstance(new, PreparedJob) or new.target or new.payload_ref:
             return new
         hooked = apply_hooks(self._producer.on_enqueue, new)
-        check_callback_steps(new, hooked)
         if hooked.payload is not new.payload and (name := name_of_call(new.payload)):
             return hooked.replace(labels={**name, **(hooked.labels or {})})
         return hooked
