@@ -3,6 +3,8 @@
 import logging
 import re
 
+from wheelsched.worker import JobLogHandler
+
 from . import invoices, orders, refunds
 from .app import app, outbox
 
@@ -18,4 +20,6 @@ class MaskingFormatter(logging.Formatter):
 
 handler = logging.StreamHandler()
 handler.setFormatter(MaskingFormatter("%(asctime)s %(levelname)s %(message)s"))
-logging.basicConfig(level=logging.INFO, handlers=[handler])
+job_log = JobLogHandler()
+job_log.setFormatter(MaskingFormatter())
+logging.basicConfig(level=logging.INFO, handlers=[handler, job_log])

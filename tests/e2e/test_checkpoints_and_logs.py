@@ -32,12 +32,12 @@ PYTHON = """
 import logging, os, signal, time
 from pathlib import Path
 from wheelsched.core.errors import PayloadTooLarge
-from wheelsched.worker import App, Fatal, Snooze
+from wheelsched.worker import App, Fatal, JobLogHandler, Snooze
 
 app = App(slots=1, lease_s=600, processes=os.environ["KIND"] == "process")
 log = logging.getLogger("shop")
 log.propagate = False
-log.addHandler(logging.FileHandler(os.devnull))
+log.addHandler(JobLogHandler())
 
 def wait_for(name):
     while not Path(name).exists():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.support.vault import KEY
 from wheelsched.client import Client, Codec, NewJob
-from wheelsched.worker import App, Fatal, Retry
+from wheelsched.worker import App, Retry
 
 
 def encrypt(data):

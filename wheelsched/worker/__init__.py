@@ -35,6 +35,7 @@ from wheelsched.worker.app import App, load_app
 from wheelsched.worker.attempt.current import current_job
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.log_capture import JobLogHandler
+from wheelsched.worker.attempt.logs import JobFieldsFilter
 from wheelsched.worker.outcomes import Fatal, InvalidPayload, Retry, Snooze, SoftTimeout, Stopped
 from wheelsched.worker.payloads.results import Child
 from wheelsched.worker.running.runner import RestartNeeded, WorkerStatistics
@@ -48,6 +49,7 @@ __all__ = [
     "Function",
     "InvalidPayload",
     "Job",
+    "JobFieldsFilter",
     "JobLogHandler",
     "RestartNeeded",
     "ResultUnavailable",

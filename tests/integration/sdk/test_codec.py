@@ -12,7 +12,6 @@ import sqlalchemy as sa
 from cryptography.fernet import Fernet, MultiFernet
 from structlog.testing import capture_logs
 
-from tests.integration.sdk.test_functions import statuses
 from tests.integration.sdk.test_tasks import served, working
 from tests.support import sealed
 from tests.support.sealed import CODEC
@@ -21,7 +20,7 @@ from wheelsched.client import AsyncClient, BatchFailed, Client, Codec, CodecErro
 from wheelsched.core.errors import Forbidden, IdempotencyKeyReused
 from wheelsched.outbox import Outbox, Relay
 from wheelsched.testing import SyncTestNode
-from wheelsched.worker import App, ResultUnavailable, Retry, current_job
+from wheelsched.worker import App, ResultUnavailable, current_job
 from wheelsched.worker.tasks import schedules
 
 pytestmark = pytest.mark.blocking_allowed

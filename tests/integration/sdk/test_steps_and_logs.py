@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import logging
 from datetime import date
 
@@ -11,9 +10,7 @@ import pytest
 
 from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.testing import open_test_node, perform
-from wheelsched.worker import App, Fatal, Job, Snooze, Stopped
-
-log = logging.getLogger(__name__)
+from wheelsched.worker import App, Fatal, Job, JobLogHandler, Snooze, Stopped
 
 
 @pytest.mark.parametrize("kind", ["async", "plain"])
@@ -115,7 +112,7 @@ async def test_job_logs_chooses_the_attempts_that_send_their_log(job_logs, expec
 
     @app.task("q")
     def handle(job: Job) -> None:
-        log.warning("%s", action := actions.pop(0))
+        job.log(action := actions.pop(0))
         if action != "succeed":
             raise Snooze(1) if action == "snooze" else RuntimeError(action)
 
@@ -123,14 +120,13 @@ async def test_job_logs_chooses_the_attempts_that_send_their_log(job_logs, expec
         job = await node.client.jobs.create("q")
         while actions:
             await node.work_off(app)
-            log.warning("outside any job")
             await node.advance(s=60)
         assert [line.message for attempt in await node.client.jobs.logs(job.job_id) for line in attempt.lines] == expected
 
 
 async def test_the_log_has_what_the_application_s_filters_let_through():
     private = logging.getLogger(f"{__name__}.private")
-    private.propagate, masking = False, logging.StreamHandler(io.StringIO())
+    private.propagate, masking = False, JobLogHandler()
     masking.addFilter(lambda record: setattr(record, "msg", record.msg.replace("hunter2", "***")) or True)
     private.addHandler(masking)
 

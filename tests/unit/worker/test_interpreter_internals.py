@@ -6,7 +6,6 @@ This needs only the light SDK's packages, so that it is cheap to run on every su
 """
 
 import asyncio
-import logging
 import subprocess
 import threading
 import unittest

@@ -339,7 +339,7 @@ class Job(Generic[P_co]):
         return _Told()
 
     def log(self, message: str, *, level: LogLevelName = "info") -> None:
-        """Add a line to the job's log as it is. It bypasses `logging`, so nothing masks it. Records of `logging` are added without this.
+        """Add a line to the job's log as it is. It bypasses `logging`, so nothing masks it.
 
         Args:
             message: The text. If it is longer than 8 KiB, its middle is cut out.

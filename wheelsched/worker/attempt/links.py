@@ -19,7 +19,6 @@ from wheelsched.leasing.retries import RETRY_INTERVAL_S
 from wheelsched.worker.attempt import scope
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.job_log import JobLog
-from wheelsched.worker.attempt.log_capture import capture_logging
 from wheelsched.worker.attempt.phases import Phase
 from wheelsched.worker.attempt.state import Signs
 from wheelsched.worker.attempt.steps import cancel_between_steps
@@ -50,8 +49,6 @@ class LocalLink:
     def __init__(self, job_logs: JobLogs = "never") -> None:
         self.job_logs = job_logs
         self._creating = threading.RLock()
-        if job_logs != "never":
-            capture_logging()
 
     def send(self, job: Job, checkpoint: bytes | None) -> Future[None]:
         job._signs.is_acknowledged |= checkpoint is None

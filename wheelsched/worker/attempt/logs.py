@@ -6,13 +6,13 @@ The application's own setup wins, so the work has two steps. `before_import` add
 
 from __future__ import annotations
 
-import functools
 import logging
 import os
 import sys
 from collections.abc import Iterable
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, TextIO
+from weakref import WeakSet
 
 import structlog
 from structlog.typing import EventDict, WrappedLogger
@@ -20,13 +20,32 @@ from structlog.typing import EventDict, WrappedLogger
 from wheelsched.client import ClaimedJob
 from wheelsched.logformat import LEVELS, configure_structlog, formatter, lasting
 from wheelsched.worker.attempt.job import Job
-from wheelsched.worker.attempt.log_capture import WORKER_FORMATTERS, EventCapture
+from wheelsched.worker.attempt.log_capture import EventCapture, JobLogHandler, capture_record, handlers_of
+
+log = structlog.get_logger("wheelsched.worker")
 
 # Holds "LEVEL:FORMAT", which is how pool processes learn the command's options. Without it, logging is left alone.
 _VARIABLE: Final = "_WHEELSCHED_WORKER_LOGS"
 _NO_JOB: Final[dict[str, Any]] = {"job_id": None, "queue": None, "attempt": None}
 _JOB: Final[ContextVar[tuple[str, str, int] | None]] = ContextVar("wheelsched_job", default=None)
 _RECORD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
+_CAPTURING_FORMATTERS: Final[WeakSet[logging.Formatter]] = WeakSet()
+
+
+class JobFieldsFilter(logging.Filter):
+    """A filter for a log handler that gives each record the attributes `job_id`, `queue` and `attempt`, which are None outside a job.
+
+    The worker command adds it to the handlers that exist when the worker starts.
+    """
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Set the attributes that `record` lacks, and let it pass."""
+        for name, value in _current_fields().items():
+            vars(record).setdefault(name, value)
+        return True
+
+
+_JOB_FIELDS: Final = JobFieldsFilter()
 
 
 def bind(job: Job) -> None:
@@ -70,7 +89,6 @@ def before_import() -> None:
     if _VARIABLE not in os.environ:
         return
     level, _, format = os.environ[_VARIABLE].partition(":")
-    _add_job_to_records()
     if not structlog.is_configured():
         configure_structlog(LEVELS[level or "info"], format, lasting(sys.stderr), adding=[capture := EventCapture()])
         capture.note_configuration()
@@ -88,38 +106,61 @@ def after_import() -> None:
         logging.root.setLevel(LEVELS[level])
     # `dictConfig` disables existing loggers by default, which would hide every failed attempt.
     logging.getLogger("wheelsched.worker").disabled = False
-    if not logging.root.handlers:
+    if all(isinstance(handler, JobLogHandler) for handler in logging.root.handlers):
         fallback = _handler(format)
-        fallback.addFilter(_has_no_other_handler)
-        fallback.is_wheelsched_fallback = True  # type: ignore[attr-defined]
+        fallback.addFilter(_is_printed_nowhere_else)
         logging.root.addHandler(fallback)
     for handler in logging.root.handlers:
         # A bare `basicConfig(level=...)` chooses a level, not a format.
         is_bare = type(handler.formatter) is logging.Formatter and handler.formatter._fmt == logging.BASIC_FORMAT
         if type(handler) is logging.StreamHandler and is_bare:
-            handler.setFormatter(_formatter(format, handler.stream))
+            # A stream of the application's own may mask what is written to it.
+            handler.setFormatter(_formatter(format, handler.stream, captures=handler.stream in (sys.__stderr__, sys.__stdout__)))
+    add_job_fields()
+
+
+def after_start(*, keeps_job_logs: bool) -> None:
+    """Cover the handlers that the start hooks have added, and say so if the application's records do not reach the jobs' logs."""
+    add_job_fields()
+    handlers = _all_handlers()
+    root_handlers = handlers_of(logging.root)
+    is_automatic = len(root_handlers) == 1 and root_handlers[0].formatter in _CAPTURING_FORMATTERS
+    if keeps_job_logs and not is_automatic and not any(isinstance(handler, JobLogHandler) for handler in handlers):
+        log.info("job_logs_without_logging", remedy="to store the records of logging with a job, add a wheelsched.worker.JobLogHandler")
+
+
+def add_job_fields() -> None:
+    """Under the worker command, give every log handler that exists now a `JobFieldsFilter`."""
+    for handler in _all_handlers() if _VARIABLE in os.environ else ():
+        if _JOB_FIELDS not in handler.filters:
+            handler.filters = [_JOB_FIELDS, *handler.filters]  # The application's own filters may read the fields.
+
+
+def _all_handlers() -> list[logging.Handler]:
+    loggers = (logging.root, *logging.root.manager.loggerDict.values())
+    return [handler for logger in loggers if isinstance(logger, logging.Logger) for handler in logger.handlers]
 
 
 def _handler(format: str) -> logging.Handler:
     stream = lasting(sys.stderr)
     handler = logging.StreamHandler(stream)
-    handler.setFormatter(_formatter(format, stream))
+    handler.setFormatter(_formatter(format, stream, captures=True))
+    handler.addFilter(_JOB_FIELDS)
     return handler
 
 
-def _formatter(format: str, stream: TextIO) -> logging.Formatter:
-    WORKER_FORMATTERS.add(made := formatter(format, stream, adding=[_add_extras]))
+def _formatter(format: str, stream: TextIO, *, captures: bool) -> logging.Formatter:
+    if not captures:
+        return formatter(format, stream, adding=[_add_extras])
+    _CAPTURING_FORMATTERS.add(made := formatter(format, stream, adding=[capture_record, _add_extras]))
     return made
 
 
-def _has_no_other_handler(record: logging.LogRecord) -> bool:
+def _is_printed_nowhere_else(record: logging.LogRecord) -> bool:
     """Return False for a record that the application handles on a logger of its own, where it would otherwise appear twice."""
-    logger = logging.getLogger(record.name)
-    while logger.parent is not None:
-        if any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers):
-            return False
-        logger = logger.parent
-    return True
+    return all(
+        handler in logging.root.handlers or isinstance(handler, JobLogHandler) for handler in handlers_of(logging.getLogger(record.name))
+    )
 
 
 def _add_extras(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
@@ -127,21 +168,3 @@ def _add_extras(_logger: WrappedLogger, _method: str, event: EventDict) -> Event
         if name not in _RECORD_ATTRIBUTES and (value is not None or name not in _NO_JOB):
             event.setdefault(name, value)
     return event
-
-
-@functools.cache
-def _add_job_to_records() -> None:
-    """Give every record the attributes `job_id`, `queue` and `attempt`, so that any formatter or error tracker can use them.
-
-    A record factory cannot do this: it runs before `extra` is applied, and `extra={"job_id": ...}` would then raise KeyError.
-    """
-    make_record = logging.Logger.makeRecord
-
-    @functools.wraps(make_record)
-    def make_record_with_job(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        record = make_record(*args, **kwargs)
-        for name, value in _current_fields().items():
-            vars(record).setdefault(name, value)
-        return record
-
-    logging.Logger.makeRecord = make_record_with_job  # type: ignore[method-assign]

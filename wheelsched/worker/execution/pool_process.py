@@ -27,7 +27,7 @@ from wheelsched.core.job_logs import fitted
 from wheelsched.core.masking import MaskedBytes
 from wheelsched.core.platforms import use_utf8_output
 from wheelsched.core.tracebacks import without_variables
-from wheelsched.worker.attempt import hazards, log_capture, logs, soft_timeout
+from wheelsched.worker.attempt import hazards, logs, soft_timeout
 from wheelsched.worker.attempt.current import dedicated_to_jobs
 from wheelsched.worker.attempt.ending import Ending, ending_with
 from wheelsched.worker.attempt.failures import PortableError
@@ -188,8 +188,6 @@ class _WorkerLink:
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="wheelsched link", daemon=True)
         self._thread.start()
-        if keeps_logs:
-            log_capture.capture_logging()
 
     def send(self, job: Job, checkpoint: bytes | None) -> Future[None]:
         if os.getpid() != self._pid:
@@ -293,6 +291,7 @@ def _start(setup: Setup) -> Hooks:
     hooks = registered.matching(setup.hooks)
     logs.after_import()
     hooks.start_blocking(_event_loop)
+    logs.add_job_fields()
     return hooks
 
 

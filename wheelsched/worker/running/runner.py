@@ -18,6 +18,7 @@ from wheelsched.core import distributions
 from wheelsched.core.errors import WheelschedError
 from wheelsched.leasing.clock import mono_ms
 from wheelsched.leasing.retries import LAST_RELEASE_S
+from wheelsched.worker.attempt import logs
 from wheelsched.worker.attempt.hooks import Hooks, pickle_if_possible
 from wheelsched.worker.attempt.phases import ShutdownStage
 from wheelsched.worker.attempt.scope import containing_exits
@@ -159,6 +160,7 @@ class Runner:
         if distributions.are_both_installed():
             log.warning("installed_twice", why=distributions.PROBLEM, remedy=distributions.REMEDY)
         await self._hooks.start()
+        logs.after_start(keeps_job_logs=self._settings.job_logs != "never")
         try:
             self.leftovers.begin()
             with (
