@@ -28,9 +28,14 @@ own, other = "http://127.0.0.1:1", "http://127.0.0.1:2"
 os.environ["WHEELSCHED_URL"] = other
 settings.configure(INSTALLED_APPS=["wheelsched.django"], WHEELSCHED={"URL": own, "CODEC": CODEC})
 django.setup()
-print([b"plain text" in App(url).task("q")(print).new("plain text").payload_raw for url in (own, other)])
+for url, options in ((own + "/", {}), (own, {"codec": None}), (other, {"codec": None}), (other, {"codec": CODEC}), (other, {}), (None, {})):
+    try:
+        print("plain" if b"plain text" in App(url, **options).task("q")(print).new("plain text").payload_raw else "encoded")
+    except ValueError as error:
+        print("rejected" if "codec=None" in str(error) else error)
 """
 
 
-def test_the_projects_codec_does_not_reach_another_cluster_that_the_environment_names() -> None:
-    assert subprocess.check_output([sys.executable, "-c", TWO_CLUSTERS], cwd=ROOT, text=True) == "[False, True]\n"
+def test_an_app_for_another_url_must_name_its_codec_or_none() -> None:
+    printed = subprocess.check_output([sys.executable, "-c", TWO_CLUSTERS], cwd=ROOT, text=True)
+    assert printed.split() == ["encoded", "encoded", "plain", "encoded", "rejected", "rejected"]

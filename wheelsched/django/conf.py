@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -13,8 +14,10 @@ from django.db import DEFAULT_DB_ALIAS
 
 from wheelsched.client import Client
 from wheelsched.client.access import AccessOptions
+from wheelsched.client.transport import urls_of
 from wheelsched.core.masking import hides_frames
-from wheelsched.worker import App
+from wheelsched.core.urls import URL_VARIABLE
+from wheelsched.worker import App, framework_defaults
 
 _ACCESS: Final = frozenset(name.upper() for name in AccessOptions.__annotations__)
 _APP_OPTIONS: Final = _ACCESS | {
@@ -35,6 +38,19 @@ def read_settings() -> Mapping[str, Any]:
     if not isinstance(aliases, list | tuple) or any(alias not in settings.DATABASES for alias in aliases):
         raise ImproperlyConfigured(f"WHEELSCHED['OUTBOX_DATABASES'] is {aliases!r}; it must be a list of aliases from DATABASES")
     return given
+
+
+def install_defaults() -> None:
+    """Give the project's codec to every `App` that has none. Raise `ImproperlyConfigured` if one of them must name its own."""
+    given = read_settings()
+    urls = frozenset(url.rstrip("/") for url in urls_of(given.get("URL")))
+    # If the variable differs from the setting, it may name another cluster, whose workers lack this codec.
+    is_one_cluster = not os.environ.get(URL_VARIABLE) or not urls.isdisjoint(url.rstrip("/") for url in urls_of(None))
+    defaults = framework_defaults.FrameworkDefaults(codec=given.get("CODEC"), urls=urls, covers_default_url=is_one_cluster)
+    try:
+        framework_defaults.install(defaults)
+    except ValueError as error:
+        raise ImproperlyConfigured(str(error)) from None
 
 
 def get_outbox_databases() -> list[str]:

@@ -51,8 +51,6 @@ def load_project() -> App:
     _register_backends(app)
     if multiprocessing.parent_process() is None:
         _warn_about_time_zones(app)
-        if read_settings().get("CODEC") is not None and app._producer.codec is None:
-            log.warning("codec_setting_ignored", remedy="the app has a URL of its own, so pass it the codec, as in App(url, codec=...)")
     return app
 
 

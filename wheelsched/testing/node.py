@@ -32,6 +32,7 @@ from wheelsched.testing.clock import SteppedClock
 from wheelsched.testing.direct import DirectTransport, Gone
 from wheelsched.testing.perform import Ended, run_attempt
 from wheelsched.worker import App
+from wheelsched.worker.attempt.concealed_errors import concealed
 from wheelsched.worker.attempt.links import ClientLink
 from wheelsched.worker.attempt.retry_rules import with_options
 from wheelsched.worker.outcomes import is_failure
@@ -296,6 +297,8 @@ async def _work_on(client: AsyncClient, app: App, claimed: ClaimedJob) -> Ended:
     except asyncio.CancelledError:
         await client.release(token)
         raise
+    if app._settings.codec is not None:
+        end = replace(end, error=concealed(Completion(token, end.outcome, end.error), end.exception).error)
     try:
         if end.log and (job_logs == "always" or is_failure(Completion(token, end.outcome, end.error))):
             await client.heartbeat(token, log=end.log)

@@ -20,6 +20,7 @@ from types import FrameType
 from typing import Any, Final, ParamSpec, TypeVar, Unpack, overload
 
 import structlog
+from msgspec import UNSET, UnsetType
 
 from wheelsched.client import AsyncClient, Codec, NewJob, RetryPolicy
 from wheelsched.client.access import AccessOptions, mask_token
@@ -30,13 +31,14 @@ from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WAIT_S_MAX
 from wheelsched.core.masking import masked_url
 from wheelsched.core.platforms import use_utf8_output
-from wheelsched.worker import default_codec, handover
+from wheelsched.worker import framework_defaults, handover
 from wheelsched.worker.app_options import check_access_names
 from wheelsched.worker.attempt.hooks import Hooks
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.links import JOB_LOGS, JobLogs
 from wheelsched.worker.execution.eager import Eager
 from wheelsched.worker.execution.loading import LoadableApp, load
+from wheelsched.worker.framework_defaults import FrameworkDefaults
 from wheelsched.worker.host import system
 from wheelsched.worker.host.default_executor import DefaultExecutor
 from wheelsched.worker.running.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
@@ -88,10 +90,12 @@ class App(LoadableApp):
         max_abandoned: Restart the worker when more than this many handlers that could not be stopped are still running.
         retry: The retry policy of tasks that have none of their own.
         time_zone: The time zone of tasks that have a `cron` and no zone of their own. The default is UTC.
-        job_logs: Which attempts send what their handler has logged to the node: `failed`, `always` or `never`.
+        job_logs: Which attempts send what their handler has logged to the node: `failed`, `always` or `never`. The default is
+            `failed`, or with a codec `never`, because a log is stored as plain text.
         enqueue_timeout_s: How long enqueueing a job may take, while it waits for a node. The default is 30, or in `using`, that client's.
         eager: Run each new job in place, as `running_eagerly` does. This is for test settings.
-        codec: Encodes and decodes the payloads, results and checkpoints of the app's jobs, usually to encrypt them.
+        codec: Encodes and decodes the payloads, results and checkpoints of the app's jobs, usually to encrypt them. A node then gets
+            only the type and the frames of an error. The default is Django's `WHEELSCHED["CODEC"]`, or else none.
     """
 
     def __init__(
@@ -112,13 +116,15 @@ class App(LoadableApp):
         max_abandoned: int = 20,
         retry: RetryPolicy | Mapping[str, Any] | None = None,
         time_zone: str | None = None,
-        job_logs: JobLogs = "failed",
+        job_logs: JobLogs | None = None,
         enqueue_timeout_s: Seconds | None = None,
         eager: bool = False,
-        codec: Codec | None = None,
+        codec: Codec | UnsetType | None = UNSET,
         **access: Unpack[AccessOptions],
     ) -> None:
         mask_token(access)
+        self._names_url, self._names_codec, self._job_logs = base_url is not None, codec is not UNSET, job_logs
+        codec = None if codec is UNSET else codec
         base_url = urls_of(base_url)  # This masks any password.
         check_access_names(App, access)
         enqueue_timeout_s = None if enqueue_timeout_s is None else checked_enqueue_timeout(enqueue_timeout_s)
@@ -131,7 +137,7 @@ class App(LoadableApp):
             raise ValueError(f"wait_s {wait_s:g} is not between 0 and {WAIT_S_MAX}")
         if grace_s < 0:
             raise ValueError(f"grace_s must be at least 0, not {grace_s:g}")
-        if job_logs not in JOB_LOGS:
+        if job_logs is not None and job_logs not in JOB_LOGS:
             raise ValueError(f"unknown job_logs {job_logs!r}; expected one of {', '.join(JOB_LOGS)}")
         self._settings = WorkerSettings(
             base_urls=tuple(base_url),
@@ -145,7 +151,7 @@ class App(LoadableApp):
             access=access,
             codec=codec,
             strict_order=strict_order,
-            job_logs=job_logs,
+            job_logs=job_logs or ("failed" if codec is None else "never"),
             limits=Limits(
                 max_jobs_per_process=max_jobs_per_process,
                 max_memory_mb_per_process=max_memory_mb_per_process,
@@ -172,11 +178,20 @@ class App(LoadableApp):
             self._producer.eager = Eager(self._tasks, self._hooks)
         self._loaded_as: str | None = None
         self._created_in: str = sys._getframe(1).f_globals.get("__name__", "")
-        default_codec.offer_to(self)
+        framework_defaults.apply_to(self)
 
-    def _use_codec(self, codec: Codec) -> None:
-        """Act as if the app had been created with `codec`."""
-        self._settings = replace(self._settings, codec=codec)
+    def _use_defaults(self, defaults: FrameworkDefaults) -> None:
+        """Take a framework's codec, unless the app has its own."""
+        if (codec := defaults.codec) is None or self._settings.codec is not None:
+            return
+        if not defaults.covers(urls := self._settings.base_urls, is_default_url=not self._names_url):
+            if self._names_codec:
+                return
+            raise ValueError(
+                f"the project's CODEC is for {', '.join(sorted(defaults.urls))}, and this App is for {', '.join(urls)}; "
+                "pass it codec=..., or codec=None to store its data as plain text"
+            )
+        self._settings = replace(self._settings, codec=codec, job_logs=self._job_logs or "never")
         self._producer.codec = codec
         self._producer.turn_to(self._producer._base_urls, self._producer._access)
 

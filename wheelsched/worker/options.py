@@ -143,7 +143,7 @@ OPTIONS: Final = (
     Option(
         "job_logs",
         ("--job-logs",),
-        "Which attempts send their handler's log to the node. Overrides job_logs.  [default: failed]",
+        "Which attempts send their handler's log to the node. Overrides job_logs.  [default: failed, or never with a codec]",
         choices=("failed", "always", "never"),
     ),
 )

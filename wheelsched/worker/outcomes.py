@@ -20,7 +20,7 @@ from wheelsched.leasing.report import without_result
 
 # Of the 4 KiB the server keeps of an error; the traceback gets what is left.
 _MESSAGE_LENGTH_MAX: Final = 1_000
-_TRACEBACK_FRAMES_MAX: Final = 20
+TRACEBACK_FRAMES_MAX: Final = 20
 _SDK_FOLDER: Final = os.path.dirname(__file__) + os.sep
 
 
@@ -106,6 +106,10 @@ class InvalidPayload(TypeError, ValueError):
 
 class ArgumentsMismatch(ValueError):
     """A function cannot take a call's arguments. The job is retried, because another version of the app may take them."""
+
+
+class NotHandled(LookupError):
+    """The worker's code has no handler for a job, or does not declare its schedule. The message has none of the job's data."""
 
 
 class WorkerProcessDied(Exception):
@@ -240,13 +244,21 @@ def message_of(error: BaseException) -> str:
 
 def describe(error: BaseException) -> dict[str, str]:
     """{"type", "message", "traceback"} in at most 4 KiB of JSON; of a long traceback the end stays, where the fault is."""
-    kind = type(error)
-    name = kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
-    described = {"type": name[:200], "message": _clean(message_of(error), _MESSAGE_LENGTH_MAX), "traceback": ""}
     try:
         lines = _format_without_sdk_frames(error)
     except Exception:  # it reads attributes that a subclass may have changed, as those of a SyntaxError
         lines = []
+    return fit_description(type_name(error), message_of(error), lines)
+
+
+def type_name(error: BaseException) -> str:
+    kind = type(error)
+    return (kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}")[:200]
+
+
+def fit_description(name: str, message: str, lines: list[str]) -> dict[str, str]:
+    """Return an error's fields, cut to the size that a node stores. `lines` are its traceback."""
+    described = {"type": name, "message": _clean(message, _MESSAGE_LENGTH_MAX), "traceback": ""}
     trace = _clean("".join(lines)[-ERROR_BYTES_MAX:], ERROR_BYTES_MAX)
     while trace and len(encode_json(described | {"traceback": trace})) > ERROR_BYTES_MAX:
         trace = trace[len(trace) // 8 + 1 :]
@@ -254,15 +266,18 @@ def describe(error: BaseException) -> dict[str, str]:
 
 
 def _format_without_sdk_frames(error: BaseException) -> list[str]:
-    """Format a traceback without the worker's own frames, which would push the application's out of sight, unless it has no others."""
-    whole = traceback.TracebackException.from_exception(error, limit=-_TRACEBACK_FRAMES_MAX, compact=True)
+    whole = traceback.TracebackException.from_exception(error, limit=-TRACEBACK_FRAMES_MAX, compact=True)
     pending = [whole]
     while pending:
         part = pending.pop()
-        if frames := [frame for frame in part.stack if not frame.filename.startswith(_SDK_FOLDER)]:
-            part.stack[:] = frames
+        part.stack = own_frames(part.stack)
         pending += filter(None, (part.__cause__, part.__context__, *(part.exceptions or ())))
     return list(whole.format())
+
+
+def own_frames(stack: traceback.StackSummary) -> traceback.StackSummary:
+    """Return a stack without the worker's frames, which would push the application's out of sight, unless it has no others."""
+    return traceback.StackSummary([frame for frame in stack if not frame.filename.startswith(_SDK_FOLDER)]) or stack
 
 
 def _clean(text: str, length_max: int) -> str:

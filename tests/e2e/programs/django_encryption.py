@@ -39,8 +39,9 @@ async def await_a_cancelled_helper():
     await helper
 
 
-for own, is_covered in ((early, has_codec), (App(), has_codec), (App("http://127.0.0.1:1"), False)):
+for own, is_covered in ((early, has_codec), (App(), has_codec), (App("http://127.0.0.1:1", codec=None), False)):
     assert (CARD.encode() not in own.task("own")(print).new(CARD).payload_raw) == is_covered
+    assert own._settings.job_logs == ("never" if is_covered else "failed")
 
 with SyncTestNode(settings={"cluster": {"group_count": 1}}) as node:
     result = echo.enqueue(CARD)

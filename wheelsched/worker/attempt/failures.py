@@ -16,6 +16,7 @@ from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
 from wheelsched.client.lost_results import lost_result_reason
 from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.core.tracebacks import without_variables
+from wheelsched.worker.attempt.concealed_errors import DESCRIPTION_ATTRIBUTE, describe_without_data
 from wheelsched.worker.outcomes import GiveBack, Retry, Snooze, Stopped, deciding_error, describe
 
 log = logging.getLogger("wheelsched.worker")
@@ -41,7 +42,7 @@ class PortableError(Exception):
         trace = described["traceback"]
         with suppress(Exception):  # formatting reads attributes that a subclass may have changed
             trace = "".join(traceback.format_exception(error))[-_TRACEBACK_LENGTH_MAX:]
-        super().__init__(described["type"], described["message"], trace, _is_deliberate(error))
+        super().__init__(described["type"], described["message"], trace, _is_deliberate(error), describe_without_data(error))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _stand_in, self.args
@@ -53,9 +54,10 @@ def _class_named(name: str) -> type[Exception]:
     return type(qualified, (Exception,), {"__module__": module or "builtins"})
 
 
-def _stand_in(name: str, message: str, trace: str, is_deliberate: bool) -> Exception:
+def _stand_in(name: str, message: str, trace: str, is_deliberate: bool, without_data: dict[str, str]) -> Exception:
     stand_in = Retry(None, message) if is_deliberate else _class_named(name)(message)
     stand_in.__cause__ = ProcessTraceback(f"\n{trace.rstrip()}")
+    setattr(stand_in, DESCRIPTION_ATTRIBUTE, without_data)
     return stand_in
 
 

@@ -15,6 +15,7 @@ import structlog
 
 from wheelsched.client import ClaimedJob
 from wheelsched.client.encoding import decode
+from wheelsched.worker.outcomes import NotHandled
 from wheelsched.worker.payloads.enqueue_hooks import NAME_LABEL
 
 log = structlog.get_logger("wheelsched.worker")
@@ -26,7 +27,7 @@ DEFINITION_LABEL: Final = "wheelsched.definition"
 NAME_SHOWN_MAX: Final = 128
 
 
-class UnknownTask(LookupError):
+class UnknownTask(NotHandled):
     """No handler has the name in a job's label. The job is retried, because a newer version of the app may have one."""
 
     __module__ = "wheelsched.worker.tasks.router"  # Stored errors have this in their type.

@@ -2,6 +2,7 @@
 
 import type { Codec } from "../envelopes.js";
 import type { Attempt, Ending } from "./attempt.js";
+import { concealed } from "./concealed-errors.js";
 import { FatalError, failed, isDeliberate, notSaved, type Outcome, Snooze, StoppedError, succeeded, workerLost } from "./outcomes.js";
 
 export type Decision =
@@ -12,6 +13,12 @@ export type Decision =
   | { type: "fail"; outcome: Outcome; error: unknown };
 
 export function chooseOutcome(attempt: Attempt, ending: Ending, codec?: Codec): Decision {
+  const decision = decide(attempt, ending, codec);
+  if (!codec || !("outcome" in decision)) return decision;
+  return { ...decision, outcome: concealed(decision.outcome, ending.type === "threw" ? ending.error : undefined) };
+}
+
+function decide(attempt: Attempt, ending: Ending, codec?: Codec): Decision {
   const { token, isAcknowledged, hasSkippedStep } = attempt;
   if (ending.type === "abandoned") return { type: "abandon" };
   if (attempt.stopReason === "lease-lost") return { type: "forget" };

@@ -143,8 +143,7 @@ function describe(error: unknown): { type: string; message: string; traceback: s
   const described = { type: "Error", message: "", traceback: "" };
   try {
     if (isError(error)) {
-      // A subclass that does not set its name inherits "Error".
-      described.type = clean(error.name === "Error" ? error.constructor.name : error.name, 100);
+      described.type = typeOf(error);
       described.message = clean(messageOf(error), MESSAGE_LENGTH_MAX);
       described.traceback = clean(stackOf(error), ERROR_BYTES_MAX);
     } else {
@@ -159,8 +158,13 @@ function describe(error: unknown): { type: string; message: string; traceback: s
   return described;
 }
 
+export function typeOf(error: Error): string {
+  // A subclass that does not set its name inherits "Error".
+  return clean(error.name === "Error" ? error.constructor.name : error.name, 100);
+}
+
 /** Also recognises the errors of Node's own modules under Jest, where they do not extend the global `Error`. */
-function isError(value: unknown): value is Error {
+export function isError(value: unknown): value is Error {
   return value instanceof Error || types.isNativeError(value);
 }
 
