@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from wheelsched.cli.errors import OK, USAGE, CommandFailed
+from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.executable import require_python_package
 from wheelsched.cli.options import F, ParamType, json_option
 from wheelsched.cli.output import Output
@@ -74,4 +74,4 @@ def worker(output: Output, application: str, **options: Any) -> int:
     if output.as_json:
         done = {"queues": list(summary.queues)} if summary.schedules is None else {"schedules": _fields_of(summary.schedules)}
         output.document({"application": application, **done})
-    return OK
+    return FAILURE if summary.has_failed else OK

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections import OrderedDict
 from dataclasses import replace
 from typing import Any, Final
 
@@ -19,13 +17,11 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.worker import App, Fatal, Job, Retry, Snooze
 from wheelsched.worker.attempt.retry_rules import DEFAULT_ATTEMPTS
+from wheelsched.worker.tasks.stray_jobs import HAND_BACK_S, Refusals
 
 log = structlog.get_logger("wheelsched.worker")
 
 SLOTS: Final = 100
-# How long a job is handed back for a worker that has its line.
-UNKNOWN_WAIT_S: Final = 300.0
-_UNKNOWN_JOBS_MAX: Final = 100_000
 _UNREAD_WAIT_S: Final = 5.0
 _RUN_ADVICE: Final = "to run a line as it is now, use wheelsched schedules run"
 
@@ -34,7 +30,7 @@ def crontab_app(file: CrontabFile, crontab: CrontabVersion, *, lease_s: float | 
     """Return an app that stores the file's schedules, runs their commands and follows its edits. `crontab` is its first version."""
     # No attempt outlasts this grace period.
     app = App(slots=SLOTS, lease_s=lease_s or FIRST_LEASE_S, grace_s=TIMEOUT_S_MAX, job_logs="always")
-    launcher, keeper, unknown = Launcher(app, grows_lease=lease_s is None), CrontabKeeper(file, crontab, reload), _UnknownJobs()
+    launcher, keeper, refusals = Launcher(app, grows_lease=lease_s is None), CrontabKeeper(file, crontab, reload), Refusals()
     app._settings = replace(app._settings, schedule_keeper=keeper.run)
 
     @app.task(file.queue)
@@ -42,12 +38,13 @@ def crontab_app(file: CrontabFile, crontab: CrontabVersion, *, lease_s: float | 
         if job.schedule is None:
             raise Fatal({"type": "NotInCrontab", "message": "the job has no schedule; to run a line now, use wheelsched schedules run"})
         if (entry := await _find_entry(keeper, job, job.schedule)) is None:
-            raise unknown.refusal(job)
+            raise _refusal(job, refusals)
         if error := await _run(launcher, job, entry, outlives_lease=await keeper.allows_overlap(job.schedule)):
             log.warning("command_failed", error=error["message"])
             raise Fatal(error) if job.max_attempts == DEFAULT_ATTEMPTS else Retry(error=error)
         log.info("command_succeeded")
 
+    run_entry._takes_any_job = True
     return app
 
 
@@ -72,22 +69,10 @@ async def _run(launcher: Launcher, job: Job, entry: CrontabEntry, *, outlives_le
     return await launcher.run(job, invocation, outlives_lease=outlives_lease)
 
 
-class _UnknownJobs:
-    """Remembers when this worker first refused each job. The due time would not do, because a job can be late or redriven."""
-
-    def __init__(self) -> None:
-        self._refused_at_s: OrderedDict[tuple[str, int], float] = OrderedDict()
-
-    def refusal(self, job: Job) -> Exception:
-        """Return the exception that hands the job back, or that fails it if it has waited for long enough."""
-        key, now_s = (job.job_id, job.attempt), time.monotonic()
-        if key not in self._refused_at_s:
-            log.warning("crontab_entry_unknown", schedule=job.schedule)
-            if len(self._refused_at_s) >= _UNKNOWN_JOBS_MAX:
-                self._refused_at_s.popitem(last=False)
-        waited_s = now_s - self._refused_at_s.setdefault(key, now_s)
-        if waited_s < UNKNOWN_WAIT_S:
-            return Snooze(max(1.0, waited_s / 10), count=False)
-        del self._refused_at_s[key]
-        message = f"no worker has run the schedule {job.schedule}; check that its line is in the crontab, and that --shadow is not set"
-        return Fatal({"type": "NotInCrontab", "message": f"{message}; {_RUN_ADVICE}"})
+def _refusal(job: Job, refusals: Refusals) -> Exception:
+    """Return the exception that hands the job back for a worker that has its line, or that fails it if it has waited for long enough."""
+    snooze, is_first = refusals.note(job._claimed, HAND_BACK_S)
+    if is_first:
+        log.warning("crontab_entry_unknown", schedule=job.schedule)
+    message = f"no worker has run the schedule {job.schedule}; check that its line is in the crontab, and that --shadow is not set"
+    return snooze or Fatal({"type": "NotInCrontab", "message": f"{message}; {_RUN_ADVICE}"})

@@ -32,6 +32,7 @@ def exec_app(queue: str, command: Sequence[str], *, fatal_exits: Collection[int]
             log.warning("command_failed", error=error["message"])
             raise Fatal(error) if error.get("exit_code") in fatal_exits else Retry(error=error)
 
+    run_program._takes_any_job = True
     return app
 
 

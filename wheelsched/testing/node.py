@@ -289,11 +289,12 @@ async def _work_on(client: AsyncClient, app: App, claimed: ClaimedJob) -> Ended:
     if type(claimed) is UndecodedJob:
         await client.release(token)
         raise CodecError(f"the app cannot decode {claimed.job_id}; give it the codec and the key of that job")
+    task = app.tasks[claimed.queue]._for_job(claimed)
     try:
-        if options := app.tasks[claimed.queue]._for_job(claimed)._missing_options(claimed):
+        if options := task._missing_options(claimed):
             await client.set_defaults(token, **options)
             claimed = with_options(claimed, options)
-        end = await run_attempt(app.tasks[claimed.queue], claimed, hooks=app._hooks, link=ClientLink(client, job_logs))
+        end = await run_attempt(task, claimed, hooks=app._hooks, link=ClientLink(client, job_logs))
     except asyncio.CancelledError:
         await client.release(token)
         raise

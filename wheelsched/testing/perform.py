@@ -29,6 +29,7 @@ from wheelsched.worker.execution.handlers import Coroutines, Starter
 from wheelsched.worker.outcomes import Postponement, StopReason
 from wheelsched.worker.running.attempts import ABANDON_S, timeout_of
 from wheelsched.worker.tasks.function import Function
+from wheelsched.worker.tasks.router import Router
 from wheelsched.worker.tasks.task import Kind, Task, kind_of
 
 _LEASE_S: Final = 45
@@ -131,14 +132,13 @@ async def perform(
         checkpoint_raw=msgspec.Raw(encode_json(checkpoint)),
         redelivered=attempt > 1,
     )
-    return await run_attempt(task, claimed, cancel_requested=cancel_requested)
+    return await run_attempt(task._for_job(claimed) if isinstance(task, Router) else task, claimed, cancel_requested=cancel_requested)
 
 
 async def run_attempt(
     task: Task[Any], claimed: ClaimedJob, *, cancel_requested: bool = False, hooks: Hooks | None = None, link: LocalLink | None = None
 ) -> Ended:
     """Run the handler of a claimed job, and leave it to the caller to report that."""
-    task = task._for_job(claimed)
     timeout_s = timeout_of(claimed, task.timeout_s)
     shown: list[bytes] = []
     signs = Signs(None if timeout_s is None else mono_ms() + round(timeout_s * 1000), shown.append, link := link or LocalLink("always"))

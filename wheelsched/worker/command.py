@@ -42,6 +42,11 @@ class Summary:
     queues: tuple[str, ...] = ()
     schedules: Synced | None = None
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the deploy step has found stored schedules that the code cannot run."""
+        return self.schedules is not None and bool(self.schedules.broken)
+
 
 def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[[str], object] | None = None) -> Summary:
     """Run a worker until SIGTERM or SIGINT. Call this from the main thread.
@@ -189,7 +194,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     add_arguments(parser)
     parsed = parser.parse_args(arguments)
     try:
-        run_worker(parsed.application, WorkerOptions.of(vars(parsed)))
+        summary = run_worker(parsed.application, WorkerOptions.of(vars(parsed)))
     except UsageError as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
@@ -198,4 +203,4 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return {400: 2, 503: 5, 504: 5}.get(error.status, 1)
     except KeyboardInterrupt:
         return 130
-    return 0
+    return int(summary.has_failed)

@@ -125,8 +125,8 @@ OPTIONS: Final = (
     Option(
         "schedules",
         ("--schedules",),
-        "store: store the application's schedules and work. skip: only work. sync: store them, report stored schedules that "
-        "the code cannot run, and exit. prune: also delete those that are no longer in the code, and exit.  [default: store]",
+        "store: store the application's schedules and work. skip: only work. sync: store them, and exit, with 1 if the code "
+        "cannot run a stored schedule. prune: also delete those that are no longer in the code, and exit.  [default: store]",
         choices=("store", "skip", "sync", "prune"),
     ),
     Option("app_name", ("--app-name",), "The name under which the application owns schedules.  [default: MODULE:APP]", "NAME", _app_name),

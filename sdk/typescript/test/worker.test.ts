@@ -120,14 +120,28 @@ test("a result that cannot be stored leaves the job succeeded, and spoils no oth
   assert.equal(problems.filter((message) => message.includes("succeeded without a result")).length, 4);
 });
 
-test("byName routes by the task label, and retries a job that it does not know", async (t) => {
-  const jobs = [{ labels: { task: "refund" } }, {}, { labels: { task: "constructor" } }];
+test("byName routes by the task label", async (t) => {
   const handler = byName({ refund: () => "refunded" }, () => "unnamed");
-  const { outcomes } = await work(t, jobs, handler);
+  const { outcomes } = await work(t, [{ labels: { task: "refund" } }, {}], handler);
   assert.deepEqual(
-    (await outcomes()).map(({ result, error }) => result ?? error?.type),
-    ["refunded", "unnamed", "UnknownTask"],
+    (await outcomes()).map(({ result }) => result),
+    ["refunded", "unnamed"],
   );
+});
+
+test("byName hands back a job that it does not know for five minutes, and again after a redrive", (t) => {
+  let nowMs = 0;
+  t.mock.method(performance, "now", () => nowMs);
+  t.mock.method(process, "emitWarning", () => {});
+  const handler = byName({ refund: () => "refunded" }, () => "unnamed");
+  const run = (attemptBase: number) => () =>
+    handler({ jobId: "a", queue: "q", name: "constructor", attemptBase } as Parameters<Handler>[0], new AbortController().signal);
+  assert.throws(run(0), { name: "Snooze", count: false, afterS: 1 });
+  nowMs = 299_000;
+  assert.throws(run(0), { name: "Snooze", count: false });
+  nowMs = 300_000;
+  assert.throws(run(0), { name: "UnknownTask", message: 'queue q has no handler named "constructor"; it has refund' });
+  assert.throws(run(6), { name: "Snooze", count: false });
 });
 
 test("a listener that throws does not disturb the worker, and logged text is escaped", async (t) => {

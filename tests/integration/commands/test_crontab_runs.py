@@ -140,7 +140,7 @@ async def test_a_job_of_an_unknown_schedule_finds_the_newer_worker_or_fails_in_t
         assert (await site.wait(await site.client.schedules.run(site.name), "SUCCEEDED", advance_s=1)).attempt == 1
     site.app.stop()
     await site.serving
-    monkeypatch.setattr(crontab_app, "UNKNOWN_WAIT_S", 0.2)
+    monkeypatch.setattr(crontab_app, "HAND_BACK_S", 0.2)
     assert (await site.wait(await site.client.schedules.run(site.name), "DEAD", advance_s=1)).last_error["type"] == "NotInCrontab"
     assert set(site.lines("runs")) == {"new"}
 

@@ -5,11 +5,9 @@ from dataclasses import dataclass, field
 from datetime import date
 
 import pytest
-from structlog.testing import capture_logs
 
 from wheelsched.testing import open_test_node
 from wheelsched.worker import App, Job, current_job
-from wheelsched.worker.tasks import stray_jobs
 from wheelsched.worker.tasks.schedules import SchedulePolicy, sync_schedules
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed]
@@ -192,6 +190,8 @@ async def test_no_job_runs_in_the_wrong_handler_and_none_dies_that_the_new_versi
                 await client.jobs.create_many(old.calls + new.calls)
             await node.advance(s=ROUND_S)
             ended += await node.work_off(version.app)
+            if version is old:
+                ended_with_old = len(ended)
             if turn == 4:  # The remaining turns are for retries.
                 for schedule in await client.schedules.list():
                     await client.schedules.pause(schedule.name)
@@ -199,56 +199,94 @@ async def test_no_job_runs_in_the_wrong_handler_and_none_dies_that_the_new_versi
 
     assert [each.job for each in ended if each.outcome == "succeeded" and each.result != each.job.labels["work"]] == []
     lost = [job for job in jobs if (job.labels["version"], job.labels["work"]) == ("old", deployment.lost)]
-    assert {job.status for job in jobs if job not in lost} == {"SUCCEEDED"}
+    orphans = [job for job in jobs if job.schedule in deployment.orphaned]
+    assert {job.status for job in jobs if job not in lost + orphans} == {"SUCCEEDED"}
+    assert not any(each.job.schedule in deployment.orphaned for each in ended[ended_with_old:] if each.outcome == "succeeded")
+    assert any(job.status == "DEAD" for job in orphans) == bool(deployment.orphaned)
     assert {job.labels["version"] for job in jobs} == {"old", "new"} and any(job.schedule for job in jobs)
-    errors = {job.last_error["type"] for job in lost if job.status == "DEAD"}
+    errors = {job.last_error["type"] for job in lost if job not in orphans and job.status == "DEAD"}
     assert errors <= {"wheelsched.worker.tasks.router.UnknownTask", "InvalidPayload"}
-    assert all(job.attempt == 6 for job in lost if job.status == "DEAD")
+    assert all(job.attempt == 6 for job in lost if job not in orphans and job.status == "DEAD")
     assert any(job.status != "SUCCEEDED" for job in lost) == (deployment.lost is not None)
 
 
-@pytest.fixture
-def stray_calls():
-    """Return a function that lists the names in the warnings of stray calls."""
-    stray_jobs._warn_once.cache_clear()
-    with capture_logs() as logs:
-        yield lambda: [line["task"] for line in logs if line["event"] == "call_sent_to_unnamed_handler"]
+async def work_for(node, app, seconds):
+    """Let a worker take whatever becomes due in this time, and return the outcomes of the attempts that count."""
+    ended = await node.work_off(app)
+    for _ in range(seconds // 30):
+        await node.advance(s=30)
+        ended += await node.work_off(app)
+    return [each for each in ended if each.uses_attempt]
 
 
-async def test_a_handler_without_a_name_still_runs_other_labelled_jobs_and_warns_only_of_calls(stray_calls):
-    app = App()
-    app.task("billing")(lambda job: None)
-    async with open_test_node() as node:
-        await node.client.jobs.create("billing", {"task": "own", "amount": 1}, labels={"task": "own"})
-        await node.client.jobs.create("billing", {"task": "other", "args": []}, labels={"task": "own"})
-        await node.client.schedules.put("billing.own", "billing", labels={"task": "own"})
-        await node.client.schedules.run("billing.own")
-        await node.client.jobs.create_many(Version("new").function("poll").calls * 2)
-        assert [each.status for each in await node.work_off(app)] == ["SUCCEEDED"] * 5
-    assert stray_calls() == ["poll"]
+OLD_WORKERS = {
+    "a handler without a name": lambda old: old.task("charge"),
+    "another function": lambda old: old.function("remind"),
+    "both": lambda old: old.task("charge").function("remind"),
+}
 
 
-async def test_a_handwritten_call_of_a_missing_function_gets_a_warning_too(stray_calls):
+@pytest.mark.parametrize("kind", ["function", "named handler"])
+@pytest.mark.parametrize("has", OLD_WORKERS)
+async def test_a_job_with_one_attempt_waits_five_minutes_for_its_handler(has, kind):
+    old, new = OLD_WORKERS[has](Version("old")), Version("new")
+    (call,) = (new.function("poll") if kind == "function" else new.task("poll", name="poll")).calls
+    async with open_test_node(settings={"cluster": {"group_count": 1}}) as node:
+        for waits_s, expected in ((270, ["poll"]), (330, [])):
+            (job,) = await node.client.jobs.create_many([call.replace(retry={"max_attempts": 1})])
+            on_old = await work_for(node, old.app, waits_s)
+            assert [each.result for each in await work_for(node, new.app, 30)] == expected
+        assert [(each.status, each.error["type"]) for each in on_old] == [("DEAD", "wheelsched.worker.tasks.router.UnknownTask")]
+        await node.client.dead_letters.redrive("billing", [job.job_id])
+        assert await work_for(node, old.app, 270) == []
+
+
+async def test_a_handwritten_call_of_a_missing_function_does_not_reach_the_handler_without_a_name():
     app = Version("new").task("charge").function("remind").app
     async with open_test_node() as node:
-        for name in ("remind", "poll"):
-            await node.client.jobs.create("billing", {"task": name, "args": []})
-        assert [each.result for each in await node.work_off(app)] == ["remind", "charge"]
-    assert stray_calls() == ["poll"]
+        for payload in ({"task": "remind", "args": []}, {"task": "poll", "args": []}, {"task": "poll", "amount": 1}):
+            await node.client.jobs.create("billing", payload)
+        assert [(each.result, each.uses_attempt) for each in await node.work_off(app)] == [
+            ("remind", True),
+            (None, False),
+            ("charge", True),
+        ]
 
 
-async def test_a_real_worker_retries_a_removed_functions_run_whatever_its_only_handler_declares():
+@pytest.mark.parametrize("name", ["poll", None])
+async def test_an_undeclared_run_becomes_a_dead_letter_unless_a_person_asks_for_it_or_it_has_begun(name):
+    old, new, schedule = App(), App(), "billing.poll" if name else "billing"
+    old.task("billing", name=name, every_s=3600)(lambda job: 1 / 0)
+    new.task("billing", name=name)(lambda job: job.trigger)
+    async with open_test_node(settings={"cluster": {"group_count": 1}}) as node:
+        await node.work_off(old, schedules=True)
+        await node.advance(s=3600)
+        assert [each.status for each in await node.work_off(old)] == ["RETRYING"]
+        await node.client.schedules.run(schedule)
+        assert [each.result for each in await work_for(node, new, 30)] == ["manual", "on_time"]
+        await node.advance(s=3570)
+        (dead,) = await work_for(node, new, 330)
+        assert (dead.status, dead.error["type"].rpartition(".")[2]) == ("DEAD", "UndeclaredSchedule")
+        assert dead.error["message"].endswith(f"--schedules prune, or run: wheelsched schedules delete {schedule}")
+        await node.client.dead_letters.redrive("billing", [dead.job.job_id])
+        assert [each.result for each in await work_for(node, new, 30)] == ["on_time"]
+        assert (await node.client.schedules.get(schedule)).version == 1
+
+
+async def test_a_real_worker_hands_back_a_removed_functions_run_whatever_its_only_handler_declares():
     old, app, ran = Version("old").function("poll", **PERIODIC), App(wait_s=0.1), []
     app.task("billing", retry={"max_attempts": 1}, retry_on=OSError)(lambda job: ran.append(current_job()))
     async with open_test_node(serve=True) as node, asyncio.timeout(120):
         await node.work_off(old.app, schedules=True)
-        run = await node.client.schedules.run("billing.poll")
+        await node.advance(s=ROUND_S)
+        (run,) = await node.client.jobs.list(status="QUEUED")
+        await node.client.schedules.pause("billing.poll")
         serving = asyncio.create_task(app.serve(url=node.url))
         try:
-            while (job := await node.client.jobs.get(run.job_id)).last_error is None:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+            while (job := await node.client.jobs.get(run.job_id)).status != "DEAD":
+                await (node.advance(s=100) if job.status == "RETRYING" else asyncio.sleep(0.01))
         finally:
             app.stop()
             await serving
-    assert (job.status, ran) == ("RETRYING", [])
-    assert job.last_error["message"] == "queue 'billing' has no handler named 'poll'; it has only one without a name"
+    assert (job.attempt, ran, app.statistics().released) == (1, [], 3)
+    assert job.last_error["message"].startswith("the code no longer declares the schedule billing.poll")

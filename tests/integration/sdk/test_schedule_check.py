@@ -10,8 +10,6 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.harness.releases import ROOT
-from tests.unit.worker.test_stopping import until
-from tests.unit.worker.test_worker import running
 from wheelsched.client import Codec, NewSchedule
 from wheelsched.testing import SyncTestNode, open_test_node
 from wheelsched.worker import App
@@ -154,32 +152,22 @@ async def test_prune_reports_a_schedule_that_it_does_not_own_and_keeps_it():
         await node.client.schedules.put("billing", "billing", labels=definition)
         await node.client.schedules.put("line-of-a-crontab", "billing", call("invoice", 7)["payload"], labels=definition)
         synced = await sync_schedules(node.client, invoices().tasks.values(), SHOP, prune=True)
-        assert (synced.deleted, synced.unowned, synced.broken) == (("billing",), ("billing.invoice", "billing.poll"), ())
+        assert (synced.deleted, synced.unowned, synced.broken) == ((), ("billing", "billing.invoice", "billing.poll"), ())
         kept = [schedule.name for schedule in await node.client.schedules.list()]
-        assert kept == ["billing.invoice", "billing.poll", "blog.digest", "line-of-a-crontab"]
+        assert kept == ["billing", "billing.invoice", "billing.poll", "blog.digest", "line-of-a-crontab"]
 
 
-def test_a_worker_inside_an_application_reports_the_schedule_that_it_once_stored():
-    with SyncTestNode() as node:
-        old, new = App(node.url, wait_s=0.1), App(node.url, wait_s=0.1)
-        old.function("billing", name="poll", every_s=60)(lambda: None)
-        new.function("billing", name="poll")(lambda: None)
-        with running(old):
-            until(lambda: node.client.schedules.list().items)
-        with capture_logs() as logs, running(new):
-            until(lambda: any(line["event"] == "schedule_orphaned" for line in logs))
-    (warning,) = [line for line in logs if line["log_level"] == "warning"]
-    assert warning["remedy"].endswith("run: wheelsched schedules delete billing.poll")
-
-
-def test_the_deploy_step_prints_one_line_for_each_function_and_exits_with_0(tmp_path):
+def test_the_deploy_step_prints_one_line_for_each_function_and_exits_with_1(tmp_path):
     (tmp_path / "shop.py").write_text(SOURCE)
     with SyncTestNode() as node:
         schedules = [NewSchedule(f"{name}-{number}", **call(name, number)) for name in ("bill", "invoice") for number in range(5)]
         node.client.schedules.put_many([*schedules, NewSchedule("billing.poll", "billing", labels={DEFINITION_LABEL: "0", "task": "poll"})])
         command = [sys.executable, "-m", "wheelsched.cli", "worker", "shop:app", "--url", node.url, "--schedules", "prune"]
-        printed = subprocess.check_output(command, cwd=tmp_path, text=True, stderr=subprocess.STDOUT)
-        found = json.loads(subprocess.check_output([*command, "--json"], cwd=tmp_path))["schedules"]
+        as_text, as_json = (
+            subprocess.run([*command, *more], cwd=tmp_path, capture_output=True, text=True, check=False) for more in ((), ("--json",))
+        )
+    assert (as_text.returncode, as_json.returncode) == (1, 1)
+    printed, found = as_text.stdout + as_text.stderr, json.loads(as_json.stdout)["schedules"]
     assert printed.splitlines() == [
         "the schedule billing.poll is no longer in the code; unless it belongs to another application, run: "
         "wheelsched schedules delete billing.poll",

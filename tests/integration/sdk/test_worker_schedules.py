@@ -39,13 +39,23 @@ async def test_only_an_apps_own_schedules_are_orphans() -> None:
         await sync_schedules(client, tasks_of(foreign=hourly), SchedulePolicy(app_name="blog"), prune=True)
         await client.schedules.put("by-hand", "by-hand", every_s=60)
         now = tasks_of(kept=hourly, manual={}, **{"by-hand": {}})
-        with capture_logs() as logs:
-            await keep_schedules(client, now[1:], SchedulePolicy(app_name="shop", other_queues=frozenset({"kept", "elsewhere"})))
-        assert [line["schedule"] for line in logs if line["event"] == "schedule_orphaned"] == ["manual", "removed"]
-        assert (await sync_schedules(client, now, SHOP, prune=False)).orphaned == ("elsewhere", "manual", "removed")
+        await keep_schedules(client, now[1:], SchedulePolicy(app_name="shop", other_queues=frozenset({"kept", "elsewhere"})))
+        assert (await sync_schedules(client, now, SHOP, prune=False)).orphaned == ("manual",)
         assert len(await names(client)) == 6
-        assert (await sync_schedules(client, now, SHOP, prune=True)).deleted == ("elsewhere", "manual", "removed")
-        assert await names(client) == ["by-hand", "foreign", "kept"]
+        # Another application that is also called "shop" may serve the other two queues.
+        synced = await sync_schedules(client, now, SHOP, prune=True)
+        assert (synced.deleted, synced.unowned) == (("manual",), ("elsewhere", "removed"))
+        assert await names(client) == ["by-hand", "elsewhere", "foreign", "kept", "removed"]
+
+
+async def test_applications_with_the_same_function_on_different_queues_do_not_break_each_others_deploy_step() -> None:
+    apps = {queue: App() for queue in ("shop", "blog", "wiki")}
+    async with open_test_node() as node:
+        for (queue, app), name in zip(apps.items(), ("tasks:app", "wiki:app", "tasks:app"), strict=True):
+            app.function(queue, name="tasks.clean_up", every_s=60)(lambda: None)
+            synced = await sync_schedules(node.client, app.tasks.values(), SchedulePolicy(app_name=name), prune=True)
+            assert (synced.deleted, synced.broken) == ((), ())
+        assert len(await names(node.client)) == 3
 
 
 async def test_a_worker_restores_what_another_version_stored_but_not_a_manual_change(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,7 +98,9 @@ async def test_a_worker_that_skips_schedules_stores_none() -> None:
 
 @pytest.mark.slow
 async def test_the_deploy_step_stores_prunes_and_exits(tmp_path: Path) -> None:
-    (tmp_path / "tasks.py").write_text("from wheelsched.worker import App\napp = App()\napp.task('new', every_s=60)(lambda job: None)\n")
+    (tmp_path / "tasks.py").write_text(
+        "from wheelsched.worker import App\napp = App()\napp.task('new', every_s=60, other_queues=['old'])(print)\n"
+    )
     async with open_test_node(serve=True) as node:
         await sync_schedules(node.client, tasks_of(old={"every_s": 60}), SchedulePolicy(app_name="tasks:app"), prune=False)
         command = ("-m", "wheelsched.cli", "worker", "tasks:app", "--url", node.url, "--schedules", "prune", "--json")

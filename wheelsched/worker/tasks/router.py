@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -13,7 +13,7 @@ from wheelsched.client.encoding import decode
 from wheelsched.worker.attempt.job import Job
 from wheelsched.worker.attempt.retry_rules import attempts_of
 from wheelsched.worker.tasks.arguments import FunctionTypes
-from wheelsched.worker.tasks.stray_jobs import NAME_SHOWN_MAX, UnknownTask, warn_of_stray_call
+from wheelsched.worker.tasks.stray_jobs import NAME_SHOWN_MAX, CallDispatcher, Refusals, UnknownTask, called_function
 from wheelsched.worker.tasks.task import DJANGO_LABEL, NAME_LABEL, Kind, Task
 
 
@@ -25,12 +25,14 @@ class Router(Task[Any]):
     """Chooses a handler by the job's `task` label.
 
     A job without that label may name its handler in its payload's `task`, as the runs of an imported Celery schedule do. Otherwise it goes
-    to the handler without a name, which also comes before any `@app.task` that only a payload names.
+    to the handler without a name, which also comes before any `@app.task` that only a payload names. On a queue with functions,
+    that handler does not get the call of a missing one.
     """
 
     def __init__(self, tasks: Sequence[Task[Any]]) -> None:
         self._tasks = {task.name: task for task in tasks}
         self._has_functions = any(isinstance(task._types, FunctionTypes) for task in tasks)
+        self._refusals = Refusals()
         settings = _merged_settings(tasks)
         for task in tasks:
             task._shares_queue = True
@@ -51,14 +53,18 @@ class Router(Task[Any]):
     def _members(self) -> tuple[Task[Any], ...]:
         return tuple(self._tasks.values())
 
-    def _for_job(self, claimed: ClaimedJob, on_stray_call: Callable[[str, str], None] = warn_of_stray_call) -> Task[Any]:
+    def _for_job(self, claimed: ClaimedJob) -> Task[Any]:
         name = None if DJANGO_LABEL in claimed.labels else claimed.labels.get(NAME_LABEL)
-        if name is None:
-            if (named := self._named_in_payload(claimed)) is not None:
-                return named
-            if self._has_functions and (unnamed := self._tasks.get(None)) is not None:
-                unnamed._report_stray_call(claimed, on_stray_call)
-        return self._tasks.get(name, self)
+        task = self._tasks.get(name) if name is not None else self._named_in_payload(claimed) or self._unnamed_for(claimed)
+        if task is None:
+            return self
+        return task if claimed.schedule is None else task._for_job(claimed)
+
+    def _unnamed_for(self, claimed: ClaimedJob) -> Task[Any] | None:
+        unnamed = self._tasks.get(None)
+        if unnamed is None or not self._has_functions or isinstance(unnamed.handler, CallDispatcher):
+            return unnamed
+        return unnamed if called_function(claimed) in self._tasks else None  # None, for a job that is no call, is among them.
 
     def _named_in_payload(self, claimed: ClaimedJob) -> Task[Any] | None:
         if None in self._tasks and not self._has_functions:
@@ -76,7 +82,8 @@ class Router(Task[Any]):
             wanted = f"named {name[:NAME_SHOWN_MAX]!r}, which is the 'task' in the job's payload"
         else:  # The payload may be encrypted, whereas errors are stored as plain text.
             wanted = "with the name that is the 'task' in the job's payload"
-        raise UnknownTask(f"queue {self.queue!r} has no handler {wanted}; it has {', '.join(sorted(filter(None, self._tasks)))}")
+        names = ", ".join(sorted(filter(None, self._tasks)))
+        self._refusals.refuse(job, UnknownTask(f"queue {self.queue!r} has no handler {wanted}; it has {names}"))
 
 
 def name_in_payload(claimed: ClaimedJob) -> str | None:

@@ -93,18 +93,15 @@ class ScheduleCheck:
             return self._missing(name) if name in self._queue_by_function else None
         if not is_payload_known and NAME_LABEL not in job.labels:
             return None  # The payload may name the handler.
-        strays: list[str] = []
-        task = served._for_job(job, lambda _queue, name: strays.append(name))
-        if strays:
-            return self._missing(strays[0], ", so the queue's handler without a name gets the runs")
+        task = served._for_job(job)
         if task not in served._members():
             return self._missing(job.labels.get(NAME_LABEL) or name_in_payload(job))
         reader = task._producer.reader
         return _payload_problem(task, job) if is_payload_known and not (reader and reader.replaces_payloads()) else None
 
-    def _missing(self, name: str | None, consequence: str = "") -> tuple[str | None, Problem, str]:
+    def _missing(self, name: str | None) -> tuple[str | None, Problem, str]:
         queue = self._queue_by_function.get(name)
-        return name, "missing", ("the application has no such handler" if queue is None else f"it is on the queue {queue}") + consequence
+        return name, "missing", "the application has no such handler" if queue is None else f"it is on the queue {queue}"
 
 
 def _payload_problem(task: Task[Any], job: ClaimedJob) -> tuple[str | None, Problem, str] | None:

@@ -29,7 +29,7 @@ from wheelsched.core.limits import LABELS_MAX
 from wheelsched.worker.tasks.router import members_of
 from wheelsched.worker.tasks.schedule_check import BrokenSchedules, ScheduleCheck
 from wheelsched.worker.tasks.stray_jobs import DEFINITION_LABEL as DEFINITION_LABEL
-from wheelsched.worker.tasks.stray_jobs import is_schedule_of_named_handler
+from wheelsched.worker.tasks.stray_jobs import is_from_code
 from wheelsched.worker.tasks.task import Task
 
 log = structlog.get_logger("wheelsched.worker")
@@ -89,7 +89,7 @@ class _Review:
 
 
 async def keep_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy: SchedulePolicy) -> None:
-    """Store the tasks' schedules, warn about stored ones, and restore what another version replaces. The caller cancels this at shutdown.
+    """Store the tasks' schedules, warn about broken ones, and restore what another version replaces. The caller cancels this at shutdown.
 
     Raises the server's error if it rejects a schedule permanently at the start. That is a mistake in the program, and the worker should
     exit rather than wait for runs that never come.
@@ -264,14 +264,8 @@ async def _review(client: AsyncClient, served: Sequence[Task[Any]], policy: Sche
     by_queue = {task.queue: task for task in served}
     check = ScheduleCheck(by_queue, policy.other_queues)
 
-    def is_owned(stored: Schedule) -> bool:
-        owner = stored.labels.get(APP_LABEL)
-        return stored.name in by_queue if owner is None else owner == policy.app_name
-
-    def is_of_served_queue(stored: Schedule) -> bool:
-        """Return whether its name is one that an app gives. The schedules of a crontab have a definition too."""
-        is_named = is_schedule_of_named_handler(stored.name, stored.queue, stored.labels)
-        return stored.queue in by_queue and (is_named or stored.name == stored.queue)
+    def has_own_name(stored: Schedule) -> bool:
+        return policy.app_name is not None and stored.labels.get(APP_LABEL) == policy.app_name
 
     orphans: dict[str, bool] = {}
     cursor, pages = None, 0
@@ -279,9 +273,11 @@ async def _review(client: AsyncClient, served: Sequence[Task[Any]], policy: Sche
         page = await client.schedules.list(limit=_PAGE_SIZE, cursor=cursor)
         for stored in page.items:
             is_undeclared = DEFINITION_LABEL in stored.labels and stored.name not in wanted and stored.queue not in policy.other_queues
-            if is_undeclared and (is_owned(stored) or is_of_served_queue(stored)):
-                orphans[stored.name] = is_owned(stored)
-            else:
+            is_served = stored.queue in by_queue
+            if is_undeclared and (has_own_name(stored) or (is_served and is_from_code(stored.name, stored.queue, stored.labels))):
+                # Many applications are called `tasks:app`, so the name alone does not show that a schedule is this one's.
+                orphans[stored.name] = has_own_name(stored) and is_served
+            elif is_served or APP_LABEL not in stored.labels:
                 check.add(stored)
         cursor, pages = page.next_cursor, pages + 1
         if cursor is None or pages == pages_max:
@@ -289,9 +285,6 @@ async def _review(client: AsyncClient, served: Sequence[Task[Any]], policy: Sche
 
 
 def _log_review(review: _Review) -> None:
-    for name, is_owned in review.is_owned_by_orphan.items():
-        remedy = "delete it, or run the worker command with --schedules prune" if is_owned else unowned_remedy(name)
-        log.warning("schedule_orphaned", schedule=name, remedy=remedy)
     for broken in review.broken:
         log.warning("schedules_broken", **asdict(broken))
     if not review.is_complete:

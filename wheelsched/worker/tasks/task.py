@@ -30,11 +30,12 @@ from wheelsched.worker.tasks.signature import HandlerTypes
 from wheelsched.worker.tasks.stray_jobs import (
     DJANGO_LABEL,
     CallDispatcher,
+    Refusals,
     UnknownTask,
     called_function,
-    is_schedule_of_named_handler,
+    is_from_code,
+    needs_declaration,
     title_of,
-    warn_of_stray_call,
 )
 from wheelsched.worker.tasks.task_fan_out import TaskFanOut
 from wheelsched.worker.tasks.task_options import check_names
@@ -143,6 +144,7 @@ class Task(Generic[R, P]):
         self._time_zone = None if schedule is None else schedule.time_zone
         self._title = title_of(queue, name)
         self._shares_queue = name is not None
+        self._takes_any_job = False  # True for a command that runs programs, which knows neither handlers nor their schedules
         self._producer = producer or Producer(urls_of(None), {}, codec=Producer.default_codec)
         self._types = types or HandlerTypes(self._title, handler)
         self._retry = retry_rules or RetryRules()
@@ -203,21 +205,31 @@ class Task(Generic[R, P]):
         """Return the tasks that handle this queue's jobs. Only a `Router` has several."""
         return (self,)
 
-    def _for_job(self, claimed: ClaimedJob, on_stray_call: Callable[[str, str], None] = warn_of_stray_call) -> Task[Any]:
-        """Return the task that handles this job of the queue. If that is not among the `_members`, it only raises `UnknownTask`.
-
-        `on_stray_call` gets the queue and the function's name if the job calls a function, but goes to the handler without a name.
-        """
-        if NAME_LABEL not in claimed.labels or self.name is not None:
+    def _for_job(self, claimed: ClaimedJob) -> Task[Any]:
+        """Return the task that handles this job of the queue. If that is not among the `_members`, it only refuses the job."""
+        if not claimed.labels or self._takes_any_job:
             return self
-        if is_schedule_of_named_handler(claimed.schedule, claimed.queue, claimed.labels):
-            return Task(self.queue, _reject_named_run, Kind.COROUTINE, producer=self._producer)
-        self._report_stray_call(claimed, on_stray_call)
-        return self
+        if self.name is None and self._is_for_named_handler(claimed):
+            return self._refuser
+        return self._refuser if claimed.schedule and needs_declaration(claimed) and not self._declares(claimed) else self
 
-    def _report_stray_call(self, claimed: ClaimedJob, on_stray_call: Callable[[str, str], None]) -> None:
-        if not isinstance(self.handler, CallDispatcher) and (name := called_function(claimed)) is not None:
-            on_stray_call(claimed.queue, name)
+    def _is_for_named_handler(self, claimed: ClaimedJob) -> bool:
+        if NAME_LABEL not in claimed.labels or DJANGO_LABEL in claimed.labels:
+            return False
+        return not isinstance(self.handler, CallDispatcher) or is_from_code(claimed.schedule, claimed.queue, claimed.labels)
+
+    def _declares(self, claimed: ClaimedJob) -> bool:
+        return self.schedule is not None and bool(self.schedule.cron or self.schedule.every_s) and self.schedule.name == claimed.schedule
+
+    @functools.cached_property
+    def _refuser(self) -> Task[Any]:
+        refusals = Refusals()
+
+        async def refuse(job: Job) -> NoReturn:
+            wanted = job.labels.get(NAME_LABEL)
+            refusals.refuse(job, UnknownTask(f"queue {job.queue!r} has no handler named {wanted!r}; it has only one without a name"))
+
+        return Task(self.queue, refuse, Kind.COROUTINE, producer=self._producer)
 
     def new(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> NewJob:
         """Return an unsent `NewJob` for this task with the given `payload`, for `client.jobs.create_many`, a schedule or an outbox.
@@ -384,10 +396,6 @@ class Task(Generic[R, P]):
             return None if schema is None else result_of(done, schema)
 
         return wait
-
-
-async def _reject_named_run(job: Job) -> NoReturn:
-    raise UnknownTask(f"queue {job.queue!r} has no handler named {job.labels[NAME_LABEL]!r}; it has only one without a name")
 
 
 def _discard(result: Any) -> Any:

@@ -10,6 +10,7 @@ import { warnOnce } from "../warnings.js";
 import { Checkpoints } from "./checkpoints.js";
 import { checkLevel, type LogLevel } from "./job-log.js";
 import { StoppedError } from "./outcomes.js";
+import { Refusals } from "./refusals.js";
 import { withHarmlessStop } from "./rejections.js";
 
 /** One attempt of a job. */
@@ -133,7 +134,8 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
 /**
  * Returns a handler that chooses among `handlers` by the job's name. A job without a name goes to `unnamed`.
  *
- * A job that matches no handler fails and is retried, because a newer version of the program may have one.
+ * A job that matches no handler is handed back for five minutes without using an attempt, because another version of the program may
+ * have one. After that it fails, and is retried.
  */
 export function byName<Payload = AnyPayloads[string]>(
   handlers: Record<string, { handle(job: ActiveJob<NoInfer<Payload>>, signal: AbortSignal): unknown }["handle"]>,
@@ -145,11 +147,12 @@ export function byName<Payload = AnyPayloads[string]>(
   if (!isDeliberatelyEmpty && ![...named.values()].some((handler) => typeof handler === "function")) {
     warnOnce("byName was given no handlers; it does not see the methods of a class, so write { send: (job) => mailer.send(job) }");
   }
+  const refusals = new Refusals();
   return (job, signal) => {
     const handler = job.name === undefined ? unnamed : named.get(job.name);
     if (handler) return handler(job, signal);
     const wanted = job.name === undefined ? "for a job without a name" : `named ${JSON.stringify(job.name)}`;
     const message = `queue ${job.queue} has no handler ${wanted}; it has ${[...named.keys()].sort().join(", ")}`;
-    throw Object.assign(new Error(message), { name: "UnknownTask" });
+    throw refusals.refusal(job, message);
   };
 }

@@ -64,7 +64,8 @@ class Command(BaseCommand):
             # Every project has the same MODULE:APP, and must not own the schedules of the others.
             app_name=options.app_name or (settings.SETTINGS_MODULE or "django").partition(".")[0],
         )
-        run_worker(APP_NAME, options, say=self._say)
+        if run_worker(APP_NAME, options, say=self._say).has_failed:
+            raise CommandError("the code cannot run some stored schedules; change or delete them, or restore their functions")
 
     def _show_outbox(self, *, retry: bool) -> None:
         for alias in get_outbox_databases():
