@@ -156,6 +156,11 @@ class NewJob(_TimedWork, frozen=True):
         return None
 
     @property
+    def _time_zone(self) -> str | None:
+        """The time zone of the task that has made the job, or of its app."""
+        return None
+
+    @property
     def _decorator_options(self) -> Mapping[str, Any] | None:
         """The options in the decorator of the task that has made the job, or None if no task has."""
         return None

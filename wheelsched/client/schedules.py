@@ -40,7 +40,7 @@ class Timetable(TypedDict, total=False):
 
     Attributes:
         cron: A cron expression.
-        time_zone: The IANA time zone for `cron`. The default is UTC.
+        time_zone: The IANA time zone for `cron`. The default is that of the function or its app, or else UTC.
         every_s: A fixed interval, instead of `cron`.
         anchor_at: The time from which `every_s` is counted. The default is the schedule's creation, even with `start_at`.
         start_at: No run is scheduled before this time.
@@ -92,6 +92,12 @@ class ScheduleChanges(ScheduleOptions, total=False):
     payload: Any
 
 
+class DefaultZone(str):
+    """A `time_zone` that nobody has given to the schedule itself. A node does not let it move a schedule that is stored in UTC."""
+
+    __slots__ = ()
+
+
 class _RecurringWork(Work, frozen=True, kw_only=True):
     cron: str | None = None
     time_zone: str | None = None
@@ -113,8 +119,8 @@ class NewSchedule(_RecurringWork, frozen=True):
     """One schedule to store with `schedules.put_many`. The keyword arguments are described in `ScheduleOptions`.
 
     Instead of a queue and a payload, it can take a call, as in `NewSchedule("digest", digest.new("sales"), cron="0 8 * * MON")`. Each run
-    then has the call's queue, payload and options. An option that you also give here wins unless it is None, and `labels` are added to
-    the call's. Raises ValueError if the call has an option that a schedule cannot have, such as `delay_s` or `job_key`.
+    then has the call's queue, payload, options and time zone. An option that you also give here wins unless it is None, and `labels` are
+    added to the call's. Raises ValueError if the call has an option that a schedule cannot have, such as `delay_s` or `job_key`.
 
     Attributes:
         name: The schedule's name.
@@ -159,6 +165,10 @@ class NewSchedule(_RecurringWork, frozen=True):
         own = _own(given(**{name: getattr(self, name) for name in _OWN}))
         missed = given(policy=self.missed_runs, starting_deadline_s=self.starting_deadline_s)
         run = self._run()
+        if isinstance(self.time_zone, DefaultZone):
+            own["default_time_zone"] = str(own.pop("time_zone"))
+        elif self.cron and self.time_zone is None and isinstance(self.queue, NewJob) and self.queue._time_zone is not None:
+            own["default_time_zone"] = self.queue._time_zone
         template = {"queue": run.queue, **work_of({name: getattr(run, name) for name in WORK}), **payload_of(run.payload)}
         return {"name": self.name, **own, **({"missed_runs": missed} if missed else {}), "job_template": _raw(template)}
 

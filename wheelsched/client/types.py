@@ -350,6 +350,7 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
         redelivered: Whether the job was delivered before, in an attempt that counted or in one that was released.
         attempt_base: How many attempts preceded the job's last redrive. They do not count towards `max_attempts`.
         defaulted: Which of `retry` and `timeout_s` nobody has given the job, so that `set_defaults` can. It is None before format 8.
+        time_zone: The zone of the job's schedule, if that has a `cron`.
     """
 
     job_id: str
@@ -381,6 +382,7 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
     checkpoint_raw: msgspec.Raw = field(name="checkpoint", default=_NULL)
     attempt_base: int = 0
     defaulted: tuple[str, ...] | None = None
+    time_zone: str | None = None
 
     @property
     def checkpoint(self) -> Any:

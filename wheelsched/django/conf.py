@@ -41,12 +41,15 @@ def read_settings() -> Mapping[str, Any]:
 
 
 def install_defaults() -> None:
-    """Give the project's codec to every `App` that has none. Raise `ImproperlyConfigured` if one of them must name its own."""
+    """Give the project's codec and time zone to every `App` that has none. Raise `ImproperlyConfigured` if one must name its codec."""
     given = read_settings()
     urls = frozenset(url.rstrip("/") for url in urls_of(given.get("URL")))
     # If the variable differs from the setting, it may name another cluster, whose workers lack this codec.
     is_one_cluster = not os.environ.get(URL_VARIABLE) or not urls.isdisjoint(url.rstrip("/") for url in urls_of(None))
-    defaults = framework_defaults.FrameworkDefaults(codec=given.get("CODEC"), urls=urls, covers_default_url=is_one_cluster)
+    zone = given.get("TIME_ZONE") or settings.TIME_ZONE
+    defaults = framework_defaults.FrameworkDefaults(
+        time_zone=None if zone == "UTC" else zone, codec=given.get("CODEC"), urls=urls, covers_default_url=is_one_cluster
+    )
     try:
         framework_defaults.install(defaults)
     except ValueError as error:

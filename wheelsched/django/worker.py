@@ -6,12 +6,10 @@
 from __future__ import annotations
 
 import functools
-import multiprocessing
 from importlib import import_module
 from typing import Any, Final
 
 import django
-import structlog
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -22,9 +20,6 @@ from wheelsched.django.connections import allowing_queries, manage_connections
 from wheelsched.django.outbox import get_outbox
 from wheelsched.django.pools import watch_pools
 from wheelsched.worker import App, load_app
-from wheelsched.worker.tasks.router import members_of
-
-log = structlog.get_logger("wheelsched.worker")
 
 APP_NAME: Final = f"{__name__}:app"
 OUTBOXES_NAME: Final = f"{__name__}:outboxes"
@@ -49,19 +44,7 @@ def load_project() -> App:
     app._hooks.around.insert(0, manage_connections)  # outermost, because other hooks may use the database
     app._hooks.lifecycle_context = allowing_queries
     _register_backends(app)
-    if multiprocessing.parent_process() is None:
-        _warn_about_time_zones(app)
     return app
-
-
-def _warn_about_time_zones(app: App) -> None:
-    """Warn about each cron schedule that runs in UTC although the project's own time zone is another."""
-    if settings.TIME_ZONE in (None, "UTC", "Etc/UTC"):
-        return
-    for task in members_of(app.tasks.values()):
-        if (schedule := task.schedule) and schedule.cron and schedule.time_zone is None and "TZ=" not in schedule.cron:
-            remedy = f"it runs in UTC; give it a time_zone, or set WHEELSCHED['TIME_ZONE'] to {settings.TIME_ZONE!r}"
-            log.warning("schedule_time_zone_assumed", schedule=schedule.name, remedy=remedy)
 
 
 def _import_tasks() -> dict[App, str]:

@@ -121,6 +121,16 @@ class ScheduleService:
                 raise error.__cause__ from None
             raise
 
+    def differs_from_utc(self, definition: Definition) -> bool:
+        """Return whether a cron schedule would run at other times in UTC than in its zone. Raise like `preview` if it is invalid."""
+        now_ms = self._clock.wall_ms()
+        self.preview(definition, after_ms=now_ms, count=1)
+        zone = self._timetable.zone(definition)
+        assert zone is not None
+        offsets_s = {zone.offset_s(now_ms // 1000 + month * 30 * 86_400) for month in range(12)}
+        is_hourly = (definition.cron == "@hourly" or definition.cron.split()[1:] == ["*"] * 4) and not definition.skip_days
+        return any(offset_s % 3_600 if is_hourly else offset_s for offset_s in offsets_s)
+
     def _already_uses_zone(self, definition: Definition) -> bool:
         found = self._timetable.read(self._group(definition.tenant, definition.name), definition.tenant, definition.name)
         return found is not None and bool(found[0].cron) and found[0].zone == definition.zone

@@ -89,7 +89,8 @@ class App(LoadableApp):
         max_memory_mb: Restart the worker when its own process uses more than this many MiB.
         max_abandoned: Restart the worker when more than this many handlers that could not be stopped are still running.
         retry: The retry policy of tasks that have none of their own.
-        time_zone: The time zone of tasks that have a `cron` and no zone of their own. The default is UTC.
+        time_zone: The time zone of each `cron` that has none of its own, also in a schedule that is stored with a call. The default is
+            Django's `TIME_ZONE`, or else UTC.
         job_logs: Which attempts send what their handler has logged to the node: `failed`, `always` or `never`. The default is
             `failed`, or with a codec `never`, because a log is stored as plain text.
         enqueue_timeout_s: How long enqueueing a job may take, while it waits for a node. The default is 30, or in `using`, that client's.
@@ -181,7 +182,9 @@ class App(LoadableApp):
         framework_defaults.apply_to(self)
 
     def _use_defaults(self, defaults: FrameworkDefaults) -> None:
-        """Take a framework's codec, unless the app has its own."""
+        """Take a framework's time zone and codec, unless the app has its own."""
+        self._framework_zone = defaults.time_zone
+        self._give_zone(members_of(self._tasks.values()))
         if (codec := defaults.codec) is None or self._settings.codec is not None:
             return
         if not defaults.covers(urls := self._settings.base_urls, is_default_url=not self._names_url):
@@ -291,8 +294,14 @@ class App(LoadableApp):
 
     def _register(self, registration: Registration, handler: Any, processes: bool | None, read_types: Callable[..., Any]) -> Task[Any]:
         tasks = registration.tasks_for(handler, lambda function: self._kind_of(function, processes), self._producer, read_types)
+        self._give_zone(tasks)
         self._tasks.update({task.queue: joined(self._tasks.get(task.queue), task) for task in tasks})
         return tasks[0]
+
+    def _give_zone(self, tasks: Sequence[Task[Any]]) -> None:
+        if (zone := self._time_zone or self._framework_zone) is not None:
+            for task in tasks:
+                task._use_zone(zone)
 
     def _kind_of(self, handler: Callable[[Job], Any], processes: bool | None) -> Kind:
         if processes is None:

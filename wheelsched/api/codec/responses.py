@@ -329,6 +329,7 @@ def claimed_fields(item: ClaimedJob) -> dict[str, Any]:
         **_content(spec, item.payload),
         **_claim_fields(spec),
         **_origin_fields(state),
+        **({"time_zone": item.zone} if item.zone else {}),
         **({"redelivered": True} if state.attempt > 1 else {}),
         **({"attempt_base": state.attempt_base} if state.attempt_base else {}),
     }

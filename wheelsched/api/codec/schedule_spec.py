@@ -95,10 +95,18 @@ def _timing(model: ScheduleBody, base: Definition, faults: list[Fault]) -> dict[
     zone = base.zone if model.time_zone is UNSET and cron and base.cron else "UTC"
     if cron and isinstance(model.time_zone, str):
         zone = model.time_zone
+    zone = default_zone_of(model) or zone
     anchor_ms = base.anchor_ms if model.anchor_at is UNSET and every_ms and every_ms == base.every_ms else -1
     if every_ms and isinstance(model.anchor_at, str):
         anchor_ms = parse_instant_field(model.anchor_at, "anchor_at", faults, latest_ms=limits.RUN_MS_MAX)
     return {"cron": cron, "zone": zone, "every_ms": every_ms, "anchor_ms": anchor_ms}
+
+
+def default_zone_of(model: ScheduleBody) -> str | None:
+    """Return the request's `default_time_zone`, if it applies."""
+    if not isinstance(model, ScheduleCreate | SchedulePut) or not _is_given(model.cron) or _is_given(model.time_zone):
+        return None
+    return given(model.default_time_zone, None)
 
 
 def _is_given(value: object) -> bool:
@@ -210,6 +218,14 @@ def check_keeps_times(wanted: Definition, existing: Definition) -> None:
         field = "cron" if existing.cron else "every_s"
         remedy = f"send its times again, or change single fields with PATCH (`schedules set`), where a null {field} removes the times"
         raise invalid(f"/{field}", f"PUT replaces all of schedule {existing.name}, which would never run again without {field}; {remedy}")
+
+
+def check_default_zone(node: Node, wanted: Definition, existing: Definition) -> None:
+    """Raise `InvalidRequest` if a zone that is only the application's default would move a schedule that runs in UTC."""
+    if existing.cron and existing.zone == "UTC" and node.schedules.differs_from_utc(wanted):
+        choices = f'pass time_zone="UTC" to keep its times, or time_zone="{wanted.zone}" to move it'
+        detail = f"schedule {existing.name} runs in UTC, and the application's time zone, {wanted.zone}, would move it; {choices}"
+        raise invalid("/default_time_zone", detail)
 
 
 def long_step_of(definition: Definition) -> str:

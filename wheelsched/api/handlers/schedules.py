@@ -20,8 +20,10 @@ from wheelsched.api.codec.idempotency import fingerprint, header_key, unquoted_k
 from wheelsched.api.codec.legacy_fingerprints import format_0_fingerprint
 from wheelsched.api.codec.query_params import name_in
 from wheelsched.api.codec.schedule_spec import (
+    check_default_zone,
     check_keeps_times,
     check_steps,
+    default_zone_of,
     empty_definition,
     has_times,
     keep_anchor,
@@ -124,7 +126,8 @@ async def _put(node: Node, request: Request, name: str, model: SchedulePut | Sch
     """Create or replace a schedule. Return it, and whether it was created."""
     wanted = parse_definition(node, request, model, empty_definition(request.tenant, name))
     is_conditional = preconditions.IF_MATCH in request.headers or preconditions.IF_NONE_MATCH in request.headers
-    if not is_conditional and has_times(wanted) and not lacks_anchor(wanted) and not long_step_of(wanted):
+    has_default_zone = default_zone_of(model) not in (None, "UTC")
+    if not is_conditional and not has_default_zone and has_times(wanted) and not lacks_anchor(wanted) and not long_step_of(wanted):
         # The result does not depend on the existing schedule, so there is no need to read it first.
         await _check(node, wanted)
         return await node.schedules.put(wanted, paused=paused_of(model), author=request.author)
@@ -133,6 +136,8 @@ async def _put(node: Node, request: Request, name: str, model: SchedulePut | Sch
         if existing is None:
             return wanted
         check_keeps_times(wanted, existing)
+        if has_default_zone:
+            check_default_zone(node, wanted, existing)
         return keep_anchor(wanted, existing)
 
     return await _change(node, request, name, change, paused=paused_of(model))

@@ -207,6 +207,7 @@ class ClaimedJobInfo(ResponseModel, kw_only=True):
     data_interval: IntervalInfo | UnsetType = UNSET
     trigger: TriggerName | UnsetType = UNSET
     scheduled_local: NominalReading | UnsetType = UNSET
+    time_zone: Annotated[str, Meta(description="The zone of the job's schedule, if that has a `cron`.")] | UnsetType = UNSET
     flow_run: str | UnsetType = UNSET
     flow_task: str | UnsetType = UNSET
     job_key: str | UnsetType = UNSET

@@ -136,11 +136,18 @@ class _ScheduleFields(RequestModel, kw_only=True):
     ) = UNSET
 
 
+DefaultTimeZone = Annotated[
+    str,
+    Meta(description="The zone of `cron` if `time_zone` is omitted. The request is rejected if this would move a schedule stored in UTC."),
+]
+
+
 class ScheduleCreate(_ScheduleFields, kw_only=True):
     """A new schedule. Set `cron` with `time_zone`, or `every_s` with `anchor_at`. With neither, it runs only on demand."""
 
     name: Name
     job_template: JobTemplate
+    default_time_zone: DefaultTimeZone | UnsetType = UNSET
 
 
 class SchedulePut(_ScheduleFields, kw_only=True):
@@ -148,6 +155,7 @@ class SchedulePut(_ScheduleFields, kw_only=True):
 
     name: Name | UnsetType = UNSET
     job_template: JobTemplate
+    default_time_zone: DefaultTimeZone | UnsetType = UNSET
 
 
 class SchedulePatch(_ScheduleFields, kw_only=True):

@@ -36,6 +36,7 @@ from wheelsched.model.rows import (
 from wheelsched.model.states import LANES, TimingLane
 from wheelsched.scheduler.claims.fast_path import find, hand_over
 from wheelsched.scheduler.claims.reserved_job_rows import ReservedJob
+from wheelsched.scheduler.claims.run_zones import add_zones
 from wheelsched.scheduler.limits.flexible_budget import FlexibleBudget
 from wheelsched.scheduler.limits.queue_limits import QueueLimits, StartLimits, TenantConcurrencyLimit
 from wheelsched.scheduler.parking.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
@@ -663,6 +664,7 @@ class ClaimBroker:
                 self._note_callback_claims(queue, of_group, states)
         for queue, of_queue in started.items():
             self._on_started(queue, of_queue)
+        add_zones(handed, self._store, self._group_count)
         return handed if len(handed) < 2 else [handed[index] for index in sorted(range(len(handed)), key=order.__getitem__)]
 
     def _note_callback_claims(self, queue: QueueState, jobs: Sequence[ReservedJob], states: Sequence[JobState | None]) -> None:

@@ -208,11 +208,12 @@ class Job(Generic[P_co]):
         """Return the local time that this run is for: `scheduled_for`, or for a manual run or a one-off job, its `run_at`.
 
         Args:
-            time_zone: An IANA name. The default is the zone of the task's own schedule, or else UTC.
+            time_zone: An IANA name. The default is the zone of the run's `cron`, or else that of the task's own, or else UTC.
         """
-        at, zone = self.scheduled_for or self.run_at or self.fire_at or datetime.now(UTC), time_zone or self._time_zone
+        at = self.scheduled_for or self.run_at or self.fire_at or datetime.now(UTC)
+        zone = time_zone or self._claimed.time_zone or self._time_zone or "UTC"
         try:
-            return at.astimezone(UTC if zone is None else ZoneInfo(zone))
+            return at.astimezone(UTC if zone == "UTC" else ZoneInfo(zone))
         except TypeError as error:
             raise wrong_argument(error, "time_zone must be a string", zone, 'pass a name such as "Europe/Berlin"') from None
 

@@ -29,6 +29,10 @@ class PreparedJob(NewJob, frozen=True, dict=True):
         return None if self.task is None else self.task._producer.codec
 
     @property
+    def _time_zone(self) -> str | None:
+        return None if self.task is None else self.task._call_zone
+
+    @property
     def _decorator_options(self) -> Mapping[str, Any]:
         return {} if self.task is None else self.task.options
 

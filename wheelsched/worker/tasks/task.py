@@ -17,6 +17,7 @@ from wheelsched.client.blocking_transport import finished
 from wheelsched.client.durations import Seconds
 from wheelsched.client.encoding import wrong_argument
 from wheelsched.client.job_options import warn_if_job, work_of
+from wheelsched.client.schedules import DefaultZone
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
 from wheelsched.worker.attempt.job import Job
@@ -142,6 +143,7 @@ class Task(Generic[R, P]):
         self.queue_settings = dict(queue_settings or {})
         self.schedule = schedule
         self._time_zone = None if schedule is None else schedule.time_zone
+        self._call_zone = self._time_zone  # for the schedules that are stored with a call of this task
         self._title = title_of(queue, name)
         self._shares_queue = name is not None
         self._takes_any_job = False  # True for a command that runs programs, which knows neither handlers nor their schedules
@@ -201,6 +203,12 @@ class Task(Generic[R, P]):
                 source = reference
         return _unpickle, (source, self.queue, self.name, self.kind, self.ignore_result, self._retry), {"_time_zone": self._time_zone}
 
+    def _use_zone(self, zone: str) -> None:
+        """Take the app's time zone, unless the task has its own."""
+        self._call_zone = self._call_zone or zone
+        if self.schedule is not None and self.schedule.cron and self.schedule.time_zone is None:
+            self.schedule, self._time_zone = replace(self.schedule, time_zone=DefaultZone(zone)), zone
+
     def _members(self) -> tuple[Task[Any], ...]:
         """Return the tasks that handle this queue's jobs. Only a `Router` has several."""
         return (self,)
@@ -219,7 +227,7 @@ class Task(Generic[R, P]):
         return not isinstance(self.handler, CallDispatcher) or is_from_code(claimed.schedule, claimed.queue, claimed.labels)
 
     def _declares(self, claimed: ClaimedJob) -> bool:
-        return self.schedule is not None and bool(self.schedule.cron or self.schedule.every_s) and self.schedule.name == claimed.schedule
+        return self.schedule is not None and self.schedule.name == claimed.schedule
 
     @functools.cached_property
     def _refuser(self) -> Task[Any]:

@@ -1,4 +1,4 @@
-/** What a worker with a codec reports of an error: its type and its frames. A node stores errors as plain text, and a message may quote data. */
+/** What a worker with a codec reports of an error: its type and frames. A node stores errors as plain text, and messages quote data. */
 
 import { ERROR_BYTES_MAX } from "../generated/limits.js";
 import { isError, type Outcome, typeOf } from "./outcomes.js";
