@@ -436,6 +436,8 @@ export interface ClaimedJobInfo {
   trigger?: "backfill" | "catch_up" | "manual" | "on_time";
   /** The intended local time, if a DST transition skipped it: 2026-03-08T02:30. */
   scheduledLocal?: string;
+  /** The zone of the job's schedule, if that has a `cron`. */
+  timeZone?: string;
   flowRun?: string;
   flowTask?: string;
   jobKey?: string;
@@ -1761,6 +1763,8 @@ export interface ScheduleCreate {
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   name: string;
   jobTemplate: JobTemplate;
+  /** The zone of `cron` if `timeZone` is omitted. The request is rejected if this would move a schedule stored in UTC. */
+  defaultTimeZone?: string | undefined;
 }
 
 export interface SchedulePage {
@@ -1864,6 +1868,8 @@ export interface SchedulePut {
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   name?: string | undefined;
   jobTemplate: JobTemplate;
+  /** The zone of `cron` if `timeZone` is omitted. The request is rejected if this would move a schedule stored in UTC. */
+  defaultTimeZone?: string | undefined;
 }
 
 export interface ScheduleResult {
